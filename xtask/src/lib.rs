@@ -70,7 +70,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The folder that holds the workspace.
+/// The directory that holds the workspace.
 fn root() -> std::path::PathBuf {
     let xtask = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().unwrap_or(xtask).to_owned()

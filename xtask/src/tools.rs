@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The folder that cargo builds into.
+/// The directory that cargo builds into.
 pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| crate::root().join("target"), PathBuf::from)
 }
@@ -177,7 +177,7 @@ impl Conda {
     }
 }
 
-/// A command in a folder of the workspace.
+/// A command in a directory of the workspace.
 pub(crate) fn command(folder: &str, program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(crate::root().join(folder));

@@ -1,7 +1,7 @@
-//! A file for answers and events whose clients read slowly while others need the memory.
+//! A file for responses and events whose clients read slowly while others need the memory.
 //!
-//! All answers of a member share the file, so that they need one descriptor. It has no name, so nothing stays of it after
-//! a crash. On Linux, the blocks of each answer go back to the disk. The file is closed when the last answer has left it.
+//! All responses of a member share the file, so that they need one descriptor. It has no name, so nothing stays of it after
+//! a crash. On Linux, the blocks of each response go back to the disk. The file is closed when the last response has left it.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 const BLOCK: usize = 64 << 10;
 /// The file does not grow beyond this size.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// Nor does it grow if less than this, or less than its own size, would stay free on the disk.
+/// The file does not grow if the free disk space would fall below this, or below the used size of the file.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// See the module.
@@ -88,7 +88,7 @@ impl SpillFile {
 }
 
 impl Open {
-    /// Stores so many `bytes`, on a disk with so many `available` bytes.
+    /// Stores `bytes` bytes. `available` is the free space of the disk.
     fn write(
         self: Arc<Self>,
         available: u64,
@@ -103,7 +103,7 @@ impl Open {
         Ok(spilled)
     }
 
-    /// The blocks are free only after they have become holes. Otherwise a hole could replace another answer.
+    /// Punches the holes before it marks the blocks as free. Otherwise a hole could erase another response.
     fn release(&self, mut blocks: Vec<u64>) {
         #[cfg(target_os = "linux")]
         for run in blocks.chunk_by(|block, next| block + BLOCK as u64 == *next) {

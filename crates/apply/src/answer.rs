@@ -1,4 +1,4 @@
-//! The result of applying an entry: an answer for each kind of request, or an error.
+//! The result of applying an entry: a response for each kind of request, or an error.
 
 use etched_cluster::member::Member;
 use etched_proto::authpb::Permission;
@@ -7,7 +7,7 @@ use etched_proto::raw::{DeleteRangeReply, PutReply, TxnReply};
 
 use crate::error::Error;
 
-/// The answer to an applied entry.
+/// The response to an applied entry.
 #[derive(Debug)]
 pub enum Answer {
     Put(PutReply),
@@ -29,14 +29,14 @@ pub enum Answer {
     Done,
 }
 
-/// The result of a proposal: its answer, and the revision of the store after it.
+/// The result of a proposal: its response, and the revision of the store after it.
 #[derive(Debug)]
 pub struct Outcome {
     pub result: Result<Answer, Error>,
     pub revision: i64,
 }
 
-/// The answer to a request about users and roles.
+/// The response to a request about users and roles.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AuthAnswer {
     /// Whether authentication is on, and the revision.

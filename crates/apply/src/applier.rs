@@ -1,7 +1,7 @@
 //! Applies committed entries. Only this module changes replicated state.
 //!
 //! ```text
-//! entries ──apply──> ApplyResult, one for each: the answer, and changes that the member follows or logs
+//! entries ──apply──> ApplyResult, one for each: the response, and changes that the member follows or logs
 //!    └───finish_batch──> BatchChanges: rows for the store's file, streams to wake
 //! ```
 //! The applier works in the order of the log, and does the same when the server runs, in replay and in tests. It starts
@@ -138,7 +138,7 @@ impl Applier {
         }
     }
 
-    /// Applies the normal entry at `index`. `is_wanted` says whether a client waits for the answer.
+    /// Applies the normal entry at `index`. `is_wanted` says whether a client waits for the response.
     ///
     /// # Errors
     /// [`Fatal`]: the member must stop.

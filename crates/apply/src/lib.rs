@@ -1,4 +1,4 @@
-//! Applies committed log entries to the replicated state: their requests, their effects, their answers.
+//! Applies committed log entries to the replicated state: their requests, their effects, their responses.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

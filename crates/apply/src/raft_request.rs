@@ -1,6 +1,6 @@
 //! The message in a log entry: `etcdserverpb.InternalRaftRequest`.
 //!
-//! An entry contains the request as the client encoded it, and a header with the id by which the answer finds its
+//! An entry contains the request as the client encoded it, and a header with the id by which the response finds its
 //! caller. The decoder looks for the one request that is set, and does not fill a struct of thirty optional messages.
 //! An entry of another form is decoded again by the rules of Go's decoder, because members of etcd use these.
 
@@ -53,7 +53,7 @@ macro_rules! requests {
             $($(#[$auth_doc])* $auth($auth_message)),*
         }
 
-        /// Field numbers of the requests.
+        /// The kinds of requests. Each value is the request's field number in the message.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[allow(dead_code, reason = "some are only read so far, from logs of other members")]
         #[repr(u32)]
@@ -180,7 +180,7 @@ requests! {
 /// A decoded log entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decoded {
-    /// The id by which the proposer finds the answer. 0 if no proposer waits.
+    /// The id by which the proposer finds the response. 0 if no proposer waits.
     pub id: u64,
     /// The user who made the request.
     pub caller: Caller,
@@ -190,12 +190,12 @@ pub struct Decoded {
     pub unknown: Option<u32>,
 }
 
-/// Encodes an entry with the request `body` and without a user. `id` identifies the answer.
+/// Encodes an entry with the request `body` and without a user. `id` identifies the response.
 pub fn encode(id: u64, field: Field, body: &[u8]) -> Bytes {
     encode_for(id, &Caller::default(), field, body)
 }
 
-/// Encodes an entry with the request `body` of `caller`. `id` identifies the answer.
+/// Encodes an entry with the request `body` of `caller`. `id` identifies the response.
 pub fn encode_for(id: u64, caller: &Caller, field: Field, body: &[u8]) -> Bytes {
     let tag = field as u32;
     let header_len = header_len(id, caller);

@@ -87,7 +87,7 @@ impl Users {
         })
     }
 
-    /// Applies the request of the entry at `index`. Gives the answer and the rows that changed.
+    /// Applies the request of the entry at `index`. Gives the response and the rows that changed.
     pub(crate) fn apply(
         &self,
         request: &AuthRequest,

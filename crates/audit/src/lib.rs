@@ -38,7 +38,7 @@ const LINE_KEYS_MAX: usize = 500;
 /// Keys of a [`Deletion`] that are named. More of them would fill the queue, so the line then has a range around them.
 const DELETED_KEYS_MAX: usize = 10_000;
 
-/// A revision that may have deletions, and for which this process has no call.
+/// A revision that may have deleted keys, and whose request this process did not receive from a client.
 #[derive(Debug, Clone, Default)]
 pub struct Deletion {
     /// The revision of the store after it.
@@ -51,7 +51,7 @@ pub struct Deletion {
     pub is_replayed: bool,
 }
 
-/// Whether a member has proposed a request. The id of a request begins with 16 bits of that member.
+/// Whether a member has proposed a request. A request id begins with the low 16 bits of the proposer's member id.
 pub const fn is_proposer(member_id: u64, request: u64) -> bool {
     request >> 48 == member_id & 0xffff
 }
@@ -68,7 +68,7 @@ pub struct Origin {
 /// How a call ended.
 #[derive(Debug, Clone, Copy)]
 pub enum Outcome<'a> {
-    /// With this answer. It is empty for a stream.
+    /// With this response. It is empty for a stream.
     Done(&'a Bytes),
     /// With this error, and without an effect.
     Refused(&'a str),
@@ -237,7 +237,7 @@ impl Audit {
         self.0.queue.push(&line.finish());
     }
 
-    /// Removes the excluded keys. Returns false if these were all.
+    /// Removes the excluded keys. Returns false if there were keys and all of them were excluded.
     fn retain_included(&self, keys: &mut Vec<Keys>) -> bool {
         let had_none = keys.is_empty();
         keys.retain(|keys| !self.0.excluded.iter().any(|prefix| keys.are_within(prefix)));

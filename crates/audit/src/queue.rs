@@ -11,11 +11,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::line::{Field, Line};
 
-/// Bytes of lines that may wait. Further lines are dropped. As many again may be on their way to the output.
+/// The most bytes of queued lines. Further lines are dropped. The thread may hold the same amount while it writes.
 pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
 /// How long the first line waits for others.
 const LINGER: Duration = Duration::from_millis(100);
-/// With so many bytes, the thread waits no longer.
+/// Once this many bytes are queued, the thread writes them without further delay.
 const BATCH_BYTES: usize = 256 << 10;
 /// Bytes of one write, unless a single line is longer. A file is rotated only between writes.
 const WRITE_BYTES: usize = 64 << 10;
@@ -37,7 +37,7 @@ pub struct Counts {
 struct State {
     waiting: String,
     counts: Counts,
-    /// Dropped lines that the log has told of.
+    /// Dropped lines that have been reported in the log.
     reported: u64,
     is_writing: bool,
     is_flushing: bool,

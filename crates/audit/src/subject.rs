@@ -1,6 +1,6 @@
 //! What a call is about: its keys, and the names and ids in it.
 //!
-//! Each field that may be logged is named here. Everything else in a request or an answer stays out of the log.
+//! Each field that may be logged is named here. Everything else in a request or a response stays out of the log.
 
 use bytes::Bytes;
 use etched_proto::authpb::Permission;
@@ -70,14 +70,14 @@ pub(crate) fn member(id: u64) -> Field {
     Field::Text(format!("{id:x}"))
 }
 
-/// Each answer begins with its header.
+/// Each response begins with its header.
 #[derive(Message)]
 struct AnyAnswer {
     #[prost(message, optional, tag = "1")]
     header: Option<pb::ResponseHeader>,
 }
 
-/// The revision in the header of an answer, or 0.
+/// The revision in the header of a response, or 0.
 pub(crate) fn revision(answer: &Bytes) -> i64 {
     let header = AnyAnswer::decode(&answer[..]).ok().and_then(|answer| answer.header);
     header.map_or(0, |header| header.revision)
@@ -159,7 +159,7 @@ impl Subject {
         })
     }
 
-    /// A transaction with an answer names the writes that it has made. Without any, it names its comparisons.
+    /// A transaction with a response names the writes that it has made. Without any, it names its comparisons.
     fn of_txn(mut self, call: &Call<'_>) -> Option<Self> {
         let decoded = txn::decode(call.request.clone()).ok();
         let txn = decoded.or_else(|| txn::decode(call.as_etcd_reads()?).ok())?;
@@ -230,7 +230,7 @@ impl Subject {
     }
 
     fn of_users(self, call: &Call<'_>) -> Option<Self> {
-        // In the requests that are read as another one, the name is the first field too.
+        // Several request types are decoded as this one, because each has the name as its first field.
         let first_name = || Some(call.request::<pb::AuthUserGetRequest>()?.name);
         Some(match name(call.method) {
             "Authenticate" => Self { login: first_name(), ..self },
@@ -318,7 +318,7 @@ fn writes(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Adds the writes that the answer confirms. Without an answer, adds all operations of both branches.
+/// Adds the writes that the response confirms. Without a response, adds all operations of both branches.
 fn add_operations(txn: &pb::TxnRequest, answer: Option<&pb::TxnResponse>, keys: &mut Vec<Keys>) {
     let branches: [&[pb::RequestOp]; 2] = match answer.map(|answer| answer.succeeded) {
         Some(true) => [&txn.success, &[]],

@@ -6,7 +6,7 @@
 //! apply   -- authorize(caller of the entry, request) -->   |   --> Ok, or why not
 //! readers -- authorize(caller of the call, request) --->   |
 //! start   -- restore(rows)
-//! network threads -- assign, user_of(letters, now) --> SimpleTokens
+//! network threads -- assign, look up (prefix, now) --> SimpleTokens
 //! ```
 //!
 //! [`Store`] is replicated: every member computes the same from the same log, and the results of [`Store::authorize`]

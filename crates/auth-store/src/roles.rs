@@ -75,7 +75,8 @@ impl Store {
         self.role_changed(&request.name)
     }
 
-    /// Whether [`Self::grant_permission`] would miss a permission for the same range that allows something else.
+    /// Whether [`Self::grant_permission`] would leave in place an older permission for the same range, which allows an
+    /// access that the new one does not.
     pub fn grant_leaves_other_right(&self, request: &pb::AuthRoleGrantPermissionRequest) -> bool {
         let (Some(role), Some(new)) = (self.role(&request.name), &request.perm) else {
             return false;

@@ -1,8 +1,8 @@
-//! Simple tokens. A token has random letters, a dot, and the index that the member had applied at the login.
+//! Simple tokens. A token has a random prefix, a dot, and the index that the member had applied at the login.
 //!
-//! Only the letters identify the token, because the index depends on the member that answered the login. Tokens exist
-//! only in the memory of this member. A token ends when it has not been used for a while, when the password of its user
-//! changes, or when the user is deleted. All tokens end when authentication is disabled.
+//! Only the prefix identifies the token, because the index depends on the member that served the login. Tokens exist
+//! only in the memory of this member. A token becomes invalid when it has not been used for its TTL, when the password
+//! of its user changes, or when the user is deleted. Disabling authentication invalidates all tokens.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Default time after its last use at which a token expires.
 pub const SIMPLE_TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// Letters of a token, before the dot and the index.
+/// Length of a token's random prefix.
 pub const TOKEN_LETTERS: usize = 16;
 
 /// Largest number of tokens. Each takes about 200 bytes. With more, the token that would expire first is removed, and
@@ -22,7 +22,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
-/// Converts random bytes to the letters of a token. None if too few of the bytes can be used: some are skipped so that
+/// Converts random bytes to the prefix of a token. None if too few of the bytes can be used: some are skipped so that
 /// all letters are equally likely.
 pub fn letters(random: &[u8]) -> Option<String> {
     let whole = 256 / ALPHABET.len() * ALPHABET.len();
@@ -32,7 +32,7 @@ pub fn letters(random: &[u8]) -> Option<String> {
     (text.len() == TOKEN_LETTERS).then_some(text)
 }
 
-/// Splits a token into its letters and its index. A member knows the token only when it has applied an entry after that
+/// Splits a token into its prefix and its index. A member knows the token only when it has applied an entry after that
 /// index. None if the text is not a token.
 pub fn token_parts(token: &str) -> Option<(&str, u64)> {
     let (letters, index) = token.split_once('.')?;
@@ -40,7 +40,7 @@ pub fn token_parts(token: &str) -> Option<(&str, u64)> {
     if digits { Some((letters, index.parse().ok()?)) } else { None }
 }
 
-/// The tokens that this member knows, by their letters. All times are since the same start.
+/// The tokens that this member knows, by prefix. All times are durations since the same instant.
 #[derive(Default)]
 pub struct SimpleTokens {
     ttl: Duration,

@@ -14,7 +14,8 @@ impl Auth {
             self.passwords.forget(self.revision());
         }
         match request {
-            // A login at a member with JWT has no letters. Everybody could guess that token.
+            // A login at a member with JWT has an empty prefix. It is not registered, because anybody could guess that
+            // token.
             AuthRequest::Authenticate(request) if !request.simple_token.is_empty() => {
                 self.simple_tokens(|tokens| {
                     tokens.assign(request.simple_token.clone(), &request.name, now);

@@ -61,7 +61,8 @@ impl Credentials {
         self.0.is_none()
     }
 
-    /// The user that the certificate names, unless a token counts before it.
+    /// The user that the certificate names. None if there is a token, which takes precedence, or if the call came
+    /// through the JSON gateway.
     pub fn user_of_certificate(&self) -> Option<&str> {
         let fields = self.0.as_ref()?;
         fields.common_name.as_deref().filter(|_| fields.token.is_none() && !fields.through_gateway)

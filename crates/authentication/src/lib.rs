@@ -6,7 +6,7 @@
 //! a call ──> Credentials ──caller()──> Caller ──> header of its entry ──> apply: authorize again, then do it
 //!                           tokens       └──────> authorize at once: reads, watches, what concerns this member
 //! Authenticate, UserAdd by root ──> Passwords (other threads)  ──> proposal without the password
-//!          a password that was right a while ago ──> Verified ─────────^
+//!          a recently verified password ──> PasswordCache ─────────────^
 //! ```
 //! As in etcd, changes of keys are authorized in apply, in the order of the log and with the revision at which the
 //! caller was authenticated. All other requests are authorized where they are served.
@@ -39,7 +39,7 @@ use jwt::Jwt;
 pub use passwords::Passwords;
 use workers::Workers;
 
-/// Random bytes for the letters of a token. They are nearly always enough.
+/// Random bytes that are drawn for the prefix of a token. They are nearly always enough.
 const TOKEN_RANDOM_BYTES: usize = 64;
 
 /// Authentication and authorization of one member.
@@ -204,7 +204,7 @@ impl Auth {
         self.users.password(username)
     }
 
-    /// Random letters for a simple token that is about to be proposed. Empty for other kinds of tokens.
+    /// A random prefix for a simple token that is about to be proposed. Empty for other kinds of tokens.
     pub fn draw_letters(&self) -> String {
         if !matches!(self.tokens, TokenProvider::Simple(_)) {
             return String::new();

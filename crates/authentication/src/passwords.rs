@@ -16,8 +16,8 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// The costs that bcrypt allows.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const COST_DEFAULT: u32 = 10;
-/// A hash that fits no password; the cost goes before it. A login of an unknown user is checked against it, so that the
-/// answer takes as long as for a known user.
+/// A hash that matches no password, without its cost prefix. A login of an unknown user is checked against it, so that
+/// it takes as long as that of a known user.
 const NOBODYS_HASH: &str = "abcdefghijklmnopqrstuuABCDEFGHIJKLMNOPQRSTUVWXYZ01232";
 
 /// Hashes and checks passwords.
@@ -44,7 +44,8 @@ impl Passwords {
             }
         };
         let cores = etched_budgets::cores();
-        // Half of the cores in any case. The others serve requests first, and help when there are none.
+        // Half of the cores get a thread of normal priority. The rest get one of low priority, which yields to
+        // requests.
         let own = (cores / 2).max(1);
         let workers = Workers::new("passwords", own, cores - own);
         Self { cost, workers, verified: Verified::new() }

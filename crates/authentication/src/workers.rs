@@ -10,8 +10,8 @@ use etched_apply::error::Error;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Largest number of waiting requests. The next one is refused: behind so many passwords at the default cost, it would
-/// wait for half an hour of a core. This is far more than the number of clients that lose their tokens together.
+/// The most waiting requests. A further one is refused, because the passwords ahead of it would take half an hour of
+/// CPU time at the default cost. This is far more than the number of clients that lose their tokens together.
 pub(super) const WAITING_MAX: usize = 30_000;
 
 /// Nice value of the helper threads. It gives them a tenth of the weight of a normal thread.

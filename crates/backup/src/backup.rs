@@ -37,9 +37,9 @@ pub struct Backup {
 pub struct Moment {
     pub timeline: TimelineName,
     pub revision: i64,
-    /// Nothing was watching between these two times. The cluster may already have had a higher revision.
+    /// The backup was not running between these two times, so the cluster may have had a higher revision.
     pub pause: Option<(Millis, Millis)>,
-    /// The clock of the writer has passed the time between these two times twice.
+    /// The writer's clock was set back, so it passed this range of time twice.
     pub doubt: Option<(Millis, Millis)>,
 }
 
@@ -55,7 +55,7 @@ impl Backup {
         names.sort_unstable();
         if names.is_empty() {
             let name = repository.name().to_owned();
-            // Some file systems have this folder at the root of a volume.
+            // Some file systems have this directory at the root of a volume.
             let foreign = objects || folders.iter().any(|folder| folder != "lost+found");
             return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
         }
@@ -107,12 +107,12 @@ impl Backup {
         })
     }
 
-    /// The timelines that have a base, each after its last time.
+    /// The end time and the name of each timeline that has a base.
     fn ends(&self) -> impl Iterator<Item = (Millis, TimelineName)> {
         self.timelines.iter().filter_map(|timeline| Some((timeline.times()?.1, timeline.name)))
     }
 
-    /// Notes that a timeline begins at this time, so that a reader notices its loss, and that of the ones before it.
+    /// Stores notes that link a new timeline to the earlier ones, so that a reader notices the loss of any of them.
     pub(crate) async fn note_begin(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
         // No `prune` is removing these now: each is the last one of its cluster.
         let last: BTreeMap<_, _> = self.ends().map(|end| (end.1.cluster, end)).collect();
@@ -272,7 +272,7 @@ impl Backup {
         let order = Order::of(&timeline.pieces);
         let doubt =
             timeline.doubtful_times().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
-        // A clock is wrong for a shorter time than it is right.
+        // Prefer the piece that the fewest others contradict: a clock is usually wrong only for a short time.
         let best = covering.max_by_key(|piece| {
             let contradictions = Reverse(order.contradictions(*piece));
             (piece.since < piece.until, contradictions, piece.since, Reverse(piece.start))

@@ -32,7 +32,7 @@ impl Keys {
     }
 
     pub fn with_prefix(prefix: &[u8]) -> Self {
-        // The next prefix: the last byte that can be raised is, and what follows it is cut off.
+        // Increment the last byte below 0xff, and drop the bytes after it.
         let raised = prefix.iter().rposition(|&byte| byte < u8::MAX);
         let end = raised.map(|at| {
             let mut end = prefix[..=at].to_vec();

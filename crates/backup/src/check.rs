@@ -25,9 +25,9 @@ const ATTEMPTS: usize = 3;
 /// Which objects a check reads. It always reads those that have changed since this process stored or checked them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// For the others, it is enough that a list has their names.
+    /// Other objects only need to appear in the listing.
     Names,
-    /// Also those that this process has not stored or checked.
+    /// Also reads the objects that this process has not stored or checked.
     Contents,
 }
 
@@ -113,7 +113,7 @@ pub(crate) async fn check_state(
 pub(crate) struct Written {
     /// The revision of its last base. Older bases do not count.
     pub(crate) base: i64,
-    /// The repository after its last stored change.
+    /// The position after its last stored change.
     pub(crate) end: Revision,
     pub(crate) note: Option<Note>,
 }

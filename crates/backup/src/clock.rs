@@ -1,4 +1,4 @@
-//! Steps of the clock: a writer notices them, and a reader finds the times that they have made doubtful.
+//! Detects steps of the system clock in a writer, and finds the times that they have made ambiguous for a reader.
 //!
 //! A writer always uses the time of its machine, also after that was set back. So a later revision can have an earlier
 //! time. Nothing says which of the two times is wrong.
@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use crate::names::{Millis, Piece, now};
 
-/// A smaller difference between two clocks is no step.
+/// A smaller drift between the system clock and the monotonic clock does not count as a step.
 pub(crate) const STEP_MIN: Millis = 2000;
 
-/// Compares the time of the system with a clock that nobody can set.
+/// Compares the system clock with the monotonic clock.
 pub(crate) struct Clock {
     system: Millis,
     steady: Instant,

@@ -35,17 +35,17 @@ pub enum Server {
     Etcd(Release),
 }
 
-/// Makes the data directory. Its folder must exist.
+/// Makes the data directory. Its directory must exist.
 ///
 /// # Errors
-/// [`RestoreError`]. Then the folder is as it was.
+/// [`RestoreError`]. Then the directory is as it was.
 pub(crate) fn make_directory(
     plan: &Restore,
     contents: &dyn RestoreSource,
     server: Server,
     progress: &mut Progress<'_>,
 ) -> Result<(), RestoreError> {
-    // Locked until the end. So an unfinished folder belongs to a restore that was killed, or to this one.
+    // Locked until the end. So an unfinished directory belongs to a restore that was killed, or to this one.
     let held = lock_folder(&plan.data_dir)?;
     let made = match server {
         Server::Etched => disk().restore(plan, contents, progress),
@@ -81,7 +81,7 @@ fn make_for_etcd(
     published
 }
 
-/// Gives the complete folder its final name.
+/// Gives the complete directory its final name.
 fn publish(from: &Path, data_dir: &Path) -> Result<(), RestoreError> {
     let member = Paths::below(data_dir, None).member;
     RealDisk.rename(from, &member).map_err(io("rename", from))?;

@@ -1,4 +1,4 @@
-//! Tells a cluster from one that was made anew with the same id, revision and last write.
+//! Distinguishes a cluster from a recreated one with the same id, revision and last write.
 //!
 //! A running backup reads all keys of the cluster after each connection, and follows their changes. Each piece has
 //! a digest of them. A cluster continues a timeline only if it has the same digest at that revision.
@@ -28,7 +28,7 @@ type Entry = (u64, [u8; 16]);
 pub(crate) struct Sample {
     lists: Vec<Vec<Entry>>,
     hasher: RandomState,
-    /// The hashes of the first puts. Those of a sample that was just read belong to its lowest keys.
+    /// The hashes of the first puts. Directly after a full read, these belong to the lowest keys.
     lowest: Vec<u128>,
     sum: u128,
     keys: u64,
@@ -67,7 +67,7 @@ impl Sample {
         }
     }
 
-    /// Notes that the sample has all changes up to this revision.
+    /// Records that all changes up to this revision are applied.
     pub(crate) fn complete(&mut self, revision: i64) {
         self.changed = revision;
         self.complete = (revision, self.sum, self.keys);
@@ -78,7 +78,7 @@ impl Sample {
         self.complete.0
     }
 
-    /// Follows an answer of a watch. `is_complete` says that its last revision has no more events.
+    /// Follows a response of a watch. `is_complete` says that its last revision has no more events.
     pub(crate) fn follow(&mut self, events: &[Event], is_complete: bool) {
         for event in events {
             let Some(kv) = &event.kv else { continue };
@@ -101,7 +101,7 @@ impl Sample {
         Fingerprint { revision, keys, is_whole: true, digest: digest_of(sum) }
     }
 
-    /// Whether this sample, which was just read at the revision of a fingerprint, has the keys of that fingerprint.
+    /// Whether these hashes match a fingerprint. They must have just been read at the fingerprint's revision.
     pub(crate) fn has(&self, fingerprint: &Fingerprint) -> bool {
         let keys = usize::try_from(fingerprint.keys).unwrap_or(usize::MAX);
         let sum = match fingerprint.is_whole {

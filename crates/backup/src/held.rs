@@ -1,4 +1,4 @@
-//! What a snapshot holds, by its own bytes.
+//! Reads the revision, the compact revision and the auth state from a snapshot.
 //!
 //! Behind a load balancer or a proxy, a snapshot may come from a member that lags. Its stream does not say so.
 
@@ -20,7 +20,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Looks whether a snapshot has the revision `wanted`. If not, finds its last one.
+    /// Inspects a snapshot. If it lacks the revision `wanted`, a binary search finds its last revision.
     pub(crate) fn of(source: impl Source, wanted: i64) -> Result<Self, etched_bolt::Error> {
         let database = Database::open(source)?;
         let row = |bucket: &str, key: &[u8]| match database.root().bucket(bucket.as_bytes())? {

@@ -6,7 +6,7 @@
 //! other requests ───> State ───────┘                      └────────┴────> View: all keys at one revision
 //! ```
 //! A backup has timelines. A timeline contains revisions of one cluster that follow each other. If the cluster itself
-//! is restored from an older snapshot, its next revisions belong to a new timeline. Each timeline is a folder:
+//! is restored from an older snapshot, its next revisions belong to a new timeline. Each timeline is a directory:
 //!
 //! | name | contents |
 //! | --- | --- |

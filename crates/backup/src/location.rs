@@ -1,7 +1,7 @@
 //! Reads the text with which a user names the location of a backup.
 //!
-//! Each text is a possible name of a folder. So a text that looks like a mistyped URL, or like something that a shell
-//! should have replaced, is refused: the backup would lie in the working directory. `./` before it makes it a folder.
+//! Each text is a possible name of a directory. So a text that looks like a mistyped URL, or like something that a shell
+//! should have replaced, is refused: the backup would lie in the working directory. `./` before it makes it a directory.
 
 use std::path::PathBuf;
 

@@ -61,7 +61,7 @@ pub struct Piece {
     pub since: Millis,
     /// At this time, the change before `end` was the last one.
     pub until: Millis,
-    /// Of its bytes, if they are encrypted.
+    /// The checksum of the object, if it is encrypted.
     pub checksum: Option<u32>,
 }
 
@@ -76,12 +76,12 @@ pub struct Base {
     pub id: u32,
 }
 
-/// A record of what has no revisions.
+/// The name of a stored state: members, alarms, users and roles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StateName {
     pub revision: i64,
     pub time: Millis,
-    /// Of its bytes, if they are encrypted.
+    /// The checksum of the object, if it is encrypted.
     pub checksum: Option<u32>,
 }
 

@@ -1,6 +1,6 @@
 //! Notes tell data that is absent for a known reason from data that was lost.
 //!
-//! A note is an object in the folder `notes` of a timeline. Its name says everything. No restore needs a note.
+//! A note is an object in the directory `notes` of a timeline. Its name says everything. No restore needs a note.
 
 use std::fmt;
 

@@ -30,7 +30,7 @@ use crate::timeline::{Span, Timeline};
 const HOUR: Millis = 3_600_000;
 const DAY: Millis = 24 * HOUR;
 
-/// What stays.
+/// The retention policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Keep {
     /// Hours in which each moment can be restored.
@@ -151,7 +151,7 @@ async fn check_replacement(
     if held < base.revision { Err(too_old(timeline, base, held)) } else { Ok(()) }
 }
 
-/// Removes the notes by which the absence of a timeline is a loss. Returns their names.
+/// Removes the notes that refer to a timeline, so that its absence is not reported as a loss. Returns their names.
 async fn forget(
     backup: &Backup,
     name: TimelineName,
@@ -183,7 +183,7 @@ async fn remove(
         Some(note) if old.has_all_bases(timeline) => {
             repository.delete(&note.path(timeline.name)).await
         }
-        // A full disk takes the note only now.
+        // If the disk was full, there is space for the note only after the deletions.
         Some(note) if !is_noted => note.store(repository, timeline.name).await,
         _ => Ok(()),
     }

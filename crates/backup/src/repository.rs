@@ -1,4 +1,4 @@
-//! The repository of a backup: a folder, or a bucket of an object store. Packs and encrypts what it stores.
+//! The repository of a backup: a directory, or a bucket of an object store. Packs and encrypts what it stores.
 
 use std::collections::HashMap;
 use std::fs::DirBuilder;
@@ -36,12 +36,12 @@ type Versions = HashMap<String, (u64, Option<String>)>;
 /// Objects under names. Objects appear whole or not at all.
 #[derive(Debug, Clone)]
 pub struct Repository {
-    /// What the user calls it.
+    /// The location as the user wrote it.
     name: String,
     store: Arc<dyn ObjectStore>,
     /// The directory of a store that is no bucket.
     root: Option<PathBuf>,
-    /// The end of each error of the store.
+    /// A hint that is appended to each error of the store.
     hint: &'static str,
     encryption: Arc<Encryption>,
     /// The objects that this process has stored or checked. A running backup forgets those that it does not need.
@@ -49,8 +49,8 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Opens a folder or a URL such as `s3://bucket/prefix`. The credentials come from the environment, with the names
-    /// that the tools of each provider use. Creates the folder if `create` is set.
+    /// Opens a directory or a URL such as `s3://bucket/prefix`. The credentials come from the environment, with the names
+    /// that the tools of each provider use. Creates the directory if `create` is set.
     ///
     /// # Errors
     /// [`Error::BadLocation`], [`Error::Settings`], [`Error::Empty`].
@@ -188,7 +188,7 @@ impl Repository {
         M::decode(self.get(name).await?).map_err(|error| Error::damaged(name, error))
     }
 
-    /// All objects in a folder and in the folders below it.
+    /// All objects in a directory and in the directories below it.
     pub(crate) async fn objects(&self, folder: &str) -> Result<Vec<Object>, Error> {
         if let Some(root) = self.root.clone() {
             let folder = folder.to_owned();
@@ -203,7 +203,7 @@ impl Repository {
         objects.try_collect().await.map_err(|error| self.failed(error))
     }
 
-    /// The folders at the top, and whether there are objects at the top too.
+    /// The directories at the top, and whether there are objects at the top too.
     pub(crate) async fn folders(&self) -> Result<(Vec<String>, bool), Error> {
         // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
         let is_marker =
@@ -252,7 +252,7 @@ impl Repository {
         self.whole().insert(object.name.clone(), (object.bytes, object.e_tag.clone()));
     }
 
-    /// Forgets that the objects with these names were whole.
+    /// Removes the matching names from the cache of verified objects.
     pub(crate) fn forget(&self, is_needless: impl Fn(&str) -> bool) {
         self.whole().retain(|name, _| !is_needless(name));
     }

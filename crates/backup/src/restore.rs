@@ -112,7 +112,7 @@ pub async fn restore(
     restored
 }
 
-/// Makes a new file as `etcdctl snapshot save` does. Needs a temporary folder in the folder of the file.
+/// Makes a new file as `etcdctl snapshot save` does. Needs a temporary directory in the directory of the file.
 ///
 /// # Errors
 /// [`RestoreError`]. Then nothing is left behind.

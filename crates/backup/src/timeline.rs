@@ -202,7 +202,7 @@ impl Timeline {
         }
     }
 
-    /// Which revisions were the last ones at which times. A base knows that of one moment.
+    /// All pieces, and an empty piece for each base. Together they map times to revisions.
     pub(crate) fn moments(&self) -> impl Iterator<Item = Piece> {
         let bases = self.bases.iter().map(|base| {
             let end = Revision::start_of(base.revision + 1);

@@ -1,4 +1,4 @@
-//! Restores a backup into a temporary folder, with the code of a restore, and compares it with the cluster.
+//! Restores a backup into a temporary directory, with the code of a restore, and compares it with the cluster.
 //!
 //! Meanwhile `prune` may remove objects, and the cluster may compact. So a step that fails is repeated with a new listing.
 
@@ -21,7 +21,7 @@ use crate::run::cluster::{Cluster, ClusterError};
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 
-/// After so many attempts, a step fails although the backup still changes.
+/// After this many attempts, a step fails even if the backup is still changing.
 const ATTEMPTS_MAX: usize = 8;
 /// The time before the next attempt, in which a running backup can store the revision of a compaction.
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ impl VerifyError {
     }
 }
 
-/// Restores a revision in a temporary folder; None is the last one. With `access`, compares its HashKV with the cluster's.
+/// Restores a revision in a temporary directory; None is the last one. With `access`, compares its HashKV with the cluster's.
 ///
 /// # Errors
 /// [`VerifyError`].

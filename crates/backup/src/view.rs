@@ -85,7 +85,7 @@ enum Location {
 }
 
 impl View {
-    /// The state at a revision, from the newest base. Puts temporary files into the folder `scratch`: they have the size
+    /// The state at a revision, from the newest base. Puts temporary files into the directory `scratch`: they have the size
     /// of the database and of all changes to these keys since the base.
     ///
     /// # Errors

@@ -20,7 +20,7 @@ use crate::names::{Millis, Piece, StateName, TimelineName};
 use crate::notes::Note;
 use crate::repository::Repository;
 
-/// Memory of events after which a piece must be stored. One answer of a watch may come on top.
+/// Memory of events after which a piece must be stored. One response of a watch may come on top.
 const PIECE_BYTES: usize = 4 << 20;
 /// The time of a change is at most this much too late. After a longer delay, there is a pause between two pieces.
 const DELAY_MAX: Millis = 2000;
@@ -104,7 +104,7 @@ impl Writer {
         Ok(self.arriving.main)
     }
 
-    /// Adds the events of one answer of the watch. `complete` says that their last revision has no more events: the
+    /// Adds the events of one response of the watch. `complete` says that their last revision has no more events: the
     /// answer is not a fragment that others follow.
     ///
     /// # Errors
@@ -261,7 +261,7 @@ impl Writer {
         Ok(Some(piece))
     }
 
-    /// Stores a record of what has no revisions.
+    /// Stores the data that has no revisions: members, alarms, users and roles.
     ///
     /// # Errors
     /// [`Error::Storage`].

@@ -6,7 +6,7 @@ use crate::layout::{BUCKET, Header, u64_at};
 use crate::node::Node;
 use crate::source::Source;
 
-/// More levels than this no tree has: with two children a page it would hold 2^32 pages.
+/// No valid tree is deeper: with two children for each page, it would have 2^32 pages.
 pub(crate) const DEPTH_MAX: usize = 32;
 
 /// A bucket of an open file.
@@ -142,15 +142,15 @@ pub(crate) fn check_inner(node: &Node, depth: usize) -> Result<()> {
     Ok(())
 }
 
-/// A walk through a bucket. In memory is the path of pages down to where it is.
+/// A cursor over a bucket. It holds only the pages on the path to its position.
 ///
-/// After an error it must not go on.
+/// It must not be used after an error.
 #[derive(Debug)]
 pub struct Entries<'d, S> {
     database: &'d Database<S>,
     path: Vec<Step>,
-    /// Pages that the walk may still read. Pages that run over into each other would each be read with all the
-    /// others, and what is little in the file would never end.
+    /// Pages that the cursor may still read. Without this limit, overlapping overflow pages would be read again and
+    /// again, and a small damaged file could take almost forever.
     left: u64,
 }
 
@@ -159,7 +159,7 @@ struct Step {
     node: Node,
     /// Elements that the walk has passed.
     passed: usize,
-    /// Keys end below it.
+    /// The exclusive upper bound of the keys in this page.
     upper: Option<Vec<u8>>,
 }
 

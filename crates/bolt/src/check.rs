@@ -86,7 +86,8 @@ impl<S: Source> Check<'_, S> {
         Ok(())
     }
 
-    /// The free list: how many, when the header's 16 bits are too few, then the pages, ascending.
+    /// Checks the free list. It holds page ids in ascending order, preceded by their count if that does not fit into
+    /// the header's 16 bits.
     fn free_list(&mut self) -> Result<()> {
         let first = self.database.meta().freelist;
         let mut start = [0; HEADER + 8];
@@ -126,7 +127,7 @@ struct Pages {
 }
 
 impl Pages {
-    /// The file is at least as long as its pages, so this is a small part of it.
+    /// The caller has checked `count` against the file's length, so the bitmap is much smaller than the file.
     fn new(count: u64) -> Self {
         Self { count, bits: vec![0; count.div_ceil(64) as usize] }
     }

@@ -7,7 +7,7 @@ use crate::layout::{ELEMENT, HEADER, Header, Meta};
 use crate::node::{self, Node};
 use crate::source::Source;
 
-/// Smallest and largest page that is believed; bbolt looks for its second meta page in this range too.
+/// The accepted page sizes. bbolt searches this range for its second meta page too.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 1 << 9..=1 << 24;
 /// Largest leaf or branch with its overflow. etcd refuses requests long before; one that is larger is damage.
 const NODE_BYTES_MAX: u64 = 512 << 20;
@@ -59,7 +59,7 @@ impl<S: Source> Database<S> {
         &self.source
     }
 
-    /// Reads page `id` with what it runs over into.
+    /// Reads page `id` with its overflow pages.
     pub(crate) fn node(&self, id: u64) -> Result<(Node, u64)> {
         let mut bytes = vec![0; self.meta.page_size as usize];
         let header = self.header(id, &mut bytes)?;
@@ -93,7 +93,7 @@ impl<S: Source> Database<S> {
         id * self.meta.page_size as u64
     }
 
-    /// The elements say how long a page is; only when that is as many pages as its header says it is read.
+    /// Reads the overflow pages, after checking that the page's elements need as many as its header claims.
     fn read_overflow(&self, id: u64, header: Header, bytes: &mut Vec<u8>) -> Result<()> {
         let page_size = u64::from(self.meta.page_size);
         let length = (u64::from(header.overflow) + 1) * page_size;
@@ -146,7 +146,7 @@ fn newest_meta(source: &impl Source, length: u64) -> Result<Meta> {
 
 fn meta_at(source: &impl Source, length: u64, place: u64) -> Result<Meta> {
     let mut page = [0; HEADER + crate::layout::META];
-    // bbolt reads so much of the first one, and no file of its own is shorter.
+    // bbolt reads this much of the first meta page, and never writes a shorter file.
     let needed = if place == 0 { 4096 } else { page.len() as u64 };
     if place.saturating_add(needed) > length {
         return Err(Error::Invalid);

@@ -8,7 +8,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// Why a file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Neither meta page is one. The text is bbolt's.
+    /// Neither meta page is valid. The text is bbolt's.
     #[error("invalid database")]
     Invalid,
     /// The file is of a bbolt format that nobody writes yet. The text is bbolt's.
@@ -25,15 +25,15 @@ pub enum Error {
         /// Bytes that its pages take.
         expected: u64,
     },
-    /// A page says what cannot be.
+    /// A page has invalid contents.
     #[error("page {page}: {what}")]
     Damaged {
-        /// Number of the page; that of the page around it for a bucket that lies in a value.
+        /// The page id. For an inline bucket, that of the page that contains it.
         page: u64,
         /// What is wrong there.
         what: String,
     },
-    /// A row of etcd's is not one. The text is etcdutl's.
+    /// A row in one of etcd's buckets cannot be decoded. The text is etcdutl's.
     #[error("error during bucket key iteration, name: {bucket:?} err: {what}")]
     Row {
         /// Name of the bucket.
@@ -41,14 +41,14 @@ pub enum Error {
         /// What is wrong.
         what: String,
     },
-    /// The integrity check of a snapshot found something. The text is etcdutl's, which goes on and counts; here the
-    /// first error is the last.
+    /// The integrity check of a snapshot failed. The text is etcdutl's. etcdutl counts all errors, but this check stops
+    /// at the first.
     #[error("snapshot file integrity check failed. 1 errors found.\n{0}")]
     Integrity(Box<Self>),
     /// No hash at the end of a snapshot. The text is etcdutl's.
     #[error("snapshot missing hash but --skip-hash-check=false")]
     MissingHash,
-    /// The hash at the end is not that of what stands before it. The text is etcdutl's.
+    /// The hash at the end does not match the bytes before it. The text is etcdutl's.
     #[error("expected sha256 {}, got {}", numbers(expected), numbers(found))]
     OtherHash {
         /// What the file says.

@@ -29,7 +29,7 @@ pub const MEMBERS_REMOVED: &str = "members_removed";
 pub const CLUSTER: &str = "cluster";
 /// Key of bucket `cluster`: lowest version of all members.
 pub const CLUSTER_VERSION: &str = "clusterVersion";
-/// Whether users are asked for.
+/// Whether authentication is enabled, and the auth revision.
 pub const AUTH: &str = "auth";
 /// Users.
 pub const AUTH_USERS: &str = "authUsers";

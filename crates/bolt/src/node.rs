@@ -85,8 +85,8 @@ impl Node {
 
     /// Checks that the keys ascend, from `lower` on and below `upper`.
     ///
-    /// Pages below each other get intervals inside each other, and pages beside each other intervals apart: so no
-    /// page can be met twice, and a walk ends.
+    /// The key range of a child lies within its parent's, and the ranges of siblings are disjoint. So no page can be
+    /// visited twice, and a walk ends.
     pub(crate) fn check_order(&self, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Result<()> {
         let wrong = |at, what| Err(Error::damaged(self.page, format!("key {at} is {what}")));
         let mut before = None;
@@ -119,8 +119,8 @@ fn kind(page: u64, bytes: &[u8]) -> Result<bool> {
     }
 }
 
-/// Checks all elements against the `length` bytes that the page has; of those only the header and the elements
-/// themselves need to be in `bytes`. Answers where the last one ends.
+/// Checks all elements against the page's `length`. `bytes` needs to hold only the header and the element table.
+/// Returns the end offset of the last element's data.
 pub(crate) fn check_places(page: u64, bytes: &[u8], length: usize) -> Result<usize> {
     let leaf = kind(page, bytes)?;
     let count = usize::from(Header::read(bytes).count);
@@ -142,7 +142,7 @@ pub(crate) fn check_places(page: u64, bytes: &[u8], length: usize) -> Result<usi
     Ok(free_from)
 }
 
-/// Lengths are 32 bits and there are two: no sum leaves 64.
+/// The position and the lengths have 32 bits each, so their sum cannot overflow 64 bits.
 fn place(bytes: &[u8], leaf: bool, at: usize) -> Offsets {
     let start = HEADER + at * ELEMENT;
     let number = |offset| u32_at(bytes, start + offset) as usize;

@@ -20,12 +20,12 @@ use crate::source::Source;
 
 /// Bytes of the hash at the end.
 pub const HASH_BYTES: usize = 32;
-/// What a database's length is a multiple of, so that a hash behind it shows.
+/// A database's length is a multiple of this, so the length of a file shows whether a hash is appended.
 const SECTOR: u64 = 512;
 /// Bytes that are read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What stands in a snapshot, as `etcdutl snapshot status` says it.
+/// The summary of a snapshot that `etcdutl snapshot status` prints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// CRC-32C over all buckets: name, keys and values.
@@ -81,7 +81,7 @@ impl<W: Write> Write for Hashed<W> {
     }
 }
 
-/// Compares the hash at the end of a snapshot with its bytes; the length of the database in it.
+/// Verifies the hash at the end of a snapshot. Returns the length of the database before it.
 ///
 /// # Errors
 /// [`Error::MissingHash`], [`Error::OtherHash`], [`Error::Io`].
@@ -119,7 +119,7 @@ impl<S: Source> Read for Reader<'_, S> {
     }
 }
 
-/// Checks a database and says what stands in it.
+/// Checks a database and returns its summary.
 ///
 /// In memory are 16 bytes for each key that exists.
 ///
@@ -173,7 +173,7 @@ pub fn version<S: Source>(database: &Database<S>) -> Result<String> {
     Ok(version.map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default())
 }
 
-/// Keys that exist, by 128 bits of a hash that nobody can foresee.
+/// The keys that exist, as randomly seeded 128-bit hashes.
 #[derive(Default)]
 struct LiveKeys {
     hashers: [RandomState; 2],
@@ -181,7 +181,7 @@ struct LiveKeys {
 }
 
 impl LiveKeys {
-    /// Takes a change in; its main revision.
+    /// Applies one change, and returns its main revision.
     fn change(&mut self, key: &[u8], value: &[u8]) -> Result<i64> {
         let row = |what: String| Error::Row { bucket: etcd::KEY.to_owned(), what };
         let revision = Revision::read(key)

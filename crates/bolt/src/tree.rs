@@ -11,15 +11,15 @@ use std::io::{self, Write};
 
 use crate::layout::{BRANCH, ELEMENT, HEADER, Header, LEAF};
 
-/// Page size of what is written here: that of nearly all machines etcd runs on; it reads any.
+/// The page size of written files. It is that of nearly all machines, and etcd can read any page size.
 pub(crate) const PAGE_SIZE: usize = 4096;
 /// Fewest children of a branch: bbolt panics when it deletes from a page without siblings.
 const CHILDREN_MIN: usize = 2;
 
-/// Pages of a leaf of several elements. One that ends in the middle of a page takes another element instead of leaving
-/// the rest empty: values of half a page or more would take up to twice their size.
+/// A leaf with fewer pages than this may overflow further rather than leave much of its last page empty. Otherwise
+/// values of half a page or more would take up to twice their size.
 const LEAF_PAGES_MAX: usize = 4;
-/// What part of a leaf may stay empty before it takes another element.
+/// A leaf accepts another element if more than 1/n of it would stay empty.
 const EMPTY_PART: usize = 8;
 
 /// Where pages go.
@@ -28,7 +28,7 @@ pub(crate) struct PageWriter<W> {
     pub(crate) out: W,
     /// Number of the next page.
     pub(crate) next: u64,
-    /// Numbers are given and nothing is written.
+    /// Whether page ids are only assigned, and nothing is written.
     pub(crate) measuring: bool,
     page: Vec<u8>,
 }

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::layout::{BUCKET, IS_BUCKET, KEY_BYTES_MAX, Meta, NO_FREELIST};
 use crate::tree::{PAGE_SIZE, PageWriter, Tree};
 
-/// The transaction that such a file is of; the other meta page has the one before.
+/// The transaction id in the first meta page. The second one has the previous id.
 const TRANSACTION: u64 = 2;
 /// Largest value that bbolt takes.
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;

@@ -1,6 +1,6 @@
 //! Finds the limit of memory of this process in its cgroup, of version 1 or 2.
 //!
-//! `/proc/self/cgroup` names the group, and `/proc/self/mountinfo` says where its folder is. The limits of the groups
+//! `/proc/self/cgroup` names the group, and `/proc/self/mountinfo` says where its directory is. The limits of the groups
 //! above it count too, as far as they are visible. Version 1 also reports the limit of hidden ones in `memory.stat`.
 //! A system without these files has no limit.
 

@@ -21,7 +21,7 @@ pub use page_cache::page_cache_bytes;
 pub use volume::Blocks;
 
 const MIB: usize = 1 << 20;
-/// A lower limit gets the budgets of this one, because the largest requests have to fit.
+/// Limits below this value are treated as this value, because the largest requests have to fit.
 const LIMIT_MIN: usize = 64 * MIB;
 
 static ADOPTED: OnceLock<Limits> = OnceLock::new();
@@ -51,7 +51,7 @@ pub struct Limits {
 pub struct Budgets {
     /// The limit of memory that these are parts of.
     pub limit: Option<usize>,
-    /// Requests that arrive or wait for their answer.
+    /// Requests that arrive or wait for their response.
     pub requests: usize,
     /// Answers and events that are made or wait for their clients.
     pub answers: usize,
@@ -81,7 +81,7 @@ impl Budgets {
         self.answers / 9 * 5
     }
 
-    /// The same for writes.
+    /// The part of `answers` for write responses that are sent in chunks.
     pub const fn write_answers(&self) -> usize {
         self.answers / 9 * 2
     }

@@ -10,13 +10,13 @@ use crate::go_values::{GoDuration, parse_bool, parse_signed, parse_unsigned};
 /// One flag of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flag {
-    /// Name behind the two dashes.
+    /// The long name, without the two dashes.
     pub name: &'static str,
-    /// Letter behind one dash.
+    /// The short name, without the dash.
     pub short: Option<char>,
     /// Type of the value.
     pub kind: Kind,
-    /// Value without the flag.
+    /// The default value.
     pub default: &'static str,
     /// Text of the help.
     pub help: &'static str,
@@ -37,7 +37,7 @@ pub enum Kind {
     Signed,
     /// A duration in Go's notation.
     Duration,
-    /// On without a value.
+    /// A boolean flag, which is true if it is given without a value.
     Switch,
 }
 
@@ -63,7 +63,7 @@ pub enum ArgumentError {
     Required(&'static str),
 }
 
-/// Flags that were given, and the words between them.
+/// The parsed flags and the positional arguments.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ParsedArguments {
     values: BTreeMap<&'static str, String>,
@@ -190,8 +190,8 @@ impl ParsedArguments {
     }
 }
 
-/// How the help of a flag begins that is added to a command of etcd. The usage of such a command stays etcd's, so only the
-/// manual page and the completion list the flag.
+/// The prefix of the help text of a flag that etched adds to a command of etcd. The usage text of such a command stays
+/// etcd's, so only the manual page and the completion list the flag.
 const ADDED: &str = "Only in etched:";
 
 /// A line for each flag, in the order of their names. `command` is the name that `--help` mentions.

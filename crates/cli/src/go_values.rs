@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
-/// Why a value was not taken, in Go's words.
+/// Why a value is invalid, with Go's error text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValueError(pub String);
 
@@ -16,10 +16,10 @@ impl fmt::Display for ValueError {
 
 impl std::error::Error for ValueError {}
 
-/// Why a number is none.
+/// Why a number cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NumberError {
-    /// It is not written like one.
+    /// The text is not a number.
     Syntax,
     /// It is too large.
     Range,
@@ -68,8 +68,8 @@ pub fn io_reason(error: &std::io::Error) -> String {
     with_gos_reasons(&error.to_string()).into_owned()
 }
 
-/// A text in which what the system said stands as Go has it: `address already in use`, which is what people search for, and
-/// not `Address already in use (os error 98)`.
+/// Replaces Rust's texts for OS errors by Go's, which operators search for: `Address already in use (os error 98)` becomes
+/// `address already in use`.
 pub fn with_gos_reasons(text: &str) -> Cow<'_, str> {
     const NUMBER: &str = " (os error ";
     let (mut done, mut rest) = (String::new(), text);
@@ -190,7 +190,7 @@ impl GoDuration {
         i64::try_from(signed).map(Self).map_err(|_| invalid())
     }
 
-    /// The span; zero for a negative one.
+    /// Converts to a `Duration`. A negative value becomes zero.
     pub fn saturating(self) -> Duration {
         Duration::from_nanos(u64::try_from(self.0).unwrap_or(0))
     }
@@ -217,7 +217,7 @@ fn parse_unit<'a>(rest: &'a str, text: &str) -> Result<(i128, &'a str), ValueErr
         return Err(ValueError(format!("time: unknown unit {unit} in duration {text}")));
     };
     let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
-    // Beyond 18 digits nothing is left of any unit.
+    // Digits after the 18th are below a nanosecond in every unit.
     let fraction = &fraction[..fraction.len().min(18)];
     let scale = 10i128.pow(u32::try_from(fraction.len()).expect("at most 18"));
     let part: i128 =

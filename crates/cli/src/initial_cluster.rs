@@ -18,15 +18,15 @@ pub struct InitialCluster {
 /// A cluster cannot be started like this.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapError {
-    /// A peer URL is none.
+    /// A peer URL is invalid.
     PeerUrl(UrlError),
-    /// This member is not among them.
+    /// The initial cluster does not contain this member.
     LocalMissing(String),
     /// The domain of `--discovery-srv` lists no members.
     Dns(String),
     /// The domain of `--discovery-srv` does not list this member.
     NotInRecords(String),
-    /// A cluster is to be joined, and to be made by discovery.
+    /// Discovery is configured for a member that joins an existing cluster.
     JoinsAndDiscovers,
     /// Two members have the same URL.
     DuplicateUrl(InitialCluster),
@@ -46,7 +46,7 @@ pub enum BootstrapError {
 }
 
 impl InitialCluster {
-    /// The cluster, if the member of that name may start in it, with the URLs that it advertises where those count.
+    /// Checks that the cluster has the member `name`, with the `advertised` URLs if given, and no duplicate URL.
     ///
     /// # Errors
     /// [`BootstrapError`].
@@ -66,7 +66,7 @@ impl InitialCluster {
     /// Reads `name=url,name=url`; a name may come several times.
     ///
     /// # Errors
-    /// [`UrlError`] of the first that is none.
+    /// [`UrlError`] for the first invalid URL.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for item in text.split(',').filter(|item| !item.is_empty()) {

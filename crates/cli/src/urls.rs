@@ -79,7 +79,7 @@ impl Url {
     /// The URLs of a comma-separated list, sorted by their text, without duplicates.
     ///
     /// # Errors
-    /// [`UrlError`] of the first that is none.
+    /// [`UrlError`] for the first invalid URL.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, UrlError> {
         let mut urls = text.split(',').map(Self::parse).collect::<Result<Vec<_>, _>>()?;
         urls.sort();

@@ -1,4 +1,4 @@
-//! Where a cluster is, and who the client is for it. The settings are those of etcdctl.
+//! The endpoints, credentials and timeouts of a client. The settings are those of etcdctl.
 
 use std::fmt;
 use std::time::Duration;
@@ -26,11 +26,11 @@ pub struct Access {
 pub struct Timeouts {
     /// For a connection with its TLS handshake.
     pub dial: Duration,
-    /// For the answer to a short request; None leaves it to the caller.
+    /// For the response to a short request; None leaves it to the caller.
     pub command: Option<Duration>,
     /// Pause between two pings. etcd disconnects clients that ping more often than every 5 s.
     pub keepalive: Duration,
-    /// For the answer to a ping. It is long because a copy writes its file on the same thread.
+    /// For the response to a ping. It is long because a copy writes its file on the same thread.
     pub keepalive_answer: Duration,
 }
 
@@ -46,7 +46,7 @@ impl Default for Timeouts {
 }
 
 impl Access {
-    /// Whether an endpoint without a scheme uses TLS. Each setting of TLS says so, and so does another endpoint.
+    /// Whether an endpoint without a scheme uses TLS. It does if any TLS option is set, or another endpoint uses TLS.
     pub(crate) fn is_secure(&self) -> bool {
         let has_tls = |endpoint: &String| {
             let scheme = endpoint.trim().split(':').next().unwrap_or_default();

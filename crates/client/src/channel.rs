@@ -25,13 +25,13 @@ use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, NO_ANSWER};
 
-/// Time for the answer to a short request, unless the user has chosen another one.
+/// Time for the response to a short request, unless the user has chosen another one.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes that the server may send ahead. This is enough for a long fast line.
+/// The HTTP/2 flow control window. It is large enough for a link with high bandwidth and latency.
 const WINDOW_BYTES: u32 = 8 << 20;
-/// Bytes of one answer, as many as a gRPC server can send. A larger one is an error.
+/// Bytes of one response, as many as a gRPC server can send. A larger one is an error.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
-/// etcd's answer to a login when authentication is disabled.
+/// etcd's response to a login when authentication is disabled.
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
 /// The connection, and the token that each of its requests carries. It ends with the last clone.
@@ -104,7 +104,7 @@ impl Channel {
     service!(maintenance, maintenance_client::MaintenanceClient);
     service!(watch, watch_client::WatchClient);
 
-    /// Waits for the answer to a short request.
+    /// Waits for the response to a short request.
     ///
     /// # Errors
     /// That of the request, or the code Unavailable after the time limit.
@@ -148,7 +148,7 @@ impl Channel {
     /// # Errors
     /// [`Error`].
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
-        // The only linearizable request whose answer has the auth revision as well.
+        // The only linearizable request whose response has the auth revision as well.
         let told = self.in_time(self.auth().auth_status(pb::AuthStatusRequest {})).await?;
         let pb::AuthStatusResponse { header, enabled: auth_enabled, auth_revision } = told;
         let pb::ResponseHeader { cluster_id, revision, raft_term, .. } = header.unwrap_or_default();

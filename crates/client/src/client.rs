@@ -117,7 +117,7 @@ impl Client {
 
     async fn answers(channel: Channel) -> Result<(), Error> {
         let told = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
-        // A refusal is an answer too.
+        // A refusal is a response too.
         match told.map_err(Error::from) {
             Err(error @ Error::Lost(_)) => Err(error),
             _ => Ok(()),

@@ -1,16 +1,16 @@
-//! The reasons why a cluster gives no answer, by what helps against them.
+//! The errors of a client, classified by how a caller can recover.
 
 use tonic::{Code, Status};
 
-/// The reason after a time limit.
+/// The error text for a timeout.
 pub(crate) const NO_ANSWER: &str = "no answer";
-/// etcd's answers to a token that a new login replaces.
+/// etcd's responses to a token that a new login replaces.
 const LOGGED_OUT: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
-/// The end of etcd's answer to a client without a user.
+/// The end of etcd's response to a client without a user.
 const NO_USER: &str = "user name is empty";
-/// The end of its answer to a user who lacks a permission.
+/// The end of its response to a user who lacks a permission.
 const DENIED: &str = "permission denied";
-/// Its answers to a request that is above `--max-request-bytes` or `--max-txn-ops`.
+/// Its responses to a request that is above `--max-request-bytes` or `--max-txn-ops`.
 const TOO_LARGE: [&str; 2] =
     ["etcdserver: request is too large", "etcdserver: too many operations in txn request"];
 

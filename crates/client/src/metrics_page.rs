@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::endpoint::Endpoint;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of the answer. etcd's has some 200 KiB.
+/// Bytes of the response. etcd's has some 200 KiB.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// The metrics of the member at this endpoint.

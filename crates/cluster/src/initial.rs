@@ -42,7 +42,7 @@ pub struct Discovery {
     pub endpoints: Vec<String>,
     /// Time limit for connecting.
     pub dial_timeout: Duration,
-    /// Time limit for an answer.
+    /// Time limit for a response.
     pub request_timeout: Duration,
     /// Do not use TLS for endpoints without a scheme, unless there are certificates.
     pub insecure: bool,

@@ -130,9 +130,9 @@ pub(crate) fn check(message: &Message, view: &NodeView) -> Result<MessageType, I
             require_leader(view)?;
         }
         MessageType::MsgReadIndexResp => one_context(message)?,
-        // A forwarded one would be fatal in a follower: it has a term already.
+        // A follower would forward it, and raft-rs panics on that because the message already has a term.
         MessageType::MsgTransferLeader => require_leader(view)?,
-        // Votes are asked for when all is on disk, so none can have come before.
+        // Vote requests are sent only after everything is on disk, so no genuine vote can arrive earlier.
         MessageType::MsgVoteResp if view.role == Role::Candidate && view.is_unsynced => {
             return Err(InvalidMessage::Unasked);
         }
@@ -168,12 +168,12 @@ fn check_envelope(
     if message.to() != view.id {
         return Err(InvalidMessage::NotForMe(message.to()));
     }
-    // A leader that has lost its place hands a proposal on in the name of who made it, and that one may lead now.
+    // A deposed leader forwards a proposal under the id of its original sender, who may be the new leader.
     let comes_back = kind == Type::MsgProp && message.from() == view.id;
     if message.from() == 0 || message.from() == view.id && !comes_back {
         return Err(InvalidMessage::Sender(message.from()));
     }
-    // raft-rs takes a message without a term for one of its own making.
+    // raft-rs treats a message without a term as a local message.
     let term = message.term();
     // A proposal that is bound to a term has a number too. It loses its term before raft-rs gets it.
     let has_term = match kind {
@@ -206,7 +206,7 @@ fn check_envelope(
 
 /// Entries that follow `index` without a gap, with terms that never go back.
 fn check_append(message: &Message) -> Result<(), InvalidMessage> {
-    // To raft-rs term 0 fits every index that is not there.
+    // In raft-rs, term 0 matches every index that the log does not have.
     if (message.index() == 0) != (message.log_term() == 0) {
         return Err(InvalidMessage::Term(message.log_term()));
     }
@@ -255,7 +255,7 @@ fn check_entry(entry: &Entry) -> Result<(), InvalidMessage> {
     }
 }
 
-/// Only in the own term, and by a leader, is an answer looked at.
+/// Checks an append response. Only a leader processes it, and only in its current term.
 fn check_answer(message: &Message, view: &NodeView) -> Result<(), InvalidMessage> {
     let counts = view.role == Role::Leader && message.term() == view.term;
     if counts && !message.reject() && message.index() > view.last {
@@ -301,7 +301,7 @@ fn check_snapshot(message: &Message, view: &NodeView) -> Result<(), InvalidMessa
     Ok(())
 }
 
-/// Members as etcd has them: voters and learners, nobody twice, no change of several half done.
+/// Checks for a configuration that etcd can have: at least one voter, no duplicate ids, and no joint consensus.
 fn check_members(state: &ConfState) -> Result<(), InvalidMessage> {
     let half_done =
         !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() || state.auto_leave();

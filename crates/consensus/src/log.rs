@@ -17,7 +17,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;
 /// The most entries that a leader keeps for a follower that is away. Each takes memory in addition to its bytes.
 const LACKED_MAX: u64 = 1_000_000;
-/// The list of entries keeps memory for so many of them, however short it gets.
+/// The entry buffer is not shrunk while its capacity is at most this.
 const CAPACITY_MIN: usize = 1 << 16;
 
 /// Applied entries that must be kept for a follower that is away or gets a snapshot.
@@ -42,7 +42,7 @@ pub(crate) struct Log {
     pub(crate) retained_bytes_max: usize,
     /// See [`Node::keep_lacked_entries`](crate::Node::keep_lacked_entries).
     pub(crate) lacked_bytes_max: usize,
-    /// As at the start. raft-rs asks for these two only then.
+    /// The initial state. raft-rs reads these two fields only at the start.
     hard_state: HardState,
     conf_state: ConfState,
     snapshots: RefCell<Snapshots>,

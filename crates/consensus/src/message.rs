@@ -5,13 +5,13 @@
 //!
 //! In raft-rs, a vote request and a refused vote also have the commit index and its term. So a member learns of a
 //! committed membership change even from a member that cannot lead any more. The term is sent in a field that votes do
-//! not use: `rejectHint` of a request, `logTerm` of an answer. Members of etcd ignore both.
+//! not use: `rejectHint` of a request, `logTerm` of a response. Members of etcd ignore both.
 //!
-//! A heartbeat and its answer can be marked in `rejectHint`, which etcd ignores too. A marked heartbeat says that the leader
-//! binds proposals to its term. A marked answer says that the follower avoids the leadership.
+//! A heartbeat and its response can be marked in `rejectHint`, which etcd ignores too. A marked heartbeat says that the leader
+//! binds proposals to its term. A marked response says that the follower avoids the leadership.
 //!
 //! A leader that asks for a successor puts its time into the `index` of its heartbeats. A follower that could lead returns
-//! this time in its answer, with its lateness above the mark. Both are milliseconds, and etcd ignores them.
+//! this time in its response, with its lateness above the mark. Both are milliseconds, and etcd ignores them.
 
 use std::time::Duration;
 
@@ -132,10 +132,10 @@ pub(crate) fn from_wire(message: raftpb::Message) -> Option<eraftpb::Message> {
     Some(out)
 }
 
-/// The bit that marks a heartbeat or its answer.
+/// The bit that marks a heartbeat or its response.
 pub(crate) const MARK: u64 = 1;
 
-/// Whether a heartbeat or its answer is marked.
+/// Whether a heartbeat or its response is marked.
 pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
     message.reject_hint & MARK != 0
 }
@@ -143,7 +143,7 @@ pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
 /// A follower's statement that it could lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Offer {
-    /// The leader's time in the question that this answers.
+    /// The leader's timestamp from the heartbeat that requested this offer.
     pub(crate) asked: Duration,
     /// How late the follower's ticks are on average.
     pub(crate) lateness: Duration,
@@ -158,7 +158,7 @@ pub(crate) const fn set_question(heartbeat: &mut eraftpb::Message, now: Duration
     heartbeat.index = now.as_millis() as u64;
 }
 
-/// The offer in an answer to a heartbeat.
+/// The offer in a response to a heartbeat.
 pub(crate) fn offer(answer: &eraftpb::Message) -> Option<Offer> {
     let lateness = Duration::from_millis(answer.reject_hint >> 1);
     Some(Offer { asked: question(answer)?, lateness })

@@ -3,7 +3,7 @@
 //! raft-rs identifies a pending read and its acknowledgements by the context alone. If a context were used twice, a
 //! leader that was paused and deposed could answer a new read with an old commit index (etcd issue 20418). So each
 //! attempt has a unique context of member, boot and counter. The contexts of peers are replaced by such contexts for
-//! raft-rs, and restored in the answers.
+//! raft-rs, and restored in the responses.
 
 use std::collections::HashMap;
 
@@ -96,7 +96,7 @@ impl ReadContexts {
         }
     }
 
-    /// Restores the peer's context in an answer to it.
+    /// Restores the peer's context in a response to it.
     pub(crate) fn restore_context(&mut self, message: &mut eraftpb::Message) {
         let Some(entry) = message.mut_entries().first_mut() else { return };
         if let Some(theirs) = self.id(&entry.data).and_then(|id| self.of_peers.remove(&id)) {

@@ -48,7 +48,7 @@ impl Node {
             output.append = Some(self.hand_out(None, Vec::new(), false, false));
         }
         output.snapshots_wanted = self.raw.mut_store().take_snapshot_requests();
-        // Closes full windows. There were no answers since the last call, so no window opens.
+        // Closes full windows. There were no responses since the last call, so no window opens.
         self.flow.adjust(self.raw.raft.raft_log.last_index(), self.raw.raft.mut_prs());
         self.settle();
         output
@@ -250,12 +250,12 @@ impl Node {
     }
 
     /// Keeps a message until the append of this number is on disk. If an equivalent message waits for the same append,
-    /// only one of them is kept: a leader repeats its requests to a follower whose disk hangs, and the answers would
+    /// only one of them is kept: a leader repeats its requests to a follower whose disk hangs, and the responses would
     /// pile up.
     fn hold(&mut self, number: u64, message: eraftpb::Message) {
         let mut same = self.held.iter_mut().rev().take_while(|(other, _)| *other == number);
         match same.find(|(_, held)| is_repeated(held, &message)) {
-            // This answers an old append, and a later answer already acknowledges more.
+            // This answers an old append, and a later response already acknowledges more.
             Some((_, held)) if !message.reject && message.index < held.index => {}
             Some((_, held)) => *held = message,
             None => self.held.push_back((number, message)),
@@ -297,8 +297,8 @@ fn drop_overtaken(messages: &mut Vec<eraftpb::Message>) {
     }
 }
 
-/// Whether the newer of two messages replaces the older one, if its index is not lower. An answer to a heartbeat that
-/// acknowledges a read also acknowledges all earlier reads, so an answer without a read must not replace it.
+/// Whether the newer of two messages replaces the older one, if its index is not lower. A response to a heartbeat that
+/// acknowledges a read also acknowledges all earlier reads, so a response without a read must not replace it.
 fn is_repeated(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
     let about = |message: &eraftpb::Message| {
         let has_read = !message.context.is_empty();

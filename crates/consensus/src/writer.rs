@@ -68,9 +68,10 @@ pub struct Writer<D: Disk> {
     checkpoints: Vec<(u64, u64)>,
 }
 
-/// More than this is not kept for slow followers, even if it has few entries.
+/// The maximum bytes of log that are retained for slow followers, however few entries that is.
 const KEPT_BYTES: u64 = 64 << 20;
-/// Nor more than this part of the free space. A follower that is further behind gets a snapshot.
+/// The retained log is also limited to the free space divided by this. A follower that is further behind gets a
+/// snapshot.
 const KEPT_PART: u64 = 4;
 
 impl<D: Disk> Writer<D> {

@@ -102,7 +102,7 @@ fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
     assert_eq!(of_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp).len(), 1);
 }
 
-/// Each answer to a heartbeat brings it one more append, which it is not to answer before its disk does.
+/// Each response to a heartbeat brings it one more append, which it is not to answer before its disk does.
 #[test]
 fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_it_is() {
     let mut group = Group::led_by(1, &[1, 2, 3]);

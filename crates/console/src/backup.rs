@@ -27,7 +27,7 @@ use crate::table::{Table, TableWriter};
 const PASTS_MAX: usize = 2;
 /// Keys whose changes are kept. The oldest one is dropped.
 const CHANGES_MAX: usize = 16;
-/// Bytes after which an answer ends, and says that there are more keys.
+/// Bytes after which a response ends, and says that there are more keys.
 const ANSWER_BYTES: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub(crate) struct Backup {
     place: String,
     encryption: Encryption,
     cluster: u64,
-    /// Held while the place is read. A request that ends while it waits here reads nothing.
+    /// Held while the backup is read. A request that is cancelled while it waits for the lock reads nothing.
     reading: Arc<tokio::sync::Mutex<()>>,
     pasts: Cache<Past>,
     changes: Cache<Changes>,
@@ -181,7 +181,7 @@ impl Backup {
     }
 }
 
-/// Lists the place. Each read does this again, because a running backup adds and removes objects.
+/// Lists the repository. Each read does this again, because a running backup adds and removes objects.
 async fn list(
     place: &str,
     encryption: &Encryption,

@@ -13,7 +13,7 @@ use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::store::Store;
 
-/// Time for the answer of a member. One that hangs accepts connections, and never answers.
+/// Time for the response of a member. One that hangs accepts connections, and never answers.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize)]
@@ -70,7 +70,7 @@ async fn list_soon(store: &Arc<Store>) -> Result<pb::MemberListResponse, StoreEr
     };
     let listed = timeout(MEMBER_TIMEOUT, listing).await;
     listed.unwrap_or_else(|_| {
-        // One late answer may only have waited behind a large one. Now an earlier call still waits for its answer.
+        // A single timeout may be due to a large response. Fail over only if an earlier call is still waiting too.
         if !has_turn {
             store.leave_member();
         }

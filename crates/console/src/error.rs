@@ -1,4 +1,4 @@
-//! Why the page gets no answer, as a sentence that says what to do.
+//! Why the page gets no response, as a sentence that says what to do.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -54,7 +54,7 @@ pub(crate) enum StoreError {
 }
 
 impl StoreError {
-    /// The error for a text of the cluster that has a meaning for the console, or words in it.
+    /// Maps a known error message of etcd to the console's error.
     fn of_text(text: &str) -> Option<Self> {
         Some(match text.strip_prefix("etcdserver: ").unwrap_or(text) {
             "mvcc: required revision has been compacted" => Self::Compacted,
@@ -123,8 +123,8 @@ impl IntoResponse for StoreError {
     }
 }
 
-/// Whether the connection or the member was lost. Errors of the connection itself have the code Unknown. A full disk or
-/// an alarm passes too, but the page shows it as a refusal.
+/// Whether the connection or the member was lost. Transport errors have the code Unknown. A full disk or an alarm is also
+/// transient, but the page shows it as a refusal.
 pub(crate) fn is_lost(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
         && matches!(status.clone().into(), Error::Lost(_))

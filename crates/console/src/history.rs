@@ -4,11 +4,11 @@
 //! each. A watch from an old revision would find them too, but a server reads all keys of that time for it.
 //!
 //! ```text
-//! |.. backup ..|    life 1    | deleted |    life 2    | now
+//! |.. backup ..| generation 1 | deleted | generation 2 | now
 //!                                       └── where the key is missing, it is searched in the time before
 //! ```
-//! In a long time, this search looks only at samples, and can miss a short life of the key. The answer says so, and the
-//! page can then ask for a search in every revision.
+//! Over many revisions, this search only takes samples, and can miss a short generation of the key. The response says so,
+//! and the page can then request a search in every revision.
 
 use bytes::Bytes;
 use etched_backup::Millis;
@@ -22,9 +22,9 @@ use crate::keys::Key;
 use crate::store::Store;
 use crate::view::{Change, last_change};
 
-/// Revisions in one answer.
+/// Revisions in one response.
 const REVISIONS_MAX: usize = 20;
-/// Revisions at which one search looks for an earlier life of a key.
+/// The number of revisions that one search probes for an earlier generation of a key.
 const PROBES: i64 = 1_000;
 /// Revisions in one request. etcd accepts 128 operations in a transaction.
 const PROBES_AT_ONCE: usize = 100;
@@ -35,7 +35,7 @@ const EMPTY: i64 = 1;
 pub(crate) struct Query {
     key: Key,
     from: Cursor,
-    /// Whether an earlier life of the key is searched in every revision.
+    /// Whether every revision is searched for an earlier generation of the key.
     #[serde(default)]
     is_thorough: bool,
 }
@@ -79,7 +79,7 @@ pub(crate) struct History {
     next: Option<Cursor>,
     /// Whether the list ends because older revisions are gone.
     is_compacted: bool,
-    /// Whether a short life of the key may be missing.
+    /// Whether a short generation of the key may be missing.
     is_sampled: bool,
 }
 
@@ -241,8 +241,8 @@ async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, Sto
     Ok(answer.responses.iter().map(|answer| count(answer) > 0).collect())
 }
 
-/// The oldest revision that is not compacted, found by halving: no request names it. If `newest` is compacted too, it
-/// is the revision after it.
+/// Finds the oldest revision that is not compacted by binary search, because no response contains it. If `newest` is
+/// compacted too, returns the revision after it.
 async fn oldest_revision(store: &Store, key: &Bytes, newest: i64) -> Result<i64, StoreError> {
     let (mut compacted, mut readable) = (0, newest.saturating_add(1));
     while readable - compacted > 1 {

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! /a/1  /a/2 ... /a/999  /b  /c/1      with the separator "/", below "/":
-//!   └ "/a/" is a folder: the next read begins behind all its keys ──> /b is a key ──> "/c/" is a folder
+//!   └ "/a/" is a directory: the next read begins behind all its keys ──> /b is a key ──> "/c/" is a directory
 //! ```
-//! So a level costs about one short read for each of its folders, however many keys they have.
+//! So a level costs about one short read for each of its directories, however many keys they have.
 
 use std::time::{Duration, Instant};
 
@@ -17,20 +17,20 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use crate::error::StoreError;
 use crate::store::Store;
 
-/// Children in one answer.
+/// Children in one response.
 const CHILDREN_MAX: usize = 1_000;
 const SHORT_CHILDREN_MAX: usize = 128;
-/// Keys in one read. The number falls where folders have many keys, because most keys of such a read are not used.
+/// Keys in one read. The number falls where directories have many keys, because most keys of such a read are not used.
 const READ_KEYS_MAX: i64 = 1_000;
 const READ_KEYS_FIRST: i64 = 64;
 const READ_KEYS_MIN: i64 = 8;
-/// Reads for one answer.
+/// Reads for one response.
 const READS_MAX: usize = 200;
-/// An answer with several children ends after this time. For each read, etcd counts all keys up to the end of the level.
+/// A response with several children ends after this time. For each read, etcd counts all keys up to the end of the level.
 const PAGE_TIME: Duration = Duration::from_millis(150);
-/// Folders that are opened for one answer because each is alone on its level.
+/// Directories that are opened for one response because each is alone on its level.
 const OPENED_MAX: usize = 16;
-/// Prefixes that are counted for one answer.
+/// Prefixes that are counted for one response.
 const COUNTS_MAX: usize = 100;
 
 /// Bytes of a key, in base64 for the page.
@@ -97,14 +97,14 @@ impl Level {
 
 #[derive(Debug, Serialize, PartialEq, Eq)]
 pub(crate) struct Child {
-    /// The key, or the common prefix of a folder's keys.
+    /// The key, or the common prefix of a directory's keys.
     pub(crate) key: Key,
     pub(crate) is_folder: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Page {
-    /// Folders that are alone on their level, each in the one before. The children are those of the last one.
+    /// Directories that are alone on their level, each in the one before. The children are those of the last one.
     pub(crate) opened: Vec<Key>,
     pub(crate) children: Vec<Child>,
     /// Where the next page begins, if there is one.
@@ -128,14 +128,14 @@ pub(crate) fn prefix_start(prefix: &Bytes) -> Bytes {
     if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() }
 }
 
-/// The folder of a key on the level below `prefix_length` bytes, if it is in one.
+/// The directory of a key on the level below `prefix_length` bytes, if it is in one.
 fn folder_of(key: &Bytes, prefix_length: usize, separator: &[u8]) -> Option<Bytes> {
     let rest = key.get(prefix_length..).filter(|_| !separator.is_empty())?;
     let place = rest.windows(separator.len()).position(|window| window == separator)?;
     Some(key.slice(..prefix_length + place + separator.len()))
 }
 
-/// A page of a level. A folder that is alone on its level is opened.
+/// A page of a level. A directory that is alone on its level is opened.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -144,7 +144,7 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
         let first = level.read(store, from.clone(), READ_KEYS_MAX).await?;
         return page(store, level, first).await;
     }
-    // All keys of this read are in a folder that is alone. So it is the first read of that folder too.
+    // All keys of this read are in a directory that is alone. So it is the first read of that directory too.
     let first = level.read(store, prefix_start(&level.prefix.0), READ_KEYS_FIRST).await?;
     let (mut level, mut opened) = (level.clone(), Vec::new());
     loop {
@@ -159,7 +159,7 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
     }
 }
 
-/// The page that begins with the keys of this answer.
+/// The page that begins with the keys of this response.
 async fn page(
     store: &Store,
     level: &Level,
@@ -171,7 +171,7 @@ async fn page(
         let (before, read) = (page.children.len(), answer.kvs.len());
         for kv in answer.kvs.into_iter().map(|kv| kv.key) {
             if kv < start {
-                continue; // a key of the last folder
+                continue; // a key of the last directory
             }
             if page.children.len() == level.children_max() {
                 page.next = Some(Key(start));
@@ -204,11 +204,11 @@ async fn page(
 }
 
 impl Child {
-    /// The first key that can be behind this one or behind all keys of this folder.
+    /// The first key that can be behind this one or behind all keys of this directory.
     fn end(&self) -> Option<Bytes> {
         let Key(key) = &self.key;
         if self.is_folder {
-            // A folder whose name consists of 0xff is the last one.
+            // A directory whose name consists of 0xff is the last one.
             Some(prefix_end(key)).filter(|end| end[..] != [0])
         } else {
             Some([&key[..], &[0]].concat().into())

@@ -24,16 +24,16 @@ use crate::store::Store;
 
 use pb::range_request::{SortOrder, SortTarget};
 
-/// Leases that are looked at for one answer, and the time for it.
+/// Leases that are looked at for one response, and the time for it.
 const ASKED_MAX: usize = 500;
 const TIME_MAX: Duration = Duration::from_secs(2);
-/// Leases in one answer, those that end first.
+/// Leases in one response, those that end first.
 const SHOWN_MAX: usize = 50;
-/// Keys of a lease in one answer.
+/// Keys of a lease in one response.
 const KEYS_MAX: usize = 500;
-/// Bytes of an answer with the keys of a lease, or with a queue.
+/// Bytes of a response with the keys of a lease, or with a queue.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// Locks in one answer, and clients of each.
+/// Locks in one response, and clients of each.
 const LOCKS_MAX: usize = 50;
 const QUEUE_MAX: i64 = 50;
 /// A prefix with more keys is not sorted, because the server would read all of them.
@@ -224,7 +224,7 @@ async fn names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
         let name =
             |key: &Bytes| name_of(key, *id).or_else(|| has_lock_word(key).then(|| key.clone()));
         let found = keys.iter().filter_map(name).take(LOCKS_MAX + 1);
-        // A copy, so that the name does not keep the whole answer.
+        // A copy, so that the name does not keep the whole response.
         names.extend(found.map(|name| Bytes::copy_from_slice(&name)));
         asked += 1;
     }

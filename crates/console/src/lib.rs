@@ -5,9 +5,9 @@
 //!                                                            └──> view ──> kubernetes, tree             └──> backup
 //! ```
 //! Invariants:
-//! - Only the page that was opened with the printed address gets an answer.
+//! - Only the page that was opened with the printed address gets a response.
 //! - The console can do what the user's credentials allow, and it changes nothing without `may_write`.
-//! - Each answer is limited in size. It comes from the cluster, or for a compacted revision from the backup.
+//! - Each response is limited in size. It comes from the cluster, or for a compacted revision from the backup.
 
 mod access;
 mod backup;
@@ -83,10 +83,10 @@ pub enum ConsoleError {
     /// The place has no backup of the cluster.
     #[error("{0}")]
     Backup(String),
-    /// The operating system refuses something.
+    /// The port cannot be bound.
     #[error("cannot listen on {0}: {1}")]
     Listen(SocketAddr, io::Error),
-    /// The operating system refuses something else.
+    /// Another I/O error.
     #[error("{0}")]
     Begin(io::Error),
 }
@@ -128,7 +128,7 @@ async fn serve(
     tell(&access.unused());
     let (access, store, tell) = (Arc::new(access), Arc::new(store), Arc::new(tell));
     let shared = Shared { access, store, may_write: *may_write, tell };
-    // Without this, the end of an answer can wait 40 ms for an acknowledgement.
+    // Without this, the end of a response can wait 40 ms for an acknowledgement.
     let listener = listener.tap_io(|socket| _ = socket.set_nodelay(true));
     axum::serve(listener, router(shared)).await.map_err(ConsoleError::Begin)
 }

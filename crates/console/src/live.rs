@@ -1,4 +1,4 @@
-//! Changes of a prefix as they arrive: one line of JSON for each answer of the watch.
+//! Changes of a prefix as they arrive: one line of JSON for each response of the watch.
 
 use std::convert::Infallible;
 
@@ -30,7 +30,7 @@ pub(crate) struct Watched {
 #[derive(Debug, Default, Serialize)]
 struct Changes {
     events: Vec<Event>,
-    /// The revision up to which everything was told.
+    /// The revision up to which all events were sent.
     revision: i64,
     /// Why no more events come.
     end: Option<String>,
@@ -45,7 +45,7 @@ struct Event {
     bytes: usize,
 }
 
-/// Begins a watch. It ends when the page closes the answer.
+/// Starts a watch. It ends when the page closes the response stream.
 ///
 /// # Errors
 /// [`StoreError`].

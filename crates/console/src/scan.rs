@@ -10,7 +10,7 @@ use crate::error::StoreError;
 use crate::keys::{Key, prefix_end, prefix_start};
 use crate::store::Store;
 
-/// The number of keys is chosen so that a page has about so many bytes.
+/// The number of keys is chosen so that a page has about this many bytes.
 const PAGE_BYTES: usize = 2 << 20;
 /// A larger page is not decoded, but read again with fewer keys.
 const PAGE_BYTES_MAX: usize = 8 << 20;

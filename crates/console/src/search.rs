@@ -14,7 +14,7 @@ use crate::secret;
 use crate::store::Store;
 use crate::view::{is_secret, unzipped};
 
-/// Matches in one answer.
+/// Matches in one response.
 const MATCHES_MAX: usize = 100;
 /// Bytes of a value that are shown before and after a match.
 const AROUND_BYTES: usize = 40;
@@ -30,7 +30,7 @@ pub(crate) struct Search {
 #[derive(Debug, Serialize)]
 pub(crate) struct Found {
     matches: Vec<Match>,
-    /// The keys that were searched for this answer, and those after them.
+    /// The keys that were searched for this response, and those after them.
     searched: usize,
     left: i64,
     next: Option<Cursor>,

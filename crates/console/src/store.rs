@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::backup::Backup;
 use crate::error::{StoreError, is_lost};
 
-/// Time for an answer. etcd needs seconds to count many millions of keys.
+/// Time for a response. etcd needs seconds to count many millions of keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a new login can help.
@@ -116,7 +116,7 @@ impl Store {
         Ok(self.client.open(self.client.current()?).await?)
     }
 
-    /// Forgets a connection. A member that has not answered is not asked next. Otherwise the login is forgotten.
+    /// Drops a connection. With `try_next`, fails over to the next endpoint; otherwise discards the token.
     async fn drop_channel(&self, number: u64, try_next: bool) {
         let mut connection = self.connection.lock().await;
         if connection.number != number || connection.channel.take().is_none() {
@@ -201,7 +201,7 @@ impl Store {
         self.range_within(request, usize::MAX).await
     }
 
-    /// As [`Self::range`], for an answer of at most `bytes_max`.
+    /// As [`Self::range`], for a response of at most `bytes_max`.
     ///
     /// # Errors
     /// [`StoreError::TooLarge`] for a larger one.
@@ -233,7 +233,7 @@ impl Store {
         .await
     }
 
-    /// A key as of a revision; 0 is the newest. The answer of one member is enough, as in `etcdctl get --consistency=s`.
+    /// A key as of a revision; 0 is the newest. The response of one member is enough, as in `etcdctl get --consistency=s`.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -14,7 +14,7 @@ use crate::store::Store;
 const PREFIXES_MAX: usize = 100;
 /// Values that are read for each.
 const SAMPLES: i64 = 8;
-/// Folders with nearly all bytes, such as `/registry/`, that are replaced by their children.
+/// Directories with nearly all bytes, such as `/registry/`, that are replaced by their children.
 const SPLITS_MAX: usize = 4;
 
 #[derive(Debug, Deserialize)]

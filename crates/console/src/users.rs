@@ -10,7 +10,7 @@ use crate::error::StoreError;
 use crate::keys::Key;
 use crate::store::Store;
 
-/// Users, and roles, in one answer.
+/// Users, and roles, in one response.
 const NAMES_MAX: usize = 100;
 
 #[derive(Debug, Serialize)]

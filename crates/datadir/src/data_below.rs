@@ -1,6 +1,6 @@
-//! Refuses to create an empty store in a folder if one of its subfolders has data.
+//! Refuses to create an empty store in a directory if one of its subdirectories has data.
 //!
-//! Packages of etcd keep their data in a folder such as `/var/lib/etcd/default`. A server that is started on
+//! Packages of etcd keep their data in a directory such as `/var/lib/etcd/default`. A server that is started on
 //! `/var/lib/etcd` instead would begin with an empty store, and its clients would believe that all data is lost.
 
 use std::path::Path;
@@ -10,7 +10,7 @@ use etched_wal::disk::{Disk, OpenMode};
 use crate::error::StartError;
 use crate::paths::Paths;
 
-/// Refuses a data directory that has no member, if one of its folders has one. Folders that cannot be read do not count:
+/// Refuses a data directory that has no member, if one of its directories has one. Directories that cannot be read do not count:
 /// the root of a volume has `lost+found`.
 ///
 /// # Errors
@@ -19,7 +19,7 @@ pub fn refuse<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
     if disk.list(&Paths::below(data_dir, None).member).is_ok() {
         return Ok(());
     }
-    // If the directory is missing, it has no folders. The start reports all other errors when it makes its files.
+    // If the directory is missing, it has no directories. The start reports all other errors when it makes its files.
     let names = disk.list(data_dir).unwrap_or_default();
     let has_data = |dir: &Path| disk.open(&Paths::below(dir, None).store, OpenMode::Read).is_ok();
     match names.iter().map(|name| data_dir.join(name)).find(|dir| has_data(dir)) {
@@ -34,7 +34,7 @@ mod tests {
 
     use super::*;
 
-    /// A disk with a store in `/data/default`, and with these folders.
+    /// A disk with a store in `/data/default`, and with these directories.
     fn disk(folders: &[&str]) -> SimDisk {
         let disk = SimDisk::new();
         for folder in folders.iter().chain(&["/data/default/member/snap"]) {

@@ -10,7 +10,7 @@ use etched_cluster::version::ClusterIsNewer;
 use crate::import::ImportError;
 use crate::takeover::error::{TakeOverError, TwoLogs};
 
-/// What stands in the way of a start, each as one line for the operator.
+/// The errors that prevent a start. Each is displayed as one line for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The store's file.
@@ -46,7 +46,7 @@ pub enum StartError {
     /// The log's metadata.
     #[error("the write-ahead log in {} has metadata that does not decode: {reason}", dir.display())]
     BadMetadata {
-        /// The log's folder.
+        /// The log's directory.
         dir: PathBuf,
         /// What the decoder said.
         reason: prost::DecodeError,
@@ -54,7 +54,7 @@ pub enum StartError {
     /// A store without its log.
     #[error("the store holds data, but its write-ahead log in {} is gone: refusing to start without it. If the server has run with another --wal-dir, nothing is lost: give that flag again", dir.display())]
     LogMissing {
-        /// The log's folder.
+        /// The log's directory.
         dir: PathBuf,
     },
     /// A log in each of two places.
@@ -65,7 +65,7 @@ pub enum StartError {
         "a restore into this data directory has not ended: let it end, do it again, or remove {}", dir.display()
     )]
     RestoreUnfinished {
-        /// What there is of it.
+        /// The directory of the unfinished restore.
         dir: PathBuf,
     },
     /// A new store above an existing one.
@@ -76,21 +76,21 @@ pub enum StartError {
     DataBelow {
         /// The data directory.
         dir: PathBuf,
-        /// Its folder that has a store.
+        /// Its directory that has a store.
         found: PathBuf,
     },
-    /// A log whose beginning is gone, and no store that has it.
+    /// The log starts after the store's applied index, so entries are missing.
     #[error(
         "the write-ahead log in {} begins behind what the store has applied ({applied}): the store's file \
          was lost or replaced by an older one", dir.display()
     )]
     StoreBehindLog {
-        /// The log's folder.
+        /// The log's directory.
         dir: PathBuf,
         /// Index of the store.
         applied: u64,
     },
-    /// A data directory of etcd's that stays one.
+    /// A data directory of etcd cannot be converted, and is unchanged.
     #[error("cannot take over the etcd data directory {}: {reason}", dir.display())]
     TakeOver {
         /// The directory.
@@ -98,7 +98,7 @@ pub enum StartError {
         /// Why.
         reason: Box<TakeOverError>,
     },
-    /// A data directory that was etcd's and is ours, if the disk keeps it.
+    /// A data directory of etcd was converted, but the result could not be synced.
     #[error(
         "took the etcd data directory {} over, but cannot make that durable: {source}; a new start goes on with what \
          is on disk", dir.display()
@@ -109,15 +109,15 @@ pub enum StartError {
         /// What went wrong.
         source: io::Error,
     },
-    /// The cluster goes on without this member.
+    /// This member was removed from the cluster.
     #[error(
         "the member has been permanently removed from the cluster; data-dir used by this member must be removed"
     )]
     Removed,
-    /// A member without data finds no cluster to begin with; in etcd's words.
+    /// A member without data cannot bootstrap or join a cluster. The text is etcd's.
     #[error("{0}")]
     Bootstrap(String),
-    /// The cluster that knows the members of a new one has no place for this one.
+    /// The v3 discovery has failed.
     #[error("failed to join discovery cluster ({reason})")]
     Discovery {
         /// etcd's words.
@@ -157,7 +157,7 @@ pub enum StartError {
         /// This member.
         member: String,
     },
-    /// Memory cannot be locked, though it is to be.
+    /// `--memory-mlock` is set, but memory cannot be locked.
     #[error("mlock error: {reason}")]
     MemoryLock {
         /// What stands in the way.
@@ -168,7 +168,7 @@ pub enum StartError {
     Io {
         /// What was attempted.
         action: String,
-        /// The answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -194,7 +194,7 @@ impl From<Fatal> for StartError {
     }
 }
 
-/// Why there is no data directory.
+/// Why a restore has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The snapshot, or the store's file.
@@ -203,7 +203,7 @@ pub enum RestoreError {
     /// The log.
     #[error(transparent)]
     Wal(#[from] etched_wal::Error),
-    /// An empty file, or hardly more than that.
+    /// The file is too short to be a snapshot.
     #[error("{} is no snapshot: it has {length} bytes", path.display())]
     TooShort {
         /// The file.
@@ -220,7 +220,7 @@ pub enum RestoreError {
         /// The copy.
         path: PathBuf,
     },
-    /// A database without what every etcd makes.
+    /// The database lacks a required bucket.
     #[error("the snapshot has no bucket {name:?}: it is not etcd's")]
     NoBucket {
         /// What is missing.
@@ -231,27 +231,27 @@ pub enum RestoreError {
         "the snapshot's storage version is {version:?}; those of etcd 3.5 to 3.8 can be restored"
     )]
     Version {
-        /// As it stands there.
+        /// The version in the snapshot.
         version: String,
     },
-    /// All of it was read and kept, and then no member would start from it.
+    /// The snapshot was imported, but a member could not start from the result.
     #[error("no member starts from what the snapshot holds: {0}")]
     Unstartable(Box<StartError>),
-    /// Somebody else restores into the same folder.
+    /// Somebody else restores into the same directory.
     #[error("another restore into {} is at work", dir.display())]
     AtWork {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// A log where it cannot be made.
+    /// The WAL directory overlaps the directories that the restore creates.
     #[error(
         "the log cannot lie in {}: of the data directory's own folders only member/wal can be its place", dir.display()
     )]
     LogPlace {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// A revision that leaves too few above it.
+    /// The revision is too close to the maximum.
     #[error("the snapshot stands at revision {0}, which no store reaches")]
     TooHigh(i64),
     /// The operating system refused something.
@@ -261,7 +261,7 @@ pub enum RestoreError {
         action: &'static str,
         /// With this file.
         path: PathBuf,
-        /// The answer.
+        /// The underlying error.
         source: io::Error,
     },
 }

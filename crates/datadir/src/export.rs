@@ -49,7 +49,7 @@ const BATCH_BYTES: usize = 8 << 20;
 pub struct Export {
     /// A data directory of etched that no server uses.
     pub data_dir: PathBuf,
-    /// Folder of its log; None is `<data_dir>/member/wal`.
+    /// Directory of its log; None is `<data_dir>/member/wal`.
     pub wal_dir: Option<PathBuf>,
     /// The new data directory. It must be empty or missing.
     pub out_dir: PathBuf,
@@ -81,30 +81,30 @@ pub enum ExportError {
     /// The old or the new log.
     #[error(transparent)]
     Wal(#[from] etched_wal::Error),
-    /// The new folder.
+    /// The new directory.
     #[error(transparent)]
     Folder(#[from] RestoreError),
     /// etcd's database cannot be written.
     #[error("cannot write etcd's database: {0}")]
     Database(String),
-    /// The new folder is not empty.
+    /// The new directory is not empty.
     #[error("out-dir {} is not empty", dir.display())]
     NotEmpty {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// One of the folders contains the other.
+    /// One of the directories contains the other.
     #[error("{} and out-dir {} must lie beside each other", dir.display(), out_dir.display())]
     Overlap {
-        /// The old folder.
+        /// The old directory.
         dir: PathBuf,
-        /// The new folder.
+        /// The new directory.
         out_dir: PathBuf,
     },
     /// A store without its log.
     #[error("the write-ahead log in {} is missing", dir.display())]
     NoLog {
-        /// The expected folder.
+        /// The expected directory.
         dir: PathBuf,
     },
     /// There are two logs.
@@ -148,7 +148,7 @@ pub enum ExportError {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -164,7 +164,7 @@ pub(crate) fn failed(
 /// Makes a data directory for etcd. `progress` counts the bytes of its database.
 ///
 /// # Errors
-/// [`ExportError`]. Then nothing is left behind except an empty folder.
+/// [`ExportError`]. Then nothing is left behind except an empty directory.
 pub fn export(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, ExportError> {
     export_for(Release::OWN, plan, progress).map(|(made, _)| made)
 }
@@ -186,7 +186,7 @@ pub fn export_for(
     let ownership = Ownership::new(&Paths::below(&plan.data_dir, None), Some(&plan.out_dir))
         .map_err(failed("stat", &plan.data_dir))?;
     create_owned(&plan.out_dir, &ownership)?;
-    // Locked until the end. So an unfinished folder belongs to an export that was killed, or to this one.
+    // Locked until the end. So an unfinished directory belongs to an export that was killed, or to this one.
     let held = restore::lock_folder(&plan.out_dir)?;
     refuse_full(&plan.out_dir)?;
     let unfinished = Paths::inside(plan.out_dir.join(Restore::UNFINISHED), None);
@@ -207,7 +207,7 @@ pub fn export_for(
 /// Restores a snapshot for a new cluster of this release of etcd. The log is always in the data directory.
 ///
 /// # Errors
-/// [`ExportError`]. Then nothing is left behind except an empty folder.
+/// [`ExportError`]. Then nothing is left behind except an empty directory.
 pub fn restore_for(
     release: Release,
     plan: &Restore,
@@ -229,7 +229,7 @@ pub fn restore_for(
     made
 }
 
-/// Refuses source and target folders that contain each other: leftovers are removed from the target.
+/// Refuses source and target directories that contain each other: leftovers are removed from the target.
 fn refuse_overlap(plan: &Export) -> Result<(), ExportError> {
     let place = |dir: &Path| paths::resolved(dir).map_err(failed("open", dir));
     let out = place(&plan.out_dir)?;
@@ -251,7 +251,7 @@ fn create_owned(dir: &Path, ownership: &Ownership) -> Result<(), ExportError> {
     first_new.map_or(Ok(()), |new| ownership.apply(new).map_err(failed("chown", new)))
 }
 
-/// Refuses a folder with other contents than an unfinished export, and the `lost+found` of a new volume.
+/// Refuses a directory with other contents than an unfinished export, and the `lost+found` of a new volume.
 fn refuse_full(dir: &Path) -> Result<(), ExportError> {
     let names = match RealDisk.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -263,7 +263,7 @@ fn refuse_full(dir: &Path) -> Result<(), ExportError> {
     Err(ExportError::NotEmpty { dir: dir.to_owned() })
 }
 
-/// Gives the complete folder its final name.
+/// Gives the complete directory its final name.
 fn publish(unfinished: &Paths, out_dir: &Path) -> Result<(), ExportError> {
     let (from, to) = (&unfinished.member, Paths::below(out_dir, None).member);
     RealDisk.sync_dir(from).map_err(failed("sync", from))?;

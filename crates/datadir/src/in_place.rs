@@ -4,7 +4,7 @@
 //! member ──export──> member.restore
 //! member ──> member.leaving;  member.restore ──> member;  member.leaving ──> member.etched
 //! ```
-//! Not all file systems can exchange two folders at once. `member.leaving` appears only when the export is complete,
+//! Not all file systems can exchange two directories at once. `member.leaving` appears only when the export is complete,
 //! so the next run finishes these renames. A directory with links or mount points needs an [`Exchange`] instead.
 
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::release::Release;
 use crate::restore::{Restore, lock_folder};
 
 const LEAVING: &str = "member.leaving";
-/// The folder in the data directory that keeps the files of etched.
+/// The directory in the data directory that keeps the files of etched.
 const KEPT: &str = "member.etched";
 
 /// What has happened to the directory.

@@ -29,7 +29,7 @@ pub struct Offline {
 const RETRY: Duration = Duration::from_millis(50);
 
 impl Offline {
-    /// Computes the answer of HashKV at `revision` (0 is the last one) from the store's file at `file`. Reads all
+    /// Computes the response of HashKV at `revision` (0 is the last one) from the store's file at `file`. Reads all
     /// records twice: for the index, and for the hash.
     ///
     /// # Errors
@@ -103,7 +103,7 @@ pub fn store_file(data_dir: &Path) -> PathBuf {
     Paths::below(data_dir, None).store
 }
 
-/// Free bytes for another file in the folder of this one; `u64::MAX` if the file system reports no size.
+/// Free bytes for another file in the directory of this one; `u64::MAX` if the file system reports no size.
 ///
 /// # Errors
 /// The operating system's.

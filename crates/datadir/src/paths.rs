@@ -20,7 +20,7 @@ impl Paths {
         Self::inside(data_dir.join("member"), wal_dir)
     }
 
-    /// The same in another folder than `member`.
+    /// The same in another directory than `member`.
     pub fn inside(member: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let wal = wal_dir.unwrap_or_else(|| member.join("wal"));
         let store = member.join("snap").join(STORE_FILE);

@@ -41,10 +41,10 @@ use crate::import::{self, ImportError, Members};
 use crate::load::{LoadedStore, OpenStore, UNSERVED};
 use crate::paths::{Paths, resolved};
 
-/// The term of a restored member is so much higher than that of the snapshot, which covers the elections since then.
+/// The term of a restored member is this much higher than that of the snapshot, which covers the elections since then.
 /// Clients such as Patroni ignore a member whose term has fallen.
 const TERM_BUMP: u64 = 1000;
-/// No real cluster has a higher term, and raft must be able to count on.
+/// The snapshot's term is capped here, so that raft's term cannot overflow. No real cluster reaches it.
 const OLD_TERM_MAX: u64 = 1 << 48;
 
 /// A snapshot, and the new cluster that it is restored for.
@@ -56,7 +56,7 @@ pub struct Restore {
     pub skip_hash_check: bool,
     /// The new data directory. It must be empty or missing.
     pub data_dir: PathBuf,
-    /// Folder for the log, without a log in it; None is `<data_dir>/member/wal`. It may not be elsewhere in `member`.
+    /// Directory for the log, without a log in it; None is `<data_dir>/member/wal`. It may not be elsewhere in `member`.
     pub wal_dir: Option<PathBuf>,
     /// Name of the member that gets this directory; one of `members`.
     pub name: String,
@@ -70,17 +70,17 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// The folder in the data directory where the restore works until everything is complete.
+    /// The directory in the data directory where the restore works until everything is complete.
     pub const UNFINISHED: &str = "member.restore";
 
     fn paths(&self) -> Paths {
         Paths::below(&self.data_dir, self.wal_dir.clone())
     }
 
-    /// Checks `wal_dir`, and sets it to None if it names the default folder, by whatever path.
+    /// Checks `wal_dir`, and sets it to None if it names the default directory, by whatever path.
     ///
     /// # Errors
-    /// `wal_dir` is in a folder that the restore creates, or contains the data directory.
+    /// `wal_dir` is in a directory that the restore creates, or contains the data directory.
     pub fn with_checked_wal_dir(&self) -> Result<Self, RestoreError> {
         let Some(dir) = &self.wal_dir else { return Ok(self.clone()) };
         let data = resolved(&self.data_dir).map_err(io("open", &self.data_dir))?;
@@ -106,7 +106,7 @@ impl Restore {
 /// Restores a snapshot. Calls `progress` from time to time with the bytes that were read and the total.
 ///
 /// # Errors
-/// [`RestoreError`]. Then nothing is left behind except an empty folder.
+/// [`RestoreError`]. Then nothing is left behind except an empty directory.
 pub fn restore(plan: &Restore, progress: &mut dyn FnMut(u64, u64)) -> Result<(), RestoreError> {
     let plan = &plan.with_checked_wal_dir()?;
     let file = File::open(&plan.snapshot).map_err(io("open", &plan.snapshot))?;
@@ -139,19 +139,19 @@ pub fn restore_contents(
     let log = etched_wal::Options::default();
     let place = RestoreDisk { disk: RealDisk, open_store: &Storage::open, log };
     RealDisk.create_dir(&plan.data_dir).map_err(io("mkdir", &plan.data_dir))?;
-    // Locked until the end. So an unfinished folder belongs to a restore that was killed, or to this one.
+    // Locked until the end. So an unfinished directory belongs to a restore that was killed, or to this one.
     let held = lock_folder(&plan.data_dir)?;
     let restored = place.restore(plan, contents, progress);
     drop(held);
     restored
 }
 
-/// Locks a folder. The lock ends with the returned file, even if the process is killed.
+/// Locks a directory. The lock ends with the returned file, even if the process is killed.
 pub fn lock_folder(dir: &Path) -> Result<File, RestoreError> {
     let folder = File::open(dir).map_err(io("open", dir))?;
     match folder.try_lock() {
         Ok(()) => Ok(folder),
-        // NFS cannot lock folders. There the lock of the store's file has to suffice.
+        // NFS cannot lock directories. There the lock of the store's file has to suffice.
         Err(TryLockError::Error(error)) if Errno::from_io_error(&error) == Some(Errno::BADF) => {
             Ok(folder)
         }
@@ -175,7 +175,7 @@ pub fn refuse_unfinished<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), Start
     // Checked first, so that the error names the data directory if that is not readable.
     is_there(data_dir)?;
     let dir = data_dir.join(Restore::UNFINISHED);
-    // If there is a complete member too, the unfinished folder is only a leftover.
+    // If there is a complete member too, the unfinished directory is only a leftover.
     if is_there(&dir)? && !is_there(&Paths::below(data_dir, None).member)? {
         return Err(StartError::RestoreUnfinished { dir });
     }
@@ -219,7 +219,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         self.begin(plan, &unfinished)?;
         let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
             self.publish(plan, &unfinished, &members_of(plan), term, || Ok(()))?;
-            // Open until now: where folders cannot be locked, this is how another restore notices this one.
+            // Open until now: where directories cannot be locked, this is how another restore notices this one.
             drop(store);
             Ok(())
         });
@@ -227,14 +227,14 @@ impl<D: Disk> RestoreDisk<'_, D> {
             // The first error is the one to report.
             let _ = self.disk.remove_dir(&unfinished.member);
             if was_unfinished {
-                // Without this folder, a start would make an empty cluster.
+                // Without this directory, a start would make an empty cluster.
                 let _ = self.disk.create_dir(&unfinished.member);
             }
         }
         made
     }
 
-    /// Creates the folder for the unfinished restore, and removes that of a restore that was killed.
+    /// Creates the directory for the unfinished restore, and removes that of a restore that was killed.
     pub fn begin(&self, plan: &Restore, unfinished: &Paths) -> Result<(), RestoreError> {
         let Self { disk, open_store, .. } = self;
         let (member, dir) = (plan.paths().member, &unfinished.member);
@@ -244,7 +244,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         }
         if is_there(disk, dir).map_err(io("open", dir))? {
             let options = Options { create: false, ..Options::default() };
-            // Needed where folders cannot be locked. After any other error the folder is not in use.
+            // Needed where directories cannot be locked. After any other error the directory is not in use.
             if let Err(error @ etched_storage::Error::InUse { .. }) =
                 open_store(&unfinished.store, options)
             {
@@ -293,7 +293,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         Ok((storage, term))
     }
 
-    /// Creates the log, calls `last`, and then gives the folder its final name.
+    /// Creates the log, calls `last`, and then gives the directory its final name.
     pub fn publish(
         &self,
         plan: &Restore,
@@ -304,7 +304,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
     ) -> Result<(), RestoreError> {
         let (disk, from, to) = (&self.disk, &unfinished.member, plan.paths().member);
         let log_dir = &unfinished.wal;
-        // If the folder exists, it may be a volume. After an error, only the log in it may be removed.
+        // If the directory exists, it may be a volume. After an error, only the log in it may be removed.
         let has_log_dir = is_there(disk, log_dir).map_err(io("open", log_dir))?;
         let wal = self.create_log(plan, log_dir, members)?;
         let mut named = write_log(wal, members, old_term)

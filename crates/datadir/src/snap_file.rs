@@ -52,7 +52,7 @@ pub(crate) fn decode(file: Bytes) -> Option<raftpb::Snapshot> {
     raftpb::Snapshot::decode(data).ok()
 }
 
-/// Writes the file for the index of `view`, and syncs it, but not its folder. A log from index 0 needs none.
+/// Writes the file for the index of `view`, and syncs it, but not its directory. A log from index 0 needs none.
 ///
 /// # Errors
 /// The store cannot be read, or the file cannot be written.

@@ -176,7 +176,7 @@ impl Members {
 struct Registration<S> {
     keys: RegistryKeys,
     service: S,
-    /// Failed requests since the last answer.
+    /// Failed requests since the last response.
     retries: u32,
 }
 

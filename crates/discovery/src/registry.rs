@@ -47,7 +47,7 @@ impl Registry {
         Ok(Self { client: Client::new(&access)?, request_timeout, token: None })
     }
 
-    /// Tries one endpoint after the other, until one gives an answer that does not depend on the endpoint.
+    /// Tries one endpoint after the other, until one gives a response that does not depend on the endpoint.
     async fn ask<A>(
         &mut self,
         ask: impl AsyncFn(Channel) -> Result<Response<A>, Status>,

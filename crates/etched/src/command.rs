@@ -59,10 +59,10 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// What is to be done.
+/// The action that the arguments select.
 #[derive(Debug)]
 pub enum Plan {
-    /// Print and end well.
+    /// Print a text, and exit with code 0.
     Print {
         /// To stdout.
         out: String,
@@ -71,7 +71,7 @@ pub enum Plan {
     },
     /// Say what is wrong with an argument and how the command is called; exit code 2.
     Usage(ArgumentError),
-    /// End with this exit code; the reason stands in the log.
+    /// Exit with this code. The reason has been logged.
     Refuse(u8),
     /// Start a server.
     Start {

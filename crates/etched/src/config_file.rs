@@ -44,7 +44,7 @@ pub enum ConfigFileError {
         /// What it holds.
         found: String,
     },
-    /// `feature-gates` names what there is not.
+    /// `feature-gates` is invalid.
     Gates(ValueError),
     /// `initial-cluster-state` is neither `new` nor `existing`.
     ClusterState(String),
@@ -202,7 +202,7 @@ fn value_of(flag: &Flag, key: &str, node: &Node) -> Result<Option<Value>, Config
         Kind::Choice(words) => match text(key, node)? {
             "" => return Ok(None),
             word if words.contains(&word) => Value::Text(word.to_owned()),
-            // The only choice that a file can make.
+            // `initial-cluster-state` is the only flag of this kind that a config file can set.
             word => return Err(ConfigFileError::ClusterState(word.to_owned())),
         },
         Kind::Bool => match node {

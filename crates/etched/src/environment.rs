@@ -68,7 +68,7 @@ impl fmt::Display for EnvironmentError {
 
 impl std::error::Error for EnvironmentError {}
 
-/// The process's environment; a variable that is not UTF-8 is read as far as it is.
+/// The environment of this process. Invalid UTF-8 is replaced.
 pub fn of_process() -> Environment {
     let text = |value: std::ffi::OsString| value.to_string_lossy().into_owned();
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()

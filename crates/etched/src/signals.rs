@@ -9,10 +9,10 @@ use tracing::warn;
 /// Linux's number, which `signal_hook` does not name.
 const SIGPWR: i32 = 30;
 
-/// Go passes over these when nobody asked for them. The system would end the process.
+/// Go's runtime ignores these signals by default. Without a handler, they would terminate the process.
 const IGNORED: [i32; 8] = [SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGIO, SIGPWR, SIGXCPU, SIGXFSZ];
 
-/// Has this process live through them.
+/// Installs handlers that ignore these signals.
 pub(crate) fn ignore() {
     let noted = Arc::new(AtomicBool::new(false));
     for signal in IGNORED {

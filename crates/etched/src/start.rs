@@ -49,7 +49,7 @@ pub fn start(mut settings: Settings) -> ExitCode {
     }
 }
 
-/// Whether a log is there, and not just a place for it, as a volume is.
+/// Whether the directory contains a WAL file. An empty directory, such as a new volume, does not count.
 pub(crate) fn has_log(dir: &Path) -> bool {
     let is_part = |entry: std::io::Result<std::fs::DirEntry>| {
         entry

@@ -35,7 +35,7 @@ pub(crate) fn report(settings: &Settings, values: &Values, initialized: bool) {
     info!(fields = fields.text, "starting an etcd server");
 }
 
-/// Fields as they stand in a JSON object, without its brackets: tracing takes 32 in one event.
+/// The fields, encoded as a JSON object without its braces, because a tracing event has at most 32 fields.
 #[derive(Default)]
 struct Fields {
     text: String,
@@ -174,7 +174,7 @@ impl Fields {
                 "discovery-cacert",
             ],
         );
-        // A password may stand behind it.
+        // The value may be `user:password`.
         let user = values.text("discovery-user").split(':').next();
         self.add("discovery-user", user.unwrap_or_default());
         self.flags(values, ["downgrade-check-time", "max-learners"]);
@@ -182,7 +182,7 @@ impl Fields {
         self.add("v2-deprecation", "write-only");
     }
 
-    /// What etcd does not say.
+    /// Adds the flags that etcd does not log.
     fn others(&mut self, values: &Values) {
         for flag in flags::all() {
             let is_setting = !matches!(flag.group, Group::General | Group::Ignored);

@@ -19,7 +19,7 @@ pub(crate) fn has_reader() -> bool {
         && is_for_people(&variable("TERM"), &variable("CI"))
 }
 
-/// When nobody said: text for a person at a terminal, JSON for everything else.
+/// The default log format: text on an interactive terminal, and JSON otherwise.
 pub(crate) fn default_format() -> Format {
     if has_reader() { Format::Console } else { Format::Json }
 }
@@ -34,8 +34,7 @@ pub(crate) fn print_out(text: &str) {
     let _ = stdout().write_all(text.as_bytes());
 }
 
-/// `TERM` is `dumb`, or not there, where a program reads; `CI` is set where tests run. `NO_COLOR` has no say: there are no
-/// colours.
+/// Whether `TERM` and `CI` indicate an interactive session. `NO_COLOR` is ignored, because the log has no colours.
 fn is_for_people(term: &str, ci: &str) -> bool {
     !matches!(term, "" | "dumb") && matches!(ci, "" | "0" | "false")
 }

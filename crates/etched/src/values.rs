@@ -42,10 +42,10 @@ pub enum Allowed {
     Only(BTreeSet<String>),
 }
 
-/// Who said it.
+/// Where the value of a flag comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueOrigin {
-    /// Nobody: the default.
+    /// The flag was not set.
     Default,
     /// An argument or an environment variable.
     Given,
@@ -101,7 +101,7 @@ impl Values {
         self.entries[position(name)].2
     }
 
-    /// Whether somebody set the flag, be it to its default.
+    /// Whether the flag was set explicitly, even if to its default.
     pub fn is_set(&self, name: &str) -> bool {
         self.source(name) != ValueOrigin::Default
     }

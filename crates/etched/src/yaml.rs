@@ -31,7 +31,7 @@ pub(crate) enum Node {
 const DEPTH_MAX: usize = 32;
 const NODES_MAX: usize = 10_000;
 
-/// Go writes numbers of other sizes with an exponent, and takes those for no integers.
+/// Go prints numbers outside this range with an exponent, and then does not accept them as integers.
 const WITHOUT_EXPONENT: Range<f64> = 1e-6..1e21;
 
 impl Node {
@@ -40,7 +40,7 @@ impl Node {
     /// # Errors
     /// A sentence with the place of what is no YAML.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
-        // A file that was put together from several has marks in the middle, too. etcd passes over what follows one.
+        // A concatenated file can have byte order marks in the middle too. etcd ignores what follows one.
         let text = utf8(text)?.replace("\n\u{feff}", "\n");
         let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
         let mut reader = Reader { parser, anchors: HashMap::new(), nodes: 0 };
@@ -50,7 +50,7 @@ impl Node {
                 Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
                 event => {
                     let node = reader.node(event, 0)?;
-                    // What cannot follow is found with the document's end.
+                    // Reading the end of the document reports trailing syntax errors.
                     reader.next()?;
                     return Ok(node);
                 }

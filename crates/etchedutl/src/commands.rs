@@ -196,7 +196,7 @@ fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>),
     while !command.subcommands.is_empty() {
         let Some(place) = first_word(&rest) else { break };
         let Some(next) = named(command, &rest[place]) else {
-            // Like etcdutl, only the tool itself minds a word that is no command.
+            // As in etcdutl, an unknown command is an error only at the top level.
             if !path.is_empty() {
                 break;
             }

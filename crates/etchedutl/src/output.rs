@@ -30,7 +30,7 @@ impl Format {
             "json" => Ok(Self::Json),
             "fields" => Ok(Self::Fields),
             "table" => Ok(Self::Table),
-            // etcdutl has it for nothing that it prints, and says so only then.
+            // etcdutl knows this format, but none of its commands supports it.
             "protobuf" => {
                 Err(Failure::Format("protobuf not supported as output format".to_owned()))
             }

@@ -39,7 +39,7 @@ pub(crate) fn with_progress_bar<T>(work: impl FnOnce(&Arc<Progress>) -> T) -> T 
     })
 }
 
-/// A terminal that is gone is nothing to stop for.
+/// Writes to stderr, and ignores errors.
 fn draw(text: &str) {
     let _ = stderr().write_all(text.as_bytes());
 }

@@ -172,7 +172,7 @@ pub(crate) fn plan(
     })
 }
 
-/// Whether the folder is empty. The files of a restore that was killed do not count, and neither does the folder that a
+/// Whether the directory is empty. The files of a restore that was killed do not count, and neither does the directory that a
 /// file system has at the root of a volume.
 fn is_empty(folder: &Path) -> bool {
     let counts_not = |entry: std::io::Result<std::fs::DirEntry>| {

@@ -27,7 +27,7 @@ pub(crate) const WRITE_OUT: Flag = Flag {
     default: "simple",
     help: "set the output format (fields, json, protobuf, simple, table)",
 };
-/// Every command takes it, as in etcdutl. It has no effect, because no command here waits for a lock.
+/// Every command accepts this flag, as in etcdutl. Only `hashkv` and `defrag` use it.
 pub(crate) const TIMEOUT: Flag = Flag {
     name: "timeout",
     short: None,

@@ -16,7 +16,7 @@ use crate::registry::{Registry, Settings};
 
 /// The connection of a longer request is closed.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// So is that of a client that is silent for this time.
+/// The connection of a client that is idle for this long is closed.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const HEADERS_MAX: usize = 32;
 
@@ -48,7 +48,7 @@ fn exchange(mut connection: TcpStream, registry: &Registry) -> io::Result<()> {
         }
         bytes.extend_from_slice(&piece[..read]);
     };
-    // No failpoint can end the process before the answer is written.
+    // No failpoint can end the process before the response is written.
     let mut settings = registry.lock();
     let (status, body) = answer(&request, &mut settings);
     let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n");
@@ -75,7 +75,7 @@ fn parse(bytes: &[u8]) -> io::Result<Option<Request>> {
     }))
 }
 
-/// The status and the body of the answer.
+/// The status and the body of the response.
 fn answer(request: &Request, settings: &mut Settings) -> (&'static str, String) {
     let Request { method, name, body } = request;
     let changed = |result: Result<(), Error>| match result {
@@ -103,7 +103,7 @@ mod tests {
     use crate::Failpoint;
     use crate::terms::Action;
 
-    /// The status code and the body of the answer to a request.
+    /// The status code and the body of the response to a request.
     fn ask(registry: &Registry, method: &str, path: &str, body: &str) -> (u16, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

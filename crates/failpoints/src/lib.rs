@@ -86,7 +86,7 @@ pub fn hit_without_sleeping(failpoint: Failpoint) -> Option<Duration> {
 }
 
 fn act(failpoint: Failpoint) -> Option<Duration> {
-    // The lock stays held until the process has ended. So a request that sets a failpoint gets its whole answer first.
+    // The lock stays held until the process has ended. So a request that sets a failpoint gets its whole response first.
     let mut settings = REGISTRY.lock();
     match settings.next_action(failpoint)? {
         Action::Off => {}

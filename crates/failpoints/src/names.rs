@@ -42,7 +42,7 @@ failpoints! {
     RaftBeforeApplySnap = "raftBeforeApplySnap",
     /// The store of a received snapshot is about to replace the old store.
     ApplyBeforeOpenSnapshot = "applyBeforeOpenSnapshot",
-    /// The store of a received snapshot has replaced the old store. The folder is not synced.
+    /// The store of a received snapshot has replaced the old store. The directory is not synced.
     RaftAfterApplySnap = "raftAfterApplySnap",
     /// A received snapshot is installed, and the files of other snapshots are removed.
     RaftAfterWalRelease = "raftAfterWALRelease",

@@ -19,7 +19,7 @@ pub(crate) enum Action {
 
 #[derive(Debug)]
 enum Condition {
-    /// It holds so many more times.
+    /// It holds this many more times.
     Count(u64),
     Percent(f64),
 }

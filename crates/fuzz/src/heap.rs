@@ -9,9 +9,9 @@ use std::cell::Cell;
 /// What a thread has allocated so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Allocated {
-    /// Calls to the allocator that ask for memory; growing a piece is one more.
+    /// The number of allocations, including reallocations.
     pub times: u64,
-    /// What they asked for together.
+    /// The total of the requested bytes.
     pub bytes: u64,
 }
 
@@ -50,8 +50,7 @@ fn give_back(bytes: usize) {
     LIVE.set(LIVE.get() - bytes as i64);
 }
 
-/// The system's allocator, with a count. Its cells are made with the thread and need no end, so that counting
-/// does not allocate.
+/// The system allocator with counters. The thread locals are const and have no destructors, so counting does not allocate.
 struct Counting;
 
 #[global_allocator]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Writes the first inputs and the words into `folder`, and returns libFuzzer's arguments. Inputs that reach new code stay
-/// in this folder, so the next run continues with them.
+/// in this directory, so the next run continues with them.
 pub(crate) fn prepare(
     folder: &Path,
     inputs: &[Vec<u8>],
@@ -61,7 +61,7 @@ pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
     }
     thread_local!(static CHECK: Cell<*mut ()> = const { Cell::new(std::ptr::null_mut()) });
     extern "C" fn callback(data: *const u8, length: usize) -> c_int {
-        // SAFETY: libFuzzer calls this on the thread of `run` while that runs, with so many bytes at a real address.
+        // SAFETY: libFuzzer calls this on the thread of `run` while that runs, and `data` points to `length` valid bytes.
         unsafe {
             let check = &mut *CHECK.get().cast::<&mut dyn FnMut(&[u8])>();
             check(std::slice::from_raw_parts(data, length));

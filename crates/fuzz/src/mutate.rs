@@ -7,7 +7,7 @@ const CHANGES_MAX: usize = 6;
 /// Longest piece that is inserted, removed or copied at once, mostly.
 const PIECE_MAX: usize = 64;
 
-/// Numbers at the edges of what lengths and counts are held in.
+/// Boundary values of the integer types that hold lengths and counts.
 const EDGES: [u64; 16] = [
     0,
     1,
@@ -111,7 +111,7 @@ fn copy_within(input: &mut Vec<u8>, rng: &mut Rng) {
     insert(input, &copied, rng);
 }
 
-/// One piece many times over: nesting and long lists come of it.
+/// Repeats a random range, which produces deep nesting and long lists.
 fn repeat(input: &mut Vec<u8>, rng: &mut Rng) {
     let piece = piece(input, rng);
     let at = piece.end;
@@ -128,7 +128,7 @@ fn splice(input: &mut Vec<u8>, other: usize, pool: &[Vec<u8>], rng: &mut Rng) {
     input.extend_from_slice(&other[place(other, rng)..]);
 }
 
-/// Another digit for one that is there.
+/// Replaces a random ASCII digit, or flips a bit if there is none.
 fn digit(input: &mut [u8], rng: &mut Rng) {
     let digits: Vec<usize> = (0..input.len()).filter(|at| input[*at].is_ascii_digit()).collect();
     if digits.is_empty() {
@@ -138,7 +138,7 @@ fn digit(input: &mut [u8], rng: &mut Rng) {
     }
 }
 
-/// A number that is nearly right as a length, in one of the forms that numbers have.
+/// A boundary value, a random number or one near `length`, in a random encoding.
 fn number(length: usize, rng: &mut Rng) -> Vec<u8> {
     let value = match rng.below(4) {
         0 => (length as u64).wrapping_add(rng.below(5) as u64).wrapping_sub(2),

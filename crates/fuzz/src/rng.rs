@@ -55,12 +55,12 @@ impl Rng {
         self.below_u64(100) < percent
     }
 
-    /// True in one of so many cases.
+    /// True with a probability of one in `cases`.
     pub fn one_in(&mut self, cases: usize) -> bool {
         self.below(cases) == 0
     }
 
-    /// So many random bytes, which cannot be compressed.
+    /// Returns `count` random bytes, which cannot be compressed.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
         std::iter::repeat_with(|| self.next_u64() as u8).take(count).collect()
     }

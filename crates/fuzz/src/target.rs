@@ -14,7 +14,7 @@ use crate::{heap, libfuzzer};
 
 /// How many mutated inputs a target gets, unless `ETCHED_FUZZ_SECONDS` gives it a time.
 const INPUTS: usize = 2000;
-/// One input must be through in this time. No input takes a hundredth of it; machines that do other things too do.
+/// The timeout for one input. It is over a hundred times the usual time, to allow for a loaded machine.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(30);
 /// Inputs that are kept for mutation, beside seeds and corpus. With more, one is replaced.
 const POOL_MAX: usize = 512;
@@ -55,7 +55,7 @@ impl Target {
         self
     }
 
-    /// Pieces that mean something to the decoder.
+    /// Adds tokens that are meaningful to the decoder.
     #[must_use]
     pub fn words<B: AsRef<[u8]>>(mut self, words: &[B]) -> Self {
         self.words.extend(words.iter().map(|word| word.as_ref().to_vec()));
@@ -69,8 +69,8 @@ impl Target {
         self
     }
 
-    /// What the check may hold at once beside what it held before: `base` bytes, and `factor` for each byte of
-    /// the input; 64 KiB and 64 unless said.
+    /// Limits the peak memory of one check to `base` bytes plus `factor` for each byte of the input. The defaults are 64
+    /// KiB and 64.
     #[must_use]
     pub fn memory(mut self, base: u64, factor: u64) -> Self {
         self.memory = (base, factor);
@@ -84,8 +84,8 @@ impl Target {
         self
     }
 
-    /// Runs `check` with seeds, corpus and what is made of them. `check` answers with what
-    /// became of the input, see [`outcome`] and [`shape`].
+    /// Runs `check` with the seeds, the corpus and their mutations. `check` returns a hash of the outcome; see [`outcome`]
+    /// and [`shape`].
     ///
     /// # Panics
     /// When the check does, or holds too much memory; the input is kept. The process ends when an input takes too
@@ -97,7 +97,7 @@ impl Target {
         pool.push(Vec::new());
         let watch = Watch::new(self.name);
         let guard = watch.start();
-        // What is made once, when it is asked for first, is no input's fault.
+        // Warm up, so that lazy initialisation does not count against the memory limit of an input.
         check(&pool[0]);
         for input in &pool {
             self.one(input, &mut check, &watch);
@@ -156,7 +156,7 @@ impl Target {
     }
 }
 
-/// What became of an input, by a text about it: letters count, numbers and what the text quotes do not.
+/// Hashes a message that describes an outcome. Only the letters before the first quote count.
 pub fn outcome(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     let plain = text.chars().take_while(|letter| !matches!(letter, '"' | '\'' | '`'));
@@ -166,7 +166,7 @@ pub fn outcome(text: &str) -> u64 {
     hasher.finish()
 }
 
-/// What became of an input, by numbers that tell it from others: only their sizes count.
+/// Hashes numbers that describe an outcome. Only their orders of magnitude count.
 pub fn shape(numbers: &[usize]) -> u64 {
     let mut hasher = DefaultHasher::new();
     numbers.iter().for_each(|number| number.checked_ilog2().hash(&mut hasher));
@@ -178,11 +178,11 @@ fn time() -> Option<Duration> {
     given.map(Duration::from_secs)
 }
 
-/// Writes an input that failed where it is found again; says where.
+/// Saves a failing input, and returns its path.
 fn keep(name: &str, input: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     input.hash(&mut hasher);
-    // Crates lie two folders below the workspace; tests run in their crate's folder.
+    // Crates lie two directories below the workspace; tests run in their crate's directory.
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
     let folder = target.join("fuzz").join(name);
     let path = folder.join(format!("{:016x}", hasher.finish()));
@@ -193,7 +193,7 @@ fn keep(name: &str, input: &[u8]) -> String {
     }
 }
 
-/// Ends the process when one input takes too long: a loop without end would hold up everything for nothing.
+/// Aborts the process when one input exceeds its timeout.
 #[derive(Debug, Clone)]
 struct Watch {
     name: &'static str,
@@ -246,7 +246,7 @@ impl Watch {
     }
 }
 
-/// Ends the watching.
+/// Stops the watchdog thread when it is dropped.
 struct WatchEnd(Watch, Option<std::thread::JoinHandle<()>>);
 
 impl Drop for WatchEnd {

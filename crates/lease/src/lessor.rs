@@ -23,13 +23,14 @@ const SPREAD_FROM: usize = 1000;
 /// leases.
 const SPREAD_PER_SECOND: usize = SPREAD_FROM * 3 / 4;
 
-/// A member that has not run for so many nanoseconds was paused.
+/// A member that has not run for this many nanoseconds counts as paused.
 const PAUSE_MIN: u64 = NANOS_PER_SECOND;
 
-/// A pass over expired leases stops when they have so many keys, because other writes wait while these are deleted.
+/// A pass over expired leases stops when they have this many keys, because other writes wait while these are deleted.
 const KEYS_PER_PASS: usize = 1000;
 
-/// It still takes the leases that expired so many nanoseconds ago. Otherwise a slow disk would make them ever later.
+/// Even then, a pass takes the leases that expired at least this many nanoseconds ago. Otherwise, on a slow disk,
+/// revocations would fall further and further behind.
 const PUT_OFF_MAX: u64 = NANOS_PER_SECOND;
 
 /// With such late leases, a pass stops at this number of keys.
@@ -70,7 +71,7 @@ pub enum RenewError {
     #[error("lease not found")]
     LeaseNotFound,
     /// The lease has expired and waits for its revoke. The caller must not answer yet, because the revoke may still
-    /// fail. It waits for the revoke (then the answer is "not found") or for a new leader (then it asks that one).
+    /// fail. It waits for the revoke (then the response is "not found") or for a new leader (then it asks that one).
     #[error("lease has expired and waits for its revoke")]
     Expired,
 }
@@ -103,7 +104,7 @@ pub struct Renewed {
     pub clear_checkpoint: bool,
 }
 
-/// The answer to a client about a lease.
+/// The response to a client about a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimeToLive {
     /// The granted TTL in seconds.
@@ -139,7 +140,7 @@ struct Lease {
     /// is no second one until it is applied. So if a checkpoint of 0 is applied first, the one above 0 still follows in
     /// the log and sets the TTL again.
     checkpointing: bool,
-    /// Seconds of pauses that it has got back since its last renewal, each rounded up.
+    /// Seconds of pauses for which the lease was extended since its last renewal. Each pause is rounded up.
     given_back: u16,
     keys: Chain,
 }
@@ -297,7 +298,7 @@ impl Lessor {
 
     /// Restarts the TTL of lease `id`.
     ///
-    /// The next leader would use an old checkpoint, so it must be cleared before the client gets the answer. This is
+    /// The next leader would use an old checkpoint, so it must be cleared before the client gets the response. This is
     /// done without the feature gate too; there, etcd renews the lease only by the TTL of the checkpoint.
     ///
     /// # Errors
@@ -315,7 +316,7 @@ impl Lessor {
         lease.given_back = 0;
         let ttl = lease.ttl;
         let clear_checkpoint = lease.remaining_ttl > 0 || lease.checkpointing;
-        // Renewed at once, even if the answer must wait: the lease must not expire during that time.
+        // Renewed at once, even if the response must wait: the lease must not expire during that time.
         self.expire_at(id, after_seconds(now, ttl));
         Ok(Renewed { ttl, clear_checkpoint })
     }
@@ -479,7 +480,7 @@ impl Lessor {
         self.attached.lease_of(key).unwrap_or(NO_LEASE)
     }
 
-    /// The answer to a client about lease `id`; None if there is no such lease.
+    /// The response to a client about lease `id`; None if there is no such lease.
     pub fn time_to_live(&self, id: i64, now: Duration, with_keys: bool) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
         let remaining = self

@@ -15,7 +15,7 @@
 //! Invariants:
 //! - a key is attached to at most one lease, and that lease exists;
 //! - a lease is in the expiry queue exactly once while this lessor is primary, else never;
-//! - no iteration over a hash table reaches a caller, so equal logs give equal answers.
+//! - no iteration over a hash table reaches a caller, so equal logs give equal responses.
 //!
 //! It reads no clock (`now` is an argument: time since some fixed start, from a clock that does not jump), writes no
 //! disk, deletes no keys from the store and picks no ids.

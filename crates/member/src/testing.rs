@@ -122,7 +122,7 @@ pub fn with_member<D: Disk, T>(
     result
 }
 
-/// Proposes a request that can only be refused for lack of space. Returns the revision of the answer, or None if the
+/// Proposes a request that can only be refused for lack of space. Returns the revision of the response, or None if the
 /// member has ended or has no space.
 pub async fn propose(shared: &MemberState, field: Field, message: &impl Message) -> Option<i64> {
     let outcome = shared.propose(NoCredentials, field, &message.encode_to_vec()).await.ok()?;

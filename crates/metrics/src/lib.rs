@@ -34,17 +34,17 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escapi
 
 const SUCCESS: [&str; 2] = ["false", "true"];
 
-/// What request times are taken of.
+/// The kinds of requests whose duration is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimedRequest {
     Range,
     ReadonlyTxn,
-    /// From its proposal to its answer.
+    /// From its proposal to its response.
     Proposal(Field),
 }
 
 impl TimedRequest {
-    /// How many there are.
+    /// The number of kinds.
     const COUNT: usize = 2 + Field::NAMES.len();
 
     fn place(self) -> usize {
@@ -64,7 +64,7 @@ impl TimedRequest {
     }
 }
 
-/// Client versions whose counters are kept at hand: those of clients that name none, and of etcd's own.
+/// Client versions whose counters are cached: `unknown`, and the version of etcd's own client.
 const USUAL_VERSIONS: [&str; 2] = ["unknown", API_VERSION];
 /// Client versions that are counted by name; more than there will ever be releases in use at once.
 const CLIENT_VERSIONS_MAX: usize = 200;
@@ -80,11 +80,11 @@ pub struct Metrics {
     pub sent_bytes: IntCounter,
     /// Requests by kind and the client's version.
     client_requests: IntCounterVec,
-    /// Some of them, unary ones before streams: looking a label up costs more than counting.
+    /// Cached counters of the common versions, indexed by `is_stream`. A label lookup costs more than the increment.
     usual_requests: [[OnceLock<IntCounter>; USUAL_VERSIONS.len()]; 2],
     /// Versions that have a label value of their own.
     client_versions: Mutex<HashSet<String>>,
-    /// Proposals that ended without an answer.
+    /// Proposals that ended without a response.
     pub proposals_failed: IntCounter,
     /// Leaders seen.
     pub leader_changes: IntCounter,
@@ -105,7 +105,7 @@ pub struct Metrics {
     pub store_check_completed: Gauge,
     /// Time of applying an entry, by operation.
     apply: HistogramVec,
-    /// Some of them, failures before successes: looking a label up costs more than counting.
+    /// Cached histograms of the common operations, indexed by success. A label lookup costs more than the observation.
     usual_apply: [[Histogram; 2]; Operation::USUAL.len()],
     /// Applies slower than `--warning-apply-duration`.
     pub slow_apply: IntCounter,
@@ -117,7 +117,7 @@ pub struct Metrics {
     pub compaction_total: Histogram,
     /// Time that apply stands still for a compaction of the index, in milliseconds.
     pub index_pause: Histogram,
-    /// Times of preparing answers of watches.
+    /// Times of preparing responses of watches.
     pub watch_control: Histogram,
     pub watch_progress: Histogram,
     pub watch_events: Histogram,
@@ -131,7 +131,7 @@ pub struct Metrics {
     pub learner_promote_successes: IntCounter,
     /// By the reason.
     pub learner_promote_failures: IntCounterVec,
-    /// Scrapes: under way, and done with this one's status.
+    /// Scrapes in flight, and completed scrapes by HTTP status.
     scrapes_in_flight: Gauge,
     scrapes: IntCounterVec,
     /// Time of a range; failures before successes.
@@ -540,7 +540,7 @@ impl Metrics {
         }
     }
 
-    /// A call comes from a client of `version`; what clients can choose must not grow without end.
+    /// Counts a call from a client of `version`. Clients choose that string, so the number of label values is bounded.
     pub fn client_request(&self, is_stream: bool, version: &str) {
         let kind = usize::from(is_stream);
         match USUAL_VERSIONS.iter().position(|usual| *usual == version) {
@@ -555,7 +555,7 @@ impl Metrics {
         self.client_requests.with_label_values(&[["unary", "stream"][kind], version])
     }
 
-    /// The label value for a version: itself while there are few.
+    /// The label value for `version`: the version itself, or `other` if it is too long or there are too many.
     fn bounded<'a>(&self, version: &'a str) -> &'a str {
         let mut versions = self.client_versions.lock();
         let known = versions.contains(version)
@@ -565,7 +565,7 @@ impl Metrics {
         if known { version } else { "other" }
     }
 
-    /// A request was answered, or a proposal of this member was.
+    /// Records the duration of a read or of a proposal of this member.
     pub fn requested(&self, what: TimedRequest, success: bool, took: Duration) {
         let success = usize::from(success);
         let name = what.name();
@@ -574,7 +574,7 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    /// A stream of `api` ended because the client could not be heard (`receive`) or reached (`send`).
+    /// Counts a stream of `api` that ended with a connection error. `kind` is `receive` or `send`.
     pub fn stream_failed(&self, kind: &str, api: &str) {
         self.stream_failures.with_label_values(&[kind, api]).inc();
     }
@@ -596,7 +596,7 @@ impl Metrics {
         self.alarms.with_label_values(&[format!("{member_id:x}").as_str(), kind]).add(change);
     }
 
-    /// Tells of a feature gate.
+    /// Sets the gauge of a feature gate.
     pub fn feature_gate(&self, name: &str, is_beta: bool, enabled: bool) {
         let stage = if is_beta { "BETA" } else { "ALPHA" };
         self.feature_gates.with_label_values(&[name, stage]).set(f64::from(enabled));
@@ -610,7 +610,7 @@ impl Metrics {
         self.cluster_version.with_label_values(&[now]).set(1.0);
     }
 
-    /// The text of all of these.
+    /// Renders all metrics in the Prometheus text format.
     pub fn render(&self, values: &GaugeValues, totals: &CounterValues) -> Vec<u8> {
         self.states.set(values);
         self.scrapes_in_flight.inc();
@@ -629,7 +629,7 @@ impl Metrics {
     }
 }
 
-/// What stays as it is: who this is, and what happens only between members.
+/// Registers the gauges whose values never change, such as the member id and the server version.
 fn describe(r: &Registry, member_id: u64) {
     let id = format!("{member_id:x}");
     label_gauge(

@@ -5,14 +5,14 @@ use etched_apply::raft_request::{AuthRequest, Request};
 /// The kind of an applied request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// The one at this place of [`Self::USUAL`].
+    /// An index into [`Self::USUAL`].
     Usual(usize),
     /// One that is rare.
     Named(&'static str),
 }
 
 impl Operation {
-    /// Those whose histograms are kept at hand.
+    /// The operations whose histograms are cached.
     pub(super) const USUAL: [&'static str; 11] = [
         "Put",
         "DeleteRange",
@@ -41,7 +41,7 @@ impl Operation {
             Request::ClusterMemberAttrSet(_) => 9,
             Request::DowngradeInfoSet(_) => 10,
             Request::Auth(request) => {
-                // etcd has no name for a look at the status.
+                // etcd has no label for AuthStatus.
                 let is_status = matches!(**request, AuthRequest::AuthStatus(_));
                 return Self::Named(if is_status { "unknown" } else { request.name() });
             }

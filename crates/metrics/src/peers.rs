@@ -6,7 +6,7 @@ use etched_transport::metrics::{
     Histogram, Metrics, PeerMetrics, ROUND_TRIP_BUCKETS, SNAPSHOT_BUCKETS, Snapshots,
 };
 
-/// Who sent a snapshot that was refused before that was known.
+/// The label for a snapshot that was rejected before its sender was known.
 const UNKNOWN: &str = "UNKNOWN_SNAPSHOT_SENDER";
 
 fn network<'t>(text: &'t mut String, name: &str, kind: &str, help: &str) -> Family<'t> {

@@ -25,12 +25,12 @@ pub(super) fn register(registry: &Registry) {
     }
 }
 
-/// A snapshot is on the disk: from its first byte on, this took so long.
+/// Records the time from the first byte of a snapshot until it was on disk.
 pub fn saved(took: Duration) {
     SAVE.observe(took.as_secs_f64());
 }
 
-/// The last commit of its store was synced.
+/// Records the duration of the final, synced commit of a received snapshot.
 pub fn synced(took: Duration) {
     SYNC.observe(took.as_secs_f64());
 }

@@ -321,7 +321,7 @@ impl Copying<'_> {
         let alarms = session.alarms().await?;
         self.target.forget_leases();
         self.learn_leases(session).await?;
-        // So a key whose lease ended before these answers is deleted in the copy as well.
+        // So a key whose lease ended before these responses is deleted in the copy as well.
         self.reach(session, watch).await?;
         for id in self.target.unknown() {
             // The keys of an expired lease may exist for another moment. In the copy they must end with the lease, too.

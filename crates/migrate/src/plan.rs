@@ -65,7 +65,7 @@ pub enum CopyError {
     /// The directory has an unfinished copy of another cluster.
     #[error("{} has an unfinished copy of cluster {found:x}, but the source is cluster {source_is:x}: remove it, or choose another data directory", dir.display())]
     OtherCluster {
-        /// The folder of that copy.
+        /// The directory of that copy.
         dir: std::path::PathBuf,
         /// The cluster that it is a copy of.
         found: u64,

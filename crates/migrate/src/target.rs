@@ -1,6 +1,6 @@
-//! The data directory that a copy makes. It grows in a separate folder until it is complete.
+//! The data directory that a copy makes. It grows in a separate directory until it is complete.
 //!
-//! The folder has the name of an unfinished restore, so etched does not start on it. The row `copyOf` marks a store
+//! The directory has the name of an unfinished restore, so etched does not start on it. The row `copyOf` marks a store
 //! that a later copy can continue. The copy replaces a store without that row.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,7 @@ fn auth_state(
 pub(super) struct Target {
     plan: Restore,
     unfinished: Paths,
-    /// Locks the folder.
+    /// Locks the directory.
     _held: File,
     storage: Option<Arc<Storage>>,
     last: Revision,
@@ -158,7 +158,7 @@ impl Target {
         self.storage = None;
     }
 
-    /// The folder of the copy until it is complete.
+    /// The directory of the copy until it is complete.
     pub(super) fn folder(&self) -> PathBuf {
         self.unfinished.member.clone()
     }

@@ -1,4 +1,4 @@
-//! Measures the answer to a transaction without running it.
+//! Measures the response to a transaction without running it.
 //!
 //! Only the branch that would run counts, and a key that it has deleted or replaced counts no more. Values that the
 //! transaction puts are left out, so the result is never too high.

@@ -68,7 +68,7 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// [`Error::TooManyOperations`], [`Error::EmptyKey`], those of each operation, [`Error::KeyNotFound`] for an empty
 /// operation, [`Error::DuplicateKey`]. One error is not etcd's: [`Error::KeyNotFound`] for a put that keeps the value
 /// or lease of a key deleted before it in the same transaction. etcd would crash on it (see [`Error::KeptKeyDeleted`]).
-/// An etcd whose store lacks the key gives the same answer.
+/// An etcd whose store lacks the key gives the same response.
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     form(request, max_ops)?;
     branch(&request.success)?;
@@ -87,7 +87,7 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// Whether a read-only transaction asks for no linearizable read: it has ranges, and each is serializable.
 ///
 /// A comparison cannot ask for that. etcd takes a transaction without operations for serializable, so that "do I still hold
-/// the lock?" can get a stale answer there.
+/// the lock?" can get a stale response there.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let has_ranges = !request.success.is_empty() || !request.failure.is_empty();
     has_ranges && all_ranges(request, |range| range.serializable)

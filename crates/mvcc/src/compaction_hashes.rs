@@ -1,6 +1,6 @@
 //! The hashes of the newest compactions, for HashKV.
 
-/// So many hashes are kept.
+/// This many hashes are kept.
 const KEPT_MAX: usize = 10;
 
 /// A hash over the records up to one revision.

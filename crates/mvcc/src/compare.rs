@@ -19,7 +19,7 @@ use crate::shared::{Core, Snapshot};
 
 /// Number of records that are read together. A compare that is false reads no further batch.
 const BATCH: usize = limit(256, 2);
-/// From so many bytes of records on, a second thread saves much more time than its start takes.
+/// With at least this many bytes of records, a second thread saves much more time than it takes to start.
 const TWO_THREADS_BYTES_MIN: usize = limit(4 << 20, 64);
 
 /// How many threads may read the records of a compare.

@@ -93,7 +93,7 @@ impl Record {
 
 impl<'r> RawRecord<'r> {
     /// Reads the record, and checks that a store can have it at `revision`. The index uses most of these fields instead
-    /// of the record. For example, it computes the length of an answer from them.
+    /// of the record. For example, it computes the length of a response from them.
     pub(crate) fn checked(self, revision: Revision) -> Result<Kv<'r>, RecordsError> {
         let Revision { main, sub } = revision;
         let wrong = |what: &str| Err(RecordsError(format!("record {main}/{sub} {what}")));

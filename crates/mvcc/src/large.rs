@@ -5,7 +5,7 @@
 //! index ──measure──> bytes, count, more                       (no record is read)
 //! index ──plan──> places of a window ──by revision──> memory table, storage ──copy──> blocks in key order
 //! ```
-//! Storage is ordered by revision, an answer by key. If keys were written in about their order, the records of a small
+//! Storage is ordered by revision, a response by key. If keys were written in about their order, the records of a small
 //! window lie together. If not, each window reads most of the pages again, so a few large windows are cheaper. A window
 //! says which case it is, and its reader decides.
 //!
@@ -32,28 +32,28 @@ use crate::shared::{Core, resolve};
 
 /// Bytes of a block.
 const BLOCK: usize = limit(256 << 10, 7);
-/// A window with `keys_only` and leases ends after so many bytes, because the look-up of its leases needs memory too.
+/// A window with `keys_only` and leases ends after this many bytes, because the lookup of its leases needs memory too.
 const LEASED_WINDOW_MAX: usize = limit(1 << 20, 40);
 /// Number of records that are looked up together.
 const BATCH: usize = limit(32 << 10, 3);
-/// A window is scattered if its reader would pass more than so many other records for each record that it needs.
+/// A window is scattered if its reader would skip more than this many records for each record that it needs.
 const WASTE_MAX: i64 = 4;
 /// Tag of `RangeResponse.kvs`.
 const KVS: u8 = 2 << 3 | 2;
 
-/// The kind of answer for a range, see [`Reader::answer`](crate::Reader::answer).
+/// The kind of response for a range, see [`Reader::answer`](crate::Reader::answer).
 #[derive(Debug)]
 pub enum RangeAnswer {
-    /// The whole answer.
+    /// The whole response.
     Reply(RangeReply),
-    /// An answer that has to be read window by window.
+    /// A response that has to be read window by window.
     Large(LargeRange),
-    /// A large answer that is not in key order. [`Reader::range`](crate::Reader::range) has to make it, and needs twice
+    /// A large response that is not in key order. [`Reader::range`](crate::Reader::range) has to make it, and needs twice
     /// its size in memory.
     LargeUnordered,
 }
 
-/// An answer in key order that is read window by window.
+/// A response in key order that is read window by window.
 #[derive(Debug)]
 pub struct LargeRange {
     core: Arc<Core>,
@@ -78,7 +78,7 @@ pub struct Window {
     next: Bytes,
 }
 
-/// A record's place in the answer.
+/// A record's place in the response.
 #[derive(Clone, Copy)]
 #[repr(Rust, packed(4))]
 pub(crate) struct RecordSlot {
@@ -124,7 +124,7 @@ impl LargeRange {
         Ok(())
     }
 
-    /// The answer without its keys. The server sets `header`.
+    /// The response without its keys. The server sets `header`.
     pub fn head(&self) -> RangeReply {
         let RangeSize { more, count, .. } = self.measure;
         RangeReply { more, count: count as i64, ..RangeReply::default() }
@@ -140,8 +140,8 @@ impl LargeRange {
         self.left == 0
     }
 
-    /// From now on, a compaction above the answer's revision ends the answer with [`Error::Compacted`]. Before this
-    /// call, such a compaction waits for the answer.
+    /// From now on, a compaction above the response's revision ends the response with [`Error::Compacted`]. Before this
+    /// call, such a compaction waits for the response.
     pub fn unpin(&mut self) {
         self.pin = None;
         if let Some(live) = self.live.take() {
@@ -149,7 +149,7 @@ impl LargeRange {
         }
     }
 
-    /// If a compaction waits for this answer, continues on a frozen copy of the store, so that both can end. Storage
+    /// If a compaction waits for this response, continues on a frozen copy of the store, so that both can end. Storage
     /// cannot reuse the space of that copy until [`LargeRange::unpin`].
     pub fn release_compaction(&mut self) {
         let is_pinned = self.pin.is_some() && self.live.is_none();
@@ -260,10 +260,10 @@ impl LargeRange {
     }
 }
 
-/// Writes bytes to a place of an answer.
+/// Writes bytes to a place of a response.
 type Put<'a> = dyn FnMut(usize, &[u8]) + 'a;
 
-/// Copies the records to their places in the answer, each as a field `kvs`. Reads them in the order of their revisions.
+/// Copies the records to their places in the response, each as a field `kvs`. Reads them in the order of their revisions.
 pub(crate) fn copy_records(core: &Core, places: &[RecordSlot], put: &mut Put) -> Result<(), Error> {
     places.chunks(BATCH).try_for_each(|batch| {
         let revisions: Vec<Revision> = batch.iter().map(RecordSlot::revision).collect();

@@ -25,12 +25,12 @@ use crate::shared::Core;
 /// Most keys that are selected under the lock. For more keys, the tree is cloned.
 const PAGE_MAX: usize = limit(1024, 3);
 
-/// The keys of an answer, before their records are read.
+/// The keys of a response, before their records are read.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     /// In key order.
     entries: Vec<Entry>,
-    /// For requests with `keys_only`: the encoded answers for `entries` without their leases, and the end of each one.
+    /// For requests with `keys_only`: the encoded responses for `entries` without their leases, and the end of each one.
     encoded: (BytesMut, Vec<usize>),
     /// See [`Selection::lens`].
     lens: Option<Vec<u32>>,
@@ -80,7 +80,7 @@ pub(crate) fn is_small(tree: &Tree, request: &RangeRequest, revision: i64, curre
 /// Number of keys to look at: one more than the limit, or None for all of them.
 ///
 /// A sort or a filter needs all keys. But a sort target without a sort order does not count as a sort here, as in etcd.
-/// Such an answer is sorted in the end, but has only the first keys in key order.
+/// Such a response is sorted in the end, but has only the first keys in key order.
 fn fetch_limit(request: &RangeRequest) -> Option<usize> {
     let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0)?;
     let all = !is_default_order(request) || has_revision_filters(request);
@@ -120,13 +120,13 @@ pub(crate) fn passes(request: &RangeRequest, entry: Entry) -> bool {
         && inside(entry.created(), request.min_create_revision, request.max_create_revision)
 }
 
-/// The size of an answer, before any of its records is read.
+/// The size of a response, before any of its records is read.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RangeSize {
-    /// Keys in the answer.
+    /// Keys in the response.
     pub(crate) keys: usize,
-    /// Bytes of the fields `kvs`. If the answer is not in key order, this is an upper bound. So it is with `keys_only`,
-    /// where a key with a lease counts with its whole record, because that has to be read.
+    /// Bytes of the `kvs` fields. This is an upper bound if the response is not in key order. It is also one with
+    /// `keys_only`, where a key with a lease counts with its whole record, because that record has to be read.
     pub(crate) bytes: usize,
     /// Whether one of the first `keys` keys has a lease.
     pub(crate) has_leases: bool,
@@ -136,7 +136,7 @@ pub(crate) struct RangeSize {
     cut_short: bool,
 }
 
-/// Measures an answer that is not only a count.
+/// Measures a response that is not only a count.
 pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> RangeSize {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let by_value = request.sort_target == SortTarget::Value as i32;
@@ -177,13 +177,13 @@ impl RangeSize {
     }
 }
 
-/// Whether the answer has the first matching keys of the range, in key order.
+/// Whether the response has the first matching keys of the range, in key order.
 pub(crate) fn is_key_order(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Key as i32 && order(request) != Some(true)
 }
 
-/// Bytes of the records that the answer needs, if the keys for which `is_gone` is true do not exist. So many `new_keys`
-/// may take places within the limit.
+/// Bytes of the records that the response needs, leaving out the keys for which `is_gone` is true. `new_keys` is the
+/// number of newly put keys, which may use up part of the limit.
 pub(crate) fn needed_bytes(
     tree: &Tree,
     request: &RangeRequest,
@@ -207,7 +207,7 @@ pub(crate) fn needed_bytes(
     places.take(cut(request).saturating_sub(new_keys)).map(|at| lens[at]).sum()
 }
 
-/// Bytes of the answer for one key, without the tag and length of its field. With `keys_only`, the lease is left out.
+/// Bytes of the response for one key, without the tag and length of its field. With `keys_only`, the lease is left out.
 pub(crate) fn kv_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize {
     let tail = if needs_no_values(request) { 0 } else { entry.tail() as usize };
     key_only(key, entry).encoded_len() + tail
@@ -219,7 +219,7 @@ fn read_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize {
     kv_len(request, key, entry) + if is_read_for_lease { entry.tail() as usize } else { 0 }
 }
 
-/// The answer for a key in a request with `keys_only`, without its lease.
+/// The response for a key in a request with `keys_only`, without its lease.
 pub(crate) fn key_only(key: &[u8], entry: Entry) -> Kv<'_> {
     Kv {
         key,
@@ -230,7 +230,7 @@ pub(crate) fn key_only(key: &[u8], entry: Entry) -> Kv<'_> {
     }
 }
 
-/// Whether the answer comes from the index, except for its leases.
+/// Whether the response comes from the index, except for its leases.
 pub(crate) fn needs_no_values(request: &RangeRequest) -> bool {
     request.keys_only && request.sort_target != SortTarget::Value as i32
 }
@@ -254,7 +254,7 @@ impl Selection {
         }
     }
 
-    /// Bytes of each record of `entries`. Only known for a part of a stream, and not if the answer comes from the index
+    /// Bytes of each record of `entries`. Only known for a part of a stream, and not if the response comes from the index
     /// alone.
     pub(crate) fn lens(&self) -> &[u32] {
         self.lens.as_deref().unwrap_or_default()
@@ -273,7 +273,7 @@ impl Selection {
         self.count
     }
 
-    /// The revisions of the records that the answer needs, in the order that [`Selection::answer`] expects.
+    /// The revisions of the records that the response needs, in the order that [`Selection::answer`] expects.
     pub(crate) fn revisions(&self, request: &RangeRequest) -> Vec<Revision> {
         match order(request) {
             // All records are needed, because their values decide which keys stay.
@@ -284,7 +284,7 @@ impl Selection {
         }
     }
 
-    /// Makes the answer from the records of [`Selection::revisions`]. Not for a request that [`needs_no_values`].
+    /// Makes the response from the records of [`Selection::revisions`]. Not for a request that [`needs_no_values`].
     pub(crate) fn answer(
         self,
         request: &RangeRequest,
@@ -298,7 +298,7 @@ impl Selection {
         Ok(self.reply(request, kvs))
     }
 
-    /// Makes the answer to a request that [`needs_no_values`].
+    /// Makes the response to a request that [`needs_no_values`].
     fn answer_keys(mut self, core: &Core, request: &RangeRequest) -> Result<RangeReply, Error> {
         let places = self.places(request);
         let mut leases =
@@ -325,7 +325,7 @@ impl Selection {
         RangeReply { header: None, kvs, more: self.len() > expected, count: self.count as i64 }
     }
 
-    /// The indexes of `entries` in the order of the answer, up to the limit. Not for a sort by value.
+    /// The indexes of `entries` in the order of the response, up to the limit. Not for a sort by value.
     fn places(&self, request: &RangeRequest) -> Vec<usize> {
         let mut places: Vec<usize> = (0..self.entries.len()).collect();
         let sort_by = |places: &mut Vec<usize>, field: fn(Entry) -> i64, descending: bool| {
@@ -348,7 +348,7 @@ impl Selection {
     }
 }
 
-/// None if the answer is not sorted, otherwise whether the order is descending. A target other than the key without an
+/// None if the response is not sorted, otherwise whether the order is descending. A target other than the key without an
 /// order sorts in ascending order. An unknown order does not sort.
 fn order(request: &RangeRequest) -> Option<bool> {
     match SortOrder::try_from(request.sort_order) {
@@ -394,7 +394,7 @@ fn without_value(bytes: &Bytes) -> Result<Bytes, Error> {
 }
 
 impl Core {
-    /// Reads the records of a selection and makes the answer. A pin, or the writer itself, keeps these records.
+    /// Reads the records of a selection and makes the response. A pin, or the writer itself, keeps these records.
     pub(crate) fn answer(
         &self,
         request: &RangeRequest,

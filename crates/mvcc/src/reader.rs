@@ -63,7 +63,7 @@ impl Reader {
         Ok((self.core.answer(request, selection)?, current))
     }
 
-    /// As [`Reader::range`], but returns None if the answer is not quick, or if its records have more than `bytes_max`
+    /// As [`Reader::range`], but returns None if the response is not quick, or if its records have more than `bytes_max`
     /// bytes.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ impl Reader {
         Ok((shared.tree.clone(), revision, current, self.core.pins.pin(revision)))
     }
 
-    /// As [`Reader::range`] for answers up to about `bytes_max` bytes. A larger answer can be read window by window if
+    /// As [`Reader::range`] for responses up to about `bytes_max` bytes. A larger response can be read window by window if
     /// it is in key order. Also returns the current revision.
     ///
     /// # Errors
@@ -131,7 +131,7 @@ impl Reader {
         Ok((answer, current))
     }
 
-    /// The number of keys in a range, and the bytes that its answer has or reads. Both are 0 for an answer without keys.
+    /// The number of keys in a range, and the bytes that its response has or reads. Both are 0 for a response without keys.
     /// Reads no record.
     ///
     /// # Errors
@@ -167,7 +167,7 @@ impl Reader {
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
     }
 
-    /// As [`Reader::txn_read_only`], but returns None if the answer is not quick, or if it needs more than `bytes_max`
+    /// As [`Reader::txn_read_only`], but returns None if the response is not quick, or if it needs more than `bytes_max`
     /// bytes of records.
     ///
     /// # Errors
@@ -184,7 +184,7 @@ impl Reader {
         Ok(Some((txn::read_only(&self.core, &snapshot, request)?, snapshot.current)))
     }
 
-    /// Bytes of the stored records that the answer to a transaction would need if it ran now. Only compares read records.
+    /// Bytes of the stored records that the response to a transaction would need if it ran now. Only compares read records.
     ///
     /// # Errors
     /// [`Error::Records`].
@@ -298,9 +298,9 @@ impl Reader {
         Ok(self.core.scan(Revision::start_of(from), until, visit)?)
     }
 
-    /// The newest revision up to this one at which an etcd can be compacted without damage. A compaction of etcd at a
-    /// revision drops a key that this revision deletes and puts again. If there is none among the last
-    /// [`RECREATED_MAX`] revisions, returns `revision` itself, because history must not grow for ever.
+    /// The newest revision up to `revision` at which etcd can safely compact. If a revision deletes a key and puts it
+    /// again, etcd's compaction at that revision loses the key. If none of the last [`RECREATED_MAX`] revisions is
+    /// safe, returns `revision` itself, because the history must not grow forever.
     ///
     /// # Errors
     /// Those of [`Reader::events`].

@@ -78,7 +78,7 @@ pub trait Records: Send + Sync {
     /// [`RecordsError`] when the medium fails or a checksum does not match.
     fn get(&self, revision: Revision) -> Result<Option<Record>, RecordsError>;
 
-    /// Looks up many records at once; adds one answer for each revision, in their order.
+    /// Looks up many records at once; adds one response for each revision, in their order.
     ///
     /// Range requests use this. An implementation should override it if each look-up has a fixed cost, such as opening
     /// a snapshot.
@@ -99,7 +99,7 @@ pub trait Records: Send + Sync {
     /// Looks up `revisions`, which are in ascending order. Calls `visit` with the index and the bytes of each record
     /// that exists, in the same order.
     ///
-    /// Large answers use this. An implementation should override it if it reads neighbouring records faster than single
+    /// Large responses use this. An implementation should override it if it reads neighbouring records faster than single
     /// ones.
     ///
     /// # Errors

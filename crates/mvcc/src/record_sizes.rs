@@ -6,7 +6,7 @@ use crate::range::key_only;
 use crate::record::Revision;
 use crate::shared::Core;
 
-/// Storage is asked for at most so many records at a time.
+/// At most this many records are read from storage at a time.
 const BATCH: usize = crate::limit(4096, 2);
 
 /// A record without its bytes.

@@ -135,7 +135,8 @@ impl Core {
         Ok(unwrap_all(found))
     }
 
-    /// The records of revisions from the index. A pin, or the writer itself, keeps them.
+    /// Reads the records of revisions from the index. The caller holds a pin or is the writer, so they cannot be
+    /// pruned.
     pub(crate) fn fetch(&self, revisions: &[Revision]) -> Result<Vec<Record>, Error> {
         let mut found = Vec::with_capacity(revisions.len());
         for batch in revisions.chunks(BATCH) {

@@ -18,7 +18,7 @@ use crate::shared::{Core, resolve};
 
 /// Most keys of the first chunk.
 pub const FIRST_CHUNK_KEYS: i64 = 10;
-/// A chunk that gets too large ends at a multiple of so many keys.
+/// A chunk that gets too large ends at a multiple of this many keys.
 const BATCH: usize = limit(64, 2);
 /// A chunk has at most this size and one more record, even if the requested size is larger.
 const CHUNK_BYTES_MAX: usize = 64 << 20;

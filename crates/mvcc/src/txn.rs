@@ -4,7 +4,7 @@
 //! request ──compares──> Branch ──checks──> prefetch ──> run (under the lock, memory only) ──> Part ──> reply
 //!           state before the txn           kept values   index and memory table change        records fetched
 //! ```
-//! While the branch runs, it notes revisions only. The records for the answer are read afterwards, because a record
+//! While the branch runs, it notes revisions only. The records for the response are read afterwards, because a record
 //! never changes. A put that keeps a value or a lease needs the old record while it runs, so those records are read
 //! before.
 
@@ -23,7 +23,7 @@ use crate::range::{self, Selection};
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
 
-/// A transaction that visits more keys is not small: each one may be a wait for the disk.
+/// A transaction that visits more keys is not small, because each key may need a disk read.
 const SMALL_KEYS_MAX: usize = crate::limit(16, 4);
 
 /// The operations that run, after all compares, also those of nested transactions.
@@ -43,7 +43,7 @@ pub(crate) enum Op<'a> {
     Empty,
 }
 
-/// The answer to an operation, before its records are read. `revision` is that of its header.
+/// The response to an operation, before its records are read. `revision` is that of its header.
 #[derive(Debug)]
 pub(crate) enum OpResult<'a> {
     Range { request: &'a RangeRequest, keys: PendingRange, revision: i64 },

@@ -1,4 +1,4 @@
-//! Gathers what a connection writes in one turn into few large writes.
+//! Coalesces the writes of a connection during one turn (one poll of its task) into a few large writes.
 //!
 //! ```text
 //! HTTP/2 ── a write for each frame ──> BufferedSocket (keeps up to KEPT_BYTES_MAX) ──> kernel
@@ -6,10 +6,10 @@
 //! ```
 //! The HTTP library flushes after each frame of data. On a connection with many streams, that is a system call and a
 //! packet for each stream. Here a flush waits for the end of the turn in which the connection's task runs. Nothing is
-//! held back across turns, so no answer waits for another one.
+//! held back across turns, so no response waits for another one.
 //!
-//! Invariants: bytes leave in the order in which they were written; a turn ends with nothing kept unless the kernel
-//! takes no more, and then the task is woken when it does. A quiet connection holds no buffer.
+//! Invariants: bytes leave in the order in which they were written. The buffer is empty at the end of a turn, unless
+//! the socket would block; the task is then woken when the socket is writable. An idle connection holds no buffer.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -22,9 +22,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Most bytes that are kept during a turn. With more, they are written before the end of the turn.
 const KEPT_BYTES_MAX: usize = 64 << 10;
-/// Most bytes that are read in one turn. After that, the connection's streams can take their data. So little data waits
-/// in the HTTP library, where a small frame needs much more memory than its bytes. And other connections wait for only
-/// about a hundred requests of this one.
+/// The most bytes that are read in one turn, before the connection's streams get to consume them. This keeps the queues
+/// of the HTTP library short, where a small frame costs far more memory than its length. It also means that other
+/// connections wait for only about a hundred requests of this one.
 const READ_BYTES_MAX: usize = 32 << 10;
 /// See [`BufferedSocket::shorten_reads`]. The library then has a buffer of the next power of two.
 const SHORT_READ_BYTES: usize = 30 << 10;
@@ -63,7 +63,7 @@ impl<S> BufferedSocket<S> {
         visit(&self.0.borrow().stream);
     }
 
-    /// The same socket.
+    /// Returns another handle to the same socket.
     pub fn handle(&self) -> Self {
         Self(Rc::clone(&self.0))
     }

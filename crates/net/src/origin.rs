@@ -1,4 +1,4 @@
-//! Where a call comes from: its caller, and since when it waits.
+//! The context of a call: who made it, and when it began to wait.
 //!
 //! The caller is the user while authentication is enabled, and otherwise the connection.
 
@@ -38,7 +38,7 @@ impl Origin {
     }
 }
 
-/// Finds the origins of the calls of one connection.
+/// Identifies the caller of each call on one connection.
 #[derive(Debug)]
 pub struct Origins {
     connection: CallerId,

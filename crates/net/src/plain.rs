@@ -1,4 +1,4 @@
-//! Queries and text answers of plain HTTP, as Go's library has them.
+//! Queries and text responses of plain HTTP, as Go's library has them.
 
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
@@ -13,7 +13,7 @@ pub fn values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item =
     })
 }
 
-/// A plain text answer as Go's helper makes it.
+/// A plain text response as Go's helper makes it.
 pub fn text(status: StatusCode, body: impl Into<bytes::Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::text(body));
     *response.status_mut() = status;

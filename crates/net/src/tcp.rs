@@ -18,7 +18,7 @@ const BACKLOG: u32 = 4096;
 /// Idle time before the first probe of a connection, and between two probes, as in etcd.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Takes a port that somebody else can listen on while this socket exists.
+/// Reserves a free port: binds a socket without listening, so that another socket can still listen on the port.
 ///
 /// # Errors
 /// The system's reason.
@@ -64,14 +64,14 @@ pub fn bind(name: &str, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     Ok(listener)
 }
 
-/// If there are no descriptors left, other connections must end first. To try again at once would only waste processor
-/// time.
+/// Logs a failed accept and backs off. If no descriptors are left, other connections must end first, so an immediate
+/// retry would only waste CPU time.
 pub async fn pause_after(error: &io::Error) {
     tracing::warn!(error = %error, "failed to accept a connection");
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
 
-/// Lets the kernel notice when the other side is gone without closing the connection.
+/// Enables TCP keepalive, so that the kernel notices a peer that is gone without closing the connection.
 pub fn probe(stream: &TcpStream) -> Result<(), Errno> {
     set_tcp_keepidle(stream, PROBE_INTERVAL)?;
     set_tcp_keepintvl(stream, PROBE_INTERVAL)?;

@@ -3,9 +3,9 @@
 //! ```text
 //! socket ──(first byte, where plain and TLS share an address)──> first message ──turn──> handshake ──> names
 //! ```
-//! A handshake costs more than most requests, and the client is unknown before it. So the handshakes are limited, see
-//! [`HANDSHAKE_TIMEOUT`], [`SILENT_MAX`], [`FIRST_MESSAGE_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client gets its turn
-//! only when its whole first message has arrived. So clients that only connect do not block others.
+//! A handshake costs more than most requests, and the client is not yet authenticated. So handshakes are limited, see
+//! [`HANDSHAKE_TIMEOUT`], [`SILENT_MAX`], [`FIRST_MESSAGE_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client gets a permit
+//! only when its whole ClientHello has arrived, so clients that connect and send nothing do not block others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,19 +27,19 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use crate::reverse_dns::{AddressChecks, Confirmation};
 
-/// How long the handshake of a client may take, including its wait for a turn, as in etcd. On an address that also
-/// accepts connections without TLS, the client has the same time for its first byte.
+/// The timeout of a handshake, as in etcd. It includes the wait for a permit. On an address that also accepts
+/// connections without TLS, the client has the same time for its first byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most handshakes at the same time, for clients and for members each. Further ones wait for their turn. They cost only
-/// their socket and their first message, and are dropped at the timeout.
+/// The most concurrent handshakes, for clients and for members each. Further connections wait for a permit. They cost
+/// only their socket and their ClientHello, and are dropped at the timeout.
 const HANDSHAKES_MAX: usize = 1024;
-/// Most connections that wait for their first message or for a turn, for clients and for members each. With one more,
-/// the connection that has waited longest is dropped. A real client sends its first message at once.
+/// The most connections that wait for their ClientHello or for a permit, for clients and for members each. Beyond that,
+/// the oldest one is dropped. A real client sends its ClientHello at once.
 const SILENT_MAX: usize = 8192;
 /// Most bytes of a first message. A client that sends more is dropped. The largest real ones have two thousand bytes:
 /// they contain keys that resist quantum computers.
 const FIRST_MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// The answer to an HTTP/1 request without TLS. It is Go's answer, so that curl and browsers show the cause.
+/// The response to an HTTP/1 request without TLS. It is Go's response, so that curl and browsers show the cause.
 const PLAIN_REQUEST: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 /// The first byte of a TLS connection: a handshake record. HTTP never begins with it.
@@ -263,12 +263,12 @@ struct Opening<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Opening<S> {
-    /// Refuses a client that began with these bytes, with an answer in its own protocol.
+    /// Refuses a client that began with these bytes, with a response in its own protocol.
     async fn refuse(&mut self, first: &[u8]) {
         let answer = match PlainClient::read(first) {
             None => &self.alert[..],
             Some(PlainClient::Http1) => PLAIN_REQUEST,
-            // As in etcd, there is no answer, because such a client would not understand an alert.
+            // As in etcd, there is no response, because such a client would not understand an alert.
             Some(PlainClient::Http2 | PlainClient::Unknown) => return,
         };
         // The client may be gone. The error stays the same.
@@ -315,7 +315,7 @@ impl<S: Unpin> AsyncWrite for Opening<S> {
     }
 }
 
-/// Connections that wait for their first message or their turn, by age.
+/// Connections that wait for their ClientHello or for a permit, oldest first.
 #[derive(Default)]
 struct Silent(Mutex<Waiting>);
 
@@ -327,8 +327,8 @@ struct Waiting {
 }
 
 impl Silent {
-    /// Waits for the first message and the turn of a connection. Gives up if this connection has waited longest and too
-    /// many others wait.
+    /// Waits for the ClientHello and the permit of a connection. Fails if too many connections wait and this is the
+    /// oldest.
     async fn wait_for<T>(&self, first: impl Future<Output = T>) -> Result<T, Refusal> {
         let (place, dropped) = self.enter();
         let waited = tokio::select! {

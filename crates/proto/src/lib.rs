@@ -1,9 +1,8 @@
 //! etcd's protobuf messages, one module per package, and the codec that passes stored bytes through.
 //!
-//! Owns the generated types (written by `cargo codegen` from `proto/`), [`raw`], the answers whose
-//! records are already encoded, [`json`], messages as etcd's gateway takes and gives them, and what Go's decoder reads
-//! otherwise than prost ([`as_go`], [`txn`]). Knows nothing of
-//! the rest.
+//! Owns the generated types (written by `cargo codegen` from `proto/`), responses with pre-encoded records ([`raw`]),
+//! the JSON form of etcd's gateway ([`json`]), and the cases in which Go's decoder differs from prost ([`as_go`],
+//! [`txn`]). It depends on no other part of the server.
 
 // All other crates of the server are built after this one, or are empty on Windows. So this is the only error there.
 #[cfg(windows)]

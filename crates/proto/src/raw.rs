@@ -3,9 +3,9 @@
 //! ```text
 //! stored record (encoded mvccpb.KeyValue) ──> Vec<Bytes> in a reply ──> one buffer on the wire
 //! ```
-//! A record is encoded once, when it is written; range answers, `prev_kv` and watch events carry those
-//! same bytes as the body of a sub-message. What a reply here encodes to is, byte for byte, what the
-//! generated message of the same name would encode to: the tests hold that.
+//! A record is encoded once, when it is written. Range responses, `prev_kv` and watch events carry those same bytes as
+//! the body of a sub-message. Each response here encodes to exactly the same bytes as its generated counterpart, which
+//! the tests check.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -14,7 +14,7 @@ use crate::etcdserverpb::{ResponseHeader, WatchResponse};
 
 /// A message that can be written to the wire.
 ///
-/// Every generated (prost) message is one; so are the replies of this module.
+/// Every generated (prost) message implements it, and so do the responses of this module.
 pub trait Wire {
     /// Length of the encoded body in bytes.
     fn wire_len(&self) -> usize;
@@ -72,7 +72,7 @@ pub struct TxnReply {
     pub header: Option<ResponseHeader>,
     /// Field 2: all compares held.
     pub succeeded: bool,
-    /// Field 3: one answer for each operation of the branch taken.
+    /// Field 3: one response for each operation of the branch taken.
     pub responses: Vec<OpReply>,
 }
 

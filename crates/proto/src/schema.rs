@@ -77,9 +77,9 @@ pub struct MessageId(usize);
 /// A method of a service.
 #[derive(Debug, Clone, Copy)]
 pub struct Method {
-    /// What is asked.
+    /// The request type.
     pub input: MessageId,
-    /// What is answered.
+    /// The response type.
     pub output: MessageId,
     /// Whether the client sends many messages.
     pub client_streams: bool,

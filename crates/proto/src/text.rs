@@ -12,14 +12,14 @@ use crate::schema::{Field, Kind, MessageId, Schema};
 const SHOWN_MAX: usize = 256;
 /// Bytes of the whole text; what comes behind them is left out.
 const TEXT_MAX: usize = 4096;
-/// Messages in each other that are shown.
+/// The deepest nesting of messages that is shown.
 const NESTING_MAX: usize = 8;
 /// Fields of which only the size is shown.
 const SIZED: [&str; 2] = ["value", "prev_value"];
 /// Fields that are not shown.
 const SECRET: [&str; 4] = ["password", "hashedPassword", "simple_token", "token"];
 
-/// The text of an encoded message; what does not read as one ends it.
+/// Formats an encoded message. Stops at the first field that cannot be decoded.
 pub fn describe(id: MessageId, wire: &[u8]) -> String {
     let mut text = String::new();
     add(id, wire, 0, &mut text);
@@ -91,7 +91,7 @@ fn scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
     };
 }
 
-/// Text as it is; what is none, or has a meaning in a log, as an escape.
+/// Escapes quotes, backslashes, control characters and invalid UTF-8.
 fn quoted(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

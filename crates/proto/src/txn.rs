@@ -14,7 +14,7 @@ use crate::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Most transactions inside each other that any thread has space for; the outermost counts.
+/// The deepest nesting of transactions that fits on the stack of any thread. The outermost transaction counts.
 pub const DEPTH_MAX: usize = 256;
 
 const COMPARE: u32 = 1;
@@ -33,8 +33,8 @@ pub fn decode(body: Bytes) -> Result<TxnRequest, DecodeError> {
     if depth(&body) > DEPTH_MAX { Err(malformed()) } else { decode_any(body) }
 }
 
-/// Decodes a transaction however deep it is nested: for one that is in the log, on a thread that has space for what
-/// recurses.
+/// Decodes a transaction of any depth, such as one from the log. The calling thread needs a stack that is large enough
+/// for the recursion.
 ///
 /// # Errors
 /// The bytes are no `TxnRequest`.
@@ -103,7 +103,7 @@ fn take(body: &mut Bytes) -> Result<Bytes, DecodeError> {
     Ok(body.split_to(length as usize))
 }
 
-/// prost makes its errors itself: this is the one of a varint that is not there.
+/// Only prost can construct its errors, so this provokes one by decoding a varint from an empty buffer.
 fn malformed() -> DecodeError {
     decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
 }
@@ -114,7 +114,8 @@ enum Kind {
     Op,
 }
 
-/// Transactions inside each other, the outermost counted, as far as the bytes can be read. Does not recurse.
+/// The nesting depth of a transaction, counting the outermost one, as far as the bytes can be decoded. Does not
+/// recurse.
 pub fn depth(body: &[u8]) -> usize {
     let (mut at, mut deepest) = (0, 1);
     let mut open = vec![(body.len(), Kind::Txn)];

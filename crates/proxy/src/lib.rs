@@ -13,7 +13,7 @@ pub mod discovery;
 pub mod gateway;
 pub mod grpc;
 
-/// Why a proxy does not start: a text for one of the streams of the process, as it stands there.
+/// Why a proxy does not start: the exact text to print to stdout or stderr.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartError {
     Stdout(String),

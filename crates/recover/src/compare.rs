@@ -18,7 +18,7 @@ const WRITTEN_LATER: Duration = Duration::from_secs(60);
 /// What the directories say together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
-    /// The place of the most advanced directory.
+    /// The index of the most advanced directory.
     pub best: usize,
     /// The index up to which the entries of each directory are surely committed.
     pub committed: Vec<u64>,
@@ -30,7 +30,7 @@ pub struct Comparison {
     pub notes: Vec<Note>,
 }
 
-/// A remark about a directory, by its place.
+/// A remark about a directory, which is identified by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Note {
     /// It has a higher revision than the most advanced one, but only by entries that were never committed.

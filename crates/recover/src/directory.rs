@@ -90,7 +90,7 @@ pub struct Directory {
     pub last: Position,
     /// Index up to which this directory alone proves that entries are committed.
     pub committed: u64,
-    /// The log ends before entries that were committed: the rest is lost, or in another folder.
+    /// The log ends before entries that were committed: the rest is lost, or in another directory.
     pub has_lost_end: bool,
     /// The damaged place at which the readable part of the log ends.
     pub damage: Option<String>,
@@ -126,7 +126,7 @@ impl Directory {
         Ok(Opened::open(path, false)?.describe(path, false))
     }
 
-    /// A revision up to which all changes are surely committed, if the last so many entries may not be.
+    /// A revision up to which all changes are committed, even if the last `uncertain_entries` entries are not.
     pub fn sure_revision(&self, uncertain_entries: u64) -> i64 {
         // The store has only committed entries. No entry raises the revision by more than one.
         self.revision.saturating_sub_unsigned(uncertain_entries).max(self.store.1)
@@ -313,7 +313,7 @@ impl RestoreSource for Contents<'_> {
 /// read and the total.
 ///
 /// # Errors
-/// [`RecoverError`]. Then nothing is left behind except an empty folder.
+/// [`RecoverError`]. Then nothing is left behind except an empty directory.
 pub fn recover(
     plan: &Restore,
     directories: &[Directory],

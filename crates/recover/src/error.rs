@@ -73,7 +73,7 @@ pub enum Unreadable {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The answer of the system.
+        /// The underlying error.
         source: io::Error,
     },
 }

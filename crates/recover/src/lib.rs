@@ -9,7 +9,7 @@
 //! Invariants:
 //! - The directories are only read, and locked as by a server. They may be of etcd or of etched, or copies on a disk that
 //!   takes no writes.
-//! - All entries of the log are applied, also those that may not have been committed: their clients may have an answer.
+//! - All entries of the log are applied, also those that may not have been committed: their clients may have a response.
 //!   raft does the same when it elects a leader.
 //!
 //! The memory holds what a server with the same data holds, for one directory at a time.

@@ -19,7 +19,7 @@ pub(crate) struct Log {
     pub(crate) terms: Terms,
     /// The entries after the index of the store.
     pub(crate) later: Vec<Entry>,
-    /// The log ends before entries that were committed. The rest is lost, or in another folder.
+    /// The log ends before entries that were committed. The rest is lost, or in another directory.
     pub(crate) has_lost_end: bool,
     /// The damaged place at which the readable part of the log ends.
     pub(crate) damage: Option<LogError>,

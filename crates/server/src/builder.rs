@@ -86,7 +86,7 @@ impl Builder {
         Self { join_secret: Some(JoinSecret::new(secret.as_ref())), ..self }
     }
 
-    /// Sizes the queues and caches of this member for so many bytes, as `GOMEMLIMIT` does for all members of the
+    /// Sizes the queues and caches of this member for a limit of `bytes`, as `GOMEMLIMIT` does for all members of the
     /// process. A lower limit of the process still applies.
     pub fn memory_limit(self, bytes: usize) -> Self {
         Self { memory_limit: Some(bytes), ..self }

@@ -51,7 +51,7 @@ mod stop_tests;
 mod system;
 mod terminal;
 mod tls_settings;
-// The record is of unoptimized code: what an optimizer leaves out is not ours to count.
+// The recorded counts are those of a debug build, because an optimizer would change them.
 #[cfg(all(test, debug_assertions))]
 mod work_tests;
 

@@ -47,7 +47,7 @@ pub(crate) fn warn_of_limits(config: &Config) {
     }
 }
 
-/// Warns about folders that other users may read, as etcd does.
+/// Warns about directories that other users may read, as etcd does.
 pub(crate) fn warn_of_permissions(config: &Config) {
     for dir in [config.data_dir.clone(), config.data_dir.join("member")] {
         let Ok(metadata) = std::fs::metadata(&dir) else { continue };

@@ -78,7 +78,7 @@ pub(crate) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// The limits for a process that may have so many open files.
+    /// The limits for a process that may open `descriptors` files.
     pub(crate) fn of(descriptors: u64) -> Self {
         let reserved = DESCRIPTORS_RESERVED.min(descriptors / 8 * 3);
         let metrics = descriptors / 16;
@@ -163,8 +163,8 @@ impl Ports {
         Some(port)
     }
 
-    /// With a port for members that the system gives to nobody else. It refuses connections until the member starts, so
-    /// that members which start earlier do not wait for its answer.
+    /// Also reserves a peer port. It refuses connections until the member starts, so that members which start earlier
+    /// do not wait for a response.
     #[cfg(test)]
     pub(crate) fn for_peers() -> (Self, u16) {
         static RESERVED: Mutex<Vec<tokio::net::TcpSocket>> = Mutex::new(Vec::new());
@@ -309,7 +309,7 @@ pub(crate) async fn serve(
     let result = match stream {
         AcceptedStream::Tcp(stream) => match TcpStream::from_std(stream) {
             Ok(stream) => {
-                // Without this option, small answers wait for acknowledgements. A socket that refuses the option still
+                // Without this option, small responses wait for acknowledgements. A socket that refuses the option still
                 // works.
                 let _ = stream.set_nodelay(true);
                 let _ = probe(&stream);
@@ -359,7 +359,7 @@ impl Connection {
         self.service == Service::Http(PortKind::Peer)
     }
 
-    /// Logs that the client uses TLS on an address without it. The client gets an answer that is not TLS.
+    /// Logs that the client uses TLS on an address without it. The client gets a response that is not TLS.
     fn report_tls(&self) {
         let remote = self.remote.map(|remote| remote.to_string()).unwrap_or_default();
         let endpoint = if self.is_peers() { "peer" } else { "client" };

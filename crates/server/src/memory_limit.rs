@@ -48,7 +48,7 @@ pub(crate) fn report(
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
         "answers-bytes" = budgets.answers,
-        // Parts of that budget. Windows and whole answers of reads share theirs.
+        // Parts of that budget. Windows and whole responses of reads share theirs.
         "windows-bytes" = budgets.read_answers(),
         "whole-answers-bytes" = budgets.read_answers() + budgets.write_answers(),
         "unsent-bytes" = budgets.unsent(),
@@ -64,7 +64,7 @@ pub(crate) fn report(
 /// the bytes that are not on their way yet. A small buffer would slow down distant clients.
 #[cfg(target_os = "linux")]
 pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>) {
-    /// So many full sockets would take the whole limit.
+    /// This many full sockets would take the whole limit.
     const SOCKETS: usize = 4096;
     if let Some(limit) = limit {
         let bytes = (limit / SOCKETS).clamp(32 << 10, 4 << 20) as u32;
@@ -76,7 +76,7 @@ pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>)
 /// HTTP/1 has no flow control of its own, so a request that waits for memory fills the socket's receive buffer. The kernel
 /// would let that grow to megabytes. With HTTP/2, the windows of the streams limit what waits there.
 pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
-    /// So many full sockets would take the whole limit. Linux doubles the size.
+    /// This many full sockets would take the whole limit. Linux doubles the size.
     const SOCKETS: usize = 1024;
     /// A fixed size slows down distant clients, and a larger one would hold a whole request anyway.
     const BYTES_MAX: usize = 1 << 20;

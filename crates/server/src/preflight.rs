@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::tls_settings::read_only_dialer;
 
-/// The time for the answer of another member. One that does not answer does not prevent the start.
+/// The time for the response of another member. One that does not answer does not prevent the start.
 fn wait(config: &Config) -> Duration {
     config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), Duration::from_secs(10))
 }

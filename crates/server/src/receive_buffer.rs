@@ -14,7 +14,7 @@ use hyper::body::Body;
 const SMALL_BODY_MAX: u64 = 64 << 10;
 /// A larger body gets a fixed buffer. The largest request of the default settings has half of this size in JSON.
 const LARGE_BODY_MAX: u64 = 4 << 20;
-/// For so many bytes of the limit, one connection keeps the buffer that the kernel tunes. Further ones get a fixed one.
+/// One connection per this many bytes of the memory limit keeps its auto-tuned buffer. All others get a fixed buffer.
 const LIMIT_PER_PERMIT: usize = 16 << 20;
 
 /// The permits that the connections of this process hold.

@@ -23,7 +23,7 @@ fn cluster(folder: &Path) -> [Config; 3] {
     })
 }
 
-/// The whole answer to an HTTP request, or nothing while nobody answers.
+/// The whole response to an HTTP request, or nothing while nobody answers.
 fn ask_at(address: &str, method: &str, path: &str, body: &str) -> String {
     let mut answer = String::new();
     let Ok(mut stream) = TcpStream::connect(address) else { return answer };
@@ -47,7 +47,7 @@ fn put(member: &Handle, value: usize) {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-/// Asks until the answer has `part`.
+/// Asks until the response has `part`.
 fn wait_for(member: &Handle, (method, path, body): (&str, &str, &str), part: &str) -> String {
     let began = Instant::now();
     loop {

@@ -11,7 +11,7 @@ use crate::file::{BLOCK_BYTES, Contents, SECTOR_BYTES, blocks_of};
 use crate::tree::{Id, Tree};
 use etched_fuzz::Rng;
 
-// Linux's numbers, so that a message reads as it does in earnest.
+// Linux's error numbers, so that messages are the same as with a real disk.
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 const EROFS: i32 = 30;
@@ -37,13 +37,13 @@ struct Shared {
     unlocked: Condvar,
 }
 
-/// What a store hears about the volume of its file.
+/// The free space that is reported to a store.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum StoreVolume {
     /// More is free than it can use.
     #[default]
     Endless,
-    /// So many bytes are free, whatever it writes.
+    /// This many bytes are free, whatever the store writes.
     Left(u64),
     /// The volume has this size, and only the store's file is on it.
     Size(u64),
@@ -122,7 +122,7 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
-    /// From now on a store hears that so many bytes are free besides its file; none: more than it can use.
+    /// Reports this many free bytes to the store from now on. None is unlimited.
     pub fn set_left_for_store(&self, bytes: Option<u64>) {
         self.state().store_volume = bytes.map_or(StoreVolume::Endless, StoreVolume::Left);
     }
@@ -132,7 +132,7 @@ impl SimDisk {
         self.state().store_volume = StoreVolume::Size(bytes);
     }
 
-    /// Another program has so many bytes of that volume whenever the store writes, but not when it asks for the space.
+    /// Simulates another program that uses this many bytes of the volume. They limit writes, but are reported as free.
     pub fn take_unseen(&self, bytes: u64) {
         self.state().taken_unseen = bytes;
     }
@@ -190,7 +190,7 @@ impl SimDisk {
         Ok(state.tree.file(id).bytes.clone())
     }
 
-    /// Puts a file there, or changes it under everybody's feet; durable.
+    /// Creates or overwrites a file durably, regardless of locks and open handles.
     ///
     /// # Errors
     /// The directory is not there.
@@ -381,7 +381,7 @@ impl SimFile {
     }
 
     fn change(&self, step: impl FnOnce(&mut State) -> io::Result<()>) -> io::Result<()> {
-        // A dead handle is no operation of the boot that runs.
+        // An operation on a handle from before the restart fails, and is not counted.
         self.disk.state().check_alive(self.boot)?;
         self.disk.change(|state| {
             state.check_alive(self.boot)?;

@@ -74,9 +74,9 @@ impl Contents {
         self.lost.append(&mut self.unsynced);
     }
 
-    /// What is left after a power cut: of what was not synced nothing, or by `torn` some sectors.
+    /// Simulates a power cut. All unsynced sectors are lost, or a random subset of them with `torn`.
     pub(crate) fn lose(&mut self, mut torn: Option<&mut Rng>) {
-        // Some cuts leave nearly all, some nearly nothing: each finds other bugs than an even coin.
+        // Vary the share of surviving sectors: the extremes find other bugs than 50 % does.
         let percent = torn.as_mut().map_or(0, |rng| rng.pick(&[0, 10, 50, 90, 100]));
         let mut kept = || torn.as_mut().is_some_and(|rng| rng.chance(percent));
         let len = if kept() { self.bytes.len() as u64 } else { self.durable_len };

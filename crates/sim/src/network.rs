@@ -6,7 +6,7 @@ use etched_proto::raftpb::{Message, MessageType};
 
 use etched_fuzz::Rng;
 
-/// How bad it is.
+/// The rates of network faults.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FaultRates {
     /// Percent of messages that are lost.
@@ -31,7 +31,7 @@ pub struct Packet<S> {
 /// The messages that are under way. `S` is the state that a snapshot carries.
 #[derive(Debug)]
 pub struct Network<S> {
-    /// How bad it is now.
+    /// The current fault rates.
     pub weather: FaultRates,
     /// By time of arrival and number.
     letters: BTreeMap<(u64, u64), Packet<S>>,
@@ -41,18 +41,18 @@ pub struct Network<S> {
 }
 
 impl<S: Clone> Network<S> {
-    /// One in which nothing is under way.
+    /// Creates a network with no messages in flight.
     pub const fn new(weather: FaultRates) -> Self {
         Self { weather, letters: BTreeMap::new(), sent: 0, cut: BTreeSet::new() }
     }
 
-    /// When it arrives, as far as the sender can tell; `takes` are steps beside those that any message takes.
+    /// Sends a packet, with `takes` steps of extra delay. Returns the step of its last arrival, or None if it is lost.
     pub fn send(&mut self, letter: Packet<S>, step: u64, takes: u64, rng: &mut Rng) -> Option<u64> {
         let FaultRates { loss, twice, delay, late } = self.weather;
         if rng.chance(loss) {
             return None;
         }
-        // Nothing may double a read's request: that is a rule for transports.
+        // A transport must never duplicate a ReadIndex request.
         let may_double = letter.message.r#type() != MessageType::MsgReadIndex;
         let copies = 1 + usize::from(may_double && rng.chance(twice));
         let mut last = step;
@@ -79,7 +79,7 @@ impl<S: Clone> Network<S> {
         due.into_values().filter(passes).collect()
     }
 
-    /// Comes again at `step`: the receiver sleeps.
+    /// Delivers the packet again at `step`, because its receiver is paused.
     pub fn put_off(&mut self, letter: Packet<S>, step: u64) {
         self.sent += 1;
         self.letters.insert((step, self.sent), letter);
@@ -90,7 +90,7 @@ impl<S: Clone> Network<S> {
         !self.cut.contains(&(one, other)) && !self.cut.contains(&(other, one))
     }
 
-    /// Nothing is under way any more.
+    /// Drops all messages in flight, and ends a partition.
     pub fn clear(&mut self) {
         self.letters.clear();
         self.cut.clear();
@@ -101,7 +101,7 @@ impl<S: Clone> Network<S> {
         self.cut.clear();
     }
 
-    /// Another partition, of a shape by chance.
+    /// Replaces the partition by one of a random shape.
     pub fn part(&mut self, ids: &[u64], rng: &mut Rng) {
         self.cut.clear();
         let one = rng.pick(ids);
@@ -112,12 +112,12 @@ impl<S: Clone> Network<S> {
                 let is_cut = match shape {
                     // Two sides.
                     0 => side.contains(&from) != side.contains(&to),
-                    // Nobody talks to one.
+                    // One member is isolated.
                     1 => from == one || to == one,
-                    // One speaks and hears nothing, or hears and does not speak.
+                    // One member can only send, or only receive.
                     2 => to == one,
                     3 => from == one,
-                    // Each hears some.
+                    // Random links are cut.
                     4 => rng.chance(40),
                     // In a ring.
                     _ => ids[(place + 1) % ids.len()] != to,

@@ -38,7 +38,7 @@ fn panicked(file: &str, payload: &(dyn Any + Send)) -> Error {
     Error::Damaged { file: file.to_owned(), what: format!("redb gave up: {text}") }
 }
 
-/// One file as the errors see it: its path and its first failure.
+/// Converts the failures of one file into errors with its path, and remembers the first one.
 #[derive(Debug)]
 pub(crate) struct Guard {
     file: Arc<str>,
@@ -93,7 +93,7 @@ impl Guard {
         Error::Io { file: self.file(), action, source }
     }
 
-    /// Refuses when anything failed before: what is not understood is not written to.
+    /// Fails if any earlier call has failed, because the state of the file is then unknown.
     pub(crate) fn check(&self) -> Result<()> {
         if self.first.get().is_some() { Err(self.stopped()) } else { Ok(()) }
     }

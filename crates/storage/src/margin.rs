@@ -1,4 +1,4 @@
-//! The file that keeps the store's margin from other programs, also while no server runs.
+//! The ballast file that reserves the store's margin of disk space against other programs, even while no server runs.
 //!
 //! It has blocks, but no contents. Errors are ignored: the callers count only the bytes that it really has.
 
@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-/// The shortest file of the log fits into so many bytes.
+/// The shortest WAL segment fits into this many bytes.
 pub(crate) const LOG_FILE_BYTES: u64 = 5 << 20;
 
 /// Bytes that the file at `path` takes on the disk.

@@ -138,7 +138,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// The operating system's.
     fn install_copy(&self) -> io::Result<()>;
 
-    /// After [`install_copy`](Self::install_copy) has failed: whether the old file surely has its name still.
+    /// After [`install_copy`](Self::install_copy) has failed: whether the main path certainly still names the old file.
     fn is_unreplaced(&self) -> bool {
         false
     }
@@ -151,7 +151,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Keeps so many bytes from other programs, if the medium can. 0 releases them.
+    /// Reserves this many bytes against other programs, if the medium can. 0 releases them.
     fn reserve(&self, _bytes: u64) {}
 
     /// Bytes that are kept from other programs now.
@@ -303,7 +303,7 @@ impl Medium for FileMedium {
 
     fn reserve(&self, bytes: u64) {
         if let Some(path) = &self.margin {
-            // The caller asks what it has got.
+            // An error is ignored, because the caller checks how much is reserved.
             let _ = margin::resize(path, bytes, self.had_margin.get().is_none());
         }
     }

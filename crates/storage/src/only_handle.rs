@@ -8,7 +8,7 @@ use std::{ffi::c_int, fs::File, io, os::fd::AsRawFd};
 
 use libc::{F_SETLEASE, F_UNLCK, F_WRLCK, SIGURG};
 
-/// Linux's number, which `libc` has for few processors.
+/// Linux's value. The crate `libc` defines it for only a few architectures.
 const F_SETSIG: c_int = 10;
 
 /// Whether this is the only open file description of `file`.

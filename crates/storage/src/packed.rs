@@ -11,7 +11,7 @@ const BYTES_MIN: usize = 512;
 const SAVED_PART: usize = 8;
 /// Bytes of the record's length, which comes before its block.
 const HEAD: usize = 4;
-/// A block of LZ4 unpacks to at most so many times its length.
+/// An LZ4 block decompresses to at most this many times its length.
 const GROWTH_MAX: usize = 255;
 
 /// Appends the packed form to `out`. If that does not save enough, returns false and leaves `out` unchanged.

@@ -6,7 +6,7 @@
 const CHANGED_PART: u64 = 16;
 /// Less change is not worth a count.
 const CHANGED_BYTES_MIN: u64 = 256 << 10;
-/// Well filled pages need this part of their rows in addition.
+/// The overhead of densely filled pages is the bytes of their rows divided by this.
 const USUAL_PART: u64 = 24;
 
 /// The pages of our tables.
@@ -20,7 +20,7 @@ pub(crate) struct Pages {
 /// The last count. It is not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PageCount {
-    /// Bytes of the pages that were no rows. None before the first count.
+    /// Bytes of the pages that rows did not occupy. None before the first count.
     unfilled: Option<u64>,
     /// The part of them that a copy would fill.
     loose: u64,
@@ -28,7 +28,7 @@ pub(crate) struct PageCount {
     pub(crate) changed: u64,
 }
 
-/// Bytes that so many bytes of rows take in well filled pages.
+/// The bytes that `rows` bytes of rows take in densely filled pages.
 pub(crate) const fn well_filled(rows: u64) -> u64 {
     rows + rows / USUAL_PART
 }
@@ -38,7 +38,7 @@ impl PageCount {
         Self { unfilled: Some(pages.bytes.saturating_sub(rows)), loose: pages.loose, changed: 0 }
     }
 
-    /// Bytes of the pages in use, if the rows have so many bytes now.
+    /// Bytes of the pages in use, if the rows now have `rows` bytes.
     pub(crate) fn in_use(self, rows: u64) -> u64 {
         // redb merges a leaf of which less than a third is left.
         self.unfilled.map_or(well_filled(rows), |unfilled| rows + unfilled.min(3 * rows))

@@ -178,7 +178,7 @@ impl Overlay {
     }
 }
 
-/// The pieces of `length` bytes from `offset` on by blocks: number of the block, place in it, place in the bytes.
+/// Splits `length` bytes at `offset` by block. Yields the block's number, the offset in it, and the range in the bytes.
 fn pieces(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {

@@ -22,7 +22,7 @@ use crate::{
     parts::{self, PARTS, ROW_BYTES_MAX},
 };
 
-/// A run ends before more than so many bytes of rows without a removal.
+/// A run ends when more than this many bytes of rows follow without a removal.
 const GAP_BYTES: usize = 4 * BLOCK;
 /// Bytes of a leaf that are not rows.
 const LEAF_HEAD_BYTES: usize = 4;

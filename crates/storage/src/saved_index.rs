@@ -20,7 +20,7 @@ use crate::index_state::IndexState;
 pub(crate) const TABLE: &str = "key_index";
 pub(crate) const INDEX: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new(TABLE);
 
-/// A record costs a start as much time as so many of its bytes.
+/// The fixed cost of reading one record at startup, expressed in bytes of record data.
 const RECORD_COST: u64 = 256;
 
 /// The kinds of rows.

@@ -24,7 +24,8 @@ use crate::{
     view::{Misses, View},
 };
 
-/// Main revisions that a thread claims at a time. A thread may still have to read so many after another one has ended.
+/// Main revisions that a thread claims at a time. A thread may still have this many to read after the others have
+/// ended.
 const CLAIM: i64 = 1024;
 
 /// A range of main revisions for one thread.

@@ -56,7 +56,7 @@ const PAGES_OF_READERS: &[u8] = b"data_pages_unreachable";
 /// The tables of redb whose meaning is known. Another one, such as that of savepoints, may keep further pages in use.
 const KNOWN_TABLES: [&[u8]; 4] =
     [PAGES_OF_READERS, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
-/// A count reads two of so many leaves of records.
+/// A count samples one pair of adjacent leaves for every this many leaves of records.
 const SAMPLE_LEAVES: u64 = 127;
 
 /// Which of its two commits a header names.

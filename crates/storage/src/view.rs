@@ -1,7 +1,7 @@
 //! The file at one commit, for any number of readers at once.
 //!
 //! A view has a read transaction of redb, so all its data belongs to one index. While a view exists, the file cannot
-//! reuse the pages that it can read. So keep it only as long as an answer takes.
+//! reuse the pages that it can read. So keep it only as long as a response takes.
 
 use std::{
     ops::{
@@ -451,8 +451,8 @@ fn run_length(revisions: &[Revision], near: i64) -> usize {
     revisions.windows(2).position(far).map_or(revisions.len(), |place| place + 1)
 }
 
-/// How far apart revisions may be for a walk. It reads every page on its way, a look-up one: so about as many
-/// records as a page and a half holds, if all are of middling size.
+/// The largest gap between revisions for which a scan is cheaper than a lookup. A scan reads every page on its way and
+/// a lookup reads one, so this is about the number of average records in one and a half pages.
 fn near(state: &State) -> i64 {
     let mean = state.record_bytes / state.counts.records.max(1) + ROW_BYTES;
     i64::try_from(PAGE_BYTES * 3 / 2 / mean).unwrap_or(NEAR_MAX).clamp(1, NEAR_MAX)

@@ -79,7 +79,7 @@ fn leads_to_a_repair(error: &Error, place: usize) {
     assert!(matches!(error, Error::Damaged { .. } | Error::Foreign { .. }), "{place}: {error}");
 }
 
-/// Every answer is right or an error. Answers whether all were right.
+/// Every response is right or an error. Answers whether all were right.
 fn right_or_error(storage: &Storage, model: &Model) -> bool {
     let mut all_right = true;
     let mut failed = |error: Error| {

@@ -113,7 +113,7 @@ pub(crate) fn verify(
     })
 }
 
-/// webpki takes a root for a bare name and key. Go looks at its whole certificate, as at that of any other issuer.
+/// webpki treats a root as only a name and a key. Go checks the whole certificate, as it does for any other issuer.
 fn check_root<'a>(
     root: &'a CertificateDer<'_>,
     path: &VerifiedPath<'_>,
@@ -188,7 +188,7 @@ impl ExtendedKeyUsageValidator for Purpose {
     }
 }
 
-/// webpki's reason as the one that rustls makes an alert of.
+/// Converts an error of webpki to the rustls error that selects the matching alert.
 pub(crate) fn error_of(error: webpki::Error) -> RustlsError {
     use webpki::Error as E;
     let reason = match error {

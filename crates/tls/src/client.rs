@@ -24,7 +24,7 @@ use crate::server::locked;
 use crate::verifier::Allowed;
 use crate::{Error, Identity, Report, TlsInfo, converted, suites, system_roots};
 
-/// What is shown to servers, and which of them are taken.
+/// The TLS settings for outgoing connections: the client certificate, and the rules for verifying servers.
 #[derive(Debug)]
 pub struct Client {
     /// Where the CAs of the system are, if these are trusted.
@@ -37,12 +37,12 @@ pub struct Client {
     current: Mutex<Current>,
 }
 
-/// What the files say now.
+/// The state that was last loaded from the files.
 struct Current {
     credentials: Credentials,
     /// The CAs of the system. They are many, so they are read only for the first connection with TLS.
     system: Option<Reloadable<Arc<Roots>>>,
-    /// None: it is to be made from the files.
+    /// None if the configuration must be rebuilt from the files.
     config: Option<Arc<ClientConfig>>,
 }
 
@@ -53,8 +53,8 @@ impl std::fmt::Debug for Current {
 }
 
 impl Client {
-    /// Reads all files. With `takes_all` every server is taken: members with generated certificates have no way to
-    /// know each other's, in etcd neither.
+    /// Reads all files. With `takes_all`, the chain and host name of a server are not verified: as in etcd, members
+    /// with generated certificates cannot know each other's certificates.
     ///
     /// # Errors
     /// [`Error`]: the first file that cannot be used.
@@ -104,10 +104,10 @@ impl Client {
         current.credentials.report()
     }
 
-    /// The rules for a connection that begins now.
+    /// Returns the configuration for a new connection.
     ///
     /// # Errors
-    /// Files have changed and make no rules.
+    /// The files have changed, and no valid configuration can be built from them.
     pub fn config(&self) -> Result<Arc<ClientConfig>, Error> {
         let mut current = locked(&self.current);
         let mut changed = current.credentials.refresh();
@@ -144,7 +144,7 @@ impl Client {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        // A resumed session would skip the CA of today.
+        // A resumed session would not be verified against the current CAs.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }
@@ -152,7 +152,7 @@ impl Client {
 
 #[derive(Debug)]
 struct ServerVerifier {
-    /// None takes every server.
+    /// None skips the verification of the chain and the host name.
     roots: Option<Arc<Roots>>,
     /// Takes the place of the name in the URL.
     server_name: Option<ServerName<'static>>,

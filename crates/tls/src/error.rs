@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-/// A TLS configuration that does not work, or a certificate that is not taken.
+/// An invalid TLS configuration, or a rejected certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A certificate without a key, or the other way round.
@@ -34,7 +34,7 @@ pub enum Error {
         /// Allowed host names.
         hostnames: Vec<String>,
     },
-    /// No cipher suite at all.
+    /// The name is not that of a cipher suite.
     #[error("unexpected TLS cipher suite {0:?}")]
     UnknownSuite(String),
     /// All configured cipher suites are ones that only Go has.
@@ -42,7 +42,7 @@ pub enum Error {
     SuiteNotHere {
         /// The suite asked for.
         name: String,
-        /// Those there are.
+        /// The supported suites.
         known: String,
     },
     /// A file cannot be read or written.
@@ -53,7 +53,7 @@ pub enum Error {
         /// Why.
         source: io::Error,
     },
-    /// A file holds no usable certificate, key or CRL. The reason never holds what the file says.
+    /// A file holds no usable certificate, key or CRL. The reason never quotes the file's content.
     #[error("{}: {reason}", path.display())]
     Content {
         /// The file.

@@ -15,9 +15,10 @@ use crate::{Identity, go_errors};
 
 /// Seconds of a day.
 pub(crate) const DAY: i64 = 86_400;
-/// An expiry is announced this much earlier. Programs that renew certificates usually do so 30 days earlier.
+/// Warnings begin this many seconds before an expiry. Tools that renew certificates usually do so 30 days before it.
 const NOTICE: i64 = 28 * DAY;
-/// A certificate that lasts no longer than this is renewed by a program. It is announced in the last quarter of its time.
+/// A certificate with at most this lifetime is assumed to be renewed automatically. Warnings about it begin in the last
+/// quarter of its lifetime.
 const SHORT_LIFE: i64 = 3 * DAY;
 /// Characters of a name. The rest is cut off.
 const NAME_MAX: usize = 64;

@@ -12,7 +12,7 @@ use x509_parser::asn1_rs::{Any, FromDer as _, Tag};
 use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
 use x509_parser::prelude::X509Certificate;
 
-/// A name constraints extension of at most so many bytes has only empty lists.
+/// A name constraints extension of at most this many bytes has only empty lists.
 const EMPTY_CONSTRAINTS_BYTES: usize = 6;
 
 /// Checks the extensions of one certificate.

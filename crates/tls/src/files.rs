@@ -18,7 +18,7 @@ use crate::{Error, converted};
 const FILE_BYTES_MAX: u64 = 64 << 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// A chain of at least one certificate, with its key. The chain tells it from another.
+/// A chain of at least one certificate, with its key. Two pairs are equal if their chains are.
 #[derive(Clone)]
 pub(crate) struct Pair {
     pub(crate) certified: Arc<CertifiedKey>,
@@ -96,14 +96,14 @@ pub(crate) fn pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result
     if chain.is_empty() {
         return Err(refused("failed to find any PEM data in certificate input"));
     }
-    // What is wrong inside a key is not told: nothing of it may reach a log.
+    // The parser's error is dropped, because no part of a key may reach a log.
     let secret = PrivateKeyDer::from_pem_slice(&read(key)?)
         .map_err(|_| refused("failed to find any PEM data in key input"))?;
     let load = provider.key_provider.load_private_key(secret);
     let key = load.map_err(|_| refused(&why_unsupported(&chain[0])))?;
     let readable = converted::readable(&chain[0]).into_owned().into_owned();
     match CertifiedKey::new(vec![readable], Arc::clone(&key)).keys_match() {
-        // An unknown consistency is none of ours to refuse.
+        // The pair is also accepted if rustls cannot tell whether the keys match.
         Ok(()) | Err(RustlsError::InconsistentKeys(InconsistentKeys::Unknown)) => {
             Ok(Pair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
         }

@@ -7,8 +7,9 @@
 //! ```text
 //! as sent ──(number of the extension)──> rustls ──> hash over all messages <──(as sent)──┘
 //! ```
-//! Both sides prove in the handshake that they have the same hash of the same messages, so the hash must get what was
-//! sent. Nothing is taken for something else but that one message as a whole, which has 32 random bytes of the client.
+//! Both sides verify that they have the same transcript hash, so the hash must get the original ClientHello. The
+//! original is substituted only for input that equals the whole rewritten ClientHello, including the client's 32 random
+//! bytes. All other input is hashed unchanged, so the transcript still covers exactly the bytes that the client sent.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -18,7 +19,7 @@ use rustls::crypto::hash::{Context, Hash, HashAlgorithm, Output};
 use rustls::crypto::{CipherSuiteCommon, CryptoProvider, aws_lc_rs};
 use rustls::{SupportedCipherSuite, Tls12CipherSuite, Tls13CipherSuite};
 
-/// A record of the handshake, and the largest there may be.
+/// The content type of a handshake record, and the largest size of a record.
 const RECORD: u8 = 22;
 const RECORD_BYTES_MAX: usize = 1 << 14;
 const CLIENT_HELLO: u8 = 1;
@@ -29,10 +30,10 @@ const PROTOCOLS: [u8; 2] = [0, 16];
 const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
 /// TLS 1.2, 1.1 and 1.0: what a client may offer that has no list of versions.
 const VERSIONS: [u16; 3] = [0x0303, 0x0302, 0x0301];
-/// For private use.
+/// An extension number that is reserved for private use, so rustls ignores it.
 const UNKNOWN: [u8; 2] = [0xff, 0xfe];
 
-/// The first message of a client, without the name of the server for rustls.
+/// A ClientHello as it was sent, and a copy for rustls in which the server name is hidden.
 #[derive(Debug)]
 pub struct Hello {
     sent: Vec<u8>,
@@ -55,14 +56,15 @@ impl Hello {
         &self.name
     }
 
-    /// The bytes for rustls to read in place of those that came.
+    /// The rewritten ClientHello as a TLS record, which rustls reads instead of the received bytes.
     pub fn records(&self) -> Vec<u8> {
         let length = u16::try_from(self.shown.len()).expect("a message that fits a record");
         let [high, low] = length.to_be_bytes();
         [&[RECORD, 3, 1, high, low][..], &self.shown].concat()
     }
 
-    /// Does what takes the message into the hash of the handshake, with a configuration made for such a client.
+    /// Runs `begin`, which starts the handshake with a configuration made for this client. Meanwhile the transcript
+    /// hash gets the original ClientHello in place of the rewritten one.
     pub fn while_hashed<T>(self: &Arc<Self>, begin: impl FnOnce() -> T) -> T {
         HASHED.set(Some(Arc::clone(self)));
         let begun = begin();
@@ -70,7 +72,7 @@ impl Hello {
         begun
     }
 
-    /// All messages of a handshake, of which this was the first, as they were sent.
+    /// Replaces the rewritten ClientHello at the start of a transcript with the original.
     pub(crate) fn as_sent<'a>(&self, messages: &'a [u8]) -> Cow<'a, [u8]> {
         match messages.strip_prefix(&self.shown[..]) {
             Some(rest) => Cow::Owned([&self.sent, rest].concat()),
@@ -79,7 +81,7 @@ impl Hello {
     }
 }
 
-/// The first message, out of its records. None unless they hold it and nothing more.
+/// Reassembles the ClientHello from its records. None unless they hold exactly that message.
 fn message(connection: &[u8]) -> Option<Vec<u8>> {
     let (mut message, mut rest) = (Vec::new(), connection);
     while let [RECORD, _, _, high, low, more @ ..] = rest {
@@ -136,7 +138,7 @@ fn extension<'a>(
     None
 }
 
-/// What a client offers: to say why nothing of it was taken.
+/// The versions, cipher suites and protocols that a client offers, for the message about a failed handshake.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub(crate) versions: Vec<u16>,
@@ -175,7 +177,7 @@ fn numbers(bytes: &[u8]) -> Vec<u16> {
     bytes.as_chunks::<2>().0.iter().map(|pair| u16::from_be_bytes(*pair)).collect()
 }
 
-/// What stands behind a length of so many bytes, and what follows.
+/// Splits off a vector whose length prefix has `length` bytes. Returns its content and the remaining bytes.
 fn vector(bytes: &[u8], length: usize) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_at_checked(length)?;
     rest.split_at_checked(number(length))
@@ -190,9 +192,9 @@ thread_local! {
     static HASHED: RefCell<Option<Arc<Hello>>> = const { RefCell::new(None) };
 }
 
-/// The same cryptography, whose hashes get a [`Hello`] as it was sent.
+/// A copy of the provider whose transcript hashes get a [`Hello`] as it was sent.
 pub(crate) fn provider(usual: &CryptoProvider) -> CryptoProvider {
-    /// All suites there are: rustls wants them for as long as the process lives.
+    /// Built once, because rustls needs `'static` cipher suites.
     static SUITES: LazyLock<Vec<SupportedCipherSuite>> =
         LazyLock::new(|| aws_lc_rs::ALL_CIPHER_SUITES.iter().copied().map(hashing).collect());
     let suites = usual

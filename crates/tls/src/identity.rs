@@ -30,7 +30,7 @@ impl Identity {
     }
 
     pub(crate) fn in_parsed(parsed: &X509Certificate<'_>) -> Result<Self, Error> {
-        // As in Go, the last one counts, and one that is no text counts as none.
+        // As in Go, the last common name counts. One that is not a string is treated as empty.
         let common_name = parsed.subject().iter_common_name().last();
         let mut identity = Self {
             common_name: common_name

@@ -19,18 +19,17 @@ pub enum Version {
 pub struct TlsInfo {
     /// Certificate chain that the server shows, PEM.
     pub cert_file: Option<PathBuf>,
-    /// Key of it, PEM in PKCS #1, PKCS #8 or SEC 1.
+    /// The key of `cert_file`, as PEM in PKCS #1, PKCS #8 or SEC 1.
     pub key_file: Option<PathBuf>,
-    /// Chain that is shown when dialing; None is the server's.
+    /// The certificate chain for outgoing connections. None uses `cert_file`.
     pub client_cert_file: Option<PathBuf>,
-    /// Key of that.
+    /// The key of `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
-    /// Certificates whose holders sign for clients, PEM. When there is one, a client must show a certificate,
-    /// whatever `client_cert_auth` says.
+    /// The trusted CAs, as PEM. If this is set, a client must present a certificate, regardless of `client_cert_auth`.
     pub trusted_ca_file: Option<PathBuf>,
     /// Clients must show a certificate; its common name may be a user's name.
     pub client_cert_auth: bool,
-    /// Revoked serial numbers, DER; whose they are is not looked at, as in etcd.
+    /// The certificate revocation list, as DER or PEM. As in etcd, only serial numbers are compared, not issuers.
     pub crl_file: Option<PathBuf>,
     /// Common names, one of which a client's certificate must have; empty is any.
     pub allowed_cn: Vec<String>,

@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Reloadable<T> {
     paths: Vec<PathBuf>,
     seen: Vec<Stamp>,
-    /// When they were first seen as they are.
+    /// When the current stamps were first seen.
     since: Instant,
     again: Reread,
     /// The files that failed last, so that their failure is logged once.
@@ -31,7 +31,7 @@ pub(crate) struct Reloadable<T> {
 /// When to read files again whose stamps are the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reread {
-    /// At the next look: they may have changed without a trace.
+    /// At the next check, because the content may have changed without a change of the stamps.
     AtOnce,
     /// Not before.
     After(Instant),
@@ -39,7 +39,7 @@ enum Reread {
     OnChange,
 }
 
-/// A point in time, by both clocks: files carry the one that may be set, waiting goes by the other.
+/// A point in time on both clocks. File times are compared with the wall clock, and waits use the monotonic clock.
 #[derive(Debug, Clone, Copy)]
 struct Moment {
     clock: SystemTime,
@@ -52,7 +52,7 @@ impl Moment {
     }
 }
 
-/// What tells a file from what it was; None when it is not there.
+/// The metadata that reveals a change of a file. None if the file does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Stamp(Option<Seen>);
 
@@ -61,8 +61,8 @@ struct Seen {
     place: (u64, u64),
     bytes: u64,
     modified: (i64, i64),
-    /// Last change of content or inode: no copy carries it along. Ahead of the clock where that was set back, and on a
-    /// file server whose own clock is ahead: then the time since it was first seen decides.
+    /// The ctime, which copying a file does not preserve. It lies in the future if the clock was set back, or if a file
+    /// server's clock is ahead. In that case the time since the stamp was first seen decides.
     changed: (i64, i64),
 }
 
@@ -77,12 +77,12 @@ impl Stamp {
         }))
     }
 
-    /// Whether another change would show, because the clock has gone on since the last one.
+    /// Whether the last change is old enough that another change would produce a different stamp.
     fn is_old(&self, clock: SystemTime) -> bool {
         let Some(seen) = &self.0 else { return true };
         let now = clock.duration_since(UNIX_EPOCH).unwrap_or_default();
         let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(seen.changed.0);
-        // Whole seconds: one more, for what was cut off.
+        // The age is in whole seconds, so the strict comparison makes up for the truncation.
         u64::try_from(age).is_ok_and(|age| age > FRESH.as_secs())
     }
 }
@@ -128,12 +128,12 @@ impl<T: PartialEq> Reloadable<T> {
         }
     }
 
-    /// Whether the files have something else than the value, which cannot be used.
+    /// Whether the last reload failed, so that the value is older than the files.
     pub(crate) fn has_failed(&self) -> bool {
         self.failure.is_some()
     }
 
-    /// Reads the files again when they changed; true when the value is another one now.
+    /// Reloads the files if they have changed. Returns whether the value has changed.
     ///
     /// Files that cannot be used leave the value as it was and are reported once.
     pub(crate) fn refresh(&mut self, load: impl FnOnce() -> Result<T, Error>) -> bool {
@@ -210,7 +210,7 @@ impl<T> Reloadable<T> {
         self.paths.iter().map(|path| Stamp::of(path)).collect()
     }
 
-    /// When to read again what is read now.
+    /// When to reread files that have just been read.
     fn when_read(&self, now: Moment) -> Reread {
         let seen_for = now.passed.saturating_duration_since(self.since);
         let settled = seen_for > FRESH || self.seen.iter().all(|stamp| stamp.is_old(now.clock));

@@ -55,7 +55,7 @@ pub fn check_remote(
     Err(Error::Remote(format!("tls: {remote:?} does not match any of DNSNames [{names}]{why}")))
 }
 
-/// A name of the address is one of the certificate's, or ends as one of its wildcards does, in any depth.
+/// Whether a reverse lookup of the address gives a name of the certificate. A wildcard matches subdomains of any depth.
 fn by_reverse(
     identity: &Identity,
     remote: IpAddr,

@@ -111,7 +111,7 @@ impl Roots {
         self.roots.iter().any(|root| (root.not_before..=root.expiry.time).contains(&now))
     }
 
-    /// The expiries that matter. That of a CA does not, if a later certificate has the same name and key.
+    /// The expiries to report. A CA is left out if a certificate with the same name and key expires later.
     pub(crate) fn expiries(&self) -> Vec<Expiry> {
         let has_valid = self.has_valid(UnixTime::now());
         let matters = |root: &&Root| {

@@ -1,8 +1,8 @@
 //! Certificates that the server makes for itself (`--auto-tls`, `--peer-auto-tls`).
 //!
-//! Names, places and contents are etcd's; the key is of P-256 where etcd takes P-521, because not every client
-//! knows that one. What etcd itself left in the folder is used as it is, and so is what was made before, until its
-//! expiry is near. etcd goes on with an expired one.
+//! File names, locations and contents are etcd's. The key uses P-256, because not every client supports etcd's P-521.
+//! An existing certificate, made by etcd or by etched, is used until it is about to expire. etcd keeps using an expired
+//! one.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write as _;
@@ -58,7 +58,7 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u64) -> Result<TlsInf
     })
 }
 
-/// The expiry of the certificate, if there is one. One that cannot be read is for the operator to judge.
+/// The expiry of the certificate, if the file exists. An unreadable file is an error, which the operator must resolve.
 fn expiry(cert: &Path) -> Result<Option<Expiry>, Error> {
     if !cert.exists() {
         return Ok(None);
@@ -102,7 +102,7 @@ fn parameters(
     let mut serial = [0; 16];
     aws_lc_rs::rand::fill(&mut serial)
         .map_err(|_| Error::Generate("no randomness for a serial number".into()))?;
-    // Serial numbers are positive and their first digit counts.
+    // The serial number must be positive and have no leading zero byte.
     serial[0] = serial[0] & 0x7f | 0x40;
     parameters.serial_number = Some(SerialNumber::from_slice(&serial));
     (parameters.not_before, parameters.not_after) = (now, end);

@@ -28,7 +28,7 @@ pub struct Server {
     callers: Mutex<Callers>,
 }
 
-/// What the files say now.
+/// The state that was last loaded from the files.
 struct Current {
     credentials: Credentials,
     revoked: Option<Reloadable<Option<Arc<Revoked>>>>,
@@ -45,8 +45,8 @@ impl Server {
     /// Reads all files.
     ///
     /// # Errors
-    /// [`Error`]: what does not fit together, or the first file that cannot be used. A CRL that cannot be read is
-    /// none: every certificate is refused until it can be, as in etcd.
+    /// [`Error`]: conflicting settings, or the first file that cannot be used. An unreadable CRL is not an error: as in
+    /// etcd, every certificate is refused until the CRL can be read.
     pub fn new(info: TlsInfo) -> Result<Self, Error> {
         let own = Some(info.pair()?);
         let provider = suites::provider(&info)?;
@@ -79,8 +79,8 @@ impl Server {
         self
     }
 
-    /// The rules for a handshake that begins now. Costs a look at the files' times, and building the rules anew
-    /// when one of them changed.
+    /// Returns the configuration for a new handshake. Checks the metadata of the files, and rebuilds the configuration
+    /// if a file has changed.
     pub fn config(&self) -> Arc<ServerConfig> {
         let mut current = locked(&self.current);
         if self.refresh(&mut current) {
@@ -93,10 +93,10 @@ impl Server {
         Arc::clone(&current.config)
     }
 
-    /// The same rules for the client that began with `hello`, in which rustls is not to see the server's name.
+    /// Like [`Self::config`], for a client whose `hello` has a server name that must be hidden from rustls.
     ///
     /// # Errors
-    /// rustls refuses them, as it would have for anybody.
+    /// rustls rejects the configuration. This does not depend on the client.
     pub fn config_for(&self, hello: &Arc<Hello>) -> Result<Arc<ServerConfig>, Error> {
         self.config();
         let current = locked(&self.current);
@@ -188,7 +188,7 @@ fn build(
     let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(own)));
     let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    // A resumed session would skip the CA and the CRL of today.
+    // A resumed session would not be verified against the current CAs and CRL.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))

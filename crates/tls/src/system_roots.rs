@@ -14,12 +14,12 @@ const FILES: [&str; 5] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-/// All files of these folders are used too, unless `SSL_CERT_DIR` names others.
+/// All files of these directories are used too, unless `SSL_CERT_DIR` names others.
 const FOLDERS: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
-/// Files that are read in one folder. Further ones are ignored.
+/// Files that are read in one directory. Further ones are ignored.
 const FILES_MAX: usize = 4096;
 
-/// The file and the folders.
+/// The file and the directories.
 pub(crate) fn places() -> Vec<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let file = variable("SSL_CERT_FILE").map(PathBuf::from);

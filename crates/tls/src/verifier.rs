@@ -20,18 +20,18 @@ use crate::revoked::{self, Revoked};
 use crate::roots::Roots;
 use crate::{Hello, Identity, TlsInfo, converted};
 
-/// Takes what the rules at the time of its making say.
+/// Verifies client certificates against the CAs, CRL and allowed names that were current when it was built.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub(crate) roots: Arc<Roots>,
     pub(crate) revocation: Revocation,
     pub(crate) allowed: Allowed,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
-    /// How the client began, when rustls was shown something else.
+    /// The original ClientHello, if rustls was given a rewritten one.
     pub(crate) hello: Option<Arc<Hello>>,
 }
 
-/// Names, one of which a certificate must have beside being good; none are any.
+/// The names of which a valid certificate must have one. An empty list allows any name.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Allowed {
     common_names: Vec<String>,
@@ -60,9 +60,9 @@ impl Allowed {
 /// What is known of revoked certificates.
 #[derive(Debug, Clone)]
 pub(crate) enum Revocation {
-    /// Nobody asked.
+    /// No CRL is configured.
     Unchecked,
-    /// These.
+    /// The certificates on this list are revoked.
     Listed(Arc<Revoked>),
     /// There is a CRL, but it was never readable: who is revoked is unknown.
     Unknown,
@@ -94,7 +94,7 @@ impl Verifier {
             Revocation::Listed(list) => list,
         };
         for der in sent {
-            // One that cannot be read cannot be known not to be revoked.
+            // A certificate that cannot be parsed might be revoked, so it is refused.
             let (_, parsed) = X509Certificate::from_der(der).map_err(|_| NotAllowed::NoList)?;
             if list.contains(parsed.raw_serial()) {
                 let serial = revoked::trimmed(parsed.raw_serial());

@@ -52,11 +52,11 @@ pub struct Dialer {
     pub(crate) routes: Arc<Routes>,
 }
 
-/// Connections without a request under way, by URL or by member. Each has a task of its own, which closes it after a silence.
+/// The pool of idle connections, by URL or by member. Each has its own task, which closes it after an idle timeout.
 #[derive(Default)]
 pub(crate) struct IdleConnections(Mutex<HashMap<String, Vec<IdleConnection>>>);
 
-/// One of them, and the time since which it is idle.
+/// A pooled connection, and the time at which it became idle.
 type IdleConnection = (SendRequest<RequestBody>, Instant);
 
 impl IdleConnections {
@@ -163,7 +163,7 @@ impl Dialer {
     }
 }
 
-/// Sends a request and waits for the head of its answer.
+/// Sends a request and waits for the head of its response.
 pub(crate) async fn send(
     sender: &mut SendRequest<RequestBody>,
     request: Request<RequestBody>,

@@ -1,4 +1,4 @@
-//! An answer of another member that is read piece by piece, because it may be as large as the store.
+//! A response of another member that is read piece by piece, because it may be as large as the store.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use crate::request::Target;
 use crate::{Dialer, Error};
 
-/// The body of such an answer. Its connection ends when it is dropped.
+/// The body of such a response. Its connection ends when it is dropped.
 #[derive(Debug)]
 pub struct Download(Incoming);
 
@@ -33,7 +33,7 @@ impl Dialer {
     /// Sends a request on a connection of its own, which fails when no byte moves for `idle`.
     ///
     /// # Errors
-    /// No answer has begun.
+    /// No response has begun.
     pub async fn download(
         &self,
         url: &str,

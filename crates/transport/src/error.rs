@@ -9,7 +9,7 @@ use crate::DecodeError;
 /// A peer that could not be reached, or did not do what it was asked.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that is none.
+    /// A peer URL is invalid.
     #[error("{0}")]
     Url(String),
     /// The connection could not be made, or broke.
@@ -18,7 +18,7 @@ pub enum Error {
     /// The peer's HTTP cannot be understood, or the connection broke inside it.
     #[error("{}", with_source(.0))]
     Http(#[from] hyper::Error),
-    /// No connection, or no answer, in time.
+    /// No connection, or no response, in time.
     #[error("{0} timed out")]
     Timeout(&'static str),
     /// A stream that cannot be decoded.
@@ -47,21 +47,21 @@ pub enum Error {
         /// This member.
         local: u64,
     },
-    /// Another reason to refuse what the peer asks first.
+    /// Status 412 with an unknown reason.
     #[error("unhandled error {0:?} when precondition failed")]
     Precondition(String),
     /// Any other answer.
     #[error("unexpected http status {0}")]
     Status(StatusCode),
-    /// What was to be sent ended early, or did not end.
+    /// The snapshot is shorter or longer than its announced size.
     #[error("the snapshot has not the size that it should have")]
     Size,
-    /// An answer to a probe that is none.
+    /// The response to a probe is malformed.
     #[error("the answer to a probe cannot be read")]
     Probe,
 }
 
-/// hyper says what was tried; what happened is its source.
+/// Appends the source of the error, because hyper's own text names only the operation that failed.
 fn with_source(error: &hyper::Error) -> String {
     match std::error::Error::source(error) {
         Some(source) => format!("{error}: {source}"),

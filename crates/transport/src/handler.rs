@@ -33,7 +33,7 @@ const SMALL_BYTES: u64 = 64 << 10;
 const PREFIX: &str = "/raft";
 const STREAMS: &str = "/raft/stream/";
 
-/// Body of an answer; it never fails.
+/// Body of a response; it never fails.
 #[derive(Debug)]
 pub enum Body {
     /// A complete body.
@@ -96,7 +96,7 @@ impl Drop for Share<'_> {
     }
 }
 
-/// The answer to a request; an error ends the request early.
+/// The response to a request; an error ends the request early.
 type Answer = Result<Response<Body>, Response<Body>>;
 
 impl Transport {
@@ -270,7 +270,7 @@ impl Transport {
         }
     }
 
-    /// The peer and the stream that a request asks for, or the answer to a request that is refused.
+    /// The peer and the stream that a request asks for, or the response to a request that is refused.
     fn find_stream(
         &self,
         request: &Request<Incoming>,
@@ -306,7 +306,7 @@ impl Transport {
         Ok((peer, kind))
     }
 
-    /// The method, the versions and the cluster.
+    /// Checks the HTTP method, the versions, the cluster id and the history of a request.
     fn check(&self, request: &Request<Incoming>, method: Method) -> Result<(), Response<Body>> {
         if request.method() != method {
             let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
@@ -356,8 +356,8 @@ fn done() -> Response<Body> {
     answer
 }
 
-/// etcd drops the connection here, so that nothing more comes over it. A removed member gets the same: the 403 that
-/// etcd has for it is never sent by 3.7.1, which looks for an interface that its error does not have.
+/// The response to a message that raft rejects. It closes the connection, as etcd does. A removed member gets it too:
+/// etcd 3.7.1 never sends its 403 for that case, because it tests for an interface that its error does not implement.
 fn not_processed() -> Response<Body> {
     let mut answer = text(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message");
     answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -374,7 +374,7 @@ fn probed(request: &HeaderMap) -> Response<Body> {
     answer
 }
 
-/// Go's answer to the name of a folder without its slash.
+/// Redirects a directory path without its trailing slash, as Go's HTTP server does.
 fn to_streams(method: &Method) -> Response<Body> {
     let mut answer = Response::new(Body::Full(None));
     if matches!(*method, Method::GET | Method::HEAD) {
@@ -388,7 +388,7 @@ fn to_streams(method: &Method) -> Response<Body> {
     answer
 }
 
-/// A plain text answer as Go's helper makes it.
+/// A plain text response as Go's helper makes it.
 fn text(status: StatusCode, reason: &str) -> Response<Body> {
     let mut answer = Response::new(Body::Full(Some(Bytes::from(format!("{reason}\n")))));
     *answer.status_mut() = status;

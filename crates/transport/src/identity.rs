@@ -26,12 +26,12 @@ pub struct Recipient {
     pub member_id: u64,
     /// The sender's [history](crate::Raft::history), which tells the member from a restored copy with the same ids.
     pub history: Option<String>,
-    /// False while the sender joins, starts or is repaired. It has no streams then, so it believes a response that names
-    /// no member and no other cluster.
+    /// False while the sender joins, starts or is repaired. It has no streams then, so it trusts a response that names
+    /// no member, unless that response names another cluster.
     pub needs_proof: bool,
 }
 
-/// Why a response is believed.
+/// The evidence that a response comes from the intended member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Proof {
     /// It names the member.
@@ -50,8 +50,8 @@ impl Recipient {
         }
     }
 
-    /// Checks a response on a connection that had the proof `known` before. Behind a proxy, each response can come
-    /// from another process, so a name counts only once.
+    /// Checks the sender of a response. `known` is the previous proof of the connection. Behind a proxy, each response
+    /// can come from another process, so [`Proof::Named`] is valid for one response only.
     pub(crate) fn verify<B>(
         &self,
         response: &Response<B>,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Ids that are counted apart: those of members, and those that senders only claim to have. What further ones do is
-/// counted together and shown nowhere.
+/// The maximum number of peer ids with their own metrics, including ids that senders only claim. Further ids share one
+/// set of metrics, which is not exported.
 const IDS_MAX: usize = 256;
 /// Addresses whose bad requests are counted apart; those of further ones are not counted.
 const ADDRESSES_MAX: usize = 256;
@@ -42,7 +42,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Of one id. Link heartbeats count as received from 0.
+    /// The metrics of one peer. Link heartbeats count as received from id 0.
     pub fn peer(&self, id: u64) -> Arc<PeerMetrics> {
         let mut peers = self.peers.lock();
         if peers.len() >= IDS_MAX && !peers.contains_key(&id) {
@@ -51,7 +51,7 @@ impl Metrics {
         Arc::clone(peers.entry(id).or_default())
     }
 
-    /// All that were counted apart, by id.
+    /// The metrics of all tracked peers, by id.
     pub fn peers(&self) -> Vec<(u64, Arc<PeerMetrics>)> {
         self.peers.lock().iter().map(|(id, peer)| (*id, Arc::clone(peer))).collect()
     }
@@ -123,7 +123,7 @@ impl Snapshots {
     }
 }
 
-/// A sum.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -138,11 +138,11 @@ impl Counter {
     }
 }
 
-/// A state.
+/// A gauge that may be unset.
 #[derive(Debug)]
 pub struct Gauge(AtomicI64);
 
-/// Of a gauge that was never set.
+/// The value of a gauge that was never set.
 const NEVER: i64 = i64::MIN;
 
 impl Default for Gauge {
@@ -156,14 +156,14 @@ impl Gauge {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// One more until the answer is dropped.
+    /// Increments the gauge until the returned guard is dropped.
     pub(crate) fn count_while_held(&self) -> impl Drop + use<'_> {
         let _ = self.0.compare_exchange(NEVER, 0, Ordering::Relaxed, Ordering::Relaxed);
         self.0.fetch_add(1, Ordering::Relaxed);
         GaugeGuard(self)
     }
 
-    /// The state; None before there was one.
+    /// The current value; None if it was never set.
     pub fn value(&self) -> Option<i64> {
         Some(self.0.load(Ordering::Relaxed)).filter(|value| *value != NEVER)
     }
@@ -193,7 +193,7 @@ impl<const N: usize> Default for Histogram<N> {
     }
 }
 
-/// What a histogram says at one moment.
+/// The values of a histogram at one moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observed<const N: usize> {
     /// Observations at or below each bound.

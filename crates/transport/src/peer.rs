@@ -44,7 +44,8 @@ impl Peer {
         }
     }
 
-    /// Sends a message on the stream for its kind, on the other, or by itself. Never waits.
+    /// Sends a message on the stream for its type. Falls back to the general stream, and then to the pipeline. Never
+    /// blocks.
     pub(crate) fn send(&self, message: Message) {
         let kind = wire::kind(&message);
         let mut slot = Some(message);
@@ -98,11 +99,11 @@ impl Peer {
     }
 }
 
-/// A member that this one does not know yet. It has no streams, but gets answers, which it may need to join.
+/// A member that this one does not know yet. It has no streams, but gets responses, which it may need to join.
 pub(crate) struct Remote {
     link: Arc<Link>,
     pipeline: mpsc::Sender<Message>,
-    /// Ends with this.
+    /// The task is aborted when this is dropped.
     _task: JoinSet<()>,
 }
 

@@ -26,8 +26,8 @@ const WORKERS: usize = 4;
 /// Messages that may wait, as in etcd. Further ones are dropped, and raft gets a report.
 pub const PIPELINE_QUEUE_MAX: usize = 64;
 
-/// How long a connection is kept for the next message. etcd's peer port closes it after five seconds, of which a round trip
-/// is over when a message arrives there.
+/// The idle timeout of a pooled connection. etcd's peer port closes it after five seconds, and one round trip counts
+/// towards that time.
 const KEPT_FOR: Duration = Duration::from_secs(3);
 
 /// The name in etcd's log.
@@ -56,7 +56,7 @@ async fn one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message) {
             link.metrics.sent_bytes.add(size);
         }
         Err(error) => {
-            // Behind a name, only the reader of a stream can confirm who has said that.
+            // If the URL has a host name, only the stream reader can confirm which member has reported the removal.
             if matches!(error, Error::Removed) && url.host().parse::<std::net::IpAddr>().is_ok() {
                 link.local.raft.removed(link.id);
             }

@@ -30,12 +30,12 @@ const REPORT_EVERY: Duration = Duration::from_secs(30);
 const REPORT_UNHEALTHY_EVERY: Duration = Duration::from_secs(5);
 /// Clocks may differ by this much without a warning.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
-/// Bytes of an answer.
+/// Bytes of a response.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
-/// Weight of a new round trip in the smoothed one: one part of as many.
+/// A new sample has the weight `1 / SMOOTHING` in the smoothed round-trip time.
 const SMOOTHING: u32 = 8;
 
-/// The header that makes a probe large. etched returns it in the answer.
+/// The header that makes a probe large. etched returns it in the response.
 pub(crate) const PADDING: HeaderName = HeaderName::from_static("x-etched-padding");
 /// More than a jumbo frame, and less than TCP sends in its first round trip.
 const PADDING_BYTES: usize = 10_000;
@@ -97,10 +97,11 @@ async fn one(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Result<()
     Ok(())
 }
 
-/// Sends a large probe, and reports how long the answer took, or None after an error. A timeout is not reported.
+/// Sends a large probe, and reports how long the response took, or None after an error. A timeout is not reported.
 pub(crate) async fn large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
     let (dialer, began) = (&link.local.config.dialer, Instant::now());
-    // A lost packet blocks its connection for good, so no other request may need that one. It ends streams too.
+    // Uses its own pool, because a dropped large packet blocks its connection forever. Such loss also breaks the
+    // streams, so no proof of identity is required.
     let (target, timeout) = (target(&link, "large", false), 2 * dialer.timeout);
     let probing = async {
         let mut channel = kept_or_new(dialer, &target, timeout).await?;
@@ -143,7 +144,7 @@ fn request() -> Request<Bytes> {
     request
 }
 
-/// The answer to a probe.
+/// The response to a probe.
 pub(crate) fn answer() -> String {
     let now = OffsetDateTime::now_utc().format(&Rfc3339).expect("this year has four digits");
     format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")

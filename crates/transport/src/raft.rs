@@ -7,7 +7,7 @@ use etched_proto::raftpb::Message;
 
 use crate::SnapshotBody;
 
-/// Takes messages from other members and hears how sending went.
+/// Receives messages from peers, and reports about the delivery of sent messages.
 ///
 /// Every function but [`Raft::receive_snapshot`] is called on network threads, [`Raft::report_unreachable`] and
 /// [`Raft::report_snapshot`] also from inside [`send`](crate::Transport::send): none may wait, or call the transport
@@ -20,7 +20,7 @@ pub trait Raft: Send + Sync + 'static {
     /// It is dropped; the sender hears of it only when it came by POST.
     fn process(&self, message: Message) -> Result<(), MessageRefused>;
 
-    /// Whether a member was removed from the cluster: it is told so and not listened to.
+    /// Whether a member was removed from the cluster. Its messages are rejected, and it is notified of its removal.
     fn is_id_removed(&self, id: u64) -> bool;
 
     /// A text that tells this member's log from other logs with the same cluster id. Each request has it in a header.
@@ -43,7 +43,7 @@ pub trait Raft: Send + Sync + 'static {
     /// `id` has opened a stream for messages. Those in its previous stream may be lost.
     fn report_connected(&self, id: u64);
 
-    /// The snapshot for `id` was taken by it, or was not.
+    /// Reports whether the peer `id` has accepted its snapshot.
     fn report_snapshot(&self, id: u64, sent: bool);
 
     /// The member `by` says that this one was removed from the cluster for good. May be called many times.
@@ -52,8 +52,7 @@ pub trait Raft: Send + Sync + 'static {
     /// Keeps a database that a leader sends, then hands its MsgSnap to raft. The message has a snapshot with
     /// metadata, is addressed to this member, and its sender was not removed.
     ///
-    /// When the connection ends the future is dropped wherever it is, so what it has written by then must be of
-    /// no harm.
+    /// The future is dropped if the connection closes, so it must be cancel-safe: partly written data must be harmless.
     ///
     /// # Errors
     /// The leader is told, and will try again.
@@ -73,10 +72,10 @@ pub enum MessageRefused {
     /// It is for another member.
     #[error("cannot process message to mismatch member")]
     Mismatch,
-    /// More messages wait than may.
+    /// The receive queue is full.
     #[error("receiving buffer is full")]
     Full,
-    /// No message that raft may see, or raft is not there.
+    /// The message is not allowed, or raft has stopped.
     #[error("{0}")]
     Because(String),
 }

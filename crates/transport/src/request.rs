@@ -23,10 +23,11 @@ use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
 use crate::{Error, IO_TIMEOUT};
 
-/// Bytes of an answer to [`Dialer::ask`]: as many as an answer to a client may have, because a follower passes on the
+/// Bytes of a response to [`Dialer::ask`]: as many as a response to a client may have, because a follower passes on the
 /// keys of a lease. A larger one is an error.
 pub const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
-/// For so many bytes of an answer, its request gets one more second. So a large answer arrives over a line of a megabit.
+/// Receiving this many bytes of a response extends the deadline by one second. A large response can then arrive over a
+/// link of one megabit per second.
 const ANSWER_BYTES_PER_SECOND: u32 = 100_000;
 
 /// Where a request goes.
@@ -89,7 +90,7 @@ impl Dialer {
     /// Sends a request on a connection of its own. The request's URI is a path; this function adds the Host header.
     ///
     /// # Errors
-    /// No answer began within `timeout`, or it came too slowly, or it had more than [`ANSWER_BYTES_MAX`] bytes, or it is
+    /// No response began within `timeout`, or it came too slowly, or it had more than [`ANSWER_BYTES_MAX`] bytes, or it is
     /// not from the [`Recipient`]. The member may have carried out the request nevertheless.
     pub async fn ask(
         &self,
@@ -194,7 +195,7 @@ async fn before<T>(
     timeout_at(deadline, work).await.map_err(|_| Error::Timeout("request"))?
 }
 
-/// Reads the body of an answer. Its bytes move the deadline.
+/// Reads the body of a response. Its bytes move the deadline.
 async fn whole(begun: Response<Incoming>, mut deadline: Instant) -> Result<Response<Bytes>, Error> {
     let ((head, mut body), mut all) = (begun.into_parts(), BytesMut::new());
     while let Some(frame) = before(deadline, async { Ok(body.frame().await.transpose()?) }).await? {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! dial ──> is there a look-up of this name? no: start one on a new thread
-//!            └──> its answer, or after PATIENCE the last known addresses
+//!            └──> its response, or after PATIENCE the last known addresses
 //! ```
 //! A look-up can take as long as the name servers like, also after the connection attempt has ended. The runtime has
 //! few threads for blocking work, and they also serve large reads. So each look-up has a thread of its own, and there
@@ -78,7 +78,7 @@ impl Resolver {
         }
         let (known, Looking { began, mut answer }) = self.begin(host)?;
         let answered = async {
-            // The sender goes without an answer only if the thread panicked.
+            // The sender is dropped without a result only if the thread panicked.
             answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone())
         };
         let answer = match known.is_empty() {
@@ -105,7 +105,7 @@ impl Resolver {
         matches!(answer, Some(Ok(found)) if found.iter().any(|found| found.ip() == address))
     }
 
-    /// Starts the look-up of a name, or joins the one under way. Also returns the addresses that are known.
+    /// Starts the look-up of a name, or joins the one in flight. Also returns the addresses that are known.
     fn begin(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, Looking)> {
         let mut known = self.known.lock();
         if known.len() >= NAMES_MAX && !known.contains_key(host) {
@@ -157,7 +157,7 @@ mod tests {
     /// Longer than any dial here takes.
     const WAIT: Duration = Duration::from_secs(60);
 
-    /// A resolver that takes each answer from a queue, and waits while the queue is empty.
+    /// A resolver that takes each response from a queue, and waits while the queue is empty.
     fn with_queued_answers()
     -> (mpsc::Sender<io::Result<Vec<SocketAddr>>>, mpsc::Receiver<()>, Resolver) {
         let (answer, answers) = mpsc::channel();

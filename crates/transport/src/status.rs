@@ -17,7 +17,7 @@ pub(crate) struct Status {
 #[derive(Default)]
 struct State {
     since: Option<Instant>,
-    /// The peer was removed; what its tasks still say on their way out does not count.
+    /// The peer was removed. Late reports from its tasks are ignored.
     ended: bool,
 }
 
@@ -54,7 +54,7 @@ impl Status {
         *self.metrics.stream_failure.lock() = cause.filter(|_| !state.ended);
     }
 
-    /// The peer is no peer any more.
+    /// Marks the peer as removed.
     pub(crate) fn end(&self) {
         let mut state = self.state.lock();
         state.ended = true;

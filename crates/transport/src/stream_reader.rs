@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(100);
 /// The same for the first attempts after the end of a stream, and their number.
 const QUICK_RETRY: Duration = Duration::from_millis(4);
 const QUICK_ATTEMPTS: u32 = 12;
-/// A peer is down when it has refused connections for so long. A proxy that stops has closed all its links by then.
+/// A peer is down when it has refused connections for this long. A proxy that stops has closed all its links by then.
 const DOWN_AFTER: Duration = Duration::from_millis(10);
 
 /// Reads a stream until the task is aborted.

@@ -1,4 +1,4 @@
-//! The sending half of a stream: a queue, and the body of the answer to a peer that asked for the stream.
+//! The sending half of a stream: a queue, and the body of the response to a peer that asked for the stream.
 //!
 //! ```text
 //! send ──try──> queue ──> Stream: encode all that waits ──> HTTP chunk ──> peer
@@ -26,7 +26,7 @@ use crate::local::Hex;
 pub const STREAM_QUEUE_MAX: usize = 4096;
 /// Bytes of messages that may wait in the stream for appends. Further ones are dropped, and raft gets a report; but an
 /// empty queue takes a message of any size. The messages share their data with the log. Raft sends at most 64 appends
-/// of a megabyte to one follower before it waits for answers, and a few more for a larger entry. The limit is half as
+/// of a megabyte to one follower before it waits for responses, and a few more for a larger entry. The limit is half as
 /// much again, because messages contain more than data.
 pub const APPENDS_BYTES_MAX: usize = 96 << 20;
 /// The same for the other stream. It carries the writes of a follower's clients. If such a message is lost, nobody
@@ -148,7 +148,7 @@ impl StreamWriter {
 }
 
 impl Slot {
-    /// Puts a queue in the place of another. A closed slot keeps none, and a stream without one has ended.
+    /// Replaces the queue, and returns the old one. A closed slot drops the new queue, which ends its stream.
     fn replace(&mut self, queue: Queue) -> Option<Queue> {
         std::mem::replace(&mut self.queue, (!self.closed).then_some(queue))
     }

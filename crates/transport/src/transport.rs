@@ -85,7 +85,7 @@ impl Transport {
         }
     }
 
-    /// Sends a peer a probe that is larger than any packet. `report` gets the time of the answer, or None after an error.
+    /// Sends a peer a probe that is larger than any packet. `report` gets the time of the response, or None after an error.
     /// It is not called if the probe times out.
     pub fn probe_large(&self, id: u64, report: impl FnOnce(Option<Duration>) + Send + 'static) {
         match self.peer(id) {

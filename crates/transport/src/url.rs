@@ -66,7 +66,7 @@ impl PeerUrl {
     /// All of a member's addresses, in order.
     ///
     /// # Errors
-    /// [`Error::Url`]: one of them is none, or there are none, or too many.
+    /// [`Error::Url`]: a URL is invalid, or the list is empty or too long.
     pub(crate) fn parse_all<S: AsRef<str>>(urls: &[S]) -> Result<Vec<Self>, Error> {
         if urls.is_empty() || urls.len() > URLS_MAX {
             return Err(Error::Url("no valid URLs given".to_owned()));
@@ -80,7 +80,7 @@ impl PeerUrl {
     /// The name that a certificate must be for.
     pub(crate) fn host(&self) -> &str {
         match &self.address {
-            // A certificate is for an address, wherever that is reached from.
+            // Strips the IPv6 zone, which is not part of the address in a certificate.
             Address::Tcp { host, .. } => host.split('%').next().unwrap_or_default(),
             Address::Unix(path) => path.split(':').next().unwrap_or_default(),
         }

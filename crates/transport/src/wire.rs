@@ -26,7 +26,7 @@ pub(crate) const HISTORY: HeaderName = HeaderName::from_static("x-etched-history
 /// Snapshots as rows, in the format of this release. Another format gets another name.
 pub(crate) const ROWS: &str = "rows-1";
 
-/// Bytes of an answer's body that are read; the body is a sentence.
+/// Bytes of a response's body that are read; the body is a sentence.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 
 /// The oldest version of a peer. etcd 3.4 panics on the entry with which this member publishes its name, also after each
@@ -43,7 +43,7 @@ pub(crate) const MISMATCH: &str = "cluster ID mismatch";
 /// Checks that a sender belongs to this cluster and has a compatible version.
 ///
 /// # Errors
-/// The text of the answer to the sender.
+/// The text of the response to the sender.
 pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'static str> {
     let from = text(headers, &SERVER_FROM);
     let server = version(headers, &SERVER_VERSION);
@@ -154,7 +154,7 @@ fn request(
     request
 }
 
-/// The error for a peer's answer that is no success.
+/// The error for a peer's response that is no success.
 pub(crate) async fn refusal(local: &LocalMember, peer: u64, response: Response<Incoming>) -> Error {
     let status = response.status();
     // A proxy between the members can answer with these codes too, but it does not name the cluster.

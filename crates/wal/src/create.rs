@@ -8,14 +8,14 @@ use crate::disk::{Disk, DiskFile, OpenMode, parent};
 use crate::options::Options;
 use crate::segment::{self, Name, Segment, exists};
 
-/// Space behind a segment's length for the write that fills it. Without it, a full disk would end the
-/// log there although the next segment is reserved.
+/// Space reserved beyond a segment's length, for the write that crosses it. Without it, that write could fail on a full
+/// disk although the next segment is reserved.
 const LAST_WRITE_BYTES: u64 = 1 << 20;
 
-/// The shortest segment is this part of the usual one.
+/// The shortest segment has the usual length divided by this.
 const SHORTEST_PART: u64 = 16;
 
-/// A segment takes at most this part of the free space, but never less than the shortest segment. So nearly empty
+/// A segment takes at most the free space divided by this, but never less than the shortest segment. So nearly empty
 /// segments do not fill a small volume, where the store needs space too.
 const FREE_PART: u64 = 8;
 

@@ -13,7 +13,7 @@ pub enum Error {
         action: &'static str,
         /// On what.
         path: PathBuf,
-        /// The system's answer.
+        /// The error of the operating system.
         source: io::Error,
     },
     /// An earlier write or sync failed, what is on disk is unsure: the process must end.
@@ -82,7 +82,7 @@ pub enum Error {
         /// Term in the log.
         found: u64,
     },
-    /// Bytes that no crash explains. The log is left as it is.
+    /// Corruption that a crash cannot have caused. The log is left unchanged.
     #[error("wal: {} is damaged at offset {offset}: {damage}", path.display())]
     Damaged {
         /// The segment.
@@ -97,7 +97,7 @@ pub enum Error {
 /// What is wrong with a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The frame's length or padding cannot be.
+    /// The frame's length or padding is invalid.
     #[error("impossible frame {header:#018x}")]
     Frame {
         /// The eight bytes, as a little endian number.
@@ -106,7 +106,7 @@ pub enum Damage {
     /// The segment ends inside the record, and it is not the last one or was whole before.
     #[error("the record runs past the end of the segment")]
     PastEnd,
-    /// Checksum of the chain.
+    /// The chained checksum does not match.
     #[error("checksum {stored:08x} does not fit the computed {computed:08x}")]
     Crc {
         /// In the record.
@@ -120,13 +120,13 @@ pub enum Damage {
         /// Which message.
         what: &'static str,
     },
-    /// A record stands where none of its kind can.
+    /// A record of this type is not allowed at this position.
     #[error("record of type {kind} out of place")]
     OutOfPlace {
         /// Its type number.
         kind: u64,
     },
-    /// The used part ends, yet [`Damage::BeforeSynced`].
+    /// Zeros where a record should start. This occurs only inside [`Damage::BeforeSynced`].
     #[error("zeros where a record should start")]
     Zeros,
     /// The segment ends before its own checksum and metadata records.
@@ -143,7 +143,7 @@ pub enum Damage {
         /// Entry read.
         found: u64,
     },
-    /// Terms go back.
+    /// An entry has a lower term than the entry before it.
     #[error("entry {index} has term {found}, the one before has {before}")]
     TermBack {
         /// Index of the entry.

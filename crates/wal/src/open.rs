@@ -50,7 +50,7 @@ pub(crate) struct End {
     pub(crate) offset: u64,
     /// Checksum of the log up to there.
     pub(crate) crc: u32,
-    /// Whether something else than zeros lies behind.
+    /// Whether nonzero bytes follow the end.
     dirty: bool,
 }
 
@@ -190,10 +190,9 @@ fn prepare_tail<D: Disk>(
     Ok(space)
 }
 
-/// The snapshot marks of the log in `dir` that it can be opened at, in the order they were written: those that were
-/// committed (index at or below the commit of the newest hard state, and the log went on behind them), from the last
-/// one on that took the place of the log before it, as that of a snapshot from another member does. Takes no lock and
-/// changes nothing.
+/// The snapshot marks at which the log in `dir` can be opened, in the order in which they were written. A mark is valid
+/// if its index is committed and no entry at or below that index was written after it. A snapshot from the leader
+/// replaces the log, so marks before the last such snapshot are left out. Takes no lock and changes nothing.
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`], [`Error::Damaged`] unless it is a torn end.
@@ -227,8 +226,8 @@ pub fn valid_snapshots_to_damage<D: Disk>(
                     let replaces = mark.index > 0 && !terms.has(mark.index, mark.term);
                     marks.push((mark, replaces));
                 }
-                // What is committed is not written again: a crash took the snapshot of such a mark, before the commit
-                // index that would have made it valid, and the log went on without it.
+                // Committed entries are never rewritten. So if an entry at or below a mark follows it, the member
+                // crashed before it saved the commit index for that snapshot, and continued without the snapshot.
                 Step::Record { record: Record::Entry(entry), .. } => {
                     marks.retain(|(mark, _): &(SnapshotMark, bool)| mark.index < entry.index);
                     terms.add(entry.index, entry.term);
@@ -255,7 +254,7 @@ pub fn valid_snapshots_to_damage<D: Disk>(
 /// Which terms the entries of a log have.
 #[derive(Default)]
 pub(crate) struct Terms {
-    /// Where each begins, in order of index.
+    /// The first index of each term, and that term, in ascending order.
     begins: Vec<(u64, u64)>,
     last: u64,
 }
@@ -360,7 +359,7 @@ struct Replay<'a> {
     torn_end: TornEnd,
     /// The store has the entries up to this index. Only this many bytes of their data are kept, for followers.
     known: (u64, usize),
-    /// So many entries at the beginning are without their data.
+    /// This many entries at the beginning have had their data dropped.
     emptied: usize,
     /// Bytes of the others up to `known`.
     known_bytes: usize,
@@ -461,14 +460,14 @@ impl<'a> Replay<'a> {
                     let damage = Damage::MetadataConflict;
                     return Err(Error::Damaged { path: path.into(), offset, damage });
                 }
-                // Not a slice of the chunk that was read: it lives as long as the log.
+                // Copied, because a slice would keep the whole read buffer alive for as long as the log is open.
                 *known = Bytes::copy_from_slice(&metadata);
             }
         }
         Ok(())
     }
 
-    /// An entry takes the place of the one with its index and of all behind that.
+    /// An entry replaces the entry with its index, and all later ones.
     fn entry(&mut self, entry: Entry) -> Result<(), Damage> {
         self.last_index = entry.index;
         let entries = &self.contents.entries;
@@ -483,7 +482,7 @@ impl<'a> Replay<'a> {
         }
         self.cut(position as usize);
         let entries = &mut self.contents.entries;
-        // Not held against the mark's term: this one may be replaced by an older index yet to come.
+        // The term is not compared with the mark's yet, because a later record may still overwrite this entry.
         if let Some(before) = entries.last().filter(|before| before.term > entry.term) {
             let (index, before) = (entry.index, before.term);
             return Err(Damage::TermBack { index, found: entry.term, before });
@@ -523,7 +522,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// The mark that reading starts behind.
+    /// Called at the snapshot record at which the log is opened.
     fn reached(&mut self) {
         self.matched = true;
         // A mark whose entry the log never had, or had of another term, came from a leader: it

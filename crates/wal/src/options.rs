@@ -1,6 +1,6 @@
 //! How a log is written and opened.
 
-/// Length a segment is made with, and from which on it is closed: etcd's, not a power of two.
+/// The preallocated length of a segment, at which the next one is started. This is etcd's value, not a power of two.
 pub const SEGMENT_BYTES: u64 = 64_000_000;
 
 /// [`Options::known_bytes`] of a server: raft keeps about as much for followers that are behind.

@@ -147,7 +147,7 @@ impl Small {
     }
 }
 
-/// Lengths that a frame's first eight bytes tell.
+/// The lengths that are encoded in a frame's first eight bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) header: u64,
@@ -156,7 +156,7 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    /// Takes the lengths out of the header as etcd does: without a look whether they can be.
+    /// Extracts the lengths from the header without validating them, as etcd does.
     pub(crate) fn parse(header: u64) -> Self {
         let pad = if header >> 63 == 1 { header >> 56 & 7 } else { 0 };
         Self { header, record: header & (u64::MAX >> 8), pad }

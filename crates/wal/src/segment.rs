@@ -10,8 +10,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::record::{self, Frame, HEADER_BYTES};
 use crate::{Damage, Entry, Error, HardState, SnapshotMark};
 
-/// Read at once. Entries share the memory of their chunk, so it is also what one entry that is kept
-/// long keeps alive.
+/// Bytes that are read at once. Entries share the memory of their chunk, so one long-lived entry retains this much.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Smallest unit that a disk writes whole: etcd's measure for a torn write.
@@ -41,7 +40,7 @@ impl Name {
     }
 }
 
-/// Segments in `dir`, oldest first. Anything else there is not ours to judge.
+/// The segments in `dir`, oldest first. Other files are ignored.
 pub(crate) fn list<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Error> {
     let names = disk.list(dir).map_err(|error| Error::io("list", dir, error))?;
     let mut segments: Vec<Name> = names.iter().filter_map(|name| Name::parse(name)).collect();
@@ -92,8 +91,7 @@ pub(crate) enum Step {
     /// No whole record, though not zeros either.
     Bad {
         damage: Damage,
-        /// Whether a write that a power cut interrupted looks like this, by etcd's rule. Only
-        /// believed in the last segment.
+        /// Whether this looks like a torn write, by etcd's rule. It is accepted as one only in the last segment.
         torn: bool,
     },
 }
@@ -108,7 +106,7 @@ pub(crate) struct Reader<'a, F> {
     at: usize,
     /// Where the next frame starts: all before is whole.
     pub(crate) offset: u64,
-    /// Checksum after the last record; before the first one, what it must be if that is known.
+    /// The checksum after the last record. Before the first record, it is the expected initial value, if that is known.
     pub(crate) crc: Option<u32>,
     records: u64,
 }
@@ -163,8 +161,8 @@ impl<'a, F: DiskFile> Reader<'a, F> {
         Ok(if frame.body() > left { Err(past_end) } else { Ok(frame) })
     }
 
-    /// Checks the frame whose body lies at `body` in the chunk. Answers the checksum behind it, or
-    /// what is wrong and whether it looks torn.
+    /// Checks the frame whose body is at `body` in the chunk. Returns the checksum after it, or else the damage and
+    /// whether it looks like a torn write.
     fn decode(
         &self,
         frame: Frame,

@@ -33,7 +33,8 @@ pub fn stream<D: Disk>(
     records(disk, dir, names, |record| {
         match record {
             Record::Entry(entry) => {
-                // The log has gone on without the snapshot of such a mark.
+                // An entry at or below a mark shows that the member continued without that snapshot, so the mark is
+                // dropped.
                 marks.retain(|index| *index < entry.index);
                 terms.add(entry.index, entry.term);
                 overwrites.add(entry.index);

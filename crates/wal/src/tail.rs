@@ -1,18 +1,18 @@
 //! Decides whether the end of the last segment is a torn write or damage.
 //!
-//! etcd takes a broken last record for torn when a sector of it is zero, or when its length runs past the end, and
-//! drops it with all behind it. A sector that the disk lost later, or a flipped bit in a length, look the same, and
-//! then acknowledged entries would vanish silently. But a torn write can only be the one that no sync has covered.
-//! Everything behind its first broken record is then of the same write, and that has a known shape:
+//! etcd treats a broken last record as torn if one of its sectors is zero or its length runs past the end, and drops it
+//! with everything after it. But a sector that the disk lost later, or a flipped bit in a length, looks the same, and
+//! acknowledged entries would then vanish silently. Only the last, unsynced write can be torn. So everything after its
+//! first broken record must belong to that write, which has a known shape:
 //!
 //! ```text
 //! state*  ( entry* state? | snapshot )
 //! ```
-//! (States that only move the commit index are not synced by themselves.) Records behind the break that do not fit were
-//! written after a sync: that log is damaged, not torn. Records are recognized by the chain of checksums, which holds
-//! between neighbours wherever one starts; a lone one counts for nothing. A first frame whose length is impossible or
-//! leads out of the file is no torn write at all when records follow, as eight aligned bytes are never torn. What is
-//! left to etcd's rule is damage inside the very last writes.
+//! (States that only move the commit index are not synced by themselves.) Later records that do not fit this shape were
+//! written after a sync, so the log is damaged, not torn. Two adjacent frames count as records if the checksum of the
+//! second continues that of the first; a single frame is ignored. If the first frame has an invalid length and records
+//! follow, the log is damaged too, because eight aligned bytes are never torn. Only damage within the very last writes
+//! is still judged by etcd's rule.
 
 use std::io;
 
@@ -21,21 +21,21 @@ use crate::record::{self, Frame, HEADER_BYTES};
 
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// What lies behind the end.
+/// What follows the last valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tail {
     /// Nothing.
     Zeros,
     /// Something that may never have been synced.
     Unsynced,
-    /// Records that were written after what stands at the end had been synced.
+    /// Records that were written after the broken record had been synced.
     Synced {
         /// Where the first of them starts.
         later: u64,
     },
 }
 
-/// Looks at the file from `end` on.
+/// Classifies the bytes of the file from `end` on.
 pub(crate) fn rest(file: &impl DiskFile, end: u64) -> io::Result<Tail> {
     let bytes = read_rest(file, end)?;
     if bytes.is_empty() {
@@ -67,7 +67,7 @@ fn read_rest(file: &impl DiskFile, end: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Looks at many bytes at a time: a new segment is some 60 MB of zeros, which a start looks through.
+/// Compares in blocks, because each start scans up to 60 MB of zeros in the last segment.
 fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(4096).all(|some| *some == [0; 4096][..some.len()])
 }
@@ -144,7 +144,7 @@ impl Found {
     }
 }
 
-/// How far the one unsynced write has come.
+/// The position within the shape of the last, unsynced write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Write {
     States,
@@ -153,7 +153,7 @@ enum Write {
 }
 
 impl Write {
-    /// Whether a record of that kind can come next; goes on to it.
+    /// Advances past a record of this kind. Returns false if it cannot come next in the same write.
     fn takes(&mut self, kind: u64) -> bool {
         *self = match (*self, kind) {
             (Self::States, record::STATE) => Self::States,

@@ -51,7 +51,7 @@ impl HardState {
     }
 }
 
-/// How many times of each kind are kept until somebody takes them; more are forgotten. Of one turn there are a few.
+/// The most durations of each kind that are kept until they are taken. Further ones are dropped.
 const TIMES_MAX: usize = 1024;
 
 /// How long each write and each sync of the log took, in their order.
@@ -64,7 +64,7 @@ pub struct IoTimes {
 }
 
 impl IoTimes {
-    /// Does something and notes how long it took, unless it failed: then nothing follows that could be slow.
+    /// Runs `work`, and records its duration if it succeeds.
     pub(crate) fn note<T>(
         times: &mut Vec<Duration>,
         work: impl FnOnce() -> io::Result<T>,
@@ -78,7 +78,7 @@ impl IoTimes {
     }
 }
 
-/// A record that says: the state up to `index` is kept elsewhere, reading can start behind it.
+/// A snapshot record (`walpb.Snapshot`). The state up to `index` is stored elsewhere, so replay can start after it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct SnapshotMark {
     /// Last index the kept state covers; 0 in the mark of a new log.
@@ -99,8 +99,8 @@ pub struct Contents {
     /// Entries without holes and without those that were replaced. Those above `hard_state.commit` may still be
     /// replaced.
     pub entries: Vec<Entry>,
-    /// Index and term of what stands before the first of them: the snapshot, or, when the log was opened, an entry that
-    /// was left out, see [`Options::known`](crate::Options::known).
+    /// Index and term of the entry before `entries`. This is the snapshot's last entry, or the last entry that was left
+    /// out, see [`Options::known`](crate::Options::known).
     pub follows: (u64, u64),
     /// All snapshot records that were read, in the order they were written.
     pub snapshots: Vec<SnapshotMark>,

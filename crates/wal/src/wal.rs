@@ -47,9 +47,9 @@ pub struct Wal<D: Disk = RealDisk> {
     end: u64,
     /// Bytes of the last segment that are durable.
     synced: u64,
-    /// Length that is reserved for it; from there on it is closed.
+    /// The preallocated length of the last segment. When it is reached, the next segment starts.
     space: u64,
-    /// The next segment is not reserved again before this one has come so far.
+    /// After a failed reservation, the next attempt waits until `end` has reached this offset.
     reserve_from: u64,
     encoder: Encoder,
     /// Last state given to the encoder.
@@ -195,9 +195,9 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Appends a snapshot mark and makes everything up to it durable. The state it speaks of must
-    /// be durable before. At the next start it is valid only if a hard state with
-    /// `commit >= mark.index` was saved, before or behind it.
+    /// Appends a snapshot mark and makes everything up to it durable. The snapshot itself must already be durable. At
+    /// the next start, the mark is valid only if a hard state with `commit >= mark.index` was saved, before or after
+    /// it.
     ///
     /// # Errors
     /// As [`Self::save`].

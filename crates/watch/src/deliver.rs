@@ -98,7 +98,7 @@ impl Recipients {
         (1..=PREVIOUS_MAX).contains(&count)
     }
 
-    /// Queues one answer for each watcher. Adds a watcher to `slow` if its stream is full, or if more than
+    /// Queues one response for each watcher. Adds a watcher to `slow` if its stream is full, or if more than
     /// [`PREVIOUS_MAX`] values would have to be read for it.
     pub(super) fn deliver(
         &mut self,

@@ -1,4 +1,4 @@
-//! The queue of one watch stream: all answers that its client has not got yet, in order.
+//! The queue of one watch stream: all responses that its client has not got yet, in order.
 //!
 //! ```text
 //! hub (under its lock) ── push / offer ──> queue ── poll_replies ──> network thread ──> client
@@ -21,14 +21,14 @@ use etched_proto::raw::{WatchReply, Wire};
 use super::event::field_len;
 use super::shelf::{Shelf, ShelvedEvents};
 
-/// A large reply without its events, and these events.
+/// A large response without its events, and a handle to those events.
 pub type ShelvedReply = (WatchResponse, ShelvedEvents);
 
 /// The limits of a stream.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// A stream with so many waiting bytes is slow. Its watchers then wait until half of these bytes are sent, and read
-    /// their events from the store. A single answer may be larger.
+    /// A stream with this many queued bytes is slow. Its watchers then wait until half of these bytes are sent, and
+    /// read their events from the store. A single response may be larger.
     pub outbox_bytes: usize,
     /// If a watcher asked for fragments, answers of at least this encoded size are split. In etcd this is the request
     /// limit plus 512 KiB.
@@ -75,10 +75,10 @@ impl IntoIterator for Wakes {
     }
 }
 
-/// An answer that is not encoded yet.
+/// A response that is not encoded yet.
 #[derive(Debug)]
 pub(super) enum Item {
-    /// The answer to a creation or a cancellation, and the revision of its header.
+    /// The response to a creation or a cancellation, and the revision of its header.
     Control(i64, Box<WatchResponse>),
     Progress {
         watch_id: i64,
@@ -122,7 +122,7 @@ struct State {
     requester: Option<Waker>,
 }
 
-/// The result of taking answers out.
+/// The result of taking responses out.
 pub(super) struct Drained {
     /// False if the stream is closed and everything was taken out.
     pub(super) open: bool,
@@ -172,7 +172,7 @@ impl Outbox {
         self.limits.outbox_bytes.saturating_sub(self.state.lock().bytes)
     }
 
-    /// Closes the stream. Waiting answers can still be taken out, but nothing can be added.
+    /// Closes the stream. Waiting responses can still be taken out, but nothing can be added.
     pub(super) fn close(&self, wakes: &mut Wakes) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -332,7 +332,7 @@ impl Item {
         }
     }
 
-    /// Adds its replies to `out`, or returns the one whose events are on the shelf.
+    /// Appends the item's responses to `out`, or returns its response if the events are in the spill buffer.
     fn into_replies(
         self,
         header: &ResponseHeader,
@@ -379,7 +379,7 @@ fn split(reply: WatchReply, limit: usize, out: &mut Vec<WatchReply>) {
     }
 }
 
-/// Puts events on the shelf, and returns their messages, each below `limit` bytes.
+/// Puts events into the spill buffer, and returns their messages, each below `limit` bytes.
 fn shelve(
     shelf: &Shelf,
     watch_id: i64,
@@ -387,7 +387,7 @@ fn shelve(
     events: &[Bytes],
     limit: usize,
 ) -> impl Iterator<Item = Item> {
-    /// The header is not known yet. The fields before the events have at most so many bytes.
+    /// The header is not known yet. The fields before the events have at most this many bytes.
     const HEAD_BYTES_MAX: usize = 64;
     let (handle, mut end) = (shelf.add(events), 0);
     fragments(events, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(events, fragment)| {

@@ -1,14 +1,14 @@
-//! Limits the memory of the large answers that wait for their clients, over all streams.
+//! Limits the memory of the large responses that wait for their clients, over all streams.
 //!
 //! ```text
-//! outbox ──large answer──> shelf, in memory ──over its budget: the oldest first──> Overflow, a file
-//!                             └─────────────── piece by piece ──> client <───────────┘
+//! outbox ──large response──> spill buffer, in memory ──over its budget, oldest first──> a file
+//!                                 └──────────────── chunk by chunk ──> client <───────────┘
 //! ```
-//! An outbox has to take a whole revision of any size. So it keeps only a handle of a large answer, and the events can
+//! An outbox has to take a whole revision of any size. So it keeps only a handle of a large response, and the events can
 //! leave the memory even in the middle of a message. Watchers that get the same events share one entry.
 //!
-//! The catch-up moves answers before each round, so it reads no faster than memory becomes free. Nobody waits for a
-//! client. Lock order: hub, outbox, shelf.
+//! The catch-up spills responses before each round, so it reads no faster than memory becomes free. No thread waits for
+//! a client. Lock order: hub, outbox, spill buffer.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -24,12 +24,12 @@ use rustc_hash::{FxHashMap, FxHasher};
 
 use crate::event::{field_len, put_field_head};
 
-/// An answer up to this size stays in its outbox, for any number of streams.
+/// A response up to this size stays in its outbox, for any number of streams.
 const SMALL_BYTES: usize = 16 << 10;
 
-/// The place for answers that do not fit into the memory. Its calls may block.
+/// The place for responses that do not fit into the memory. Its calls may block.
 pub trait Overflow: Debug + Send + Sync {
-    /// Stores so many `bytes`, which `part` gives range by range.
+    /// Stores `bytes` bytes, which `part` supplies range by range.
     ///
     /// # Errors
     /// There is no space, or the disk fails.
@@ -49,12 +49,12 @@ pub trait Overflowed: Debug + Send + Sync {
     fn read(&self, at: usize, most: usize) -> io::Result<Bytes>;
 }
 
-/// The limits of the large answers of all streams, in bytes.
+/// The limits of the large responses of all streams, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct ShelfLimits {
-    /// An answer is large if it has more than this, divided by the number of streams.
+    /// A response is large if it has more than this, divided by the number of streams.
     pub outboxes: usize,
-    /// Above this, the oldest answers move to the [`Overflow`]. If it is full, they stay in memory.
+    /// Above this, the oldest responses move to the [`Overflow`]. If it is full, they stay in memory.
     pub budget: usize,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Shelf {
     needs_room: AtomicBool,
 }
 
-/// The answers that are in memory.
+/// The responses that are in memory.
 #[derive(Debug, Default)]
 struct Entries {
     /// By their numbers, so the oldest is the first.
@@ -81,7 +81,7 @@ struct Entries {
 #[derive(Debug)]
 struct Entry {
     events: Vec<Bytes>,
-    /// Where each event begins in the encoded answer.
+    /// Where each event begins in the encoded response.
     starts: Vec<usize>,
     length: usize,
     /// A hash of the addresses of the events.
@@ -89,7 +89,7 @@ struct Entry {
     handle: Weak<Handle>,
 }
 
-/// Keeps an answer on the shelf.
+/// Keeps a response in the spill buffer until it is dropped.
 #[derive(Debug)]
 pub(super) struct Handle {
     entries: Arc<Mutex<Entries>>,
@@ -112,7 +112,7 @@ impl Shelf {
         Self { limits, overflow, entries: Arc::default(), needs_room: AtomicBool::new(false) }
     }
 
-    /// Whether an answer of this size belongs here.
+    /// Whether a response of this size belongs here.
     pub(super) fn takes(self: &Arc<Self>, bytes: usize) -> bool {
         bytes > SMALL_BYTES && bytes > self.limits.outboxes / Arc::strong_count(self)
     }
@@ -143,7 +143,7 @@ impl Shelf {
         self.needs_room.load(Ordering::Relaxed)
     }
 
-    /// Moves answers to the overflow until the rest fits. The newest one stays, even if it is larger than the budget.
+    /// Moves responses to the overflow until the rest fits. The newest one stays, even if it is larger than the budget.
     pub(super) fn make_room(&self) {
         if !self.needs_room.swap(false, Ordering::Relaxed) {
             return;
@@ -189,7 +189,7 @@ impl Entry {
         self.length + self.events.len() * size_of::<(Bytes, usize)>()
     }
 
-    /// A part of the encoded answer. A slice would keep its whole event in memory while a connection has it.
+    /// A part of the encoded response. A slice would keep its whole event in memory while a connection has it.
     fn copy(&self, range: Range<usize>) -> Bytes {
         let first = self.starts.partition_point(|start| *start <= range.start) - 1;
         let mut skip = range.start - self.starts[first];

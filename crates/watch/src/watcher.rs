@@ -22,7 +22,7 @@ pub(super) struct Watcher {
     /// revision.
     pub(super) seen: i64,
     pub(super) wants: Wants,
-    /// Set if its user may not read all its keys.
+    /// Set if its user lacks read permission for some of its keys.
     pub(super) guard: Option<Guard>,
     pub(super) state: State,
     /// Its place in the list of synced watchers with the same span.
@@ -30,7 +30,7 @@ pub(super) struct Watcher {
     /// Its place among the watchers that get events of the current revision. It may be out of date, so it is checked
     /// before use.
     pub(super) mark: usize,
-    /// Whether it gets no progress answer at the next interval, because it has just got an event with the revision.
+    /// Whether it gets no progress response at the next interval, because it has just got an event with the revision.
     pub(super) skips_progress: bool,
 }
 

@@ -44,7 +44,7 @@ pub(super) struct Sample {
     pub(super) operations: f64,
     /// Resident bytes of the server.
     pub(super) memory: f64,
-    /// Bytes of its folder.
+    /// Bytes of its directory.
     pub(super) disk: f64,
 }
 

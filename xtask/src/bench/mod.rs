@@ -17,7 +17,7 @@
 //!         load the store ──> each scenario: figures ──> table, JSON, documents
 //! ```
 //! Both servers run with their defaults, fsync on, on loopback, one at a time, each group on an empty
-//! folder under the target folder. Nothing is compared across runs: a ratio is of one run. A scenario
+//! directory under the target directory. Nothing is compared across runs: a ratio is of one run. A scenario
 //! that fails is told and the others go on; the command then fails at its end.
 //!
 //! Under many clients both servers are there at a time and take turns at each load. There a lost lease, event or request
@@ -239,7 +239,7 @@ impl Bench {
     }
 }
 
-/// Fills the tables of the page. A run of smaller loads only shows how it would look, in the target folder.
+/// Fills the tables of the page. A run of smaller loads only shows how it would look, in the target directory.
 fn write_page(table: &Table) -> Result<(), String> {
     if let failures @ 1.. = table.failures().len() {
         return Err(format!("{failures} scenarios failed, so the page was not changed"));

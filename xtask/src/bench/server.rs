@@ -36,14 +36,14 @@ struct Place {
     client: String,
     peer: String,
     data_dir: PathBuf,
-    /// With mutual TLS: the folder of the certificates.
+    /// With mutual TLS: the directory of the certificates.
     certificates: Option<PathBuf>,
     /// Where `/health` is served without TLS.
     health: String,
 }
 
 impl Place {
-    /// Free ports for each of so many members; a lone one's data lie in the folder itself.
+    /// Free ports for each of so many members; a lone one's data lie in the directory itself.
     fn all(
         members: usize,
         data_dir: &Path,
@@ -152,7 +152,7 @@ impl Server {
         self.places.iter().map(name).collect::<Vec<_>>().join(",")
     }
 
-    /// The folder of the certificates that clients need, if any.
+    /// The directory of the certificates that clients need, if any.
     pub(super) fn certificates(&self) -> Option<&Path> {
         self.places.first()?.certificates.as_deref()
     }
@@ -323,7 +323,7 @@ pub(super) fn free_port() -> Result<u16, String> {
         .ok_or_else(|| "no free port".to_owned())
 }
 
-/// Bytes that a folder's files occupy on the disk: blocks, so that a sparse or preallocated file
+/// Bytes that a directory's files occupy on the disk: blocks, so that a sparse or preallocated file
 /// counts as what it takes. Ignores a file that is removed at the same time.
 pub(super) fn bytes_on_disk(folder: &Path) -> Result<f64, String> {
     use std::os::unix::fs::MetadataExt;
@@ -331,7 +331,7 @@ pub(super) fn bytes_on_disk(folder: &Path) -> Result<f64, String> {
     Ok(metadata.map(|metadata| metadata.blocks()).sum::<u64>() as f64 * 512.0)
 }
 
-/// All files in a folder and in those below it.
+/// All files in a directory and in those below it.
 fn files(folder: &Path) -> Result<Vec<PathBuf>, String> {
     let (mut open, mut files) = (vec![folder.to_owned()], Vec::new());
     while let Some(folder) = open.pop() {
@@ -347,7 +347,7 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(files)
 }
 
-/// Lets go of what the system holds of a folder's files in memory, written back first. `dd` asks for
+/// Lets go of what the system holds of a directory's files in memory, written back first. `dd` asks for
 /// it file by file; all of the machine's cache would be others' too.
 pub(super) fn drop_page_cache(folder: &Path) -> Result<(), String> {
     for file in files(folder)? {

@@ -1,4 +1,4 @@
-//! The folder and the server that the scenarios of a group work on, one after another.
+//! The directory and the server that the scenarios of a group work on, one after another.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(super) struct Programs {
     pub(super) benchmark: PathBuf,
 }
 
-/// A data folder and the server on it, if one runs. Both end with it.
+/// A data directory and the server on it, if one runs. Both end with it.
 pub(super) struct Store {
     binary: PathBuf,
     folder: PathBuf,
@@ -28,7 +28,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// An empty folder of that path for a server that is not started yet.
+    /// An empty directory of that path for a server that is not started yet.
     pub(super) fn new(binary: &Path, folder: PathBuf) -> Result<Self, String> {
         std::fs::create_dir_all(&folder)
             .map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -54,7 +54,7 @@ impl Store {
         self.quota = Some(bytes);
     }
 
-    /// Each later start has mutual TLS, with the certificates that the load generator has written into the folder.
+    /// Each later start has mutual TLS, with the certificates that the load generator has written into the directory.
     pub(super) fn use_tls(&mut self) {
         self.has_tls = true;
     }
@@ -113,7 +113,7 @@ impl Store {
 impl Drop for Store {
     fn drop(&mut self) {
         self.server = None;
-        // What cannot be removed lies under the target folder, where the next run does not look.
+        // What cannot be removed lies under the target directory, where the next run does not look.
         let _ = std::fs::remove_dir_all(&self.folder);
     }
 }

@@ -1,20 +1,20 @@
 //! Reads what strace wrote of a server, and checks the order that durability rests on.
 //!
 //! ```text
-//! read of a request ──> fdatasync of the log begins ──> it completes ──> write of the answer begins
+//! read of a request ──> fdatasync of the log begins ──> it completes ──> write of the response begins
 //! ```
 //! Requests and answers are told by their size and connection: in the load that is traced every
 //! connection has one request under way, whose value is larger than whatever else a client sends, and
-//! an answer is larger than what HTTP/2 sends for itself.
+//! a response is larger than what HTTP/2 sends for itself.
 
 use std::collections::BTreeMap;
 
 /// A request carries a value of 256 bytes.
 const REQUEST_BYTES_MIN: i64 = 200;
-/// An answer to a Put has 62 or more. What HTTP/2 sends for itself (settings, window updates, pings)
+/// A response to a Put has 62 or more. What HTTP/2 sends for itself (settings, window updates, pings)
 /// stays below, also when some go together: etcd writes two window updates and a ping, 47 bytes.
 const ANSWER_BYTES_MIN: i64 = 56;
-/// The log's files lie in a folder of this name, for both servers.
+/// The log's files lie in a directory of this name, for both servers.
 const LOG: &str = "/wal/";
 
 /// One system call: its place in the trace when it began and when it ended.
@@ -90,7 +90,7 @@ pub(super) struct Verdict {
     pub(super) all_syncs: u64,
 }
 
-/// Checks each answer on the connections to an endpoint.
+/// Checks each response on the connections to an endpoint.
 pub(super) fn judge(trace: &Trace, endpoint: &str) -> Verdict {
     let mut verdict = Verdict::default();
     let local = format!("[{endpoint}->");
@@ -100,7 +100,7 @@ pub(super) fn judge(trace: &Trace, endpoint: &str) -> Verdict {
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     let mut calls: Vec<&Call> =
         trace.calls.iter().filter(|call| call.file.contains(&local)).collect();
-    // a client may have the answer, and its next request be read, before the write of it ends
+    // a client may have the response, and its next request be read, before the write of it ends
     calls.sort_by_key(|call| if call.is_write() { call.began } else { call.ended });
     for call in calls {
         if call.is_read() && call.result >= REQUEST_BYTES_MIN {

@@ -18,7 +18,7 @@ pub(super) struct Coverage {
     pub(super) reached: usize,
 }
 
-/// Reads the counters that a test program has left in a folder. Lists the regions that were not reached in the file
+/// Reads the counters that a test program has left in a directory. Lists the regions that were not reached in the file
 /// `not-reached` there.
 pub(super) fn of(program: &Path, folder: &Path, llvm: &Path) -> Result<Coverage, String> {
     let profile = folder.join("profile");

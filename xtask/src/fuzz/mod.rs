@@ -28,7 +28,7 @@ const PREFIX: &str = "fuzzed_";
 /// One test.
 struct Target {
     program: PathBuf,
-    /// The folder of its crate.
+    /// The directory of its crate.
     folder: PathBuf,
     /// With its modules.
     test: String,
@@ -71,7 +71,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-/// The folder of LLVM, in the version that the compiler uses: other versions cannot read its counters.
+/// The directory of LLVM, in the version that the compiler uses: other versions cannot read its counters.
 fn llvm() -> Result<PathBuf, String> {
     let told = output(&mut tools::command(".", "rustc", &["-vV"]))?;
     let version = told.lines().find_map(|line| line.strip_prefix("LLVM version: "));
@@ -109,7 +109,7 @@ fn packages(files: &str) -> BTreeSet<String> {
     arguments
 }
 
-/// Builds the tests. Returns each program, and the folder of its crate.
+/// Builds the tests. Returns each program, and the directory of its crate.
 fn build(packages: &BTreeSet<String>, llvm: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
     let mut cargo = tools::cargo(&["test", "--profile", "sim", "--no-run"]);
     cargo.args(packages).arg("--message-format=json-render-diagnostics");
@@ -149,7 +149,7 @@ fn inputs(said: &str) -> Option<u64> {
 
 /// What a command prints.
 fn output(command: &mut Command) -> Result<String, String> {
-    // Otherwise each instrumented program leaves a file in its folder.
+    // Otherwise each instrumented program leaves a file in its directory.
     command.env("LLVM_PROFILE_FILE", tools::target().join("fuzz/unused-counters"));
     let ended = command.stderr(Stdio::inherit()).output();
     match ended.map_err(|error| format!("{command:?}: {error}"))? {

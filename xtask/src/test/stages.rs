@@ -189,7 +189,7 @@ fn macos_amd64() -> Vec<Command> {
 }
 
 /// A check links nothing. So it needs no C compiler for the other system, and `true` takes the place of one in the build
-/// scripts. It has its own folder, so that it does not lock that of the tests that run at the same time.
+/// scripts. It has its own directory, so that it does not lock that of the tests that run at the same time.
 fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
     check.args(["--package", package, "--message-format=short", "--target", target]);

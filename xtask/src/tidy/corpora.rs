@@ -1,10 +1,10 @@
-//! Corpora of fuzz targets: each folder belongs to a target, which else would never look into it.
+//! Corpora of fuzz targets: each directory belongs to a target, which else would never look into it.
 
 use std::collections::BTreeSet;
 
 use super::TextFile;
 
-/// Sentences about folders that no target reads.
+/// Sentences about directories that no target reads.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
     let folder = |path: &String| {
         let (owner, rest) = path.split_once("/corpus/")?;

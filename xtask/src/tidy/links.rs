@@ -76,7 +76,7 @@ fn dead_paths(file: &TextFile, paths: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Whether git knows a file, or anything in a folder, of that path.
+/// Whether git knows a file, or anything in a directory, of that path.
 fn exists(path: &str, paths: &[String]) -> bool {
     let inside = format!("{}/", path.trim_end_matches('/'));
     paths.iter().any(|known| known == path || known.starts_with(&inside))

@@ -38,7 +38,7 @@ fn without_doc(files: &[TextFile]) -> Vec<String> {
         .collect()
 }
 
-/// Files under a `src` folder that no parent declares: they are not even compiled.
+/// Files under a `src` directory that no parent declares: they are not even compiled.
 fn dead_files(files: &[TextFile]) -> Vec<String> {
     let dead = files.iter().filter(|file| {
         file.is_rust()

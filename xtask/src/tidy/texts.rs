@@ -2,7 +2,7 @@
 
 use super::TextFile;
 
-/// Home folders and temporary folders: a path in them means nothing on another machine. Split so that this file passes.
+/// Home directories and temporary directories: a path in them means nothing on another machine. Split so that this file passes.
 const FOLDERS: [&str; 6] = [
     concat!("/ho", "me/"),
     concat!("/Us", "ers/"),

@@ -1,4 +1,4 @@
-//! Converts a gRPC answer to JSON.
+//! Converts a gRPC response to JSON.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,7 +14,7 @@ use tonic::Status;
 use super::error;
 use etched_net::grpc::{Body, ChunkSource, PREFIX};
 
-/// Converts the answer of a unary method.
+/// Converts the response of a unary method.
 ///
 /// # Errors
 /// The status of the call, if it is an error.
@@ -44,7 +44,7 @@ pub(super) async fn object(
     Ok(found(body))
 }
 
-/// Converts the answer of a streaming method. Waits for the first line or for the end.
+/// Converts the response of a streaming method. Waits for the first line or for the end.
 pub(super) async fn lines(answer: Response<Body>, message: MessageId) -> Response<Body> {
     let mut lines = Lines { messages: Messages::new(answer), rest: BytesMut::new(), message };
     match std::future::poll_fn(|cx| lines.poll_line(cx)).await {
@@ -94,7 +94,7 @@ fn announced(first: &[u8]) -> usize {
     (&first[1..PREFIX]).get_u32() as usize
 }
 
-/// The data of a gRPC answer, and its status.
+/// The data of a gRPC response, and its status.
 struct Messages {
     body: Body,
     /// The status, if it was in the headers.
@@ -130,7 +130,7 @@ fn ended(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code() == tonic::Code::Ok { Ok(None) } else { Err(status) }
 }
 
-/// The JSON object of a large answer, whose message comes in pieces.
+/// The JSON object of a large response, whose message comes in pieces.
 struct Pieces {
     messages: Messages,
     begun: Option<Bytes>,
@@ -173,7 +173,7 @@ impl ChunkSource for Pieces {
     }
 }
 
-/// The lines of a streaming answer.
+/// The lines of a streaming response.
 struct Lines {
     messages: Messages,
     /// The beginning of a message.
@@ -255,7 +255,7 @@ mod tests {
 
     type Chunk = Result<Bytes, Status>;
 
-    /// An answer with these chunks.
+    /// A response with these chunks.
     struct Given(VecDeque<Chunk>);
 
     impl ChunkSource for Given {

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use etched_net::grpc::Body;
 
-/// An answer that is only a status.
+/// A response that is only a status.
 pub(super) fn response(status: &Status) -> Response<Body> {
     let mut response = Response::new(Body::text(unary_error(status)));
     *response.status_mut() = http_code(status.code());

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! HTTP body ──Texts──> JSON values ──json::decode──> a gRPC request made here ──> v3rpc::serve
-//! HTTP body <──lines or one object <──json::Encoder <── gRPC answer, message by message <──┘
+//! HTTP body <──lines or one object <──json::Encoder <── gRPC response, message by message <──┘
 //! ```
 //! As in etcd, the gateway is a gRPC client of its own server. So users, quota, metrics, timeouts and limits apply to
 //! it as to any client. A new method of the server needs only a row in [`routes`]; without one it is Unimplemented.
 //!
-//! A unary answer is one JSON object with a length. A large one is sent in chunks while it is read. A streaming answer
+//! A unary response is one JSON object with a length. A large one is sent in chunks while it is read. A streaming response
 //! is a line for each message, `{"result":...}`, and perhaps a last one, `{"error":...}`. Of a stream only the current
 //! message is in memory, and of a request no more than [`request::TEXT_FACTOR`] allows.
 //!

@@ -56,7 +56,7 @@ pub(super) async fn one(
     let arrival = Arrival { expected: wire.len() + 1, received: wire.len() };
     std::future::poll_fn(|cx| intake.poll(cx, shared, origin, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
-        // A client that never ends its request still gets its answer, but loses the connection.
+        // A client that never ends its request still gets its response, but loses the connection.
         let mut drained = pin!(tokio::time::timeout(DRAIN_TIME, texts.drain()));
         std::future::poll_fn(|cx| {
             ready!(intake.poll(cx, shared, origin, is_queued, arrival))?;

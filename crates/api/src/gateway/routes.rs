@@ -10,7 +10,7 @@ pub(super) fn method_at(path: &str) -> Option<&'static str> {
     ROUTES.iter().find(|(route, _)| *route == path).map(|(_, method)| *method)
 }
 
-/// How long the answer of `path` may still take after its client has closed its side and may have left.
+/// How long the response of `path` may still take after its client has closed its side and may have left.
 pub fn half_close_timeout(path: &str) -> Duration {
     match method_at(path) {
         // These streams never end, but the client should still get the old events.

@@ -7,7 +7,7 @@ use http::{Method, Request, Response, StatusCode};
 use etched_net::grpc::Body;
 use etched_net::plain::{set_type, text};
 
-/// Go's answer to the path of a folder without its slash at the end.
+/// Go's response to the path of a directory without its slash at the end.
 pub(super) fn to_folder<B>(request: &Request<B>, folder: &'static str) -> Response<Body> {
     redirect(request, folder)
 }

@@ -1,8 +1,8 @@
 //! Answers HTTP/1 clients that close their side of the connection after a request, as `nc -N` does.
 //!
-//! The HTTP library drops the answer when the client has closed its side. So [`Reader`], which is between the library
-//! and the socket, hides that end until the request has its whole answer. If the client may really have left, in the
-//! middle of its request or of an endless answer, it hides the end for a short time only.
+//! The HTTP library drops the response when the client has closed its side. So [`Reader`], which is between the library
+//! and the socket, hides that end until the request has its whole response. If the client may really have left, in the
+//! middle of its request or of an endless response, it hides the end for a short time only.
 
 use std::io;
 use std::pin::Pin;
@@ -32,7 +32,7 @@ struct State {
     is_answering: bool,
     /// Whether the whole request has been read.
     is_whole: bool,
-    /// How long the answer may take after the client has closed its side.
+    /// How long the response may take after the client has closed its side.
     half_close_timeout: Duration,
     /// Wakes the reader.
     reader: Option<Waker>,
@@ -49,19 +49,19 @@ impl HalfCloseState {
     }
 }
 
-/// A request whose answer is not sent yet.
+/// A request whose response is not sent yet.
 pub struct PendingAnswer {
     half_close: HalfCloseState,
     number: u64,
 }
 
 impl PendingAnswer {
-    /// Sets how long the answer may take after the client has closed its side.
+    /// Sets how long the response may take after the client has closed its side.
     pub fn limit(&self, half_close_timeout: Duration) {
         self.half_close.0.lock().half_close_timeout = half_close_timeout;
     }
 
-    /// Makes a receipt for the body, which reports when the whole request has arrived.
+    /// Returns the handle with which the body reports that the whole request has arrived.
     pub fn receipt(&self) -> Receipt {
         Receipt { half_close: self.half_close.clone(), number: self.number }
     }
@@ -71,7 +71,7 @@ impl PendingAnswer {
         self.half_close.0.lock().is_whole
     }
 
-    /// Wraps the body of the answer, so that the answer is pending until its last piece is sent.
+    /// Wraps the body of the response, so that the response is pending until its last piece is sent.
     pub(crate) fn until_sent(self, body: Body) -> Body {
         match body {
             Body::Chunks(source) => Body::Chunks(Box::pin(Sending { source, _answering: self })),
@@ -118,11 +118,11 @@ impl ChunkSource for Sending {
     }
 }
 
-/// A socket that hides its end while an answer is pending.
+/// A socket that hides its end while a response is pending.
 pub struct Reader<S> {
     stream: S,
     half_close: HalfCloseState,
-    /// When the end came, and the timer since then.
+    /// The time of EOF, and the timer that runs from then.
     end: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
@@ -135,7 +135,7 @@ impl<S> Reader<S> {
         &self.stream
     }
 
-    /// Ready when the library may see the end.
+    /// Ready when EOF may be passed on to the HTTP library.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.half_close.0.lock();
         if !state.is_answering {

@@ -130,7 +130,7 @@ async fn run(shared: &MemberState, name: &str) -> Result<(), String> {
             published(shared).await
         }
         "non_learner" if shared.raft.is_learner() => Err("not supported for learner".to_owned()),
-        // A serializable read needs only this member, so an answer is proof enough.
+        // A serializable read needs only this member, so a response is proof enough.
         _ => Ok(()),
     }
 }

@@ -61,7 +61,7 @@ pub struct RequestContext {
     pub port: PortKind,
     pub security: ConnectionSecurity,
     pub remote: Option<SocketAddr>,
-    /// Only for HTTP/1, because such a client may close its side before it gets the answer.
+    /// Only for HTTP/1, because such a client may close its side before it gets the response.
     pub answering: Option<PendingAnswer>,
     pub upgraded: Upgraded,
 }
@@ -90,7 +90,7 @@ pub async fn serve(
         return serve_http1(&shared, connection, &context, answering, request).await;
     }
     let mut response = serve_port(&shared, connection, &context, request).await;
-    // The HTTP/2 server does not add a date, because gRPC answers have none.
+    // The HTTP/2 server does not add a date, because gRPC responses have none.
     let date = httpdate::fmt_http_date(SystemTime::now());
     let date = HeaderValue::try_from(date).expect("letters and digits");
     response.headers_mut().insert(DATE, date);
@@ -116,7 +116,7 @@ async fn serve_http1(
     response.map(|body| answering.until_sent(body))
 }
 
-/// How long an answer may still take after its client has closed its side.
+/// How long a response may still take after its client has closed its side.
 fn half_close_timeout(path: &str) -> Duration {
     match path.strip_prefix(pprof::PREFIX) {
         Some("profile") => Duration::ZERO,
@@ -124,7 +124,7 @@ fn half_close_timeout(path: &str) -> Duration {
     }
 }
 
-/// The answer to a request that Go's server would call malformed.
+/// The response to a request that Go's server would call malformed.
 fn malformed(request: &mut Request<HttpRequestBody>) -> Option<Response<Body>> {
     const BAD_REQUEST: &str = "400 Bad Request";
     if !clean_path::unescape(request) {
@@ -155,7 +155,7 @@ fn malformed(request: &mut Request<HttpRequestBody>) -> Option<Response<Body>> {
     Some(response)
 }
 
-/// Makes this the last answer on its connection.
+/// Makes this the last response on its connection.
 fn closing(mut response: Response<Body>) -> Response<Body> {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
@@ -273,7 +273,7 @@ async fn route_unread(
     unread(request, response)
 }
 
-/// Go's answer to a path with empty segments or dots: a redirect to the clean path.
+/// Go's response to a path with empty segments or dots: a redirect to the clean path.
 fn to_clean_path(request: &Request<HttpRequestBody>) -> Option<Response<Body>> {
     if request.method() == Method::CONNECT {
         return None;

@@ -111,7 +111,7 @@ async fn downgrade_enabled(shared: &MemberState) -> Response<Body> {
     of_cluster(shared, response)
 }
 
-/// Adds the cluster id to an answer for another member.
+/// Adds the cluster id to a response for another member.
 fn of_cluster(shared: &MemberState, mut response: Response<Body>) -> Response<Body> {
     let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
     response.headers_mut().insert(CLUSTER_ID, id);

@@ -25,7 +25,7 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum HttpRequestBody {
     /// From hyper: HTTP/1, and requests of other members.
     Hyper(hyper::body::Incoming),
-    /// From hyper, with a receipt for the complete arrival.
+    /// From hyper, with a handle that reports when the body is complete.
     Awaited(hyper::body::Incoming, Receipt),
     /// From our own HTTP/2 server.
     Http2(RequestBody),
@@ -34,7 +34,7 @@ pub enum HttpRequestBody {
 }
 
 impl HttpRequestBody {
-    /// Adds a receipt, which is signed when the whole body has arrived.
+    /// Makes the body report when it has arrived completely.
     pub(super) fn awaited(self, receipt: Receipt) -> Self {
         match self {
             Self::Hyper(body) => {
@@ -52,12 +52,9 @@ impl HttpRequestBody {
         matches!(self, Self::Messages(_))
     }
 
-    /// Reads the rest of an unused body while the answer is sent, up to a limit. Otherwise HTTP/2 would reset the
-    /// stream, and a client that is still sending might lose the answer (curl fails with error 92). HTTP/1 would close
-    /// the connection, but the client wants to use it again.
-    ///
-    /// HTTP/2 would close the stream under it, and a client that has not sent all by then may lose the answer over that
-    /// (curl does: error 92). HTTP/1 would close the connection, which the client means to use again.
+    /// Drains an unused body, up to a limit, while the response is sent. Otherwise HTTP/2 would reset the stream, and a
+    /// client that is still sending might lose the response (curl fails with error 92). HTTP/1 would close a connection
+    /// that the client wants to reuse.
     pub(crate) fn read_out(mut self) {
         if self.is_endless() || self.is_end_stream() {
             return;

@@ -1,8 +1,8 @@
-//! WebSockets on the gateway's paths, for browsers and other clients that cannot send a body piece by piece.
+//! WebSockets on the gateway's paths, for browsers and other clients that cannot send a body in chunks.
 //!
 //! ```text
 //! client ──message──> a piece of the body of a POST to the same path ──> gateway
-//!        <──message── a line of the answer <─────────────────────────────────┘
+//!        <──message── a line of the response <─────────────────────────────────┘
 //! ```
 //! As in etcd, only the token in the request's headers is passed on to the call. One message of each direction is in
 //! memory, so a client that does not read delays only its own call.
@@ -200,7 +200,7 @@ where
     }
 }
 
-/// Sends each line of an answer as a message. A line that comes in pieces is sent in pieces.
+/// Sends each line of a response as a message. A line that comes in pieces is sent in pieces.
 async fn send<S>(mut answer: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -256,7 +256,7 @@ mod tests {
         );
     }
 
-    /// An endless answer, and the number of lines that were read.
+    /// An endless response, and the number of lines that were read.
     struct Endless(Arc<AtomicUsize>);
 
     impl ChunkSource for Endless {

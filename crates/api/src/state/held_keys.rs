@@ -31,7 +31,8 @@ pub(crate) struct HeldKeys {
 pub(crate) struct LastPut {
     pub(crate) created: i64,
     pub(crate) modified: i64,
-    /// No call had won with the key by then: the put has created it, or an older key still existed later.
+    /// True if no call can have acquired the lock with this key by then: the put created the key, or an older key still
+    /// existed after it.
     pub(crate) precedes_win: bool,
 }
 

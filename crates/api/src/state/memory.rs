@@ -9,8 +9,8 @@
 //! | `reads` | reads | the disk; their client, until the share [is due](Share::is_due) |
 //! | `write_requests`, `write_answers` | requests that need a quorum | the same, and the quorum |
 //!
-//! A request takes shares in the order `write_requests`, `write_answers`, `reads`, and never waits for a pool of which it
-//! has a share.
+//! A request acquires permits in the order `write_requests`, `write_answers`, `reads`, and never waits for a pool of
+//! which it holds a permit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use tokio::time::Instant;
 
 use crate::turns::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
 
-/// Requests and answers up to this size need no share. Their stream needs as much memory.
+/// Requests and responses up to this size need no permit, because their stream alone needs as much memory.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
-/// Larger answers are never given to a connection in one piece.
+/// Larger responses are never given to a connection in one piece.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
-/// How long a client may keep a share while others wait.
+/// How long a client may hold a permit while others wait.
 pub(crate) const HOLD: Duration = Duration::from_secs(1);
-/// Time between two checks of a share whose holder waits.
+/// How often a blocked holder checks whether it must release its permit.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// See the module.
@@ -40,15 +40,15 @@ pub(crate) struct Memory {
     pub(crate) write_requests: MemoryPool,
     /// All other requests.
     pub(crate) unqueued: MemoryPool,
-    /// Answers that are sent piece by piece.
+    /// Answers that are sent in chunks.
     pub(crate) reads: MemoryPool,
-    /// The same for requests that need a quorum after they have got their share.
+    /// Chunked responses to requests that need a quorum after they have acquired their permit.
     pub(crate) write_answers: MemoryPool,
     /// Answers that a connection gets in one piece, which is faster. They cannot be taken back.
     pub(crate) unsent: MemoryPool,
     /// Bytes that all watch streams divide among themselves.
     pub(crate) events: usize,
-    /// Has a reference for each answer that is sent piece by piece.
+    /// Has a reference for each response that is sent in chunks.
     pub(crate) senders: Arc<()>,
 }
 
@@ -74,12 +74,12 @@ impl Memory {
         self.limit.map(|limit| ShelfLimits { outboxes, budget: outboxes.max(limit / 16) })
     }
 
-    /// Bytes of the largest answer that a caller may get in one piece now.
+    /// Bytes of the largest response that a caller may get in one piece now.
     pub(crate) fn one_piece_max(&self, caller: CallerId) -> usize {
         self.unsent.room(caller).clamp(SMALL_BYTES, LARGE_BYTES)
     }
 
-    /// Counts an answer in one piece until the connection has written it.
+    /// Counts a response in one piece until the connection has written it.
     pub(crate) fn count_unsent(&self, caller: CallerId, data: Bytes) -> Bytes {
         if data.len() <= SMALL_BYTES {
             return data;
@@ -99,7 +99,7 @@ impl AsRef<[u8]> for Counted {
     }
 }
 
-/// Bytes of a pool. One caller gets at most half of them, unless it needs more for a single share.
+/// The size of a pool in bytes. One caller gets at most half of it, unless a single permit needs more.
 #[derive(Debug)]
 struct Capacity(usize);
 
@@ -115,7 +115,7 @@ impl Rule for Capacity {
     }
 }
 
-/// Memory that callers get in turn.
+/// A memory budget that is divided fairly among callers.
 #[derive(Debug)]
 pub(crate) struct MemoryPool {
     pub(crate) bytes: usize,
@@ -127,7 +127,8 @@ impl MemoryPool {
         Self { bytes, turns: Turns::new(Capacity(bytes)) }
     }
 
-    /// A larger share counts as this much. So there is only one of them at a time, and small ones fit beside it.
+    /// The most bytes that one permit counts for. So only one oversized permit exists at a time, and small ones still
+    /// fit.
     pub(crate) const fn share_max(&self) -> usize {
         self.bytes - self.bytes / 5
     }
@@ -160,26 +161,26 @@ impl MemoryPool {
         }
     }
 
-    /// A share, if it is free now.
+    /// Returns a permit if one is available without waiting.
     pub(crate) fn try_share(&self, caller: CallerId, bytes: usize) -> Option<Share> {
         let most = self.share_max();
         let turn = self.turns.try_take(caller, Claim::of(bytes.min(most)))?;
         Some(Share::of(turn, bytes, most))
     }
 
-    /// A share for memory that is in use already.
+    /// Returns a permit for memory that is already in use, even if the pool is exhausted.
     pub(crate) fn share_now(&self, caller: CallerId, bytes: usize) -> Share {
         Share::of(self.turns.take_now(caller, bytes), bytes, usize::MAX)
     }
 }
 
-/// A part of a pool, until it is dropped. It belongs to the read, because a read continues even if its client has
-/// left, and needs its memory until it ends.
+/// Reserves bytes of a pool until it is dropped. The read task owns it, because a read keeps running and using memory
+/// after its client has disconnected.
 #[derive(Debug)]
 pub(crate) struct Share {
     turn: Turn<Capacity>,
     bytes: usize,
-    /// The pool counts at most so many of them.
+    /// The pool is charged for at most this many bytes.
     counted_max: usize,
     due_at: Instant,
 }
@@ -203,17 +204,17 @@ impl Share {
         }
     }
 
-    /// The client has so much time from now on.
+    /// Lets the permit expire after `time` from now.
     pub(crate) fn hold_for(&mut self, time: Duration) {
         self.due_at = Instant::now() + time;
     }
 
-    /// Whether the time of the client is over.
+    /// Whether the permit has expired.
     pub(crate) fn is_late(&self) -> bool {
         Instant::now() >= self.due_at
     }
 
-    /// Whether the client must give the share back, because its time is over and others wait.
+    /// Whether the permit must be released, because it has expired and others wait.
     pub(crate) fn is_due(&self) -> bool {
         self.is_late() && self.is_wanted()
     }

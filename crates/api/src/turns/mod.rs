@@ -1,11 +1,11 @@
-//! Serves callers in turn: for proposals, for the read pool, and for memory.
+//! Fair admission of callers to proposals, to the read pool, and to memory.
 //!
 //! ```text
 //! call ──Origin: user or connection──> Turns::take ──waits in the FairQueue──> Turn, until it is dropped
 //! ```
-//! Each of the three has its own queue and its own [`Rule`]. All of this happens before a proposal, on the member that
-//! the client has called. So apply is not concerned, and a follower forwards in turn too. Renewals of leases, health
-//! checks and the traffic between members take no turn.
+//! Each of the three has its own queue and its own [`Rule`]. Admission happens before a proposal, on the member that
+//! the client has called. So it does not affect apply, and followers forward in fair order too. Lease renewals, health
+//! checks and peer traffic need no permit.
 
 mod queue;
 pub(crate) mod writes;
@@ -21,7 +21,7 @@ pub(crate) use etched_net::origin::CallerId;
 use queue::{Admission, FairQueue};
 pub(crate) use queue::{Claim, Rule, Used, Verdict};
 
-/// So many requests of a caller may always wait.
+/// A caller may always have this many waiting requests.
 const WAITING_OWN: usize = 64;
 
 /// A fair queue for tasks of any thread.
@@ -43,25 +43,25 @@ impl<R: Rule> Turns<R> {
         self.0.lock().used(caller)
     }
 
-    /// Whether `most` requests wait, and this caller is one of those who cause that.
+    /// Whether at least `most` requests wait, and more than [`WAITING_OWN`] of them belong to this caller.
     pub(crate) fn has_too_many(&self, caller: CallerId, most: usize) -> bool {
         let queue = self.0.lock();
         queue.waiting() >= most && queue.waiting_of(caller) > WAITING_OWN
     }
 
-    /// A turn, if the request need not wait.
+    /// Returns a permit if one is available without waiting.
     pub(crate) fn try_take(&self, caller: CallerId, claim: Claim) -> Option<Turn<R>> {
         let admission = self.0.lock().try_run(caller, claim)?;
         Some(Turn { turns: self.clone(), caller, admission })
     }
 
-    /// A turn for something that exists already, even if the capacity is used up.
+    /// Returns a permit for a resource that is already in use, even if the capacity is exhausted.
     pub(crate) fn take_now(&self, caller: CallerId, size: usize) -> Turn<R> {
         let admission = self.0.lock().run(caller, size);
         Turn { turns: self.clone(), caller, admission }
     }
 
-    /// Adds a request to the queue now. The future gives its turn.
+    /// Enqueues a request immediately. The future resolves to its permit.
     pub(crate) fn take(&self, caller: CallerId, claim: Claim) -> Queued<R> {
         let number = Some(self.0.lock().push(caller, claim));
         Queued { turns: self.clone(), caller, number }
@@ -73,7 +73,7 @@ impl<R: Rule> Turns<R> {
 pub(crate) struct Queued<R: Rule> {
     turns: Turns<R>,
     caller: CallerId,
-    /// None when it has got its turn.
+    /// None after the permit was returned.
     number: Option<u64>,
 }
 
@@ -121,7 +121,7 @@ impl<R: Rule> Turn<R> {
         self.turns.0.lock().charge(self.caller, cost);
     }
 
-    /// Whether any request waits for a turn.
+    /// Whether any request waits for a permit.
     pub(crate) fn others_wait(&self) -> bool {
         self.turns.0.lock().waiting() > 0
     }

@@ -51,7 +51,8 @@ pub(crate) enum Verdict {
 pub(crate) trait Rule: Send + 'static {
     fn judge(&mut self, claim: Claim, used: Used) -> Verdict;
 
-    /// Whether a request runs at once and takes no capacity. Its caller has none that waits, and `running` others.
+    /// Whether a request runs at once without using capacity. Its caller has no waiting requests, and `running` running
+    /// ones.
     fn is_free(&self, _claim: Claim, _running: usize) -> bool {
         false
     }

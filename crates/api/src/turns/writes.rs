@@ -1,4 +1,4 @@
-//! Limits the work of the proposals that are under way, so that a new one never has much before it.
+//! Limits the work of the proposals in flight, so that a new proposal never queues behind much work.
 //!
 //! ```text
 //! few small writes of a caller ─────────────────────────┐
@@ -28,16 +28,17 @@ use tokio::time::Instant;
 use super::{Claim, Rule, Turn, Turns, Used, Verdict};
 use etched_net::origin::Origin;
 
-/// Work is counted in bytes. Each entry costs as much as so many bytes.
+/// The fixed cost of an entry. Work is measured in bytes.
 const ENTRY_COST: usize = 8 << 10;
-/// The work that may be under way. The last write that is admitted may go beyond it.
+/// The work that may be in flight. The last write that is admitted may go beyond it.
 const WINDOW: usize = 2 << 20;
-/// A server needs about so long for a window of work.
+/// The approximate time that a server needs for one window of work.
 const WINDOW_TIME: Duration = Duration::from_millis(5);
-/// A caller may have so many writes of up to [`FREE_COST`] under way without taking a turn.
+/// A caller may have this many writes of up to [`FREE_COST`] in flight without using the window.
 const FREE_WRITES: usize = 8;
 const FREE_COST: usize = 32 << 10;
-/// The window is emptied at most once in so many times the duration of a write, and in [`MEASURE_PAUSE_MIN`].
+/// The interval between two measurements, in multiples of the duration of a write. It is at least
+/// [`MEASURE_PAUSE_MIN`].
 const MEASURE_PAUSES: u32 = 25;
 const MEASURE_PAUSE_MIN: Duration = Duration::from_millis(250);
 /// How often writes that wait for the flusher check again.
@@ -76,7 +77,7 @@ impl Window {
         }
     }
 
-    /// The work that may be under way. All of it has to fit into the memory for records.
+    /// The work that may be in flight. All of it has to fit into the memory for records.
     fn size(&self) -> usize {
         let duration = self.durations.iter().flatten().min().copied().unwrap_or_default();
         let size = WINDOW as f64 * duration.div_duration_f64(WINDOW_TIME);
@@ -140,7 +141,7 @@ impl Writes {
         Self { member, turns }
     }
 
-    /// Proposes a request when it is its turn. `work` is what apply has to read and delete for it, in bytes.
+    /// Waits for a permit, and proposes a request. `work` is what apply has to read and delete for it, in bytes.
     ///
     /// # Errors
     /// Those of [`MemberState::propose`]; [`Error::TooManyRequests`].
@@ -223,7 +224,7 @@ impl Writes {
     /// When a write that waits has to ask again.
     ///
     /// # Errors
-    /// It has waited for the time of a request, and writes have been without an outcome for as long.
+    /// The write has waited for the request timeout, and no write has completed in that time.
     pub(crate) fn deadline(&self, origin: &mut Origin) -> Result<Instant, Error> {
         let (since, queue, now) = (origin.begin_waiting(), self.turns.0.lock(), Instant::now());
         let is_idle = queue.used(origin.caller).by_all == 0;
@@ -252,15 +253,15 @@ async fn check_flusher(turns: Turns<Window>) {
     }
 }
 
-/// The turn of a proposal without an outcome.
+/// Holds the permit of a proposal that has no outcome yet.
 struct Proposed<'a> {
     member: &'a Arc<MemberState>,
     turn: Option<Turn<Window>>,
 }
 
 impl Drop for Proposed<'_> {
-    /// Nobody waits any more, but the proposal may be under way. So the turn lasts until the member has worked it off.
-    /// Otherwise clients with short deadlines would have any number of proposals under way.
+    /// The client no longer waits, but the proposal may still be in flight. So the permit is held until the member has
+    /// processed it. Otherwise clients with short deadlines could have any number of proposals in flight.
     fn drop(&mut self) {
         let Some(turn) = self.turn.take().filter(|turn| turn.size() > 0) else { return };
         let member = Arc::clone(self.member);

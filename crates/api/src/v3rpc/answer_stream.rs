@@ -1,4 +1,4 @@
-//! A streaming answer whose messages come from another task.
+//! A streaming response whose messages come from another task.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -42,7 +42,7 @@ pub(super) struct AuthService {
 }
 
 impl AuthService {
-    /// Proposes a request, and returns its answer.
+    /// Proposes a request, and returns its response.
     async fn ask(
         &self,
         credentials: &Credentials,

@@ -20,7 +20,7 @@ use crate::turns::{CallerId, Claim, Rule, Turns, Used, Verdict};
 const READ_THREADS: usize = 4;
 /// Beyond that, it has at most one for so many bytes of the memory limit.
 const LIMIT_PER_THREAD: usize = 128 << 20;
-/// A microsecond of a thread costs as much as so many bytes.
+/// The cost of one microsecond of thread time, in bytes.
 const MICROSECOND_COST: usize = 256;
 
 thread_local! {
@@ -84,7 +84,7 @@ impl ReadPool {
 
 struct Threads {
     all: usize,
-    /// A caller gets a further thread only while fewer than so many are busy. So some stay for other callers, and long
+    /// A caller gets a further thread only while fewer than this many are busy. So some stay for other callers, and long
     /// reads do not take the cores from short requests.
     shared: usize,
 }
@@ -115,7 +115,7 @@ pub(super) async fn on_read_pool<T: Send + 'static>(
     read_bytes(caller, 0, work).await
 }
 
-/// As [`on_read_pool`], if it is known that `work` reads about so many bytes.
+/// As [`on_read_pool`], for `work` that is known to read about `bytes`.
 pub(super) async fn read_bytes<T: Send + 'static>(
     caller: CallerId,
     bytes: usize,
@@ -125,7 +125,7 @@ pub(super) async fn read_bytes<T: Send + 'static>(
     let turn = POOL.with_borrow(|pool| pool.turns.take(caller, claim)).await;
     let (runtime, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
     let runtime = runtime.unwrap_or_else(Handle::current);
-    // The turn goes with the work, because that continues even if the client leaves.
+    // The task owns the permit, because it keeps running if the client disconnects.
     let mut task = AbortOnDrop(runtime.spawn_blocking(move || {
         let began = Instant::now();
         let result = work();

@@ -10,15 +10,15 @@ use pb::compare::CompareTarget;
 use pb::range_request::SortTarget;
 use pb::request_op::Request as Op;
 
-/// Work is counted in bytes. Visiting a key in the index costs as much as so many bytes.
+/// The cost of visiting a key in the index. Work is measured in bytes.
 const VISIT_COST: usize = 32;
 /// The same for deleting a key.
 pub(super) const DELETE_COST: usize = 512;
-/// Bytes of memory for each key of an answer, in addition to its record.
+/// Bytes of memory for each key of a response, in addition to its record.
 pub(super) const KEY_BYTES: usize = 64;
-/// A quick estimate looks at so many keys, and takes the others to be like these.
+/// A quick estimate samples this many keys, and extrapolates from them.
 const QUICK_KEYS: usize = 512;
-/// It also looks at only so many ranges, and takes each further one to be this much work.
+/// A quick estimate examines this many ranges. Each further range counts as [`UNKNOWN_COST`].
 const QUICK_RANGES: usize = 512;
 const UNKNOWN_COST: usize = 64 << 10;
 
@@ -27,11 +27,11 @@ const UNKNOWN_COST: usize = 64 << 10;
 pub(super) struct Estimate {
     /// Its work, in bytes that are read or in their equivalent.
     pub(super) work: usize,
-    /// Bytes of its answer.
+    /// Bytes of its response.
     pub(super) answer: usize,
     /// Whether `answer` is a guess, because the estimate was quick.
     pub(super) is_rough: bool,
-    /// How many values the answer can have at most. This depends only on the request.
+    /// How many values the response can have at most. This depends only on the request.
     pub(super) values_max: u16,
 }
 

@@ -5,8 +5,8 @@
 //!                                               │ its client stalls, and others wait
 //! any other request ────────────────────────────┴──> share for the received bytes, or `too many requests`
 //! ```
-//! The second kind of share comes from a pool for which nobody waits. So a client that stops in the middle of a request
-//! holds nobody up.
+//! The second kind of permit comes from a pool without a queue. So a client that stalls in the middle of a request
+//! blocks nobody.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -24,12 +24,12 @@ use crate::state::memory::{SMALL_BYTES, Share, TICK};
 
 /// A request up to this size does not wait while there is room. It may be a transaction that needs no quorum.
 const UNQUEUED_BYTES_MAX: usize = 128 << 10;
-/// A client has stalled if it sends less than [`SMALL_BYTES`] in so many ticks. Ticks are counted, because this process
-/// may be paused too.
+/// A client has stalled if it sends less than [`SMALL_BYTES`] in this many ticks. Ticks are counted, because this
+/// process may be paused too.
 const STALL_TICKS: u32 = 10;
 /// It has also stalled if its request takes longer than this.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
-/// So many of the largest messages always fit. In JSON, one message may need eight of them.
+/// This many of the largest messages always fit. In JSON, one message may need eight of them.
 const MESSAGES_MIN: usize = 10;
 
 /// The memory of one request. A small one allocates nothing here.
@@ -176,8 +176,8 @@ impl Admitted {
     }
 }
 
-/// Raises a share of the pool for which nobody waits. Its last eighth is for callers that hold little, so that a refusal
-/// goes to the client that causes it.
+/// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that hold little, so that
+/// the client that causes the overload is the one that is rejected.
 fn grow(api: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
     let pool = &api.memory.unqueued;

@@ -39,7 +39,7 @@ const INLINE_KEYS_MAX: i64 = 500;
 /// The same for a range with a sort or without a limit, as locks and elections read them.
 const FEW_KEYS: usize = 32;
 /// A transaction that needs more bytes of records uses the read pool. The unsent data of its caller would not slow a
-/// flood of them down, because a compare adds nothing to the answer.
+/// flood of them down, because a compare adds nothing to the response.
 const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn range(
@@ -81,7 +81,8 @@ pub(super) async fn range(
     result
 }
 
-/// The store refuses this for old revisions: there, even a small range can be slow.
+/// Whether a range is small enough for the network thread. At an old revision even a small range can be slow, so the
+/// store declines to read it inline.
 fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     request.range_end.is_empty()
@@ -90,7 +91,7 @@ fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
         || member.reader.count(&request.key, &request.range_end) <= FEW_KEYS
 }
 
-/// Answers a slow range on the read pool, unless the answer is large.
+/// Answers a slow range on the read pool, unless the response is large.
 async fn answer_on_pool(
     api: &Arc<Api>,
     caller: CallerId,
@@ -134,7 +135,7 @@ async fn range_on_pool(
     }
 }
 
-/// Reads the whole answer to a range. Also returns its memory.
+/// Reads the whole response to a range. Also returns its memory.
 pub(super) async fn read_whole(
     api: &Arc<Api>,
     caller: CallerId,

@@ -1,4 +1,4 @@
-//! Sends a large answer to Range in key order, window by window.
+//! Sends a large response to Range in key order, window by window.
 //!
 //! ```text
 //! length known ──> share of the budget, in turn ──> window read on the pool ──block by block──> HTTP/2 stream
@@ -6,11 +6,11 @@
 //!                       └────────── next window, or the rest of this one ───────────┘
 //! ```
 //! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages again and again. Such
-//! an answer takes a large window if that memory is free, but it does not wait for one.
+//! a response takes a large window if that memory is free, but it does not wait for one.
 //!
 //! A client loses its window if it has had it for [`HOLD`] or stalls, and others wait. It continues with windows of the
 //! size that it has taken in that time. An old revision is kept for [`PIN`]. After that, a compaction above it
-//! ends the answer with an error. A physical compaction does not wait for that time.
+//! ends the response with an error. A physical compaction does not wait for that time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,16 +30,16 @@ use crate::state::memory::{HOLD, LARGE_BYTES, Share, TICK};
 use etched_net::grpc::{Framed, GzipMessage, PREFIX};
 use etched_net::origin::{CallerId, Origin};
 
-/// So many usual windows fit into the memory for reads.
+/// This many usual windows fit into the memory for reads.
 const WINDOWS: usize = 20;
 const WINDOW_BYTES_MAX: usize = 8 << 20;
-/// How long an answer can delay a compaction.
+/// How long a response can delay a compaction.
 const PIN: Duration = Duration::from_secs(60);
 
 /// Answers a range window by window. `revision` is for the header.
 ///
 /// # Errors
-/// The first window cannot be read, or the answer is larger than a message may be.
+/// The first window cannot be read, or the response is larger than a message may be.
 pub(super) async fn stream_in_chunks(
     api: Arc<Api>,
     origin: Origin,
@@ -80,7 +80,7 @@ struct ByWindows {
     range: Arc<LargeRange>,
     /// Bytes from the position of `range` to its end.
     left: usize,
-    /// So many of these are sent.
+    /// How many of the `left` bytes are already sent.
     sent: usize,
     /// The size of a window that the client can take in time.
     window_max: usize,
@@ -164,12 +164,12 @@ impl ByWindows {
         Ok(true)
     }
 
-    /// Reads the next window. Also returns its share of the memory.
+    /// Reads the next window. Also returns its permit of the memory.
     async fn read(&mut self, to: &Sender) -> Result<(Window, Share), Status> {
         let api = Arc::clone(&self.api);
         let (pool, most) = (&api.memory.reads, self.left.min(self.window_max));
         loop {
-            // Many answers take smaller windows, unless that makes them read more.
+            // Many responses take smaller windows, unless that makes them read more.
             let part = if self.scattered { most } else { (to.equal_part() / 4).max(LARGE_BYTES) };
             let usual = most.min(part).min(self.usual_window());
             let sizes =
@@ -187,7 +187,7 @@ impl ByWindows {
         }
     }
 
-    /// Waits for `event`. The revision is not kept longer during this wait than for a slow client.
+    /// Waits for `event`, and unpins the revision if [`PIN`] elapses in the meantime.
     async fn unpinning<T>(&mut self, event: impl Future<Output = T>) -> T {
         let mut event = pin!(event);
         loop {
@@ -206,7 +206,7 @@ impl ByWindows {
         let range = Arc::clone(&self.range);
         read_bytes(self.caller, share.bytes(), move || {
             let window = range.window(share.bytes(), scattered);
-            // Dropped before the answer is returned, because the caller expects to be its only owner.
+            // Dropped before the response is returned, because the caller expects to be its only owner.
             drop(range);
             Ok((window.map_err(read_error)?, share))
         })

@@ -133,7 +133,7 @@ async fn time_at_leader(
     Ok(found)
 }
 
-/// About the bytes of the keys in the answer.
+/// About the bytes of the keys in the response.
 fn keys_bytes(member: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> usize {
     if !request.keys {
         return 0;

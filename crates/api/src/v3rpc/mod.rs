@@ -155,7 +155,7 @@ fn dispatch_for(
     }
 }
 
-/// Sets the content type of an answer, if there is one.
+/// Sets the content type of a response, if there is one.
 fn of_type(answer_type: Option<HeaderValue>, answering: ResponseFuture) -> ResponseFuture {
     match answer_type {
         None => answering,

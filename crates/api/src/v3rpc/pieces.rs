@@ -1,7 +1,7 @@
-//! Sends an answer piece by piece, from a task of its own and as fast as the client takes it.
+//! Sends a response in chunks from its own task, as fast as the client reads.
 //!
-//! A stream that is not read keeps about three pieces that cannot be taken back. So the pieces are copies that keep
-//! nothing else in memory, and they are smaller the more answers are under way.
+//! A stream that is not read holds about three chunks that cannot be reclaimed. So chunks are copies that keep no
+//! larger buffer alive, and they shrink as more responses are in flight.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -17,14 +17,14 @@ use crate::state::memory::{Memory, SMALL_BYTES, Share, TICK};
 use etched_net::grpc::{ChunkSource, Framed};
 
 const PIECE_BYTES_MAX: usize = 256 << 10;
-/// One piece of each answer together have this part of the memory for reads.
+/// A chunk is a response's fair share of the read memory, divided by this.
 const PIECES_PART: usize = 64;
-/// A client has stalled if it takes nothing in so many ticks.
+/// A client has stalled if it takes nothing in this many ticks.
 const STALL_TICKS: u32 = 3;
 
 type Piece = Result<Bytes, Status>;
 
-/// The end for the task that makes the answer.
+/// The end for the task that makes the response.
 pub(super) struct Sender {
     pieces: mpsc::Sender<Piece>,
     senders: Weak<()>,
@@ -44,7 +44,7 @@ impl Receiver {
 }
 
 impl Sender {
-    /// The memory for reads, divided by the number of answers that are under way.
+    /// The memory for reads, divided by the number of responses that are in flight.
     pub(super) fn equal_part(&self) -> usize {
         self.pool_bytes / self.senders.strong_count().saturating_sub(1).max(1)
     }
@@ -53,7 +53,7 @@ impl Sender {
         (self.equal_part() / PIECES_PART).clamp(SMALL_BYTES, PIECE_BYTES_MAX)
     }
 
-    /// Waits until the client can take a piece. The caller must hold no share for which others may wait.
+    /// Waits until the client can accept a chunk. The caller must not hold a permit that others may wait for.
     pub(super) async fn ready(&self) -> Result<(), Status> {
         self.pieces.reserve().await.map(drop).map_err(|_| gone())
     }
@@ -63,8 +63,8 @@ impl Sender {
         self.pieces.send(Ok(piece)).await.map_err(|_| gone())
     }
 
-    /// Sends `data` until it is empty, or until its share has to be given up. That is so if others wait, and the client
-    /// has stalled or its time is over.
+    /// Sends `data` until it is empty or the permit must be released. That is the case if others wait, and the client
+    /// has stalled or the permit has expired.
     pub(super) async fn send_held(&self, data: &mut Bytes, share: &Share) -> Result<(), Status> {
         let gives_up = |ticks| share.is_due() || ticks >= STALL_TICKS && share.is_wanted();
         self.send_until(data, gives_up).await
@@ -117,7 +117,7 @@ where
 
 /// Makes a message from the pieces that `sending` sends. An error before the first piece becomes the status of the
 /// call. A later error cuts the message short. Then it is shorter than its announced length, so no client takes it for
-/// an answer.
+/// a response.
 pub(super) async fn message<F>(
     memory: &Memory,
     sending: impl FnOnce(Sender) -> F,

@@ -142,7 +142,7 @@ fn around(
     out.freeze()
 }
 
-/// Answers a range that is not in key order. The whole answer is made at once and then sent in parts.
+/// Answers a range that is not in key order. The whole response is made at once and then sent in parts.
 async fn sorted(
     api: Arc<Api>,
     origin: Origin,
@@ -160,7 +160,7 @@ async fn sorted(
     }))
 }
 
-/// Encodes an answer as messages with about `bytes` of keys, and at least one key if any are left.
+/// Encodes a response as messages with about `bytes` of keys, and at least one key if any are left.
 fn split(mut whole: RangeReply, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
     let length = whole.wire_len();
     let count = (length / bytes.max(1)).min(whole.kvs.len()) + 1;
@@ -182,7 +182,7 @@ fn split(mut whole: RangeReply, bytes: usize, compresses: bool) -> Result<Bytes,
     }
 }
 
-/// Comes after the last message. Without it, the answer counts as incomplete.
+/// Comes after the last message. Without it, the response counts as incomplete.
 const END: Bytes = Bytes::new();
 
 struct Messages {
@@ -217,7 +217,7 @@ impl ChunkSource for Messages {
     }
 }
 
-/// `etcdserverpb.RangeStreamResponse`: the answer in field 1.
+/// `etcdserverpb.RangeStreamResponse`: the response in field 1.
 struct StreamResponse(RangeReply);
 
 impl Wire for StreamResponse {

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Lease/LeaseKeepAlive`: reads renewals, checks their permissions, and sends their answers.
+//! `etcdserverpb.Lease/LeaseKeepAlive`: reads renewals, checks their permissions, and sends their responses.
 //!
 //! ```text
 //! requests that are there ──> batch ──> Renewals ──> answers
@@ -56,7 +56,7 @@ pub(super) fn keep_alive(
     ending.stream(answers, encoding, deadline)
 }
 
-/// Serves a stream. Its end comes after the answers to all earlier renewals.
+/// Serves a stream. Its end comes after the responses to all earlier renewals.
 async fn run(
     shared: &Api,
     origin: Origin,
@@ -166,7 +166,7 @@ async fn read(
     None
 }
 
-/// Sends the answers in `renewed`, and empties it.
+/// Sends the responses in `renewed`, and empties it.
 async fn send(
     shared: &MemberState,
     renewed: &mut Vec<Renewed>,

@@ -1,4 +1,4 @@
-//! Encodes the answer of a handler, and makes the statuses that several services share.
+//! Encodes the response of a handler, and makes the statuses that several services share.
 
 use etched_apply::error::Error;
 use etched_proto::raw::Wire;
@@ -12,7 +12,7 @@ pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 /// The result of a method of a generated trait.
 pub(super) type Reply<T> = tonic::Result<tonic::Response<T>>;
 
-/// Encodes the answer of a handler.
+/// Encodes the response of a handler.
 pub(super) fn reply(message: &impl Wire) -> Result<Framed, Status> {
     check_length(message.wire_len())?;
     Ok(frame(message))
@@ -27,7 +27,7 @@ pub(super) fn check_length(length: usize) -> Result<(), Status> {
     Ok(())
 }
 
-/// The status for an answer that does not belong to its request. That is a bug in apply, and the outcome is unknown.
+/// The status for a response that does not belong to its request. That is a bug in apply, and the outcome is unknown.
 pub(super) fn mismatch() -> Status {
     debug_assert!(false, "apply answered another request");
     Status::internal("etched: the answer does not belong to the request")

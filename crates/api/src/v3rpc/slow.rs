@@ -1,4 +1,4 @@
-//! Logs slow requests with etcd's messages and fields: the request, the size of its answer, and its client.
+//! Logs slow requests with etcd's messages and fields: the request, the size of its response, and its client.
 //!
 //! A quick request costs nothing here. Keys are cut and quoted, and values are only counted.
 
@@ -83,7 +83,7 @@ pub(super) struct SlowRequest<'a> {
     pub(super) result: &'a Result<Framed, Status>,
 }
 
-/// The size of a request and its answer. As in etcd, -1 means that a number does not apply.
+/// The size of a request and its response. As in etcd, -1 means that a number does not apply.
 struct Extent {
     asked: i64,
     asked_bytes: i64,
@@ -162,7 +162,7 @@ impl SlowRequest<'_> {
             .is_ok_and(|request| check::is_read_only(&request))
     }
 
-    /// `range_response_count:5 `, if the whole answer is in memory.
+    /// `range_response_count:5 `, if the whole response is in memory.
     fn counted(&self) -> String {
         let Some(answer) = self.answer() else { return String::new() };
         let count = |range: &pb::RangeResponse| format!("range_response_count:{}", range.kvs.len());
@@ -203,7 +203,7 @@ impl SlowRequest<'_> {
         }
     }
 
-    /// The message of the answer, if the whole answer is in memory.
+    /// The message of the response, if the whole response is in memory.
     fn answer(&self) -> Option<Bytes> {
         match self.result {
             Ok(Framed::Whole(bytes)) => Some(bytes.slice(PREFIX..)),
@@ -211,7 +211,7 @@ impl SlowRequest<'_> {
         }
     }
 
-    /// Number of keys in the range. In a large answer this number comes last and is not known yet, so the keys are
+    /// Number of keys in the range. In a large response this number comes last and is not known yet, so the keys are
     /// counted again.
     fn range_count(&self, answer: Option<Bytes>) -> i64 {
         if self.result.is_err() {

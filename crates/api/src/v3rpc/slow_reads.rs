@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A small read that takes so long has waited for the disk.
+/// A small read that takes this long has waited for the disk.
 const SLOW: Duration = Duration::from_millis(40);
 
-/// For so long after a slow read, small reads do not run on a network thread.
+/// For this long after a slow read, small reads do not run on a network thread.
 const RECENT: Duration = Duration::from_secs(5);
 
 /// When the last slow read was.

@@ -32,15 +32,15 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS: usize = 2;
 /// Most memory for measuring a snapshot with the key index. A store with more records is read twice.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
-/// All snapshots together take at most this part of a memory limit for that.
+/// All snapshots together use at most the memory limit divided by this for measuring.
 const MEASURING_PART: usize = 16;
 /// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
 const IDLE: Duration = Duration::from_secs(60);
-/// Total time for which a client may let the snapshot wait. Each chunk that it reads gives time back ([`RATE`]), but
-/// never more than this total. A client that has used it up goes on until a quarter of the free disk space is gone.
+/// The total time for which a client may stall the snapshot. Each chunk that it reads refills this budget ([`RATE`]),
+/// up to this maximum. After the budget is used up, the client is cut off once a quarter of the free disk space is
+/// gone.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
-/// A client gets one second back for so many bytes. That is a third of the speed of a line with 100 megabits per
-/// second.
+/// Reading this many bytes refills the budget by one second. That is a third of the rate of a 100 Mbit/s link.
 const RATE: u64 = 4 << 20;
 
 /// The messages of a chunk, and their number.
@@ -71,7 +71,7 @@ pub(super) async fn snapshot(
         let _turn = turn;
         etched_member::state::background::lower_priority();
         if let Err(status) = send(&writer.member, &view, &to) {
-            // Nobody is there to hear it when the client has gone.
+            // The client may have disconnected.
             let _ = to.blocking_send(Err(status));
         }
     };
@@ -165,7 +165,7 @@ async fn pass_on(
     }
 }
 
-/// The body of the answer. An end without [`END`] is an error.
+/// The body of the response. An end without [`END`] is an error.
 struct Parts {
     shared: Arc<Api>,
     parts: mpsc::Receiver<Messages>,

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::call::ResponseFuture;
 use etched_net::grpc::{Body, ChunkSource};
 
-/// Runs `serve` as a part of `call`. The span ends with the answer, or when the client leaves.
+/// Runs `serve` as a part of `call`. The span ends with the response, or when the client leaves.
 pub(super) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> ResponseFuture {
     let answering = call.scope(serve);
     Box::pin(async move {
@@ -28,7 +28,7 @@ pub(super) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> 
     })
 }
 
-/// A streamed answer of a traced call.
+/// A streamed response of a traced call.
 struct Traced {
     source: Pin<Box<dyn ChunkSource>>,
     call: spans::Call,
@@ -50,7 +50,7 @@ impl ChunkSource for Traced {
     }
 }
 
-/// Called when the whole answer was sent.
+/// Called when the whole response was sent.
 fn note(call: &spans::Call, refused: Option<&Status>) {
     let code = refused.map_or(Code::Ok, Status::code);
     let error =

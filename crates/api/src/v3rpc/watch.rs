@@ -1,9 +1,9 @@
 //! `etcdserverpb.Watch`.
 //!
 //! ```text
-//! requests ──> task: create, cancel, progress ──> Stream (hub) ──poll_replies──> body of the answer
+//! requests ──> task: create, cancel, progress ──> Stream (hub) ──poll_replies──> body of the response
 //! ```
-//! All answers of the stream go through one queue. While that queue is full, the task that takes requests waits. So a
+//! All responses of the stream go through one queue. While that queue is full, the task that takes requests waits. So a
 //! client that only sends requests cannot fill the memory.
 
 use std::future::poll_fn;
@@ -110,7 +110,7 @@ async fn take_requests(
                 let seen = shared.member.reader.current_revision();
                 match shared.member.create_watch(&stream, &credentials, seen, &create) {
                     Ok(Ok(id)) => spans::watch(id, &create),
-                    // The answer is in the stream.
+                    // The response is in the stream.
                     Ok(Err(_)) => {}
                     Err(refused) => {
                         watching.refused(&shared.member, &credentials, create, refused);
@@ -237,7 +237,7 @@ impl Replies {
         Poll::Ready(if compresses { gzip_chunk(chunk) } else { Ok(chunk) })
     }
 
-    /// Adds the time for a chunk with so many events to the metrics.
+    /// Records the time that it took to encode a chunk with `events` events.
     fn time(&self, seconds: f64, events: usize) {
         let metrics = &self.shared.member.metrics;
         if events == 0 {

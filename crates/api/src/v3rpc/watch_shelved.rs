@@ -1,4 +1,4 @@
-//! Sends a watch reply whose events are on the hub's shelf, piece by piece.
+//! Sends a watch reply whose events are on the hub's shelf, in chunks.
 //!
 //! Such a message is never compressed, because each stream would need a copy of it. gRPC allows this for any message.
 

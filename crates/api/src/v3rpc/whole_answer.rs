@@ -1,13 +1,13 @@
-//! Sends large answers that have to be in memory as a whole: sorted ranges, transactions, previous values of a
-//! deletion, lists of leases and their keys, and compressed answers.
+//! Sends large responses that have to be in memory as a whole: sorted ranges, transactions, previous values of a
+//! deletion, lists of leases and their keys, and compressed responses.
 //!
 //! ```text
 //! estimate ──> share of the budget, in turn ──> answer ──> pieces ──as fast as the client takes──> HTTP/2 stream
 //!                                                            └──slow client, and others wait──> file ──^
 //! ```
-//! The share is taken before the answer is made, and for a write before it is proposed. Such an answer cannot be made
-//! again, so the rest for a slow client moves to a file. An estimate may delay a request, but only a measured size
-//! refuses it.
+//! The permit is acquired before the response is built, and for a write before it is proposed. Such a response cannot
+//! be rebuilt, so for a slow client the remainder is spilled to a file. An estimate may delay a request, but only a
+//! measured size rejects it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +27,11 @@ use crate::state::memory::{HOLD, MemoryPool, SMALL_BYTES, Share};
 use etched_net::grpc::{Framed, PREFIX};
 use etched_net::origin::{CallerId, Origin};
 
-/// If the answer cannot move to the disk, the client has so much more time. Then the answer fails.
+/// The extra time that a slow client gets if its response cannot be spilled to disk. After it, the call fails if others
+/// wait.
 const LAST_HOLD: Duration = Duration::from_secs(5);
 
-/// Memory for an answer that is not made yet.
+/// Memory for a response that is not made yet.
 pub(super) enum Reserved {
     /// The connection is expected to get it in one piece.
     OnePiece(Option<Share>),
@@ -38,7 +39,7 @@ pub(super) enum Reserved {
 }
 
 impl Reserved {
-    /// Memory for an answer of about `bytes`, if it needs no turn.
+    /// Reserves memory for a response of about `bytes`, if that is possible without waiting.
     pub(super) fn at_once(api: &Api, caller: CallerId, bytes: usize) -> Option<Self> {
         if bytes <= SMALL_BYTES {
             return Some(Self::OnePiece(None));
@@ -47,16 +48,16 @@ impl Reserved {
         fits.then(|| Self::OnePiece(Some(api.memory.unsent.share_now(caller, bytes))))
     }
 
-    /// Waits for the memory of an answer of about `bytes`.
+    /// Waits for the memory of a response of about `bytes`.
     pub(super) async fn of(api: &Api, caller: CallerId, pool: &MemoryPool, bytes: usize) -> Self {
         match Self::at_once(api, caller, bytes) {
             Some(reserved) => reserved,
-            // The records and the encoded answer exist at the same time.
+            // The records and the encoded response exist at the same time.
             None => Self::Pieces(pool.share(caller, bytes.saturating_mul(2)).await),
         }
     }
 
-    /// The share for sending so many bytes piece by piece. They may differ from the estimate.
+    /// Converts the reservation to a permit for sending `bytes` in chunks. `bytes` may differ from the estimate.
     pub(super) fn into_share(self, api: &Api, caller: CallerId, bytes: usize) -> Share {
         match self {
             Self::OnePiece(_) => api.memory.reads.share_now(caller, bytes),
@@ -68,15 +69,15 @@ impl Reserved {
     }
 }
 
-/// The memory limit, if an answer of so many bytes does not fit into it.
+/// Returns the memory limit if a response of `bytes` is too large for it.
 pub(super) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
     api.memory.limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
-/// Measures the answer to a request whose estimate is too large. The caller has checked the permissions.
+/// Measures the response to a request whose estimate is too large. The caller has checked the permissions.
 ///
 /// # Errors
-/// The answer that the request has now does not fit into the memory limit.
+/// The response that the request has now does not fit into the memory limit.
 pub(super) async fn check_size(
     api: &Arc<Api>,
     caller: CallerId,
@@ -102,10 +103,10 @@ pub(super) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
     pb::TxnRequest { success: vec![pb::RequestOp { request: Some(op) }], ..Default::default() }
 }
 
-/// Encodes and sends an answer.
+/// Encodes and sends a response.
 ///
 /// # Errors
-/// The answer is larger than a message may be.
+/// The response is larger than a message may be.
 pub(super) async fn send(
     api: Arc<Api>,
     origin: Origin,
@@ -113,7 +114,7 @@ pub(super) async fn send(
     answer: impl Wire + Send + 'static,
 ) -> Result<Framed, Status> {
     if let Reserved::OnePiece(share) = &mut reserved {
-        // The answer is counted in its place.
+        // From here on, the actual response is counted instead of the reservation.
         *share = None;
     }
     let (bytes, Origin { caller, compresses, .. }) = (answer.wire_len(), origin);
@@ -148,7 +149,7 @@ pub(super) async fn send_message(
 /// Sends bytes that cannot be made again.
 ///
 /// # Errors
-/// The client has left. Or it reads slowly, others wait, and the disk cannot take the answer.
+/// The client has left. Or it reads slowly, others wait, and the disk cannot take the response.
 pub(super) async fn send_all(
     api: &Arc<Api>,
     to: &Sender,
@@ -171,7 +172,7 @@ pub(super) async fn send_all(
     ))
 }
 
-/// Sends `data`, from the disk if the share has to be given up. Returns the rest if the disk cannot take it.
+/// Sends `data`, from the disk if the permit has to be given up. Returns the rest if the disk cannot take it.
 pub(super) async fn send_or_spill(
     api: &Arc<Api>,
     to: &Sender,

@@ -65,7 +65,7 @@ impl Write {
         api.writes.propose(self.origin, credentials, self.field, &self.body, self.estimate.work)
     }
 
-    /// Whether the answer could exceed the memory limit, and this member may lack the keys or permissions that decide it.
+    /// Whether the response could exceed the memory limit, and this member may lack the keys or permissions that decide it.
     fn must_catch_up(&self, api: &Api) -> bool {
         let most =
             api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
@@ -76,7 +76,7 @@ impl Write {
         exceeded_limit(api, most).is_some() && may_lag()
     }
 
-    /// Waits for previous values and for the memory of the answer first.
+    /// Waits for previous values and for the memory of the response first.
     async fn run_with_values(
         mut self,
         api: Arc<Api>,
@@ -111,7 +111,7 @@ impl Write {
         Ok(message?.with_summary(summary))
     }
 
-    /// Waits for the memory of the answer. One that is larger than the pool of writes also borrows from that of reads.
+    /// Waits for the memory of the response. One that is larger than the pool of writes also borrows from that of reads.
     async fn reserve(
         &mut self,
         api: &Arc<Api>,
@@ -179,7 +179,7 @@ async fn return_when_due(borrowed: &mut Option<Share>) -> Infallible {
     std::future::pending().await
 }
 
-/// An answer without its values, for the audit log.
+/// A response without its values, for the audit log.
 fn summary(header: Option<pb::ResponseHeader>, answer: &Answer) -> Result<Framed, Status> {
     fn of_delete(answer: &DeleteRangeReply) -> DeleteRangeReply {
         DeleteRangeReply { deleted: answer.deleted, ..DeleteRangeReply::default() }

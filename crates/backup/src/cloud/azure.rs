@@ -155,7 +155,7 @@ fn fields(connection: &str) -> Result<Variables, String> {
         let field = text
             .split_once('=')
             .map(|(name, value)| (name.trim().to_lowercase(), value.trim().to_owned()));
-        // The text may be a key.
+        // The error does not quote the field, because it may contain a secret key.
         field
             .filter(is_known)
             .ok_or_else(|| format!("{CONNECTION}: its field number {number} is not supported"))

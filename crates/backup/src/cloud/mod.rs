@@ -82,7 +82,7 @@ pub(crate) fn open(
 }
 
 fn check_google(env: &Variables) -> Result<(), String> {
-    // `object_store` looks for this file only in the usual folder.
+    // `object_store` looks for this file only in the usual directory.
     let usual = env.get("HOME").map(|home| Path::new(home).join(".config/gcloud"));
     if let Some(folder) =
         env.get("CLOUDSDK_CONFIG").map(Path::new).filter(|folder| Some(*folder) != usual.as_deref())

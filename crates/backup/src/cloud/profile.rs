@@ -58,9 +58,9 @@ pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), Strin
     Ok((name.to_owned(), profile))
 }
 
-/// Azure's tools have the same syntax.
+/// Reads the sections of a config file. The tools of AWS and Azure use the same syntax.
 pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
-    // A service may not even look into its home folder. For the tools of AWS, there is no file then.
+    // A service may not even look into its home directory. For the tools of AWS, there is no file then.
     let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
         return Ok(Sections::new());
     };

@@ -20,7 +20,7 @@ use super::tls::Clients;
 use crate::error::causes;
 use crate::format::CONTENT_BYTES_MAX;
 
-/// After so many attempts, a request fails with the error of the last one.
+/// After this many attempts, a request fails with the error of the last one.
 const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug)]

@@ -36,11 +36,11 @@ pub(super) struct StoredBase {
     auth: Option<Auth>,
 }
 
-/// The bases of a timeline.
+/// Schedules the bases of a timeline.
 #[derive(Debug, Default)]
 pub(super) struct Bases {
     last: Option<StoredBase>,
-    /// The reasons for a new base so far, and those that there were when the last base began.
+    /// The triggers so far. The next field has their counts at the start of the last base.
     reasons: Reasons,
     answered: Reasons,
     /// Bytes of the changes that were stored since the last base.
@@ -53,12 +53,12 @@ pub(super) struct Bases {
     failures: u32,
 }
 
-/// Counts events that a base must follow. A base that had already begun is not enough.
+/// Counts the events that require a new base. A base that started before the event is not enough.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Reasons {
-    /// Later changes cannot be restored from an earlier base.
+    /// Gaps, after which changes cannot be restored from an earlier base.
     gaps: u64,
-    /// An earlier base may still work.
+    /// Requests for a new base while the earlier one may still be usable.
     wishes: u64,
 }
 
@@ -117,7 +117,7 @@ impl Bases {
         is_due
     }
 
-    /// Ends what [`begin`](Self::begin) began. None is a failure.
+    /// Records the result of the base that [`begin`](Self::begin) started. None is a failure.
     pub(super) fn end(&mut self, stored: Option<StoredBase>) {
         let Some((began, changed, reasons)) = self.running.take() else { return };
         let pause = match stored {

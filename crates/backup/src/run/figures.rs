@@ -1,4 +1,4 @@
-//! What `/metrics` says of a running backup.
+//! The metrics of a running backup.
 
 use std::io;
 use std::sync::Arc;

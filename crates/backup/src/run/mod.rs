@@ -44,15 +44,15 @@ use open::{End, Report, Verdict};
 use tasks::{Done, Tasks};
 use writing::Writing;
 
-/// Time between two looks at the revision of the cluster, and the shortest one between two pieces.
+/// The interval for polling the cluster's revision, and the minimum interval between two pieces.
 const TICK: Duration = Duration::from_secs(1);
-/// Pauses before the next connection. Each is twice as long as the one before.
+/// The bounds of the exponential backoff before a reconnect.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A watch that is silent for this many ticks is left. etcd needs minutes to split a revision with very many changes
 /// into fragments, and would begin anew for the next watch.
 const SILENT_TICKS_MAX: u32 = 1800;
-/// Time between two looks at what a watch does not report.
+/// The interval for polling members, alarms, users and roles.
 const STATE_INTERVAL: Duration = Duration::from_secs(30);
 /// A cluster that was not seen for this long may have been replaced.
 const UNSEEN_MAX: Duration = Duration::from_secs(15);
@@ -65,7 +65,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub access: Access,
-    /// A folder, or a URL of an object store.
+    /// A directory, or a URL of an object store.
     pub repository: String,
     pub encryption: Encryption,
     /// Time between two pieces while there are changes. At least a second.
@@ -124,7 +124,7 @@ pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunErr
 /// Runs a future that reads or writes a backup.
 ///
 /// # Errors
-/// The system gives no thread.
+/// The runtime cannot be started.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(future))
@@ -160,7 +160,7 @@ struct Following {
     positions: JoinSet<Result<Position, ClusterError>>,
     states: JoinSet<Result<State, ClusterError>>,
     state_asked: Option<Instant>,
-    /// Ticks since the last answer of the watch.
+    /// Ticks since the last response of the watch.
     silent: u32,
 }
 
@@ -322,7 +322,7 @@ impl<'t> Running<'t> {
                 Some(done) = self.tasks.next() => Event::Done(done?),
                 _ = self.base_signal.recv() => Event::BaseSignal,
             };
-            // An answer may have a time from before the step, so it is asked for again.
+            // A response may have a time from before the step, so it is asked for again.
             if !matches!(event, Event::Done(_) | Event::BaseSignal) && self.note_step() {
                 return Ok(());
             }
@@ -545,7 +545,7 @@ impl Following {
     }
 }
 
-/// The answer to a request of [`Following::ask`].
+/// The response to a request of [`Following::ask`].
 fn answered<T>(
     joined: Result<Result<T, ClusterError>, tokio::task::JoinError>,
 ) -> Result<T, RunError> {

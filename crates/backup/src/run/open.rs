@@ -31,7 +31,7 @@ pub(super) struct End<'e> {
 }
 
 pub(super) enum Verdict {
-    /// With the sample that was read for the comparison.
+    /// The cluster continues the timeline. Contains the key hashes, if the comparison has read them.
     Continues(Option<Sample>),
     Differs,
 }
@@ -63,7 +63,7 @@ impl End<'_> {
     }
 }
 
-/// Says what is found, and counts the damaged objects.
+/// Reports problems, and counts the damaged objects.
 pub(super) struct Report<'r> {
     pub(super) tell: &'r mut dyn FnMut(&str),
     pub(super) damages: i64,

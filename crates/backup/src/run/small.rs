@@ -19,7 +19,7 @@ pub(super) struct SmallPieces {
 }
 
 impl SmallPieces {
-    /// Those that an earlier run has left.
+    /// Collects the small pieces that an earlier run has left.
     pub(super) fn of(timeline: &Timeline) -> Self {
         let mut small = Self::default();
         let short = timeline.pieces.iter().filter(|piece| piece.until - piece.since < SHORT);

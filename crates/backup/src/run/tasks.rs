@@ -47,7 +47,7 @@ pub(super) struct Tasks {
 pub(super) enum Done {
     Base(Result<StoredBase, (RunError, Option<Error>)>),
     Merged(usize, Result<Vec<Piece>, Error>),
-    /// The result for the keys, and in it whether the timeline has a whole state.
+    /// The outer result is for bases and pieces. The inner one says whether the timeline has an intact state.
     Checked(Result<Result<bool, Error>, Error>),
     Pruned(Result<Pruned, Error>),
 }

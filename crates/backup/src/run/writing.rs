@@ -1,4 +1,4 @@
-//! What is written for the present timeline.
+//! The state of the timeline that is being written.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use crate::writer::Writer;
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A member is left after this many reports in a row that it has sent all changes, although the cluster has later ones.
 const LAGGING_MAX: u32 = 5;
-/// After this many samples in a row were compacted, the next watch begins without one. Otherwise a cluster that is
-/// compacted faster than it can be read would have no backup.
+/// After compactions have interrupted this many reads of the key hashes in a row, the next watch starts without them.
+/// Otherwise a cluster that is compacted faster than it can be read would have no backup.
 const OVERTAKEN_MAX: u32 = 2;
 
 /// A timeline that grows.
@@ -42,7 +42,7 @@ pub(super) struct Writing {
     pub(super) has_stepped: bool,
     /// It falls only if the cluster is restored from a snapshot.
     pub(super) raft_term: u64,
-    /// How often in a row a compaction has kept the sample from being read.
+    /// The number of consecutive reads of the key hashes that a compaction has interrupted.
     overtaken: u32,
     leases: Leases,
     /// What [`note_end`](Self::note_end) has stored last.
@@ -124,7 +124,7 @@ impl Writing {
             .await
     }
 
-    /// Reads the sample at the revision before the next watch, unless it is there.
+    /// Reads the key hashes at the revision before the next watch, unless they are already loaded.
     pub(super) async fn begin_sample(&mut self, session: &Session) -> Result<(), ClusterError> {
         let revision = self.writer.end().main - 1;
         if self.sample.as_ref().is_none_or(|sample| sample.revision() != revision) {
@@ -160,7 +160,7 @@ impl Writing {
         Ok(first)
     }
 
-    /// Collects the events of an answer of the watch.
+    /// Collects the events of a response of the watch.
     pub(super) fn add(&mut self, answer: Answer) -> Result<(), Error> {
         let Answer { events, earlier, is_complete, revision } = answer;
         if earlier.is_some() && earlier != self.writer.last_change {
@@ -222,7 +222,7 @@ impl Writing {
         Ok(is_due)
     }
 
-    /// The same at any time.
+    /// Stores the collected changes with the TTLs of their leases, regardless of the interval.
     pub(super) async fn save_now(&mut self, session: &Session) -> Result<(), Error> {
         self.leases.add(&mut self.writer, session).await;
         self.store().await

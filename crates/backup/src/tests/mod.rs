@@ -1,4 +1,4 @@
-//! Backups of a small cluster in real folders.
+//! Backups of a small cluster in real directories.
 
 mod cluster;
 mod encryption;
@@ -57,7 +57,7 @@ async fn write_base(
     base.finish(revision, time(revision)).await.map(drop)
 }
 
-/// Writes the changes up to `last`, some revisions in each piece. The number of events in an answer of the watch is
+/// Writes the changes up to `last`, some revisions in each piece. The number of events in a response of the watch is
 /// `answer`, so that some pieces end within a revision. Returns the last revision that was surely stored.
 async fn write_changes(
     writer: &mut Writer,

@@ -21,13 +21,13 @@ pub const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 pub struct Tool {
     /// Its name.
     pub name: &'static str,
-    /// What can come where; the beginning of the line is the first.
+    /// One context for each command, starting with the root command.
     pub places: Vec<CompletionContext>,
-    /// What stands behind a flag.
+    /// Returns how the value of a flag is completed.
     pub value: fn(&Flag) -> Value,
 }
 
-/// What can come at one place of a command line.
+/// The completions that are offered after one command.
 #[derive(Debug)]
 pub struct CompletionContext {
     /// The commands before, separated by blanks; empty at the beginning.
@@ -40,18 +40,18 @@ pub struct CompletionContext {
     pub file: bool,
 }
 
-/// What stands behind a flag.
+/// How the value of a flag is completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Value {
     /// No value.
     Nothing,
-    /// The path of a folder.
+    /// The path of a directory.
     Folder,
     /// The path of a file.
     File,
     /// One of these words.
     Words(&'static [&'static str]),
-    /// Nobody can tell.
+    /// Any text; nothing is offered.
     Free,
 }
 
@@ -67,7 +67,7 @@ impl Tool {
         }
     }
 
-    /// The commands that are more than the beginning of the line.
+    /// The paths of all commands except the root command.
     fn commands(&self) -> Vec<&str> {
         self.places.iter().map(|place| place.at.as_str()).filter(|at| !at.is_empty()).collect()
     }
@@ -103,7 +103,7 @@ fn written(flag: &Flag) -> Vec<String> {
     std::iter::once(format!("--{}", flag.name)).chain(short).collect()
 }
 
-/// Of these only the long ones.
+/// The names that start with two dashes.
 fn long(names: &[String]) -> Vec<&str> {
     names.iter().filter(|name| name.starts_with("--")).map(String::as_str).collect()
 }
@@ -114,7 +114,7 @@ fn any<T: AsRef<str>>(names: &[T]) -> String {
     if names.is_empty() { "--".to_owned() } else { names.join("|") }
 }
 
-/// A text between single quotes, for a shell that has `replacement` for one inside.
+/// Puts a text in single quotes. `replacement` is the shell's escape for a single quote.
 fn quoted(text: &str, replacement: &str) -> String {
     format!("'{}'", text.replace('\'', replacement))
 }

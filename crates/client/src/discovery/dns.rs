@@ -162,7 +162,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The advertised URL that has this place.
+    /// The advertised URL that matches this host and port.
     fn own_url(&self, host: &str, port: u16) -> Option<&String> {
         let addresses = |host: &str| self.addresses.get(host)?.as_ref().ok();
         self.wanted.peer_urls.iter().find(|url| {
@@ -272,7 +272,7 @@ impl NameServers {
         Ok(records)
     }
 
-    /// Looks up all hosts at once, by the names beside them. An answer with records has at most 64 KiB, which limits
+    /// Looks up all hosts at once, by the names beside them. A response with records has at most 64 KiB, which limits
     /// the number of hosts.
     async fn addresses(&self, hosts: BTreeMap<String, String>) -> Addresses {
         let mut tasks = JoinSet::new();

@@ -18,7 +18,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Node;
 
-/// A report that a member is down counts for so long. The transport repeats it three times as often.
+/// How long a report that a member is down stays valid. The transport repeats it three times within this time.
 const REPORT_HOLDS: Duration = Duration::from_millis(300);
 
 /// At least one whole heartbeat interval.
@@ -73,8 +73,8 @@ impl Node {
         self.settle();
     }
 
-    /// Whether a leader was found to be down during the last election timeout. If that was wrong, it may go on as if it
-    /// led for longer than after other elections.
+    /// Whether a leader was reported down during the last election timeout. If the report was wrong, the old leader may
+    /// keep acting as leader for longer than after a normal election.
     pub const fn was_failover(&self) -> bool {
         self.failover.ticks.is_some()
     }
@@ -182,7 +182,8 @@ impl Node {
         }
     }
 
-    /// A member that avoids the leadership leaves the others half an election timeout.
+    /// Whether this member may campaign during a failover. One that avoids the leadership waits half an election
+    /// timeout first.
     fn is_eager(&self) -> bool {
         !self.config.avoids_leadership
             || self.failover.ticks.is_some_and(|ticks| 2 * ticks >= self.config.election_ticks)

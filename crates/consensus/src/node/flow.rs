@@ -1,8 +1,8 @@
 //! Limits how much is sent to a follower before it answers.
 //!
-//! raft-rs limits the number of messages only, and sends one more with each answer to a heartbeat. A follower whose
+//! raft-rs limits the number of messages only, and sends one more with each response to a heartbeat. A follower whose
 //! disk hangs still answers heartbeats. So this module counts the bytes too. At the limit it sends no further entries
-//! until answers to appends come. After each answer to a heartbeat it sends an empty append instead: the answer to that
+//! until answers to appends come. After each response to a heartbeat it sends an empty append instead: the response to that
 //! one shows whether entries were lost.
 //!
 //! A follower drops entries that it has no space for. Lost bytes therefore narrow its window, and answers widen it again.
@@ -15,9 +15,9 @@ use raft::{ProgressState, ProgressTracker};
 
 use super::Node;
 
-/// Losses leave a window of so many of the largest messages.
+/// After losses, the window still holds this many messages of the maximum size.
 const MESSAGES_AFTER_LOSS: usize = 2;
-/// An answer widens a narrowed window by this part of the bytes that it acknowledges.
+/// A response widens a narrowed window by the acknowledged bytes divided by this.
 const REGAINED_PART: usize = 4;
 
 /// Limits for unanswered messages to one follower.
@@ -40,8 +40,8 @@ impl Default for FlowLimits {
 }
 
 impl FlowLimits {
-    /// The window for raft-rs while so many messages and bytes are under way. raft-rs may fill it at once with messages of
-    /// the largest size, before their bytes are counted here.
+    /// The window for raft-rs, given the `messages` and `bytes` in flight. raft-rs may fill it at once with messages of
+    /// the maximum size, before their bytes are counted here.
     pub(crate) fn window(&self, messages: usize, bytes: usize) -> usize {
         /// A wide window changes in steps, because a change may copy it.
         const STEP: usize = 16;
@@ -179,7 +179,7 @@ impl Node {
         log.retained_bytes_max = bytes_for_snapshot;
     }
 
-    /// Sends more entries to followers whose answers have opened their window.
+    /// Sends more entries to followers whose responses have opened their window.
     pub(crate) fn send_after_answers(&mut self) {
         let raft = &mut self.raw.raft;
         for peer in self.flow.adjust(raft.raft_log.last_index(), raft.mut_prs()) {
@@ -195,7 +195,7 @@ impl Node {
     }
 
     /// Sends an empty append to a follower whose window is closed. If entries were lost on the way, the follower would
-    /// wait for them without a word. Its answer to this append shows what it lacks.
+    /// wait for them without a word. Its response to this append shows what it lacks.
     pub(crate) fn probe_for_lost_entries(&mut self, peer: u64) {
         let Some(progress) = self.raw.raft.prs().get(peer).filter(|_| self.flow.is_closed(peer))
         else {

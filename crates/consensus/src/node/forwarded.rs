@@ -18,9 +18,10 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::Node;
 use crate::check::NUMBER_MAX;
 
-/// A leader knows the numbers of so many starts of senders, and forgets the one that was silent for longest.
+/// The maximum number of senders whose sequence numbers a leader tracks. Each boot of a member is one sender. The least
+/// recently active one is evicted.
 const SENDERS_MAX: usize = 256;
-/// A message is dropped if so many later ones of its sender have overtaken it.
+/// A message is dropped if this many later ones of its sender have overtaken it.
 const OVERTAKEN_MAX: usize = 4096;
 
 /// Where a batch of proposals went.
@@ -54,11 +55,11 @@ pub(crate) struct Forwarded {
     senders: VecDeque<Sender>,
 }
 
-/// The messages that this leader has taken from one start of a member.
+/// The sequence numbers that this leader has received from one boot of a member.
 #[derive(Debug, Default)]
 struct Sender {
     start: (u64, u64),
-    /// All up to this number count as taken.
+    /// All numbers up to this one count as received.
     upto: u64,
     later: BTreeSet<u64>,
 }

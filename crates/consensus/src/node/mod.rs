@@ -305,8 +305,8 @@ impl Node {
         }
     }
 
-    /// Drops the answer to an append without entries, if it repeats the previous acknowledgement. Such appends only
-    /// carry a commit index, and with few writes half of all answers would be such repetitions. The next one is sent,
+    /// Drops the response to an append without entries, if it repeats the previous acknowledgement. Such appends only
+    /// carry a commit index, and with few writes half of all responses would be such repetitions. The next one is sent,
     /// in case the leader has missed the first.
     fn drop_repeated_answer(&mut self) {
         let Some(told) = self.acknowledged else { return };
@@ -431,8 +431,8 @@ impl Node {
         self.stored = Some(index);
     }
 
-    /// Lets a leader keep all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log in
-    /// memory has at most so many bytes.
+    /// Lets a leader retain all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log
+    /// in memory is at most `bytes_max`.
     pub fn keep_lacked_entries(&mut self, bytes_max: usize) {
         self.raw.mut_store().lacked_bytes_max = bytes_max;
     }

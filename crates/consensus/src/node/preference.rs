@@ -1,7 +1,7 @@
 //! Keeps the leadership away from members that avoid it.
 //!
 //! Such a member campaigns later than the others. It still wins if it has the longest log, or if the others cannot lead.
-//! Then it transfers the leadership as soon as a willing voter has caught up. It says in its answers to heartbeats that it
+//! Then it transfers the leadership as soon as a willing voter has caught up. It says in its responses to heartbeats that it
 //! avoids the leadership, so that a leader chooses another successor.
 
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ pub(crate) struct Preference {
 }
 
 impl Node {
-    /// Notes what an answer to a heartbeat says.
+    /// Notes what a response to a heartbeat says.
     pub(super) fn peer_avoids(&mut self, peer: u64, avoids: bool) {
         if !avoids {
             let Preference { avoiding, answered, .. } = &mut self.preference;

@@ -1,5 +1,5 @@
-//! Takes the leadership from a member whose disk hangs, whose links lose large packets, or that gets too little
-//! processor time. `fitness` finds the last two.
+//! Takes the leadership from a member whose disk hangs, whose links lose large packets, or that gets too little CPU
+//! time. `fitness` finds the last two.
 //!
 //! Its followers hear its heartbeats and start no election, but proposals to it wait. So it transfers the leadership. If no
 //! member takes it within an election timeout, the leader becomes a follower. Only a starved one goes on leading then.
@@ -117,7 +117,7 @@ impl Node {
         }
     }
 
-    /// Notes the question in a heartbeat, or the offer in its answer.
+    /// Notes the question in a heartbeat, or the offer in its response.
     pub(super) fn note_fitness(&mut self, message: &Message) {
         let is_current = message.term == self.term();
         let Some(fitness) = self.fitness.as_mut().filter(|_| is_current) else { return };
@@ -130,7 +130,7 @@ impl Node {
         }
     }
 
-    /// Adds the question to a heartbeat, or the offer to its answer.
+    /// Adds the question to a heartbeat, or the offer to its response.
     pub(crate) fn tell_fitness(&self, message: &mut Message) {
         let Some(fitness) = &self.fitness else { return };
         if message.get_msg_type() == MessageType::MsgHeartbeat && fitness.asks() {

@@ -111,7 +111,7 @@ fn what_is_sent_again_counts_once() {
     let sent = sent_to_2(&mut group, 40);
     group.at(2).node.step(sent[0].clone()).unwrap();
     let answers = group.at(2).drain();
-    // The rest was lost; the answer comes late, so that the follower is never seen as one that is probed.
+    // The rest was lost; the response comes late, so that the follower is never seen as one that is probed.
     group.at(1).node.report_unreachable(2);
     for answer in answers {
         group.at(1).node.step(answer).unwrap();
@@ -128,7 +128,7 @@ fn what_is_lost_does_not_keep_the_window_closed() {
     group.cut.insert(3);
     let sent = sent_to_2(&mut group, 70);
     assert_eq!(bytes(&sent), 64 * LARGE);
-    // The first one's answer comes when the rest is known to be lost, before anything goes out.
+    // The first one's response comes when the rest is known to be lost, before anything goes out.
     group.at(2).node.step(sent[0].clone()).unwrap();
     let answers = group.at(2).drain();
     group.at(1).node.report_unreachable(2);
@@ -193,7 +193,7 @@ fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
     let answer = group.held.pop().unwrap();
     group.at(1).node.step(answer).unwrap();
     let [news] = &group.at(1).drain()[..] else { panic!("one message") };
-    // The answer to a heartbeat acknowledges nothing.
+    // The response to a heartbeat acknowledges nothing.
     let heartbeat = Some(MessageType::MsgHeartbeat.into());
     group.at(2).node.step(Message { r#type: heartbeat, commit: None, ..news.clone() }).unwrap();
     group.at(2).drain();

@@ -77,7 +77,7 @@ impl Member {
         }
     }
 
-    /// Everything that follows, without the disk's answer where the disk does not work.
+    /// Everything that follows, without the disk's response where the disk does not work.
     pub(crate) fn drain(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
         loop {

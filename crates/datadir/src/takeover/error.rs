@@ -10,7 +10,7 @@ use etched_storage::Error as StorageError;
 
 use crate::import::ImportError;
 
-/// Why a directory of etcd's is left as it is.
+/// Why a data directory of etcd cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
     /// etcd runs on it.
@@ -22,7 +22,7 @@ pub enum TakeOverError {
     /// What is in the database.
     #[error("member/snap/db: {0}")]
     Content(ImportError),
-    /// The new file, which names itself.
+    /// The new store cannot be written. The error contains its path.
     #[error("cannot write the new store: {0}")]
     NewFile(#[from] StorageError),
     /// The log.
@@ -31,7 +31,7 @@ pub enum TakeOverError {
     /// A membership change in the log.
     #[error(transparent)]
     Consensus(#[from] etched_consensus::Error),
-    /// A database without what every etcd writes.
+    /// The database has no `meta` bucket.
     #[error("member/snap/db has no bucket \"meta\": it is not etcd's")]
     NoMeta,
     /// A row of `meta`.
@@ -40,13 +40,13 @@ pub enum TakeOverError {
         /// Its name.
         name: &'static str,
     },
-    /// Members, leases, users or others that do not read, or that no server of this version can have.
+    /// Rows of members, leases, users or other tables are malformed, or invalid for this version.
     #[error("member/snap/db: {0}")]
     Rows(String),
     /// A schema that is not known.
     #[error("its storage version is {version}; those of etcd 3.4 to 3.8 can be taken over")]
     Version {
-        /// As it stands there.
+        /// The version in the database.
         version: String,
     },
     /// The other members would stay at this version.
@@ -59,7 +59,7 @@ pub enum TakeOverError {
         /// The cluster's.
         version: String,
     },
-    /// Older than what is known.
+    /// The directory was written by etcd before 3.4.
     #[error(
         "it was written by an etcd older than 3.4: upgrade that etcd to 3.4, or restore a snapshot of it"
     )]
@@ -75,7 +75,7 @@ pub enum TakeOverError {
         /// The file that allows the conversion.
         consent: PathBuf,
     },
-    /// Members that only a file beside the database has, and it does not.
+    /// The members at a snapshot of etcd 3.4 cannot be read from its `.snap` file.
     #[error(
         "its last snapshot is of etcd 3.4, and the members then are not in {} ({source}): run etcd 3.5 with --snapshot-count=10 \
          until it has written another", path.display()
@@ -101,7 +101,7 @@ pub enum TakeOverError {
     /// The log's metadata.
     #[error("its write-ahead log has metadata that does not decode")]
     Metadata,
-    /// The log begins behind the database.
+    /// The log starts after the database's index.
     #[error(
         "the database stands at index {database}, but the write-ahead log begins behind {mark}: if etcd was ended while it \
          took a snapshot of its leader's, start etcd once more, which puts that in its place; if not, the database was \
@@ -164,13 +164,13 @@ pub enum TakeOverError {
     NoMember {
         /// The member's id.
         own: u64,
-        /// Those there are.
+        /// The members of the cluster.
         ids: Ids,
     },
-    /// An entry that waits in the log.
+    /// An unapplied entry of the log cannot be applied by this server.
     #[error("{0}")]
     Entry(String),
-    /// The last step is done, but nobody knows whether the disk has it: see `StartError::TakenOver`.
+    /// The final rename is done, but could not be synced: see `StartError::TakenOver`.
     #[error("it is taken over, but that may not be on disk: {0}")]
     NotSynced(io::Error),
     /// The operating system refused something.
@@ -180,7 +180,7 @@ pub enum TakeOverError {
         action: &'static str,
         /// With this file.
         path: PathBuf,
-        /// The answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -209,7 +209,7 @@ pub(super) fn io_error(
     move |source| TakeOverError::Io { action, path, source }
 }
 
-/// A log lies in both places.
+/// Both the data directory and `--wal-dir` contain a log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "there is a write-ahead log in {} and another one in {}, and the store belongs to one of them: after a restore without \
@@ -217,13 +217,13 @@ pub(super) fn io_error(
     inside.display(), given.display()
 )]
 pub struct TwoLogs {
-    /// Of the data directory.
+    /// The log in the data directory.
     pub(super) inside: PathBuf,
-    /// That a flag names.
+    /// The log in `--wal-dir`.
     pub(super) given: PathBuf,
 }
 
-/// Members for a message: their ids, and whether they learn.
+/// Members for an error message: their ids, and whether they are learners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ids(pub(super) Vec<(u64, bool)>);
 

@@ -60,7 +60,7 @@ pub(crate) const LEARNERS_UNKNOWN: usize = usize::MAX;
 /// bbolt's meta page has this after its 16-byte page header.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 
-/// etcd's database, locked. To be held until the log is: an etcd that waits for it must find that one locked.
+/// The lock on etcd's database. Hold it until the log is locked, so that a waiting etcd cannot open the log.
 #[derive(Debug)]
 pub struct LockedDatabase<F>(#[allow(dead_code, reason = "held for its lock")] DiskSource<F>);
 
@@ -130,7 +130,7 @@ pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined
     Ok(Some(found))
 }
 
-/// The second name of etcd's database.
+/// The hard link that preserves etcd's database.
 struct SecondName {
     path: PathBuf,
     /// Whether this conversion has created it.
@@ -284,7 +284,7 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(kept)
     }
 
-    /// Gives etcd's database a second name, which contains its version.
+    /// Creates a hard link to etcd's database, with the version in its name.
     fn keep(&self, found: &EtcdDirectory) -> Result<SecondName, TakeOverError> {
         let store = &self.paths.store;
         let name = found.kept_name();

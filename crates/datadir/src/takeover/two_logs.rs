@@ -34,7 +34,7 @@ pub fn refuse<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLog
     Err(TwoLogs { inside, given: given.clone() })
 }
 
-/// Whether both paths lead to the same folder, also by links.
+/// Whether both paths lead to the same directory, also by links.
 fn is_same(one: &Path, other: &Path) -> bool {
     one == other || resolved(one).is_ok_and(|one| resolved(other).is_ok_and(|other| one == other))
 }

@@ -15,7 +15,7 @@ use super::error::{TakeOverError, io_error};
 use crate::paths::Paths;
 use crate::snap_file;
 
-/// A file in the folder `member`, with which an operator gives up the keys of the v2 API.
+/// A file in the directory `member`, with which an operator gives up the keys of the v2 API.
 const CONSENT: &str = "drop-v2-data";
 
 /// The store at a mark.
@@ -61,7 +61,7 @@ fn follow(keys: &mut BTreeSet<String>, request: &OldRequest) {
     let path = &request.path;
     match request.method.as_str() {
         "PUT" if v2store::is_of_clients(path) => drop(keys.insert(path.clone())),
-        // The server chooses the name below this folder.
+        // The server chooses the name below this directory.
         "POST" => drop(keys.insert(format!("{path}/"))),
         "DELETE" if !request.has_condition => {
             keys.remove(path);

@@ -47,13 +47,13 @@ pub enum Group {
     Logging,
     /// The audit log. etcd does not have these flags.
     Audit,
-    /// Spans.
+    /// Distributed tracing.
     Tracing,
     /// Periods, limits and warnings.
     Features,
-    /// What gives up guarantees.
+    /// Flags that weaken durability or consistency.
     Unsafe,
-    /// Taken and thrown away; not in help.
+    /// Flags that are accepted and ignored. The help does not list them.
     Ignored,
 }
 
@@ -82,7 +82,7 @@ pub enum Kind {
     TextList,
     /// One of a few words.
     Choice(&'static [&'static str]),
-    /// A list out of the stages of etcd's old store.
+    /// A list of deprecation stages of the v2 store.
     V2Deprecation,
     /// A list of switches.
     Gates,
@@ -93,7 +93,7 @@ pub enum Kind {
 /// What a flag does in this version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagSupport {
-    /// What it says.
+    /// The flag works as documented.
     Effective,
     /// Nothing, for this reason; a value other than the default is warned about.
     NoEffect(&'static str),

@@ -94,12 +94,12 @@ impl Level {
     }
 }
 
-/// The name of a part with its own logger: the target, when somebody wrote one out.
+/// The name of the logger: the event's target, if it was set explicitly.
 fn logger<'a>(metadata: &Metadata<'a>) -> Option<&'a str> {
     (metadata.module_path() != Some(metadata.target())).then(|| metadata.target())
 }
 
-/// `server/listen.rs:12` for line 12 of `crates/server/src/listen.rs`; folder and file as zap has them.
+/// `server/listen.rs:12` for line 12 of `crates/server/src/listen.rs`; directory and file as zap has them.
 pub(super) fn caller(metadata: &Metadata<'_>) -> String {
     let (Some(file), Some(line)) = (metadata.file(), metadata.line()) else {
         return String::new();

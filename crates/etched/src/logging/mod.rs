@@ -10,7 +10,7 @@
 //! - a target that somebody wrote out (`target: "raft"`) becomes `logger`;
 //! - `caller` is the file below the crate (`server/listen.rs:12`);
 //! - a debug-formatted list of strings stays a JSON list;
-//! - field `fields` holds any number of fields as they stand in a JSON object: an event takes 32 by itself.
+//! - field `fields` holds any number of fields, already encoded as JSON, because a tracing event has at most 32.
 //!
 //! Events of other crates are written from warn on only. Spans are not used. Unlike etcd, errors
 //! carry no stack trace.
@@ -38,7 +38,7 @@ pub enum Format {
     Console,
 }
 
-/// How much a line matters; zap's levels.
+/// The severity of a line; zap's levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// For people who look for a fault.
@@ -49,7 +49,7 @@ pub enum Level {
     Warn,
     /// What failed.
     Error,
-    /// What must not be.
+    /// A violated invariant.
     Panic,
     /// The last line before the process ends.
     Fatal,

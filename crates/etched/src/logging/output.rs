@@ -25,7 +25,7 @@ pub enum Output {
     File(PathBuf),
 }
 
-/// A place cannot be written to.
+/// A log output is invalid, or cannot be opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputError(pub(crate) String);
 
@@ -106,7 +106,7 @@ impl Sink {
         }
     }
 
-    /// Writes a whole line; a place that fails loses the line, there is nowhere to complain.
+    /// Writes a whole line. Errors are ignored, because there is nowhere to report them.
     pub(super) fn write(&mut self, level: Level, metadata: Option<&Metadata<'_>>, line: &[u8]) {
         let _ = self.try_write(level, metadata, line);
     }
@@ -120,7 +120,7 @@ impl Sink {
         match self {
             Self::Stderr => io::stderr().write_all(line),
             Self::Stdout => io::stdout().write_all(line).and_then(|()| io::stdout().flush()),
-            // As etcd: what the journal does not take is not lost.
+            // As in etcd, fall back to stderr if the journal fails.
             Self::Journal(journal) => {
                 journal.write(level, metadata, line).or_else(|_| io::stderr().write_all(line))
             }

@@ -1,6 +1,6 @@
 //! A log file that is renamed when it has grown, and replaced by a new one.
 //!
-//! `etcd.log` becomes `etcd-2026-11-23T04-38-24.748.log` in the same folder, as in etcd. Crates for log rotation put the
+//! `etcd.log` becomes `etcd-2026-11-23T04-38-24.748.log` in the same directory, as in etcd. Crates for log rotation put the
 //! time behind the extension. Old files are deleted when they are too old or too many. A thread compresses them if the
 //! settings say so, and adds `.gz` to their names, so that no line has to wait.
 
@@ -22,14 +22,14 @@ use serde_json::{Map, Value};
 /// The time in the name of an old file.
 const NAME_TIME: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 
-/// When the file is set aside and what stays of it.
+/// When the log file is rotated, and which old files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotation {
     /// Size above which a new file is begun. Default 100 MiB.
     pub max_bytes: u64,
     /// Files older than this are deleted; none = none is too old.
     pub max_age: Option<Duration>,
-    /// So many old files stay; none = all.
+    /// The number of old files to keep; None keeps all.
     pub max_backups: Option<usize>,
     /// The time in their names is the machine's, not UTC.
     pub local_time: bool,
@@ -98,7 +98,7 @@ pub(super) struct RotatingFile {
     aside: RotatedFiles,
     file: File,
     size: u64,
-    /// Compresses what is set aside.
+    /// The thread that compresses rotated files.
     compressing: Option<JoinHandle<()>>,
 }
 
@@ -131,7 +131,7 @@ impl RotatingFile {
         self.file = OpenOptions::new().append(true).create(true).open(path)?;
         self.size = 0;
         self.aside.remove_old(now)?;
-        // One that still works leaves the rest to the next rotation.
+        // If the previous compression is still running, the new file is compressed after the next rotation.
         let is_free = self.compressing.as_ref().is_none_or(JoinHandle::is_finished);
         if self.aside.rotation.compress && is_free {
             let aside = self.aside.clone();

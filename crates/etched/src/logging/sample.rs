@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Level;
 
-/// So many equal lines in one second are all written; from then on each so-many-th.
+/// In each second, the first `ALL_UP_TO` equal lines are written, and then one in `THEN_EACH`.
 const ALL_UP_TO: u64 = 100;
 const THEN_EACH: u64 = 100;
 const PERIOD: Duration = Duration::from_secs(1);

@@ -28,7 +28,7 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 /// A line and what an output needs to know of it.
 pub(super) struct Line {
     pub(super) level: Level,
-    /// None of the report of lost lines.
+    /// None for the warning about dropped lines.
     pub(super) metadata: Option<&'static Metadata<'static>>,
     pub(super) text: String,
 }
@@ -37,12 +37,12 @@ pub(super) struct Line {
 struct State {
     waiting: VecDeque<Line>,
     bytes: usize,
-    /// Lines that came in, and lines that are written.
+    /// The numbers of lines that were enqueued and written.
     taken: u64,
     written: u64,
-    /// An output did not keep up: nobody waits for it.
+    /// An output is too slow, so callers do not wait for their lines.
     is_late: bool,
-    /// Lines that found no space since the last report.
+    /// Lines that were dropped since the last warning.
     lost: u64,
     is_closed: bool,
 }
@@ -59,7 +59,7 @@ impl Queue {
     }
 }
 
-/// The way to the outputs.
+/// The handle through which lines are sent to the writer thread.
 pub(super) struct Writer(Arc<Queue>);
 
 impl Writer {

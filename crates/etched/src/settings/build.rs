@@ -20,7 +20,7 @@ use etched_cli::urls::{Url, join};
 const WATCH_PROGRESS_MIN: Duration = Duration::from_millis(100);
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// What the log is to be like; needed before anything else is checked and reported.
+/// Builds the logging settings. They are needed before anything else is checked and reported.
 ///
 /// # Errors
 /// [`Refused`] when the logging flags do not go together.
@@ -63,7 +63,7 @@ fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, Stri
             Err(format!("--{} needs --audit-log-outputs", flag.name))
         });
     }
-    // Among the outputs of the server's log it silences all others, as in etcd. An audit log must not get lost so.
+    // As in etcd, `/dev/null` would silence all other outputs. That must not happen to an audit log.
     if names.iter().any(|name| name != "/dev/null") {
         names.retain(|name| name != "/dev/null");
     }
@@ -88,7 +88,7 @@ fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Ref
     }
     let is_file = |output: &&Output| !matches!(output, Output::Stderr | Output::Stdout);
     let files = outputs.iter().filter(is_file).count();
-    // As in etcd, both of the others without a file are no mistake.
+    // As in etcd, stderr together with stdout is accepted without a file.
     if files > 1 || (files == 0 && outputs.len() == 1) {
         return Err(Refused::RotationWithoutFile);
     }
@@ -276,7 +276,7 @@ fn raft_timeout(values: &Values, flag: &'static str) -> Duration {
     timeout.max(RAFT_TIMEOUT_MIN)
 }
 
-/// The flag's text; this member alone when it was not touched, or nothing when discovery tells.
+/// The value of `--initial-cluster`. It defaults to this member alone, or to an empty text with discovery.
 fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
     let given = values.text("initial-cluster");
     let default = crate::flags::find("initial-cluster").expect("a flag of the table").default;
@@ -296,7 +296,7 @@ fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
     peers.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// The machine's own address, to be advertised when all are listened on and nobody named one.
+/// The machine's default address. It is advertised if the member listens on 0.0.0.0 and has the default URL.
 fn default_host(listen: &[Url], advertise: &[Url], untouched: &str) -> Option<Url> {
     let first = listen.first()?;
     if first.host() != "0.0.0.0" || join(advertise) != untouched {
@@ -320,7 +320,7 @@ fn default_host(listen: &[Url], advertise: &[Url], untouched: &str) -> Option<Ur
 
 /// How much history stays; needs a known mode.
 pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, Refused> {
-    // As in etcd, nothing is as good as 0: unit files and charts have `--x=${X}`.
+    // As in etcd, an empty value means 0: unit files and charts have `--x=${X}`.
     let retention = Some(values.text("auto-compaction-retention")).filter(|text| !text.is_empty());
     let retention = retention.unwrap_or("0");
     let mode = values.text("auto-compaction-mode");
@@ -415,7 +415,7 @@ fn tracing_config(values: &Values) -> Option<TracingConfig> {
     })
 }
 
-/// What does not read is refused where it counts, at a first start.
+/// Parses the initial members. Errors are ignored here, and reported only if the member has no data yet.
 pub(super) fn initial_members(text: &str) -> Vec<InitialMember> {
     let members = InitialCluster::parse(text).map(|cluster| cluster.members).unwrap_or_default();
     members
@@ -447,12 +447,12 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.as_str().to_owned()).collect()
 }
 
-/// A limit that the machine's memory could never reach is as good as none.
+/// Converts to `usize`, saturating.
 fn size(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
 
-/// A span of time; a negative one is none.
+/// The value of a duration flag. A negative one becomes zero.
 fn span(values: &Values, flag: &str) -> Duration {
     values.duration(flag).saturating()
 }

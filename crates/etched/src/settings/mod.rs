@@ -22,7 +22,7 @@ use etched_cli::urls::Url;
 pub use build::logging;
 pub use refused::Refused;
 
-/// Everything a server is told at its start.
+/// All settings of a server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
     /// The settings of the member, as the library takes them.
@@ -61,7 +61,7 @@ pub struct Logging {
     pub outputs: Vec<Output>,
     /// Least level that is written. Default info.
     pub level: Level,
-    /// How a line looks; none when nobody said, then stderr decides (a terminal gets console).
+    /// The log format. None if it is not set; then a terminal gets console, and anything else gets JSON.
     pub format: Option<Format>,
     /// Rotation of the one file among the outputs.
     pub rotation: Option<Rotation>,

@@ -8,7 +8,7 @@ use tracing::warn;
 use etched_cli::go_values::GoDuration;
 use etched_server::{JwtOptions, TokenKind};
 
-/// How long a signed token is good when nobody says.
+/// The default TTL of a JWT.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 
 /// What the flag's value means. None if it cannot be read.

@@ -159,12 +159,12 @@ fn check_tls(values: &Values) -> Result<(), Refused> {
     Ok(())
 }
 
-/// What listens with TLS has a certificate; what listens without is told of one that it does not use.
+/// Checks that each TLS listener has a certificate. Warns if a plain listener ignores TLS settings.
 fn check_certificates(settings: &Settings) -> Result<(), Refused> {
     let (client, peer) = (&settings.config.client_tls, &settings.config.peer_tls);
     let has_files = |tls: &Tls| tls.info.cert_file.is_some() || tls.info.key_file.is_some();
     let has = |tls: &Tls| tls.auto_years.is_some() || has_files(tls);
-    // A generated certificate takes the place of all that was said, as in etcd.
+    // As in etcd, a generated certificate overrides the other TLS settings.
     let asks =
         |tls: &Tls| tls.info.client_cert_auth && (has_files(tls) || tls.auto_years.is_none());
     let urls = &settings.urls;

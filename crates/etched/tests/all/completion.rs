@@ -15,7 +15,7 @@ fn script(shell: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A folder with the script, a folder and two files in it.
+/// A directory with the script, a directory and two files in it.
 fn folder(shell: &str) -> (tempfile::TempDir, PathBuf) {
     let kept = tempfile::tempdir().unwrap();
     let path = kept.path().to_owned();

@@ -107,7 +107,7 @@ impl Wanted {
                 "revision {revision} is that of timeline {name}; --timeline chooses another one"
             ));
         }
-        // A wrong key gives one line.
+        // Check the key before the notes are printed, so that a wrong key prints only its error.
         if !notes.is_empty()
             && found.timeline.bases.last().is_some_and(|base| base.revision <= found.revision)
         {
@@ -168,7 +168,7 @@ pub(super) fn doubtful((since, until): (Millis, Millis)) -> String {
     )
 }
 
-/// An error with its times, or with the folder of the temporary files.
+/// An error with its times, or with the directory of the temporary files.
 pub(super) fn message(error: Error) -> String {
     match error {
         Error::BeforeBegin { begin } => format!("{error}: at {}", first_second(begin)),

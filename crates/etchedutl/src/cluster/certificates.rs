@@ -17,7 +17,7 @@ use crate::Failure;
 
 /// For how long a CA is valid, unless its certificates are to last longer.
 const CA_DAYS: u16 = 3650;
-/// A certificate is valid from so much earlier, for machines whose clocks are behind.
+/// A certificate is backdated by this much, for machines whose clocks are behind.
 const BACKDATED: Duration = Duration::hours(1);
 
 /// A name, and its place in the subject of a certificate.
@@ -82,7 +82,7 @@ impl Facts {
     }
 }
 
-/// Makes a CA for certificates that last so many `days`, unless an interrupted command has made it.
+/// Creates a CA that is valid for at least `days`, unless an interrupted command has already created it.
 pub(super) fn make_authority(pair: &Pair, name: &str, days: u16) -> Result<(), Failure> {
     if pair.exists() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Reads and writes the files of a cluster's folder. A file appears whole or not at all, and is synced.
+//! Reads and writes the files of a cluster's directory. A file appears whole or not at all, and is synced.
 
 use std::fmt::Display;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -37,7 +37,7 @@ pub(super) fn exists(path: &Path) -> bool {
     !path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Makes a folder that only its owner can enter.
+/// Makes a directory that only its owner can enter.
 pub(super) fn make_folder(path: &Path) -> Result<(), Failure> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
 }

@@ -1,4 +1,4 @@
-//! The folder of a cluster, and where each file is in it.
+//! The directory of a cluster, and where each file is in it.
 //!
 //! ```text
 //! cluster.json   the plan
@@ -38,7 +38,7 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Makes the CAs and root's password in a new or empty folder.
+    /// Makes the CAs and root's password in a new or empty directory.
     pub(super) fn create(path: &Path, plan: Plan) -> Result<Self, Failure> {
         plan.check()?;
         files::make_folder(path)?;
@@ -180,7 +180,7 @@ impl Folder {
         Ok(())
     }
 
-    /// The keys that are not in the folder any more.
+    /// The keys that are not in the directory any more.
     pub(super) fn missing_keys(&self) -> Vec<PathBuf> {
         self.pairs().into_iter().map(|pair| pair.key).filter(|key| !files::exists(key)).collect()
     }
@@ -229,7 +229,7 @@ fn lock(path: &Path) -> Result<File, Failure> {
     let folder = File::open(path).map_err(failed(path))?;
     match folder.try_lock() {
         Err(TryLockError::WouldBlock) => Err(failure(path, "another command is using the folder")),
-        // Some network file systems cannot lock a folder.
+        // Some network file systems cannot lock a directory.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
     }
 }

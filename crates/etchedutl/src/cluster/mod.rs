@@ -1,7 +1,7 @@
-//! `etchedutl cluster`: makes and maintains the certificates and settings of a secure cluster, in one folder.
+//! `etchedutl cluster`: makes and maintains the certificates and settings of a secure cluster, in one directory.
 //!
 //! ```text
-//! command ──changes──> plan (cluster.json) ──> folder ──> certificates, settings ──> files
+//! command ──changes──> plan (cluster.json) ──> directory ──> certificates, settings ──> files
 //! ```
 //! All files follow from the plan and the keys. The plan is saved last, so an interrupted change can be run again. No
 //! command replaces or deletes a key, and none connects to anything.

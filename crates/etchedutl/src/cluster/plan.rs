@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Failure;
 
-/// The version of the folder's layout.
+/// The version of the directory's layout.
 pub(super) const FORMAT: u32 = 1;
 /// The administrator, who is a client of each cluster.
 pub(super) const ROOT: &str = "root";

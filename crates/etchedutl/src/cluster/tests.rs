@@ -1,4 +1,4 @@
-//! What the commands do to the folder. The tests of `compat-tests/clusters` run clusters with these files.
+//! What the commands do to the directory. The tests of `compat-tests/clusters` run clusters with these files.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;

@@ -62,8 +62,8 @@ pub(crate) const FLAGS: [Flag; 26] = joined(&[
     &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
 ]);
 
-/// Bytes of a database that a start takes over in a millisecond: between what was measured with one and with ten million
-/// keys on a local disk; a slow one takes longer. The time of the look says little: it reads the log too.
+/// The estimated conversion speed, between those measured with one and with ten million keys on a local disk. The duration
+/// of the check is a poor estimate, because it includes reading the log.
 const BYTES_PER_MILLISECOND: u64 = 100_000;
 /// Time for the smallest database.
 const MILLISECONDS_MIN: u64 = 100;
@@ -165,7 +165,7 @@ fn is_of_etcd(data_dir: &str) -> bool {
     file.is_ok_and(|file| etched_bolt::Database::open(file).is_ok())
 }
 
-/// A directory that etcd starts from.
+/// Runs `--to`: writes a data directory for etcd.
 fn back(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
     let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
     let format = Format::simple_or_json(given)?;
@@ -240,7 +240,7 @@ fn quota(database_bytes: u64) -> String {
     )
 }
 
-/// What a start would find.
+/// Runs `--check`: reports whether a start could convert the directory.
 fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let data_dir = given.text(&DATA_DIR);
     let format = Format::simple_or_json(given)?;
@@ -311,7 +311,7 @@ fn take_over_time(database_bytes: u64) -> Duration {
     Duration::from_millis(MILLISECONDS_MIN + database_bytes / BYTES_PER_MILLISECOND)
 }
 
-/// What is said where a start may find too little space.
+/// The warning that the disk may have too little space for the conversion; empty if it has enough.
 fn shortage(database_bytes: u64, free_bytes: u64) -> String {
     if free_bytes >= database_bytes.saturating_add(MARGIN_BYTES) {
         return String::new();

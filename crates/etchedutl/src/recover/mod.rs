@@ -56,7 +56,7 @@ pub(crate) const FLAGS: [Flag; 12] = [
     restore::COMPACTED,
 ];
 
-/// No store gets so many writes between its last entry here and the loss of the other members.
+/// The default revision bump. It exceeds any realistic number of lost writes.
 const BUMP_DEFAULT: u64 = 1_000_000_000;
 
 /// A given directory, and what is in it.

@@ -46,7 +46,7 @@ use compactions::PendingCompactions;
 /// Most bytes of entries whose changes go to the flusher together. A start may have to apply the whole log.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// A batch ends after this time. Its clients then get their answers.
+/// A batch ends after this time. Its clients then get their responses.
 const BATCH_TIME: Duration = Duration::from_millis(20);
 
 /// The state of apply.
@@ -222,7 +222,7 @@ impl Apply {
         }
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
         assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");
-        // A client that has its answer and asks for the status must find the index of its entry there.
+        // A client that has its response and asks for the status must find the index of its entry there.
         status.applied.store(self.applied.index, Ordering::Release);
         let log_bytes = status.wal_bytes.load(Ordering::Relaxed);
         let log_bytes = log_bytes.saturating_sub((unapplied - bytes) as u64);

@@ -26,8 +26,8 @@ use crate::raft::state::event::Event;
 use crate::raft::state::inbox::Inbox;
 use crate::state::background::spawn_permanent;
 
-/// A compaction gets a slice after so many bytes of entries. Otherwise a member that catches up would remove nothing until
-/// it has applied all of them.
+/// A compaction gets a slice after this many bytes of entries. Otherwise a member that catches up would remove nothing
+/// until it has applied all of them.
 const SWEEP_AFTER_BYTES: usize = 1 << 20;
 
 /// A job of the apply thread.

@@ -80,7 +80,7 @@ impl MemberState {
         Ok(revision)
     }
 
-    /// Checks that an answer may still be sent. It may not if users or roles have changed since [`Self::require`]
+    /// Checks that a response may still be sent. It may not if users or roles have changed since [`Self::require`]
     /// returned `revision`.
     ///
     /// # Errors
@@ -108,7 +108,7 @@ impl MemberState {
     /// invalid start revision is refused first. `seen` is that of [`Stream::create_after`].
     ///
     /// # Errors
-    /// Why the caller has no permission. The stream has no answer then. It has one for the inner error.
+    /// Why the caller has no permission. The stream has no response then. It has one for the inner error.
     pub fn create_watch(
         &self,
         stream: &Stream,

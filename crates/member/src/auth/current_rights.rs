@@ -13,7 +13,8 @@ use etched_authentication::{Credentials, TokenKind};
 use crate::state::clock;
 use crate::state::member::MemberState;
 
-/// A leader that no quorum confirms within so many election timeouts counts as lost. A learner never forgets its leader.
+/// A leader that no quorum confirms within this many election timeouts counts as lost. A learner never forgets its
+/// leader.
 const QUORUM_ELECTION_TIMEOUTS: u32 = 3;
 /// The longest such wait. It is below the timeouts of a read index and of etcdctl.
 const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -41,7 +42,7 @@ impl MemberState {
         self.require(credentials, asked).and(caught_up)
     }
 
-    /// Whether an entry can end the login of this caller. No entry ends a certificate or a signed token.
+    /// Whether a log entry could invalidate the caller's authentication. No entry invalidates a certificate or a JWT.
     pub fn may_be_signed_out(&self, credentials: &Credentials) -> bool {
         if !self.auth.is_enabled() {
             return self.may_have_auth();

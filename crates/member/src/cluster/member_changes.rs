@@ -24,7 +24,7 @@ use crate::raft::state::event::{Event, Waiter};
 use crate::state::clock;
 use crate::state::member::MemberState;
 
-/// A member counts as healthy after it has been connected for so long, as in etcd.
+/// A member counts as healthy after it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The part of the leader's log that a learner must have before it may vote, as in etcd.

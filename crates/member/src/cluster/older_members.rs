@@ -7,7 +7,7 @@
 //!                          └──> the same for a change of users, which no hash covers ──> an error in the log
 //! ```
 //! This happens only at the cluster versions 3.5 and 3.6, and the first step also during alarm NOSPACE.
-//! Apply itself never changes, and clients get the same answers.
+//! Apply itself never changes, and clients get the same responses.
 //! `docs/decisions/0150-entries-that-older-members-apply.md` has the reasons.
 
 use etched_apply::answer::{Answer, Outcome};
@@ -87,7 +87,7 @@ impl MemberState {
         }
     }
 
-    /// Removes the answer to the operation that [`guard`] has added.
+    /// Removes the response to the operation that [`guard`] has added.
     pub(crate) fn remove_guard(outcome: &mut Outcome) {
         if let Ok(Answer::Txn(answer)) = &mut outcome.result {
             answer.responses.pop();

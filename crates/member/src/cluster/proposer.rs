@@ -19,7 +19,7 @@ use crate::peers::state::ask::PeerClient;
 use crate::state::member::MemberState;
 use crate::store::compaction;
 
-/// The only way of a job to change the replicated state.
+/// The only interface through which a job can change the replicated state.
 #[derive(Clone, Copy)]
 pub(crate) struct Proposer<'m>(&'m MemberState);
 
@@ -52,7 +52,7 @@ impl<'m> Proposer<'m> {
         self.0.raft.alarm_raised.notified()
     }
 
-    /// Apply waits while the result exists.
+    /// Returns a read guard, which blocks apply until it is dropped.
     pub(crate) fn cluster(self) -> impl Deref<Target = Cluster> {
         self.0.cluster()
     }

@@ -39,7 +39,7 @@ pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
     }
     // A former leader must not confirm that a lease still exists.
     let changing = shared.confirm_leader().await?;
-    // The TTL in an answer counts from now, so the leases are renewed once more.
+    // The TTL in a response counts from now, so the leases are renewed once more.
     let mut lessor = lessor(&shared.leases).await;
     let renew = |id: &i64| {
         let renewed = renew_confirmed(&shared.lifecycle, &shared.metrics, &mut lessor, *id)?;
@@ -63,7 +63,7 @@ pub(super) fn renew_confirmed(
             metrics.lease_renewed.inc();
             Ok(Some(renewed.ttl))
         }
-        // The revocation of an expired lease may still fail. After it is applied, the answer is certain.
+        // The revocation of an expired lease may still fail. After it is applied, the response is certain.
         Ok(_) | Err(RenewError::Expired) => Ok(None),
         Err(RenewError::LeaseNotFound) => Ok(Some(0)),
         Err(RenewError::NotPrimary) => Err(Error::NotLeader),

@@ -1,7 +1,7 @@
 //! Renews leases. Only the leader can do that.
 //!
 //! ```text
-//! stream: order of one client's answers ──> queue, rounds: many leases together ──> do I lead? yes: here
+//! stream: order of one client's responses ──> queue, rounds: many leases together ──> do I lead? yes: here
 //!                                                                                        └── no: forward
 //! ```
 //! A renewal that arrives in time keeps its lease, whatever it waits for:

@@ -21,7 +21,7 @@ const ROUNDS_MAX: usize = 4;
 /// The same with a leader that renews one lease in each request. Each of these rounds needs a connection.
 const SINGLE_ROUNDS_MAX: usize = 56;
 
-/// Adds renewals to the queue. Repeated ones go first, because later answers of their stream wait for them.
+/// Adds renewals to the queue. Repeated ones go first, because later responses of their stream wait for them.
 pub(super) fn submit(
     shared: &Arc<MemberState>,
     renewals: impl DoubleEndedIterator<Item = Renewal>,

@@ -1,12 +1,12 @@
-//! The renewals of one client's stream, from their arrival to their answers.
+//! The renewals of one client's stream, from their arrival to their responses.
 //!
 //! ```text
 //! add ──> in a round ──> renewed ──all earlier ones are answered──> answered
 //!            ^   └── uncertain ──pause──┐   └── the result is too old by then ──┐
 //!            └──────────────────────────┴───────────────────────────────────────┘
 //! ```
-//! Each renewal goes into a round when it arrives, and does not wait for earlier ones. Only the answers keep their
-//! order, as in etcd. But an answer waits for earlier ones for at most a fifth of its TTL. Otherwise one lease whose
+//! Each renewal goes into a round when it arrives, and does not wait for earlier ones. Only the responses keep their
+//! order, as in etcd. But a response waits for earlier ones for at most a fifth of its TTL. Otherwise one lease whose
 //! revocation is slow would make the client give up all the others.
 
 use std::collections::VecDeque;
@@ -22,21 +22,21 @@ use super::{RenewedTtl, here, rounds};
 use crate::leases::state::renewal_queue::{Renewal, RenewalResult};
 use crate::state::member::MemberState;
 
-/// Most renewals of one stream that wait for their answers. Further ones wait in the connection, whose windows limit
+/// Most renewals of one stream that wait for their responses. Further ones wait in the connection, whose windows limit
 /// them.
 const WAITING_MAX: usize = 16_384;
 
 /// Most renewals that were answered before an earlier one. Each keeps its place until that one is answered.
 const ANSWERED_EARLY_MAX: usize = 65_536;
 
-/// The TTL in an answer counts from the renewal, and not from the answer. So a renewal is made again if its answer has
+/// The TTL in a response counts from the renewal, and not from the response. So a renewal is made again if its response has
 /// waited for this time, and for a heartbeat interval.
 const STALE: Duration = Duration::from_millis(100);
 
 /// The shortest pause before an uncertain renewal is made again. The pause grows with the wait.
 const AGAIN_AFTER: Duration = Duration::from_millis(10);
 
-/// The answer to a renewal.
+/// The response to a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Renewed {
     pub id: i64,
@@ -150,7 +150,7 @@ impl Renewals {
         self.submit((from..self.waiting.len()).filter(is_open), false);
     }
 
-    /// Waits for the next answers, and adds them to `answers`. A call that is dropped loses nothing.
+    /// Waits for the next responses, and adds them to `answers`. A call that is dropped loses nothing.
     ///
     /// # Errors
     /// The error of the next renewal. It ends the stream.

@@ -3,10 +3,9 @@
 //! ```text
 //! Within::poll ──register──> Waiting (by deadline) ──first one is due──> run() ──> wakes the future
 //! ```
-//! A timer of the runtime for each request costs a wake-up of the thread's own poll for nearly every one of them, since
-//! the newest is often the only one. Here a request that is answered in time only adds and removes an entry; the
-//! thread's timer stays where it is, at the latest as far off as the longest deadline, and looks for the next entry
-//! when it goes off.
+//! A runtime timer per request would wake the thread's poller for nearly every request, because the newest timer is
+//! often the only one. Here, a request that completes in time only inserts and removes a map entry. The thread's timer
+//! stays armed, and moves to the next deadline when it fires.
 //!
 //! Invariant: `armed` is at or before the first deadline that waits.
 

@@ -50,7 +50,7 @@ struct Outgoing {
     shared_read: Option<Arc<SharedRead>>,
 }
 
-/// The answer that all linearizable reads of one turn of the thread wait for.
+/// The response that all linearizable reads of one turn of the thread wait for.
 #[derive(Debug, Default)]
 struct SharedRead {
     answer: OnceLock<Result<(), Error>>,

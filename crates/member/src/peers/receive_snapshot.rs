@@ -50,7 +50,7 @@ const UNFINISHED: &str = "tmp";
 /// Pieces of a snapshot that may wait for the disk.
 const PIECES: usize = 8;
 
-/// The folder of received snapshots.
+/// The directory of received snapshots.
 fn folder_of(config: &Config) -> PathBuf {
     let paths = config.paths();
     paths.store.parent().unwrap_or(&paths.member).to_owned()

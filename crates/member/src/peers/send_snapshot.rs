@@ -31,7 +31,7 @@ use crate::store::state::Store;
 
 /// Parts of a snapshot that may wait for the connection.
 const PARTS: usize = 8;
-/// A view that was not sent after so much time is dropped, because the store's file cannot reuse its pages.
+/// A view that was not sent after this much time is dropped, because the store's file cannot reuse its pages.
 const OFFER_MAX: Duration = Duration::from_secs(30);
 
 /// The views that are offered to raft for other members, each with the time of the offer.

@@ -14,8 +14,8 @@ use crate::apply::thread::Job;
 use crate::cluster::report;
 use crate::state::clock;
 
-/// A leader keeps entries for an absent member up to twice the bytes of its store, or up to so many. Beyond that, a
-/// snapshot costs that member less time and space.
+/// A leader retains entries for an absent member up to twice the size of its store, but at least up to this size.
+/// Beyond that, a snapshot costs that member less time and space.
 const LACKED_BYTES_MIN: usize = 16 << 20;
 
 impl<D: Disk> RaftThread<D> {
@@ -26,7 +26,7 @@ impl<D: Disk> RaftThread<D> {
             self.last_committed = last.index;
             let bytes = entries.iter().map(|entry| entry.data.len()).sum();
             self.shared.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
-            // A client that has its answer and asks for the status must find the index of its entry there.
+            // A client that has its response and asks for the status must find the index of its entry there.
             self.update_status();
             crate::store::state::removals::append(&mut self.committed, entries);
         }
@@ -75,7 +75,7 @@ impl<D: Disk> RaftThread<D> {
             Err(_) => {}
         }
         if self.is_own_removal(&change) && result.is_ok() {
-            // The client gets its answer in `finish_own_removal`.
+            // The client gets its response in `finish_own_removal`.
             self.own_removal.applied = Some(clock::now());
         } else if let Some(waiter) = self.waiters.take(change.id) {
             self.answer(waiter, result.map(|(_, answer)| answer));

@@ -20,8 +20,8 @@ use prost::Message as _;
 use super::RaftThread;
 use crate::store::flush::deletions::{FEW_TOMBSTONES_BYTES, lease_reserve, tombstone_bytes};
 
-/// Each pass over expired leases reads all entries that are not applied. For each so many of them, the pause before the
-/// next pass grows by its usual time.
+/// Each pass over expired leases reads all unapplied entries. So the delay before the next pass grows by one interval
+/// per this many of them.
 const UNAPPLIED_PER_PAUSE: u64 = 2000;
 
 /// The longest wait for the lessor. Apply holds it for longer while it revokes a lease with very many keys.

@@ -40,8 +40,8 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 /// Most bytes that the log needs for a request in addition to its own bytes.
 const REQUEST_HEAD_BYTES: u64 = 64 << 10;
-/// Most bytes that the log thread writes at once. The log always has space for so many, because entries of other members
-/// cannot wait.
+/// Most bytes that the log thread writes at once. The log always has space for this many, because entries of other
+/// members cannot wait.
 const BATCH_BYTES_MAX: u64 = 20 << 20;
 /// Bytes of memory that an entry takes in addition to its data.
 const ENTRY_BYTES: usize = 128;

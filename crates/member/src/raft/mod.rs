@@ -102,7 +102,7 @@ pub struct RaftThread<D: Disk> {
 
     /// Proposals that other members forwarded while this member could not take them.
     forwarded: HeldProposals,
-    /// Membership changes that other members proposed while one was under way.
+    /// Membership changes that other members proposed while one was in flight.
     forwarded_changes: HeldProposals,
     dropped: Dropped,
     /// Set while a leader that was paused does not know whether it still leads.

@@ -8,7 +8,7 @@
 //!
 //! A member can also miss its removal: the leader closes its streams to a removed member, so the message with the
 //! commit index can be lost. The refusal shows that the removal is committed, so the calls are answered in this case
-//! too. The answer has the other members as this member last knew them.
+//! too. The response has the other members as this member last knew them.
 
 use std::time::{Duration, Instant};
 

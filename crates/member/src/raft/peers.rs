@@ -17,7 +17,7 @@ use crate::repair::state::damage::Finding;
 use crate::repair::state::survey::Survey;
 use crate::state::clock;
 
-/// The first election timeout is shortened only within so much time after the start, as in etcd.
+/// The first election timeout is shortened only within this much time after the start, as in etcd.
 const SHORTEN_ELECTION_WITHIN: Duration = Duration::from_secs(5);
 
 /// How often waiters of lost proposals are removed.

@@ -26,11 +26,12 @@ use crate::state::member::MemberState;
 /// be in memory twice, and the first of them would wait for the last.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// While so many committed entries wait for apply, no further ones are proposed. etcd refuses requests at this number.
+/// While this many committed entries wait for apply, no further ones are proposed. etcd refuses requests at this
+/// number.
 const UNAPPLIED_MAX: u64 = 5_000;
 
-/// Entries of other members are not taken when so many times
-/// [`MemberState::unstored_bytes_max`] wait for apply and the flusher.
+/// Entries from peers are not accepted while the bytes that wait for apply and the flusher reach this multiple of
+/// [`MemberState::unstored_bytes_max`].
 const FOREIGN_MEMORY_TIMES: usize = 4;
 
 impl MemberState {
@@ -39,7 +40,7 @@ impl MemberState {
         self.raft.status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
     }
 
-    /// Above so many of these bytes, proposals with new data wait for the flusher.
+    /// Above this many unstored bytes, proposals with new data wait for the flusher.
     fn unstored_bytes_max(&self) -> usize {
         self.store.flush.waiting_bytes_max().min(self.raft.budgets.unstored)
     }

@@ -3,11 +3,11 @@
 //!
 //! ```text
 //! add ──> new ──begin──> round (id) ──confirm(this id or a later one)──> answered
-//!                          └── no answer, or another leader: one more round begins
+//!                          └── no response, or another leader: one more round begins
 //! ```
 //! A read that begins during a round waits for the next one. The present round may have begun before a write was
 //! acknowledged that the new read has to see. But any round that begins after a read is good for it. So a round is
-//! never given up: its answer counts however late it comes.
+//! never given up: its response counts however late it comes.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ pub(super) struct PendingReads {
     new: Vec<Reader>,
     /// The others, oldest first, each with the id of the first round that began after it.
     covered: Vec<(u64, Reader)>,
-    /// After this time without an answer, a round may be lost.
+    /// After this time without a response, a round may be lost.
     retry_after: Duration,
     /// When the next round begins for `covered`.
     retry_at: Option<Instant>,

@@ -147,7 +147,7 @@ impl<D: Disk> SteppedMember<D> {
         self.settle()
     }
 
-    /// Proposes a request of a client if this member leads, and settles. Nobody gets the answer.
+    /// Proposes a request of a client if this member leads, and settles. Nobody gets the response.
     pub fn propose(&mut self, field: Field, request: &impl Message) -> Result<(), Error> {
         let id = self.shared.raft.ids.next();
         let data = raft_request::encode_message(id, field, request);

@@ -321,7 +321,7 @@ async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_re
         "nothing is committed without member 9"
     );
     shared.leave();
-    // The answer does not wait for the next tick.
+    // The response does not wait for the next tick.
     raft_thread.advance(raft_thread.next_tick - Duration::from_millis(1)).expect("a working disk");
     assert_eq!(
         raft_thread.waiters.proposals.lock().len(),

@@ -27,7 +27,7 @@ pub(crate) struct Waiters {
 #[derive(Debug)]
 pub(crate) struct Proposal {
     waiter: Waiter,
-    /// Set while it is under way and could be proposed again.
+    /// Set while it is in flight and could be proposed again.
     bound: Option<(Binding, Bytes)>,
 }
 

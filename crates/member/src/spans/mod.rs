@@ -156,7 +156,7 @@ struct Spans {
     call: Span,
 }
 
-/// A proposal without an answer yet.
+/// A proposal without a response yet.
 #[derive(Debug)]
 struct Proposal {
     id: u64,

@@ -12,7 +12,7 @@ use etched_wal::IoTimes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-/// Writes of the log that are remembered until their entries are applied. With more of them under way, the oldest
+/// Writes of the log that are remembered until their entries are applied. With more of them in flight, the oldest
 /// proposals get no spans for the log.
 const WRITES_MAX: usize = 1024;
 

@@ -25,10 +25,11 @@ use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
-/// After a failure for lack of space, the member waits so long before each start. The pause doubles up to the second value.
+/// After a failure for lack of space, the member waits this long before each start. The pause doubles up to the second
+/// value.
 const SPACE_PAUSE: Duration = Duration::from_millis(250);
 const SPACE_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// So many parts use up the margin. The limit is needed because a failing start may take the margin again.
+/// This many releases use up the margin. The limit is needed because a failing start may reserve the margin again.
 const MARGIN_RELEASES_MAX: u32 = 7;
 
 /// The process of a member. The supervisor waits only in these futures, so a host with a thread of its own may block.
@@ -78,7 +79,7 @@ pub enum StopMode {
     Exit,
     /// Requests drain, and new connections wait for the next run.
     Restart,
-    /// All answers end at once, because they may come from wrong data. Another run follows.
+    /// All responses end at once, because they may come from wrong data. Another run follows.
     Abort,
 }
 
@@ -97,7 +98,7 @@ enum Restart {
     OnSnapshot(Box<ReceivedSnapshots>),
     /// Without a finding, the start checks the files and asks the others again.
     After(Option<Finding>),
-    /// A repeated sync proves nothing, so the files are opened again.
+    /// The files are reopened, because retrying a failed sync does not prove that the data are durable.
     WithoutSpace,
 }
 
@@ -260,8 +261,8 @@ impl SpacePause {
     }
 }
 
-/// The pause that follows the `last` one, which ended so long `ago`. Failures that follow each other closely get longer
-/// pauses.
+/// The backoff after the `last` one. `ago` is the time since that one ended. The backoff doubles if failures follow
+/// each other closely.
 fn next_space_pause(last: Duration, ago: Duration) -> Duration {
     let next = if ago < 2 * SPACE_PAUSE_MAX { 2 * last } else { Duration::ZERO };
     next.clamp(SPACE_PAUSE, SPACE_PAUSE_MAX)

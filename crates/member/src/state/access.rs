@@ -72,7 +72,7 @@ impl MemberState {
         self.config.has(Gate::SelfRepair).then(|| serde_json::to_string(&self.history()).ok())?
     }
 
-    /// A client that believes only the responses of this member.
+    /// A client that accepts responses only from the member `member_id`.
     pub(crate) fn client_for(&self, member_id: u64) -> PeerClient {
         let (cluster_id, history) = (self.cluster_id, self.history_header());
         self.peers.client.for_recipient(Recipient {

@@ -15,15 +15,15 @@ use crate::state::clock;
 
 /// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.
 pub const STACK_BYTES: usize = 8 << 20;
-/// Nice value of background threads. Such a thread gets a tenth of the processor time of a normal one.
+/// Nice value of background threads. Such a thread gets a tenth of the CPU time of a normal one.
 const NICE: i32 = 10;
-/// While requests come in, the pause after a slice of work is so many times as long as the slice.
+/// While requests come in, the pause after a slice of work is this many times as long as the slice.
 const REST_PARTS: u32 = 3;
 /// Longest pause. Without this limit, a slice that waited for the disk would delay all the work.
 const REST_MAX: Duration = Duration::from_millis(100);
 
 /// Gives the current thread a lower priority, for the rest of its life. A thread that writes files must not call this:
-/// while it waits for the processor, it could hold up the file system, and with it the sync of the log.
+/// while it waits for the CPU, it could hold up the file system, and with it the sync of the log.
 pub fn lower_priority() {
     // Only on Linux does each thread have its own nice value; elsewhere the call would slow down the whole process. If a
     // sandbox refuses the call, background work only disturbs requests more.

@@ -15,7 +15,7 @@ pub fn since(earlier: Instant) -> Duration {
     now().saturating_duration_since(earlier)
 }
 
-/// The moments at which periodic jobs look at the member. They share them, so that an idle thread wakes up once for all.
+/// The shared schedule of periodic jobs, so that an idle thread wakes up once for all of them.
 #[derive(Debug, Clone, Copy)]
 pub struct Rounds {
     pub(crate) first: Instant,
@@ -24,12 +24,12 @@ pub struct Rounds {
 impl Rounds {
     const INTERVAL: Duration = Duration::from_millis(400);
 
-    /// The time of the next round.
+    /// The time of the next tick.
     pub fn next(self) -> tokio::time::Instant {
         self.within(Self::INTERVAL)
     }
 
-    /// The last round that is at most `longest` from now. Without such a round, the end of that time.
+    /// The last tick within `longest` from now. If there is none, the end of that period.
     pub(crate) fn within(self, longest: Duration) -> tokio::time::Instant {
         let latest = now() + longest;
         let after_round = (latest - self.first).as_nanos() % Self::INTERVAL.as_nanos();

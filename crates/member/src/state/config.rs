@@ -20,7 +20,7 @@ pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
 /// The default of `--snapshot-catchup-entries`, as in etcd.
 const CATCH_UP_ENTRIES_DEFAULT: usize = 5000;
-/// A leader keeps so many bytes of entries for a member that is away: ten minutes of 1,000 small writes a second.
+/// A leader keeps this many bytes of entries for a member that is away: ten minutes of 1,000 small writes a second.
 const LACKED_BYTES_MAX: usize = 256 << 20;
 
 /// An address to listen on. The same address may be listed twice, with TLS and without.
@@ -69,7 +69,7 @@ impl fmt::Display for ListenAddress {
 pub struct Tls {
     /// Certificates and rules.
     pub info: TlsInfo,
-    /// If `info` has no certificate, generate one that is valid for so many years.
+    /// If `info` has no certificate, generate one that is valid for this many years.
     pub auto_years: Option<u64>,
 }
 
@@ -79,9 +79,9 @@ pub enum AutoCompaction {
     /// All history: there is no automatic compaction.
     #[default]
     Off,
-    /// The history of so much time.
+    /// The history of this much time.
     Periodic(Duration),
-    /// So many revisions.
+    /// This many revisions.
     Revision(i64),
 }
 
@@ -156,9 +156,9 @@ impl fmt::Debug for RootPassword {
 pub struct Config {
     /// Name of this member.
     pub name: String,
-    /// Folder of all stored data. It is created if it does not exist.
+    /// Directory of all stored data. It is created if it does not exist.
     pub data_dir: PathBuf,
-    /// Folder of the write-ahead log; None is `<data_dir>/member/wal`.
+    /// Directory of the write-ahead log; None is `<data_dir>/member/wal`.
     pub wal_dir: Option<PathBuf>,
     /// Addresses for clients: gRPC, and HTTP unless `client_http` has one.
     pub client: Vec<Listen>,
@@ -200,9 +200,9 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// Time without a leader before an election; at least five heartbeats.
     pub election_timeout: Duration,
-    /// A connection to another member is closed after so much time without data from it.
+    /// A connection to another member is closed after this much time without data from it.
     pub raft_read_timeout: Duration,
-    /// A connection to another member is closed if a message makes no progress for so long.
+    /// A connection to another member is closed if a message makes no progress for this long.
     pub raft_write_timeout: Duration,
     /// Log entries that are kept for members that are behind, up to a limit of bytes.
     pub snapshot_catch_up_entries: usize,
@@ -216,7 +216,7 @@ pub struct Config {
     pub max_concurrent_streams: u32,
     /// Time after which an idle connection is pinged. None: never.
     pub keepalive_interval: Option<Duration>,
-    /// How long the answer to a ping may take.
+    /// How long the response to a ping may take.
     pub keepalive_timeout: Duration,
     /// Most bytes of the store. None: no limit.
     pub quota_bytes: Option<u64>,
@@ -230,7 +230,7 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// Keep the memory of the process from being swapped out.
     pub memory_lock: bool,
-    /// If the store's file has at least so many free bytes at the start, it is defragmented. 0: never.
+    /// If the store's file has at least this many free bytes at the start, it is defragmented. 0: never.
     pub defragment_at_start_bytes: u64,
     /// With the gate LeaseCheckpoint: time between two checkpoints of the remaining time of a lease.
     pub lease_checkpoint_interval: Duration,
@@ -357,7 +357,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// A member for a test or for a program: it keeps its data in this folder, listens on free ports of the loopback, and
+    /// A member for a test or for a program: it keeps its data in this directory, listens on free ports of the loopback, and
     /// does not change the limits of the process.
     pub fn in_directory(data_dir: impl Into<PathBuf>) -> Self {
         let urls = || vec!["http://127.0.0.1:0".to_owned()];

@@ -96,12 +96,12 @@ pub struct MemberState {
 }
 
 impl MemberState {
-    /// The members, versions and alarms. Apply waits while the result exists.
+    /// The members, versions and alarms. The returned guard blocks apply until it is dropped.
     pub fn cluster(&self) -> impl Deref<Target = Cluster> {
         self.cluster.read()
     }
 
-    /// The leases. Apply waits while the result exists.
+    /// The leases. The returned guard blocks apply until it is dropped.
     pub fn lessor(&self) -> impl Deref<Target = Lessor> {
         self.leases.lessor.lock()
     }
@@ -129,7 +129,7 @@ impl MemberState {
         self.leader() == self.member_id
     }
 
-    /// The header of an answer at `revision`.
+    /// The header of a response at `revision`.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
@@ -164,15 +164,15 @@ impl MemberState {
         self.wait_for_raft_thread().await
     }
 
-    /// Only an entry of its own shows that this member's log is that of the cluster. After a restore of the others, it
-    /// may be ahead of their log, and would pass each read index.
+    /// Only committing an entry of its own proves that this member has the cluster's log. After its peers were
+    /// restored, it may be ahead of their log, and every read index would appear to be applied.
     async fn wait_until_published(&self) -> Result<(), Error> {
         let waited =
             tokio::time::timeout(self.config.request_timeout(), self.lifecycle.published()).await;
         waited.map_err(|_| Error::Timeout)
     }
 
-    /// Waits for an answer of the raft thread, even if this member is the only voter. If the thread answers, writes
+    /// Waits for a response of the raft thread, even if this member is the only voter. If the thread answers, writes
     /// work too.
     ///
     /// # Errors
@@ -290,7 +290,7 @@ impl MemberState {
         self.raft.status.removals_awaited.load(Ordering::Relaxed) > 0
     }
 
-    /// Waits for a physical compaction. The answer comes when the old records are removed, which may take long. So the
+    /// Waits for a physical compaction. The response comes when the old records are removed, which may take long. So the
     /// deadline counts only until the compaction is applied, as in etcd.
     async fn wait_for_physical_compaction(
         &self,

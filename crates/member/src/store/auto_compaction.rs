@@ -21,7 +21,7 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 /// Decides when to compact, and at which revision.
 #[derive(Debug)]
 pub(crate) enum Schedule {
-    /// Keep the history of so much time.
+    /// Keep the history of this much time.
     Periodic {
         period: Duration,
         /// The revision at each check, the oldest first. The oldest one is `period` older than the newest.
@@ -31,7 +31,7 @@ pub(crate) enum Schedule {
         first: bool,
         compacted: i64,
     },
-    /// Keep so many revisions.
+    /// Keep this many revisions.
     Revision { keep: i64, compacted: i64 },
 }
 

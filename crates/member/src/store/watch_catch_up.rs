@@ -16,7 +16,7 @@ use crate::state::member::MemberState;
 
 /// The longest wait for the events of a round to be sent, and the longest pause after a round.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// After so much time without a write, there are no pauses.
+/// After this much time without a write, there are no pauses.
 const QUIET_AFTER: Duration = Duration::from_millis(100);
 
 /// The store cannot be read.

@@ -120,7 +120,7 @@ fn a_store_that_differs_from_the_start_is_kept() {
         with_member(&[], async |member| {
             let StoreHash { hash, compact_revision } = member.fill().await;
             member.compare();
-            // The first attempts get no answer.
+            // The first attempts get no response.
             pass(1000).await;
             member.tell(Default::default(), 1);
             member.tell_store(

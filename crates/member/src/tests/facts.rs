@@ -1,4 +1,4 @@
-//! What a member concludes from the answers of the others, and what it remembers of them.
+//! What a member concludes from the responses of the others, and what it remembers of them.
 
 use std::time::Duration;
 

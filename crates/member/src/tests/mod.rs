@@ -1,4 +1,4 @@
-//! Tests single decisions of repair. One member is real, and the test writes the answers of all others.
+//! Tests single decisions of repair. One member is real, and the test writes the responses of all others.
 //!
 //! The disk and the clock are simulated. Whole clusters repair themselves in `crates/sim`.
 

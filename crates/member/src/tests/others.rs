@@ -1,4 +1,4 @@
-//! The other members, whose answers a test writes.
+//! The other members, whose responses a test writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) struct Others(Arc<Mutex<Script>>);
 
 #[derive(Default)]
 struct Script {
-    /// By member and path. A request without an answer fails.
+    /// By member and path. A request without a response fails.
     answers: BTreeMap<(u64, String), Response<Bytes>>,
     requests: Vec<(u64, Request<Bytes>)>,
     delay: Duration,

@@ -22,7 +22,7 @@ use super::leaf::Leaf;
 use super::node::{Child, Inner, Node, separator};
 use super::saved::{Blocks, SavedIndex};
 
-/// Nodes get so many children or keys, so that the first writes do not split all of them.
+/// Nodes are built with this many children or keys, so that the first writes do not split all of them.
 const FILL: usize = limit(56, 4);
 /// Bytes of keys at which a leaf is full.
 const FILL_BYTES: usize = 16 << 10;
@@ -30,7 +30,7 @@ const FILL_BYTES: usize = 16 << 10;
 const PARALLEL_MIN: usize = limit(50_000, 8);
 /// Runs of equal words up to this length are sorted by comparing keys.
 const SHORT_RUN: usize = limit(24, 1);
-/// After so many levels of words, whole keys are compared.
+/// After this many levels of words, whole keys are compared.
 const LEVELS_MAX: usize = limit(8, 1);
 
 /// Changes of a chunk.

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::limit;
 
-/// Counts are remembered for so many revisions, so for so many lists that clients read at the same time. Another one
+/// Counts are cached for this many revisions, one for each paginated list that clients are reading. A further revision
 /// replaces the oldest.
 const REVISIONS_MAX: usize = limit(4, 2);
 

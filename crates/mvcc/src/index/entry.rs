@@ -12,7 +12,7 @@ pub(crate) struct Entry {
     /// 0 in a tombstone, otherwise at least 1.
     version: i64,
     sub: u32,
-    /// Bytes of the record without key, revisions and version. So the length of an answer is known before any record is
+    /// Bytes of the record without key, revisions and version. So the length of a response is known before any record is
     /// read. 0 in a tombstone. The highest bit is [`LEASED`].
     tail: u32,
 }

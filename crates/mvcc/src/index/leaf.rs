@@ -13,7 +13,7 @@ pub(super) const LEAF_KEYS_MAX: usize = limit(64, 6);
 /// A leaf with more bytes of keys is split too, because an insertion moves half of them.
 const LEAF_BYTES_MAX: usize = 32 << 10;
 
-/// To check so many keys costs as much as to drop one revision.
+/// Checking this many keys costs as much as dropping one revision.
 const KEYS_PER_BUDGET: usize = 4;
 
 /// The sums that a parent keeps for a subtree.

@@ -1,4 +1,4 @@
-//! The sizes of nodes and the work of one step. No answer depends on them, but the time and the memory do.
+//! The sizes of nodes and the work of one step. No response depends on them, but the time and the memory do.
 //!
 //! In tests, a node has at most six keys or children, and a new tree has four.
 

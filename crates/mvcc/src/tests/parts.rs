@@ -1,4 +1,4 @@
-//! How much one step reads: quick answers, windows of a large answer, chunks of a stream, and hashes.
+//! How much one step reads: quick responses, windows of a large response, chunks of a stream, and hashes.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -31,7 +31,7 @@ fn first(limit: i64) -> RangeRequest {
     RangeRequest { limit, ..everything() }
 }
 
-/// Bytes of the keys in an answer.
+/// Bytes of the keys in a response.
 fn bytes_of(reader: &Reader, request: &RangeRequest) -> usize {
     RangeResponse { kvs: range(reader, request), ..RangeResponse::default() }.encoded_len()
 }

@@ -1,4 +1,4 @@
-//! Runs random histories on the store and on the model, and compares every answer.
+//! Runs random histories on the store and on the model, and compares every response.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -249,7 +249,7 @@ proptest! {
     }
 }
 
-/// Checks that the windows of an answer have the same bytes as the whole answer, for any size of the windows.
+/// Checks that the windows of a response have the same bytes as the whole response, for any size of the windows.
 fn by_windows(reader: &Reader, request: &RangeRequest, plain: &RangeReply) {
     let mut range = match reader.answer(request, 0).unwrap().0 {
         RangeAnswer::Reply(reply) => return assert_eq!(&reply, plain),

@@ -1,4 +1,4 @@
-//! The body type of all answers, for gRPC and plain HTTP.
+//! The body type of all responses, for gRPC and plain HTTP.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use http::header::{HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
-/// The source of the messages of a streaming answer.
+/// The source of the messages of a streaming response.
 pub trait ChunkSource: Send {
     /// The next framed messages as one chunk. None is the successful end.
     fn poll_chunk(
@@ -29,12 +29,12 @@ pub trait ChunkSource: Send {
     }
 }
 
-/// A plain answer could not be completed. Its end is missing, so that no client takes it for the whole answer.
+/// A plain response could not be completed. Its end is missing, so that no client takes it for the whole response.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer was cut short: {0}")]
 pub struct TruncatedAnswer(String);
 
-/// The body of an answer.
+/// The body of a response.
 pub enum Body {
     /// No body.
     Empty,
@@ -44,7 +44,7 @@ pub enum Body {
     Unary(Option<Bytes>),
     /// The trailers of [`Body::Unary`] are due.
     Trailers,
-    /// Chunks of plain HTTP. An error ends the answer early.
+    /// Chunks of plain HTTP. An error ends the response early.
     Chunks(Pin<Box<dyn ChunkSource>>),
     /// The body of another service, such as the transport between members.
     Other(Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible> + Send>>),

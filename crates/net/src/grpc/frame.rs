@@ -15,7 +15,7 @@ use super::{ChunkSource, Encoding, GrpcRequestBody};
 /// Bytes before a message.
 pub const PREFIX: usize = 5;
 
-/// No data become more than so many times smaller by gzip.
+/// The highest compression ratio that gzip can reach.
 const GZIP_RATIO_MAX: usize = 1032;
 
 /// A message with its prefix, ready for the wire.
@@ -202,13 +202,13 @@ impl MessageReader {
         self.next_within(|_, _| Poll::Ready(Ok(()))).await
     }
 
-    /// As [`Self::next`], but reads on only while `room` is ready. Meanwhile flow control holds the client back. The
-    /// JSON gateway finds room for its messages itself.
+    /// Like [`Self::next`], but reads only while the callback reports capacity. Meanwhile flow control holds the client
+    /// back. The JSON gateway reserves capacity for its messages itself.
     pub fn next_within(
         &mut self,
         mut room: impl FnMut(&mut Context<'_>, Arrival) -> Poll<Result<(), Status>>,
     ) -> impl Future<Output = Result<Option<Bytes>, Status>> {
-        // If thousands of messages wait in one stream, other tasks get their turn after some of them.
+        // Yields to other tasks from time to time, in case thousands of messages are queued on one stream.
         cooperative(std::future::poll_fn(move |cx| self.poll_next(cx, &mut room)))
     }
 

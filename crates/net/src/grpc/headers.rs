@@ -145,7 +145,7 @@ impl<'a> GrpcHeaders<'a> {
         }
     }
 
-    /// The content type of the answer. It has the subtype of the request, if there is one.
+    /// The content type of the response. It has the subtype of the request, if there is one.
     pub fn answer_type(&self) -> Option<HeaderValue> {
         let subtype = subtype(self.content_type).filter(|tail| !tail.is_empty())?;
         HeaderValue::from_bytes(&[b"application/grpc+", subtype].concat()).ok()

@@ -7,9 +7,9 @@ use crate::http2::spelling;
 /// The kind of a method, as in the metrics' label `grpc_type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MethodKind {
-    /// One request and one answer.
+    /// One request and one response.
     Unary,
-    /// One request and a stream of answers.
+    /// One request and a stream of responses.
     ServerStream,
     /// Streams in both directions.
     BidiStream,

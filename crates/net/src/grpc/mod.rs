@@ -34,7 +34,7 @@ use tonic::Status;
 /// A health check with this header gets "no leader" from a member that cannot serve, whatever the cause. etcd ignores it.
 pub const FITNESS_PROBE: &str = "etched-fitness-probe";
 
-/// An answer that is only a status.
+/// A response that is only a status.
 pub fn error(status: &Status) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     let headers = response.headers_mut();
@@ -43,7 +43,7 @@ pub fn error(status: &Status) -> Response<Body> {
     response
 }
 
-/// A successful answer of one message. The later parts of a large message end at `deadline`.
+/// A successful response of one message. The later parts of a large message end at `deadline`.
 pub fn unary(message: Framed, encoding: Encoding, deadline: Option<Instant>) -> Response<Body> {
     let mut response = match message.into_parts() {
         (whole, None) => Response::new(Body::unary(whole)),

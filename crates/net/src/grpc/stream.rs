@@ -1,4 +1,4 @@
-//! Streaming answers: their compression, and their end when the client's deadline passes.
+//! Streaming responses: their compression, and their end when the client's deadline passes.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use super::body::{Body, ChunkSource};
 use super::encoding::{Encoding, deadline_exceeded, start_headers};
 use super::frame::GzipMessage;
 
-/// A streaming answer with the compression of the request. It ends at `deadline` at the latest.
+/// A streaming response with the compression of the request. It ends at `deadline` at the latest.
 pub fn stream(
     source: impl ChunkSource + 'static,
     encoding: Encoding,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-/// At least so many of the latest streams are remembered. The frames of earlier ones go to the library.
+/// At least this many of the latest streams are remembered. The frames of earlier streams go to the library.
 const STREAMS_MAX: usize = 4096;
 /// The library charges only for payloads below 256 bytes. Padding can add as much again.
 const SMALL_FRAME_MAX: usize = 512;

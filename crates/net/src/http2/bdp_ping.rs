@@ -1,23 +1,23 @@
-//! Delays the answer to the ping with which gRPC for Go measures the bandwidth-delay product (BDP) of a connection.
+//! Delays the response to the ping with which gRPC for Go measures the bandwidth-delay product (BDP) of a connection.
 //!
-//! Such a client sends this ping whenever it gets data, unless its last one has no answer yet. So at low rates, each
+//! Such a client sends this ping whenever it gets data, unless its last one has no response yet. So at low rates, each
 //! request would wake the server once more (`docs/decisions/0088-what-a-write-costs-at-low-rates.md`). The client has
-//! no timeout for this ping. It uses the answer only to enlarge its window, when the window is nearly full.
+//! no timeout for this ping. It uses the response only to enlarge its window, when the window is nearly full.
 //!
 //! Invariants: all other pings are answered at once, and all pings in their order. At most one ping is kept.
 
 /// The whole frame.
 pub(super) const FRAME: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 
-/// A ping is answered when the server has written so many bytes since the last answer. This is a quarter of the
-/// client's first window, so a client that needs a larger window gets its answers at once.
+/// A ping is acknowledged once the server has written this many bytes since the last acknowledgement. This is a quarter
+/// of the client's initial window, so a client that needs a larger window is not delayed.
 pub(super) const WRITTEN_BYTES_MIN: usize = 16 << 10;
 
 /// The state of one connection.
 #[derive(Debug, Default)]
 pub(super) struct BdpPing {
     is_kept: bool,
-    /// Bytes that were written since the last answer.
+    /// Bytes that were written since the last response.
     written: usize,
 }
 

@@ -31,7 +31,7 @@ pub enum RequestBody {
     Streaming(BodyReader),
 }
 
-/// The reader of a body. Dropping it releases the stream. It has a lock only because the sources of answers, which may
+/// The reader of a body. Dropping it releases the stream. It has a lock only because the sources of responses, which may
 /// have a reader, must be `Send`.
 #[derive(Debug)]
 pub struct BodyReader(Arc<Mutex<Inflow>>);
@@ -123,7 +123,7 @@ impl Inflow {
     }
 }
 
-/// Lets the client send so many more bytes.
+/// Releases flow control capacity, so that the client may send `bytes` more.
 fn release(stream: &mut RecvStream, bytes: usize) {
     // This fails only for more bytes than were received.
     let _ = stream.flow_control().release_capacity(bytes);
@@ -200,7 +200,7 @@ impl Drop for BodyReader {
         let mut inflow = self.0.lock();
         let unread = inflow.first.len() + inflow.rest.len();
         if let Some(mut stream) = inflow.stream.take() {
-            // The answer may take long, and other streams need the window.
+            // The response may take long, and other streams need the window.
             release(&mut stream, unread);
             if !stream.is_end_stream() {
                 let id = stream.stream_id().as_u32();

@@ -1,4 +1,4 @@
-//! One HTTP/2 request and its answer. Each has its own task.
+//! One HTTP/2 request and its response. Each has its own task.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -22,7 +22,7 @@ pub struct RefusedStream;
 /// Why an exchange ended early. The client knows the reason.
 type Ended = h2::Error;
 
-/// Waits for the answer and sends it. Ends early when the client does not want it any more.
+/// Waits for the response and sends it. Ends early when the client does not want it any more.
 pub(super) async fn run(
     answering: impl Future<Output = Response<Body>>,
     mut respond: SendResponse<Bytes>,
@@ -55,7 +55,7 @@ pub(super) async fn run(
     }
 }
 
-/// Sends the headers of an answer, and returns its body.
+/// Sends the headers of a response, and returns its body.
 fn begin(
     response: Response<Body>,
     respond: &mut SendResponse<Bytes>,
@@ -66,7 +66,7 @@ fn begin(
     if let Some(length) = body.size_hint().exact().filter(|_| !is_plain_end(&body)) {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
     }
-    // In HTTP/2, an answer cannot say anything about its connection.
+    // HTTP/2 forbids the `Connection` header.
     head.headers.remove(CONNECTION);
     let is_all = is_head || body.is_end_stream();
     let stream = respond.send_response(Response::from_parts(head, ()), is_all)?;
@@ -75,12 +75,12 @@ fn begin(
     Ok((!is_all).then_some(sending))
 }
 
-/// Whether the answer never has a body, like a gRPC answer that is only a status. Then it needs no length either.
+/// Whether the response never has a body, like a gRPC response that is only a status. Then it needs no length either.
 fn is_plain_end(body: &Body) -> bool {
     matches!(body, Body::Empty)
 }
 
-/// Sends the body of an answer.
+/// Sends the body of a response.
 struct Sending {
     stream: SendStream<Bytes>,
     body: Body,
@@ -148,7 +148,7 @@ impl Future for Sending {
 }
 
 impl Sending {
-    /// Resets an answer that cannot be completed. A status after half a message would look like a broken server.
+    /// Resets a response that cannot be completed. A status after half a message would look like a broken server.
     fn cut(&mut self, reason: Reason) -> Poll<Result<(), Ended>> {
         self.stream.send_reset(reason);
         Poll::Ready(Err(reason.into()))
@@ -166,7 +166,7 @@ impl Sending {
     }
 }
 
-/// The reset code for an answer that ends with these trailers in the middle of a message. It depends on whether the
+/// The reset code for a response that ends with these trailers in the middle of a message. It depends on whether the
 /// client's deadline is over or the client has left.
 fn reason(trailers: &HeaderMap) -> Reason {
     let code = trailers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));

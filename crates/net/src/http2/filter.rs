@@ -91,11 +91,11 @@ impl Default for Filter {
 
 /// What happens to the first frame of some bytes.
 enum Next {
-    /// It passes. It has so many bytes, and some of them may be missing.
+    /// Pass this many bytes through. Some of them may not have arrived yet.
     Pass(usize),
-    /// So many bytes are left out. Their replacement has been written.
+    /// Drop this many bytes. Their replacement, if any, has been written.
     Skip(usize),
-    /// It can be judged only when there are so many bytes.
+    /// Wait until this many bytes have arrived.
     Wait(usize),
 }
 
@@ -144,8 +144,8 @@ impl Filter {
         self.held = held;
     }
 
-    /// Takes received bytes. Returns how many of the first ones pass unchanged. Adds the bytes for the library after
-    /// them to `out`.
+    /// Filters received bytes. Returns the length of the prefix that passes unchanged, and appends to `out` the bytes
+    /// that the library must read after that prefix.
     pub(super) fn take(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> usize {
         if self.held.is_empty() {
             return self.walk(bytes, false, out);

@@ -144,7 +144,7 @@ impl Default for Table {
 }
 
 impl Table {
-    /// Reads a block and updates the table. Returns the worst verdict about its fields.
+    /// Decodes a block and updates the table. Returns the worst validity among its fields.
     ///
     /// # Errors
     /// [`Malformed`]. The table must not be used after that.
@@ -245,7 +245,7 @@ impl Table {
         (&self.bytes[entry.start..entry.value], &self.bytes[entry.value..entry.end])
     }
 
-    /// Decodes a field after all entries. It is not an entry yet.
+    /// Decodes a literal field into `bytes`, after the last entry, without adding it to the table.
     fn literal(&mut self, block: &mut &[u8], prefix: u32) -> Result<Entry, Malformed> {
         let start = self.bytes.len();
         match integer(block, prefix)? {
@@ -292,7 +292,7 @@ impl Table {
     }
 }
 
-/// Reads a number whose first bits share a byte with other data.
+/// Decodes an integer with a prefix of `prefix` bits (RFC 7541, section 5.1).
 fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, Malformed> {
     let (first, mut rest) = block.split_first().ok_or(Malformed)?;
     let most = (1 << prefix) - 1;

@@ -34,7 +34,7 @@ impl KeepAlive {
         Self { interval, timeout, pings, heard, timer, asked: None }
     }
 
-    /// Ready when the client is gone. Any bytes from the client count as an answer, because the real answer may wait
+    /// Ready when the client is gone. Any bytes from the client count as a response, because the real response may wait
     /// behind them.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {

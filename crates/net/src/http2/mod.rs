@@ -65,7 +65,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAMES_BYTES_MAX: usize = 8 << 20;
 /// Most reset streams of a connection that the library remembers.
 const RESET_STREAMS_MAX: usize = 100_000;
-/// Bytes of answers that may wait in one stream. Under a low memory limit, they are as few as its first window.
+/// The most response bytes that one stream buffers. A low memory limit reduces this to the stream's initial window.
 const SEND_BUFFER: u32 = 256 << 10;
 
 /// The settings of a connection.
@@ -73,7 +73,7 @@ const SEND_BUFFER: u32 = 256 << 10;
 pub struct Settings {
     /// Most streams at the same time.
     pub max_streams: u32,
-    /// The silence after which a client gets a ping, and the time for its answer. None: no pings.
+    /// The idle time before a client is pinged, and the timeout of that ping. None disables pings.
     pub keepalive: Option<(Duration, Duration)>,
     /// The windows and buffers of streams follow this limit.
     pub memory_limit: Option<usize>,
@@ -83,7 +83,7 @@ pub struct Settings {
 pub struct Connection<S, A> {
     state: State<S>,
     answer: A,
-    /// The silence after which a client gets a ping, and the time for its answer.
+    /// The idle time before a client is pinged, and the timeout of that ping.
     silence: Option<(Duration, Duration)>,
     heard: Heard,
     keep_alive: Option<KeepAlive>,
@@ -148,7 +148,7 @@ where
                 State::Beginning(handshake) => {
                     let mut connection = match Pin::new(handshake).poll(cx)? {
                         Poll::Ready(connection) => connection,
-                        // A client that has sent nothing does not wait for an answer.
+                        // A client that has sent nothing does not wait for a response.
                         Poll::Pending if this.ends => return Poll::Ready(Ok(())),
                         Poll::Pending => return Poll::Pending,
                     };

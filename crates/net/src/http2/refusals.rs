@@ -22,7 +22,7 @@ const WORDS_MAX: usize = 64;
 static LAST: AtomicU64 = AtomicU64::new(0);
 static LEFT_OUT: AtomicU64 = AtomicU64::new(0);
 
-/// Follows what is written on one connection.
+/// Finds the RST_STREAM and GOAWAY frames among the bytes that are written to one connection.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     /// The written part of the next frame's header, and of a payload that is needed.

@@ -1,6 +1,6 @@
 //! Encodes methods and paths that the HTTP/2 library cannot store.
 //!
-//! The server has no such method or path, but its answer must name them as the client wrote them.
+//! The server has no such method or path, but its response must name them as the client wrote them.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;

@@ -19,8 +19,8 @@ use super::abandoned::Abandoned;
 
 /// Bytes that a client may send on a stream that the server reads.
 pub(super) const FULL: u32 = 1 << 20;
-/// So many requests may wait with a used first window. The window of a connection has room for all of them, so that they
-/// hold up no other stream.
+/// This many requests may wait after using up their initial window. The connection's window has capacity for all of
+/// them, so that they block no other stream.
 pub const WAITING_REQUESTS_MAX: usize = 4096;
 const FIRST_MIN: usize = 16 << 10;
 /// The library enlarges a window by itself when a third of [`FULL`] has been read.
@@ -38,7 +38,7 @@ pub(super) fn first(memory_limit: Option<usize>) -> u32 {
     part.clamp(FIRST_MIN, FIRST_MAX) as u32
 }
 
-/// Asks for the full windows of the streams of one connection, and knows those that need none any more.
+/// Queues the streams of one connection that need their full window, and tracks the abandoned streams.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Opener(Arc<Mutex<Wanted>>);
 

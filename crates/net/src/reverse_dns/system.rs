@@ -26,7 +26,7 @@ pub(super) enum Source {
     FirstName,
 }
 
-/// Asks one source, as long as the answer is wanted. The other direction has no results.
+/// Asks one source, as long as the response is wanted. The other direction has no results.
 pub(super) struct System<'a> {
     pub(super) source: Source,
     pub(super) is_wanted: &'a dyn Fn() -> bool,

@@ -145,7 +145,7 @@ mod tests {
             while let Some(done) = self.tasks.join_next().await {
                 assert_eq!(done.expect("no panic"), Ok(()));
             }
-            // The last threads release their permits after their answer.
+            // The last threads release their permits after their response.
             let all = self.lookups.turns.acquire_many(LOOKUPS_MAX as u32).await;
             drop(all.expect("never closed"));
             self.begun.load(Ordering::SeqCst)

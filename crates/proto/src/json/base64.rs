@@ -18,7 +18,7 @@ pub(super) fn encode(bytes: &[u8], out: &mut Vec<u8>) {
     STANDARD_PADDED.encode_slice(bytes, &mut out[start..]).expect("four letters for three bytes");
 }
 
-/// Appends what `text` stands for; None when it is no base64.
+/// Decodes `text` and appends the bytes to `out`. None if it is not valid base64.
 ///
 /// A `-` or `_` anywhere means the URL alphabet, a length that is no multiple of four means that there is no
 /// padding. Line ends are passed over, and bits that are left over may be anything.

@@ -31,10 +31,10 @@ struct Decoder<'a> {
     nesting: usize,
 }
 
-/// How a value stands in its message.
+/// How a value is encoded in its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FieldPosition {
-    /// By itself: behind its key, and left out when it is zero unless the field [`Field::has_presence`].
+    /// A singular field, with its own key. A zero value is left out unless the field [`Field::has_presence`].
     Single,
     /// In a list, behind its key.
     Element,
@@ -42,7 +42,7 @@ enum FieldPosition {
     Packed,
 }
 
-/// What of a message has come already.
+/// Bit sets of the fields and oneofs of a message that have been read.
 #[derive(Default)]
 struct Seen {
     fields: u64,
@@ -134,7 +134,7 @@ impl<'a> Decoder<'a> {
             if self.wire.bytes.len() > elements {
                 self.wire.close(packed);
             } else {
-                // An empty list, or one of names that are not known, is no field.
+                // A list that is empty, or has only unknown enum names, is not encoded.
                 self.wire.lengths.truncate(packed);
                 self.wire.bytes.truncate(before);
             }
@@ -240,8 +240,8 @@ fn number(kind: Kind, token: &Token<'_>) -> Option<u64> {
     }
 }
 
-/// An encoded message in the making: lengths are filled in at the end, so that nothing is moved twice however
-/// deep messages lie.
+/// Builds an encoded message. Length prefixes are inserted at the end, so that each byte is moved only once, however
+/// deeply messages are nested.
 #[derive(Default)]
 struct Wire {
     bytes: Vec<u8>,

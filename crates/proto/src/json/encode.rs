@@ -1,8 +1,7 @@
 //! Converts encoded messages to JSON.
 //!
-//! Messages are written field by field as they come, which is the order of the `.proto` file too (a test in
-//! [`crate::schema`] holds this). So a message that is too large to be held can be pushed in pieces: of it only the one
-//! field that is not there as a whole yet is kept.
+//! Fields are written in wire order, which is also the order of the `.proto` file (a test in [`crate::schema`] checks
+//! this). So a large message can be pushed in chunks, and only its one incomplete field is buffered.
 
 use bytes::Buf;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -19,7 +18,7 @@ pub enum Escape {
     Html,
 }
 
-/// The bytes are no message of this type.
+/// The bytes are not a valid message of this type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -44,7 +43,7 @@ impl Encoder {
         self
     }
 
-    /// Takes the next bytes of the message; what can be said of them is appended to `out`.
+    /// Consumes the next bytes of the message, and appends the JSON of all complete fields to `out`.
     ///
     /// # Errors
     /// The bytes are no message of this type.
@@ -62,10 +61,10 @@ impl Encoder {
         Ok(())
     }
 
-    /// The message is complete.
+    /// Ends the message.
     ///
     /// # Errors
-    /// It is not: it ends inside of a field.
+    /// The input ends inside a field.
     pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         if !self.rest.is_empty() {
             return Err(Malformed);
@@ -103,7 +102,7 @@ impl Object {
         Self { schema: Schema::get(), id, style, nesting, begun: false, list: None }
     }
 
-    /// Writes all fields that are there as a whole; what is left is part of one.
+    /// Writes all complete fields. Returns the rest, which is the start of an incomplete field.
     fn fields<'a>(&mut self, mut wire: &'a [u8], out: &mut Vec<u8>) -> Result<&'a [u8], Malformed> {
         while let Some((number, value, rest)) = next_field(wire)? {
             let fields = &self.schema.message(self.id).fields;
@@ -159,7 +158,7 @@ impl Object {
         Ok(())
     }
 
-    /// What stands before a value.
+    /// Writes the separator and the field name that precede a value.
     fn key(&mut self, field: &Field, out: &mut Vec<u8>) {
         if self.list == Some(field.number) {
             out.push(b',');

@@ -5,21 +5,21 @@ use std::fmt;
 /// Most bytes of the client's own text that an error repeats; Go repeats all of it.
 const REPEATED_MAX: usize = 1024;
 
-/// A text that is no message.
+/// Why a text cannot be decoded as a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Error {
     /// It ends inside of a value.
     UnexpectedEnd,
     /// It is no JSON.
     Character {
-        /// The first byte that cannot stand where it stands.
+        /// The first unexpected byte.
         byte: u8,
-        /// Where that is.
+        /// The context in Go's words, such as `after object key`.
         place: String,
     },
-    /// Half of a surrogate pair so near to the end that the other half has no space.
+    /// The input ends before the second half of a surrogate pair.
     EscapeCut,
-    /// Messages inside each other, more than are decoded.
+    /// Messages are nested deeper than the limit.
     TooNested,
     /// It is JSON, but not of this message.
     At {
@@ -35,11 +35,11 @@ pub enum Error {
 /// What is wrong at one place of a text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Problem {
-    /// A value of another form than is due: its text.
+    /// An unexpected token, with its text.
     Token(String),
     /// Bytes of a string that are no UTF-8.
     Utf8,
-    /// Half of a surrogate pair: what stands where the other half should.
+    /// An unpaired surrogate, with the text that follows it.
     Escape(String),
     /// A value that the field cannot have.
     Value {

@@ -4,10 +4,9 @@
 //! bytes of a client ──Scanner──> one JSON value ──decode──> the message as it is on the wire
 //! the message on the wire, in pieces if it is large ──Encoder──> JSON
 //! ```
-//! Both directions are driven by the [`crate::schema`] and go over the wire's form, never over the generated types:
-//! a new message needs nothing here. What is accepted, what is refused and in which words is Go's protojson with
-//! unknown fields discarded; what is written has the names of the `.proto` files, no zero values, and 64-bit
-//! numbers as strings.
+//! Both directions are driven by the [`crate::schema`] and work on the wire format, not on the generated types, so a
+//! new message needs no code here. Decoding and its error texts follow Go's protojson, with unknown fields discarded.
+//! The output uses the names of the `.proto` files, omits zero values, and writes 64-bit numbers as strings.
 //!
 //! Depth is bounded on both sides, and the decoder's memory by its input's. The caller
 //! limits the length of a text.
@@ -27,6 +26,6 @@ pub(crate) use encode::{FieldValue, next_field};
 pub use error::{Error, Problem};
 pub use scan::Scanner;
 
-/// Messages inside each other that are decoded or written. Only transactions nest, two messages a level; a server
-/// refuses them earlier.
+/// The deepest nesting of messages that is decoded or encoded. Only transactions nest, with two messages for each
+/// level, and the server's limit for them is lower.
 const NESTING_MAX: usize = 600;

@@ -8,7 +8,7 @@
 
 use super::Error;
 
-/// Containers inside each other.
+/// The deepest nesting of objects and arrays.
 const DEPTH_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ enum State {
     After,
     InString,
     Escape,
-    /// So many hexadecimal digits are due.
+    /// This many more hexadecimal digits are expected.
     Hex(u8),
     Minus,
     Zero,
@@ -34,7 +34,7 @@ enum State {
     Exponent,
     ExponentSign,
     ExponentDigits,
-    /// Inside of a literal, behind so many bytes of it.
+    /// Inside a literal, of which this many bytes have been read.
     Literal(&'static str, usize),
 }
 
@@ -66,7 +66,7 @@ impl Scanner {
         self.begun
     }
 
-    /// Looks at the next bytes; the place in them where the value ends, if it does.
+    /// Scans the next bytes. Returns the offset at which the value ends, if it ends within them.
     ///
     /// # Errors
     /// [`Error::Character`] for the first byte that is no JSON.
@@ -89,7 +89,7 @@ impl Scanner {
         Ok(None)
     }
 
-    /// The bytes are at their end: whether they held a value, or nothing at all.
+    /// Ends the input. Returns true if it held a value, and false if it held only white space.
     ///
     /// # Errors
     /// [`Error::UnexpectedEnd`] inside of a value.
@@ -104,7 +104,7 @@ impl Scanner {
         }
     }
 
-    /// Takes one byte; false when it stands behind a number that is all there is, and is not part of it.
+    /// Consumes one byte. Returns false if the byte follows a top-level number, and so is not part of the value.
     fn step(&mut self, byte: u8) -> Result<bool, Error> {
         use State as S;
         self.state = match (self.state, byte) {

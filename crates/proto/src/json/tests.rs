@@ -177,7 +177,7 @@ fn nest_too_deep() {
         Err("proto: exceeded max recursion depth".to_owned())
     );
     for (levels, expected) in [(NESTING_MAX, Ok(())), (NESTING_MAX + 2, Err(Malformed))] {
-        // An answer in an operation of an answer, from the inside out.
+        // A response in an operation of a response, from the inside out.
         let wire = (0..levels).fold(Vec::new(), |body: Vec<u8>, level| {
             let mut outer = vec![if level % 2 == 0 { 0x22 } else { 0x1a }];
             prost::encoding::encode_varint(body.len() as u64, &mut outer);

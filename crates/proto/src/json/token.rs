@@ -52,7 +52,7 @@ impl<'a> Cursor<'a> {
     /// The next token.
     ///
     /// # Errors
-    /// A string that is none, or the end of the text.
+    /// A string is invalid, or the text has ended.
     pub(super) fn next(&mut self) -> Result<Token<'a>, Error> {
         let first = self.peek().ok_or(Error::UnexpectedEnd)?;
         let place = self.at;

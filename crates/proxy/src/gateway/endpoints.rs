@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 /// How long an endpoint may take to accept a connection. etcd waits as long as the system does, which is two minutes.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// One connection of so many goes to the records with weight 0 if others have a weight; etcd's.
+/// As in etcd, one in this many connections goes to the records with weight 0, if others have a weight.
 const SHARE_OF_WEIGHTLESS: u32 = 100;
 
 pub(super) struct Endpoints {

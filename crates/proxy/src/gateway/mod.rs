@@ -86,14 +86,14 @@ async fn serve(listener: &TcpListener, endpoints: &Rc<Endpoints>) {
     }
 }
 
-/// Connects a client with an endpoint until both have said all. Without an active endpoint the client is disconnected.
+/// Copies bytes between a client and an endpoint until both close. Without an active endpoint, drops the client.
 async fn pass_on(mut client: TcpStream, endpoints: Rc<Endpoints>) {
     let Some(mut server) = endpoints.connect().await else { return };
     for socket in [&client, &server] {
-        // A socket that refuses still works.
+        // The socket also works without these options.
         let _ = (socket.set_nodelay(true), probe(socket));
     }
-    // How it ended is the business of both sides.
+    // Both sides notice an error themselves.
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await;
 }
 
@@ -115,7 +115,7 @@ fn record(endpoint: &str) -> Result<SrvRecord, StartError> {
     let Some((host, port)) = split_host_port(address) else {
         return Err(StartError::Stdout(format!("error parsing endpoint {address:?}")));
     };
-    // As in etcd: what is no number is port 0, where nothing answers.
+    // As in etcd, an invalid port becomes 0, so connections to it fail.
     let digits = port.split(|letter: char| !letter.is_ascii_digit()).next().unwrap_or_default();
     let port = digits.parse().unwrap_or(0);
     Ok(SrvRecord { priority: 0, host: host.to_owned(), port, weight: 0 })
@@ -154,7 +154,7 @@ fn leads_to(address: IpAddr, own: IpAddr) -> bool {
 
 /// Whether it is an address of this machine.
 fn is_here(address: IpAddr) -> bool {
-    // The system chooses the address for answers, and sends nothing. For its own addresses it is the same one.
+    // Connecting a UDP socket selects a source address and sends nothing. For a local address, both are equal.
     let answers_to = |address: IpAddr| {
         let any: IpAddr = if address.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -172,7 +172,7 @@ fn is_here(address: IpAddr) -> bool {
 
 /// Addresses of a host, at least one.
 fn resolve(host: &str) -> Option<Vec<IpAddr>> {
-    // The system takes no name for this machine, and Go for a mistake.
+    // The system resolves an empty host to this machine, but Go rejects it.
     let found = (!host.is_empty()).then(|| (host, 0).to_socket_addrs().ok())??;
     let addresses: Vec<_> = found.map(|address| address.ip()).collect();
     (!addresses.is_empty()).then_some(addresses)

@@ -1,4 +1,4 @@
-//! Forwards an answer of the server unchanged. It counts the messages and their bytes.
+//! Forwards a response of the server unchanged. It counts the messages and their bytes.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl Counting {
         }
     }
 
-    /// Takes a message in parts.
+    /// Records one sent message, which is given as slices.
     pub(super) fn sent(&self, message: &[&[u8]]) {
         self.methods.sent(self.method, 1);
         if let Some(log) = &self.log {
@@ -51,7 +51,7 @@ impl Counting {
         }
     }
 
-    /// A call with one answer has none.
+    /// Records that the call has failed without a response.
     pub(super) fn failed(&mut self, status: &Status) {
         if let Some(log) = &self.log {
             log.error(status);

@@ -142,7 +142,7 @@ async fn enter(
     stream: TcpStream,
     remote: SocketAddr,
 ) -> Result<(), Failure> {
-    // A socket that refuses still works.
+    // The socket also works without these options.
     let _ = (stream.set_nodelay(true), probe(&stream));
     match secured {
         None => converse(shared, stream, remote).await,

@@ -46,7 +46,7 @@ struct Metadata {
     name: String,
 }
 
-/// The answer to a request for the members.
+/// The response to a request for the members.
 pub(super) async fn list(proxy: &Proxy, headers: &HeaderMap) -> Bytes {
     let registered = match &proxy.settings.resolver {
         Some(resolver) => registered(proxy, resolver, headers).await.unwrap_or_default(),

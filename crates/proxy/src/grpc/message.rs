@@ -14,7 +14,7 @@ pub(super) fn frame(message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Cuts the answers of a server into messages. The requests for them were not compressed, so they are not either.
+/// Cuts the responses of a server into messages. The requests for them were not compressed, so they are not either.
 #[derive(Default)]
 pub(super) struct Cutter {
     /// What has come and is not cut yet.

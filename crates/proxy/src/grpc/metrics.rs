@@ -12,7 +12,7 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    /// So many clients got an answer that came once.
+    /// Records that one response of a server was delivered to this many clients.
     pub(super) fn shared_events(&self, clients: usize) {
         self.saved_answers.fetch_add(clients.saturating_sub(1) as u64, Ordering::Relaxed);
     }

@@ -8,7 +8,7 @@
 //!                └──> plain_http: health and metrics
 //! ```
 //! One thread serves all clients. It does little for each request: it decodes a message only if the message has to change,
-//! for example for a namespace. There is no cache, so each answer is as new as that of the server.
+//! for example for a namespace. There is no cache, so each response is as new as that of the server.
 
 mod answer;
 mod listen;

@@ -1,4 +1,4 @@
-//! Puts a prefix before all keys of the clients, and takes it off the keys in answers.
+//! Puts a prefix before all keys of the clients, and takes it off the keys in responses.
 //!
 //! etcd's proxy leaves out the services for locks and elections. Here they are part of the namespace.
 
@@ -93,7 +93,7 @@ impl Namespace {
         }
     }
 
-    /// An answer of the server as the client gets it.
+    /// A response of the server as the client gets it.
     ///
     /// # Errors
     /// It cannot be decoded.

@@ -10,14 +10,14 @@ use tonic::Status;
 
 use super::message::decode;
 
-/// How often each endpoint is asked for a newer answer; etcd's.
+/// How often each endpoint is asked for a newer response; etcd's.
 const ATTEMPTS: usize = 5;
 
 /// The newest revision that a client has seen.
 #[derive(Debug, Default)]
 pub(super) struct Ordering(Cell<i64>);
 
-/// The header, which is the first field of all these answers.
+/// The header, which is the first field of all these responses.
 #[derive(Clone, PartialEq, Message)]
 struct Answer {
     #[prost(message, optional, tag = "1")]
@@ -25,17 +25,17 @@ struct Answer {
 }
 
 impl Ordering {
-    /// Whether the answers of this method have an order.
+    /// Whether the responses of this method have an order.
     pub(super) fn concerns(method: Method) -> bool {
         matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn)
     }
 
-    /// The newest revision now. An answer to a request that begins now must not be older.
+    /// The newest revision now. A response to a request that begins now must not be older.
     pub(super) fn newest(&self) -> i64 {
         self.0.get()
     }
 
-    /// Whether this answer is at least as new as `newest`. If so, it counts for later requests.
+    /// Whether this response is at least as new as `newest`. If so, it counts for later requests.
     ///
     /// # Errors
     /// It cannot be decoded.
@@ -59,7 +59,7 @@ impl Ordering {
     }
 }
 
-/// The request for an answer that is as new as the cluster. With it, a proxy begins: clients may have seen answers of others.
+/// Makes a range request linearizable. The proxy's first read needs this, because clients may have read elsewhere.
 ///
 /// # Errors
 /// It cannot be decoded.

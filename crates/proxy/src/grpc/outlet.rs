@@ -23,8 +23,7 @@ use super::answer::Counting;
 
 /// Bytes of messages that wait for a client. With more, nothing is read for it from the servers.
 pub(super) const FULL_BYTES: usize = 1 << 20;
-/// The same for the events of shared watches. They come for many clients at once, and a burst should not part the client from
-/// the others.
+/// The limit for events of shared watches. It is higher, so that a burst does not detach the client from its group.
 const SHARED_BYTES_MAX: usize = 8 << 20;
 /// The same for all clients together. With more, each of them has capacity for [`CHUNK_BYTES`].
 const ALL_BYTES_MAX: usize = 1 << 30;
@@ -38,18 +37,18 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(super) struct Backlog(Arc<AtomicUsize>);
 
 impl Backlog {
-    /// What one client may have, if it may have `usual` in good times.
+    /// The limit for one client: `usual`, or one chunk while the total backlog is too large.
     fn limit(&self, usual: usize) -> usize {
         let is_large = self.0.load(Ordering::Relaxed) > ALL_BYTES_MAX;
         if is_large { CHUNK_BYTES } else { usual }
     }
 }
 
-/// The end for the producers.
+/// The sending half, for the producers.
 #[derive(Clone)]
 pub(super) struct Outlet(Arc<Mutex<Queue>>);
 
-/// The end for the client.
+/// The receiving half, which is the body of the client's response.
 pub(super) struct Answer(Arc<Mutex<Queue>>);
 
 struct Queue {
@@ -104,7 +103,7 @@ impl Outlet {
         self.0.lock().push(first, rest);
     }
 
-    /// Ends the stream behind all that waits.
+    /// Ends the stream after the queued messages.
     pub(super) fn end(&self, status: Status) {
         let mut queue = self.0.lock();
         queue.end.get_or_insert(status);

@@ -90,7 +90,7 @@ fn health(reason: Result<(), String>) -> Response<Body> {
     }
 }
 
-/// Reads a key. Without the right to do so, the server is there too.
+/// Reads a key. A permission error also shows that the server is healthy.
 async fn read(proxy: &Proxy) -> Result<(), String> {
     let request = RangeRequest { key: KEY.into(), ..Default::default() }.encode_to_vec().into();
     let headers = own_headers();
@@ -113,7 +113,7 @@ async fn self_check(proxy: &Proxy) -> Result<(), String> {
     let watch = async {
         let mut stream = proxy.upstream.open("/etcdserverpb.Watch/Watch", &own_headers()).await;
         stream.send(&request);
-        // An answer says that the server is there, whatever it is.
+        // A response says that the server is there, whatever it is.
         let _ = stream.next(METRICS_BYTES_MAX).await;
     };
     timeout(WATCH_TIMEOUT, watch).await.map_err(|_| "WATCH TIMEOUT".to_owned())

@@ -31,7 +31,7 @@ pub(super) struct Proxy {
     pub(super) methods: Arc<MethodCounters>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) namespace: Arc<Namespace>,
-    /// The answers that wait for all clients of streams.
+    /// The responses that wait for all clients of streams.
     pub(super) backlog: Backlog,
     pub(super) ordering: Option<Ordering>,
     pub(super) id: ProxyId,
@@ -69,7 +69,7 @@ impl Proxy {
         }))
     }
 
-    /// Sends a message of the proxy or a client, and waits for the only message of the answer.
+    /// Sends a message of the proxy or a client, and waits for the only message of the response.
     ///
     /// # Errors
     /// The status of the server, or that of a lost connection.

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! client ──> serve ──renew──> RenewalStream ── one request for each lease ──> server
-//!               ^────────────── the answer, for all who wait for it ───┘
+//!               ^────────────── the response, for all who wait for it ───┘
 //! ```
 //! A server renews the leases of one stream one after the other, so there are several streams, and a lease has its own among them.
 //!
-//! A renewal that is on its way answers each client that asks for the same lease until its answer comes. Nothing is renewed
+//! A renewal that is on its way answers each client that asks for the same lease until its response comes. Nothing is renewed
 //! unless a client asks, so a lease ends when its clients are gone. etcd's proxy renews leases by itself, and they live longer.
 
 use std::cell::RefCell;
@@ -30,10 +30,10 @@ use super::rights::Rights;
 use super::upstream::{Duplex, Ended, Upstream};
 use crate::grpc::requests::Requests;
 
-/// Requests of one client that wait for their answers. With more, the proxy reads no further ones.
+/// Requests of one client that wait for their responses. With more, the proxy reads no further ones.
 const WAITING_MAX: usize = 10_000;
 const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// An answer has a header and two numbers.
+/// A response has a header and two numbers.
 const ANSWER_BYTES_MAX: usize = 1 << 10;
 
 /// Streams for clients with the same rights.
@@ -51,7 +51,7 @@ pub(super) struct Renewals {
     streams: Rc<RenewalStreams>,
 }
 
-/// By the rights of the clients, and the remainders of the leases.
+/// The streams, by the client's stream key and the lease id modulo `STREAMS`.
 type RenewalStreams = RefCell<HashMap<(Rights, i64), Rc<RenewalStream>>>;
 
 struct RenewalStream {
@@ -83,7 +83,7 @@ impl Renewals {
         Rc::clone(stream)
     }
 
-    /// Renews a lease; the answer of the server as it came.
+    /// Renews a lease; the response of the server as it came.
     ///
     /// # Errors
     /// The server ended the stream.
@@ -114,7 +114,7 @@ impl RenewalStream {
             let mut stream = upstream.open(PATH, &headers).await;
             stream.send(&LeaseKeepAliveRequest { id: first });
             let ended = self.serve(&upstream, &mut stream, &mut asked).await;
-            // Leases whose answers were lost with the connection are renewed again, which does no harm.
+            // Leases whose responses were lost with the connection are renewed again, which does no harm.
             while asked.try_recv().is_ok() {}
             match ended {
                 Ended::By(status) => self.fail(&status),
@@ -128,7 +128,7 @@ impl RenewalStream {
         }
     }
 
-    /// Sends requests and takes answers until the stream ends.
+    /// Sends requests and takes responses until the stream ends.
     async fn serve(
         &self,
         upstream: &Upstream,
@@ -170,7 +170,7 @@ impl RenewalStream {
     fn answer(&self, message: &Bytes) {
         let Ok(answer) = decode::<LeaseKeepAliveResponse>(message) else { return };
         for client in self.waiting.borrow_mut().remove(&answer.id).into_iter().flatten() {
-            // A client that is gone needs no answer.
+            // A client that is gone needs no response.
             let _ = client.send(Ok(message.clone()));
         }
     }
@@ -203,7 +203,7 @@ pub(super) fn serve(
     grpc::stream(answer, encoding, None)
 }
 
-/// Starts a renewal for each request. When the client has sent all, the stream ends behind the last answer. When the client is
+/// Starts a renewal for each request. When the client has sent all, the stream ends behind the last response. When the client is
 /// gone, nothing more is renewed for it.
 async fn read(leases: &Rc<Renewals>, mut reader: Requests, outlet: &Outlet, rights: Rights) {
     let rights = Rc::new(rights);

@@ -9,10 +9,10 @@ use tonic::Status;
 
 /// A call whose incomplete message would pass this sum fails with `too many requests`.
 const ARRIVING_BYTES_MAX: usize = 512 << 20;
-/// So many bytes of each message do not count, so that small requests always work.
+/// This many bytes of each message are exempt from the limit, so that small requests always work.
 const FREE_BYTES: usize = 8 << 10;
 
-/// A process has one proxy.
+/// The bytes of all partly received messages. It is a static because a process has only one proxy.
 static ARRIVING: AtomicUsize = AtomicUsize::new(0);
 
 /// The messages of one call.

@@ -86,7 +86,7 @@ impl Proxy {
         }
     }
 
-    /// Passes an answer on as it comes.
+    /// Passes a response on as it comes.
     async fn pass(
         &self,
         method: Method,
@@ -113,7 +113,7 @@ impl Proxy {
         })
     }
 
-    /// Whether the proxy has to see the whole answer.
+    /// Whether the proxy has to see the whole response.
     fn needs_whole(&self, method: Method, encoding: Encoding) -> bool {
         encoding == Encoding::Gzip
             || self.settings.log_messages
@@ -163,7 +163,7 @@ pub(super) async fn serve(
     answer.unwrap_or_else(|status| grpc::error(&status))
 }
 
-/// Passes an answer on by whole messages, which are logged or lose their namespace.
+/// Passes a response on by whole messages, which are logged or lose their namespace.
 struct Whole {
     method: Method,
     namespace: Option<Arc<Namespace>>,

@@ -6,7 +6,7 @@
 //! later copy of a directory:                    log              database at index E <─────────────┘
 //! ```
 //! Invariants:
-//! - The snapshot and the copy are only read. All other files are in a private folder, which is removed afterwards.
+//! - The snapshot and the copy are only read. All other files are in a private directory, which is removed afterwards.
 //! - There is a result only if the log has every entry between both, and if both files pass their checks.
 //!
 //! The memory holds one batch of records, and the key index or the keys of a comparison.
@@ -48,7 +48,7 @@ pub struct Rehearsal {
     pub data_dir: PathBuf,
     /// The copy of its log, if that is elsewhere.
     pub wal_dir: Option<PathBuf>,
-    /// The private folder is made in this one.
+    /// The private directory is made in this one.
     pub work_dir: PathBuf,
     /// The member's heartbeat interval and election timeout, which decide the shortest lease. None is the default.
     pub timing: Option<(Duration, Duration)>,

@@ -95,7 +95,7 @@ async fn answer(
         let response =
             Response::builder().status(status).header("content-type", "text/plain; charset=utf-8");
         async move {
-            // A connection that is closed with unread bytes is reset, and its answer may be lost.
+            // A connection that is closed with unread bytes is reset, and its response may be lost.
             let mut body: hyper::body::Incoming = request.into_body();
             while let Some(Ok(_)) = std::future::poll_fn(|cx| {
                 hyper::body::Body::poll_frame(std::pin::Pin::new(&mut body), cx)

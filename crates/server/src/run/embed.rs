@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::error::MemberError;
 use crate::run::{self, Exit, Extras, Process, Progress};
 
-/// [`start`] waits for so long for other members that have to repair this one.
+/// [`start`] waits for this long for other members that have to repair this one.
 const FIRST_START_WAIT: Duration = Duration::from_secs(30);
 
 /// A running member. It stops when this value is dropped.

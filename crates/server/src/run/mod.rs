@@ -69,8 +69,8 @@ use span_exporter::SpanSender;
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// How long a removed member still serves, as in etcd.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
-/// For so long after its start, a member waits for a quorum before it accepts clients. Scripts take an open port for a
-/// ready server.
+/// For this long after its start, a member waits for a quorum before it accepts clients. Scripts take an open port for
+/// a ready server.
 const QUORUM_WAIT: Duration = Duration::from_millis(1500);
 /// At a stop, how long a thread waits for large reads, and for connections that are late.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -203,7 +203,7 @@ async fn until_stopping(lifecycle: &Lifecycle, stop: impl Future<Output = ()>, r
             lifecycle.advance(Transition::Stop(StopReason::Requested));
         }
         phase = by_itself => if phase.stop_reason() == Some(StopReason::Removed) {
-            // The client that removed the member should still get its answer.
+            // The client that removed the member should still get its response.
             tokio::time::sleep(REMOVED_DELAY).await;
         },
     }
@@ -270,7 +270,7 @@ pub(crate) fn start_on<D: Disk>(
     let peer_client =
         PeerClient::new(dialer.clone()).within(etched_net::descriptors::descriptors());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
-    // which start together do not wait for each other's answers.
+    // which start together do not wait for each other's responses.
     let Briefing { joined, survey } = briefing;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let asked = first.block_on(refuse_running_cluster(&config, &peer_client));

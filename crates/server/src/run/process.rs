@@ -28,7 +28,7 @@ use crate::{chosen_ports, repair};
 /// The variable that is set when the program has started itself again after a panic.
 const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
 
-/// A damaged leader keeps its ports closed for so long. The others then take it for dead, and replace it at once.
+/// How long a damaged leader keeps its ports closed, so that its peers consider it down and fail over at once.
 const CLOSED_FOR: Duration = Duration::from_millis(200);
 
 /// The number of ENOSPC on Linux and macOS.
@@ -37,7 +37,7 @@ const NO_SPACE: i32 = 28;
 /// The settings of the member that has this process to itself.
 static OWNER: OnceLock<Config> = OnceLock::new();
 
-/// What the owner of a member hears.
+/// The events that are reported to the owner of a member.
 pub(super) enum Progress<'p> {
     Restarting,
     Started(&'p Running),
@@ -170,7 +170,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
     }
 }
 
-/// Ends all answers at once. Then waits for the threads, so that none of them touches the files during the repair.
+/// Ends all responses at once. Then waits for the threads, so that none of them touches the files during the repair.
 fn stop_at_once(running: Running, ports: &Ports) {
     let has_led = running.shared.is_leader();
     ports.release();

@@ -58,8 +58,8 @@ pub(crate) struct SpanSender {
 }
 
 impl SpanSender {
-    /// Starts the thread. None, and a line in the log, if the address cannot be one: as in etcd the member serves
-    /// without it.
+    /// Starts the thread. If the address is invalid, logs that and returns None: as in etcd, the member then serves
+    /// without tracing.
     pub(crate) fn start(config: &TracingConfig) -> Option<Self> {
         let connected = runtime().map_err(|error| error.to_string()).and_then(|runtime| {
             let exporter = exporter(config, &runtime).map_err(|error| error.to_string())?;
@@ -112,7 +112,7 @@ impl SpanSender {
     }
 }
 
-/// The client decides. If it says nothing, the rate does.
+/// Follows the sampling decision of the client. Without one, samples at the given rate.
 fn sampler(samples_per_million: u32) -> Sampler {
     let rate = f64::from(samples_per_million) / 1e6;
     Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate)))

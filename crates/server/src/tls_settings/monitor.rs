@@ -15,7 +15,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after an attempt to renew a generated certificate.
 const RENEW_AGAIN_AFTER: Duration = Duration::from_secs(600);
 const WARN_AGAIN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// Warnings of one side in a day. After them, callers are only in the metrics.
+/// The maximum number of warnings per port and day. Beyond it, expiring certificates of callers appear only in the
+/// metrics.
 const WARNINGS_MAX: usize = 256;
 
 /// Starts the thread, if there are certificates. It exits when the sender is dropped.

@@ -52,7 +52,7 @@ impl Call {
         self.requests.send_data(framed(message), false).expect("the stream is open");
     }
 
-    /// Waits for that many answers.
+    /// Waits for that many responses.
     pub(crate) async fn skip(&mut self, messages: usize) {
         for _ in 0..messages {
             self.next_message().await.expect("the stream goes on");
@@ -86,7 +86,7 @@ impl Call {
         trailers.as_ref().and_then(number).or_else(|| number(&head.headers))
     }
 
-    /// The next of several answers, None when there are no more.
+    /// The next of several responses, None when there are no more.
     pub(crate) async fn next_message(&mut self) -> Option<Bytes> {
         loop {
             if let Some(mut head) = self.received.get(..5) {

@@ -24,7 +24,7 @@ pub(crate) struct Outcome {
     pub(crate) entries: u64,
     /// Revisions of the store.
     pub(crate) revisions: u64,
-    /// Requests whose clients got an answer.
+    /// Requests whose clients got a response.
     pub(crate) answers: u64,
     pub(crate) reads: u64,
     pub(crate) renewals: u64,
@@ -106,7 +106,7 @@ pub(crate) struct Checks {
     /// The events of each revision.
     history: BTreeMap<i64, Vec<Event>>,
     pub(crate) compacted: i64,
-    /// All entries whose clients got an answer are at or below this index.
+    /// All entries whose clients got a response are at or below this index.
     pub(crate) acknowledged: u64,
     /// The highest revision that a client has seen.
     pub(crate) seen: i64,
@@ -215,7 +215,7 @@ impl Checks {
         SentRenewal { id, at, changes: self.leases.get(&id).map_or(0, |lease| lease.changes) }
     }
 
-    /// The client gets this TTL as the answer.
+    /// The client gets this TTL as the response.
     pub(crate) fn renewed(&mut self, sent: SentRenewal, ttl: i64) {
         let (id, until) = (sent.id, sent.at + Duration::from_secs(ttl as u64));
         let lease = self.leases.entry(id).or_default();
@@ -254,7 +254,7 @@ impl Checks {
         );
     }
 
-    /// A client got an answer from a member that had applied `index`.
+    /// A client got a response from a member that had applied `index`.
     pub(crate) fn answered(&mut self, index: u64, revision: i64) {
         self.acknowledged = self.acknowledged.max(index);
         self.seen = self.seen.max(revision);

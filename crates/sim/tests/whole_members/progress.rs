@@ -341,7 +341,7 @@ async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
 /// Keeps leases alive as etcd's client does: after a third of the TTL, it sends a renewal until that is answered.
 async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
     let (observer, ttl) = (&bounds.observer, Duration::from_secs(KEPT_TTL as u64));
-    // The answer for a lease with a checkpoint waits for the disk. In a real cluster, such a lease lasts for minutes.
+    // The response for a lease with a checkpoint waits for the disk. In a real cluster, such a lease lasts for minutes.
     let gives_up = shared.config.lease_checkpoint_interval >= ttl;
     let began = observer.now();
     // When each lease was last renewed.

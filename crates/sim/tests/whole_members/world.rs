@@ -57,7 +57,7 @@ pub(crate) struct World {
     pub(crate) narrow: Vec<u64>,
     /// The members that run for only one step in four heartbeat intervals.
     pub(crate) starved: Vec<u64>,
-    /// Large probes under way: the step of the answer, the sender and the receiver.
+    /// Large probes under way: the step of the response, the sender and the receiver.
     pub(crate) probes: Vec<(u64, u64, u64)>,
     /// The settings of all members.
     pub(crate) config: Config,

@@ -161,7 +161,7 @@ impl VolumeFile {
         self.file.len().map(Some)
     }
 
-    /// The part of the `taken` bytes of the file that is known to be free, in runs of so many blocks.
+    /// The part of the file's `taken` bytes that is known to be free, counted in runs of `run` blocks.
     pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
         let (mut used, mut free) = (0, 0);
         for blocks in self.state().blocks.get(1..).unwrap_or_default().chunks(run) {

@@ -62,7 +62,8 @@ impl Piece {
         Ok(())
     }
 
-    /// Also syncs the earlier pieces. A write needs a processor and a sync the disk, so they run at the same time.
+    /// Writes this batch while the earlier ones are synced. A write needs the CPU and a sync needs the disk, so they
+    /// overlap.
     fn write_while_syncing(&self, file: &dyn StorageBackend) -> io::Result<()> {
         thread::scope(|scope| {
             let syncing = thread::Builder::new()

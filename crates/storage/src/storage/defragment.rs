@@ -4,7 +4,7 @@
 //! ```text
 //! begin ──> step, step, ... ──────────────> finish
 //!           newest view, from where the     commits wait: the last step, log synced,
-//!           copy ends; then what was        sync ──> rename + sync of the folder ──> publish
+//!           copy ends; then what was        sync ──> rename + sync of the directory ──> publish
 //!           removed or changed behind it
 //! ```
 //! Invariant: after a step, the copy has all records below `from` and all other rows of the step's view. So when `from`
@@ -38,7 +38,7 @@ use crate::{
     view::{Misses, View},
 };
 
-/// [`Defragmentation::step_quickly`] copies so many slices of so many bytes.
+/// The number and the size of the batches that [`Defragmentation::step_quickly`] copies.
 const QUICK_SLICES: usize = 16;
 const SLICE_BYTES: usize = 1 << 20;
 /// Pages that a copy needs without any rows.

@@ -52,7 +52,7 @@ pub struct Storage {
     /// The view of the last commit. The lock is held only to clone or to replace it.
     view: RwLock<Arc<View>>,
     writer: Mutex<Writer>,
-    /// The last answer of the medium.
+    /// The result of the last successful query for disk space.
     space: Mutex<DiskSpace>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Writer {
 }
 
 impl Storage {
-    /// Opens or creates the file at `path`; its folder must exist. This is fast even for a large file, also after a
+    /// Opens or creates the file at `path`; its directory must exist. This is fast even for a large file, also after a
     /// crash.
     ///
     /// # Errors
@@ -359,7 +359,7 @@ impl Storage {
         })
     }
 
-    /// The space of the medium. If the question fails, the last answer counts.
+    /// The disk space of the medium. If the query fails, returns the last known value.
     fn space(&self) -> DiskSpace {
         let answer = self.medium.space();
         let mut last = self.space.lock().unwrap_or_else(PoisonError::into_inner);

@@ -23,11 +23,11 @@ use crate::{
     types::{Commit, Durability, Margin, Options, RECORD_HEAD_BYTES},
 };
 
-/// Commits that add data leave so many bytes free, so that removals, checkpoints and the log still have space.
+/// Commits that add data leave this many bytes free, so that removals, checkpoints and the log still have space.
 const MARGIN_BYTES: u64 = 32 << 20;
-/// A copy of the file leaves so many bytes free, for two more files of the log and for further commits.
+/// A copy of the file leaves this many bytes free, for two more WAL segments and for further commits.
 const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
-/// On a small medium, the margin is only this part of its size. The log needs as much for its next file there.
+/// On a small medium, the margin is only its size divided by this. The next WAL segment needs as much there.
 const MARGIN_PART: u64 = 8;
 /// The same for a copy of the file.
 const FREE_AFTER_COPY_PART: u64 = 16;
@@ -36,9 +36,9 @@ pub const COMMIT_BYTES: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
 const PAGE_HEAD_BYTES: u64 = 8;
 
-/// For a large record, this part of its size is added, because its pages must be next to each other.
+/// A large record is charged an extra 1/n of its size, because its pages must be contiguous.
 const SPREAD_PART: u64 = 4;
-/// For small records, this part of their size is added for branch pages.
+/// Small records are charged an extra 1/n of their size for branch pages.
 const BRANCH_PART: u64 = 32;
 /// Bytes of the checksum and the flags of a record.
 const STORED_HEAD_BYTES: usize = 5;
@@ -46,9 +46,10 @@ const STORED_HEAD_BYTES: usize = 5;
 /// Without holes, free pages count only in runs of this length, which any record can use.
 const RUN_PAGES: usize = 16;
 
-/// With less than this part of the margin, a volume counts as filled.
+/// A volume counts as full if less than 1/n of the margin is free.
 const FILLED_PART: u64 = 8;
-/// So often in a row, blocks may be freed for a waiting write without success. Then the write waits for the next call.
+/// The most consecutive times that blocks are freed for a queued write without progress. After that, the write waits
+/// for the next call.
 const VAIN_ATTEMPTS_MAX: u64 = 16;
 
 /// What the writer knows about the space.
@@ -57,7 +58,7 @@ pub(crate) struct Space {
     /// Another program has filled the volume, and there has not been plenty of space since.
     is_contested: bool,
     has_holes: bool,
-    /// The margin's file could not grow to so many bytes. Some file systems reserve nothing.
+    /// The size that the margin's file last failed to reach. Some file systems cannot reserve space.
     refused_bytes: u64,
 }
 
@@ -204,7 +205,7 @@ impl Owner<'_> {
         let (mut before, mut vain, mut gained) = (usize::MAX, 0, 0);
         while !file.catch_up().map_err(|error| self.writer.file.guard.io("write", error))? {
             let (waiting, first) = file.backlog();
-            // The pieces grow only while nobody else takes them.
+            // The amount that is freed in each step grows only while no other program takes the freed space.
             (vain, gained) = if waiting < before { (0, gained) } else { (vain + 1, 0) };
             let bytes = first.max(gained / 4).next_multiple_of(PAGE_BYTES) + vain * PAGE_BYTES;
             (before, gained) = (waiting, gained + bytes);
@@ -241,7 +242,8 @@ impl Owner<'_> {
         Ok(has_enough)
     }
 
-    /// Frees pages for a copy that `lacks` so many of the `needed` bytes. On a filled volume, the copy must fit then.
+    /// Frees pages for a copy that needs `needed` bytes, of which `lacks` are missing. On a full volume, pages are
+    /// freed only if the copy then fits.
     pub(super) fn release_for_copy(&mut self, needed: u64, lacks: u64) -> Result<()> {
         self.make_space(needed, Margin::Data)?;
         let kept = self.pages_for_margin();

@@ -82,7 +82,7 @@ fn a_start_gets_the_margin_in_steps() {
     }
 }
 
-/// Linux cannot sync the folder with the open files of a process.
+/// Linux cannot sync the directory with the open files of a process.
 #[test]
 #[cfg(target_os = "linux")]
 fn a_file_is_opened_only_after_its_name_is_synced() {

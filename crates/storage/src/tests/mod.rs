@@ -1,4 +1,4 @@
-//! Small tests of single decisions, with exact results. The folder `tests` of the crate has the random workloads.
+//! Small tests of single decisions, with exact results. The directory `tests` of the crate has the random workloads.
 
 mod backlog;
 mod commits;

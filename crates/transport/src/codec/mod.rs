@@ -6,9 +6,9 @@
 //!           1 [count u64] ([length u64] [Entry])* [commit u64]      MsgApp that follows the one before
 //!           2 [length u64] [Message]                                any other
 //! ```
-//! Numbers are big-endian. Bytes go in as they come, messages come out as soon as they are whole. What is held is never
-//! more than what has come: no length that a peer claims is believed beforehand, and none above [`MESSAGE_BYTES_MAX`]
-//! is taken. Decoded entries share the memory of the bytes they came in.
+//! Numbers are big-endian. The decoder is incremental: it returns each message as soon as it is complete. It allocates
+//! only for bytes that have arrived, never for an announced length, and rejects lengths above [`MESSAGE_BYTES_MAX`].
+//! Decoded entries share the input buffer.
 
 mod msgapp;
 #[cfg(test)]
@@ -23,8 +23,8 @@ pub(crate) use msgapp::{MsgAppDecoder, MsgAppEncoder};
 
 /// Bytes of one message, as etcd limits them; a stream with a larger one is given up.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
-/// Entries of one message: each costs memory besides its bytes. Leaders put a megabyte into a message, which is a
-/// fifth of this many of the smallest entries there are.
+/// The maximum number of entries in one message, because each entry has a memory overhead. Leaders put a megabyte into
+/// a message, which holds at most a fifth of this number.
 pub const ENTRIES_MAX: u64 = 1 << 20;
 
 /// Fields of a raftpb.Message.
@@ -33,7 +33,7 @@ const RESPONSES: u32 = 14;
 /// Bytes of a length.
 const LENGTH_BYTES: usize = 8;
 
-/// A stream that cannot be read on.
+/// An error after which the stream cannot be decoded any further.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// A message above the limit of its stream.
@@ -42,10 +42,10 @@ pub enum DecodeError {
     /// More entries than [`ENTRIES_MAX`].
     #[error("more than {ENTRIES_MAX} entries in one message")]
     TooManyEntries,
-    /// A message inside a message; that is for a member's own log only.
+    /// A message with nested messages. Raft uses those only locally, for its storage.
     #[error("a message that no member sends to another")]
     Local,
-    /// An append whose indexes end.
+    /// An append whose entry indexes would overflow.
     #[error("an append beyond the last index there is")]
     Index,
     /// The first byte of a msgapp frame.
@@ -74,7 +74,7 @@ impl StreamType {
         }
     }
 
-    /// How the log calls it.
+    /// The name of the stream in log lines.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::MsgApp => "stream MsgApp v2",
@@ -83,12 +83,12 @@ impl StreamType {
     }
 }
 
-/// What says that a connection lives: a heartbeat from nobody to nobody.
+/// The keepalive message of a stream: a heartbeat whose sender and receiver are 0.
 pub(crate) fn link_heartbeat() -> Message {
     Message { r#type: Some(MessageType::MsgHeartbeat as i32), ..Message::default() }
 }
 
-/// Whether a message is that.
+/// Whether `message` is a link heartbeat.
 pub(crate) fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type == Some(MessageType::MsgHeartbeat as i32)
         && message.from.unwrap_or_default() == 0
@@ -134,7 +134,7 @@ impl Decoder {
         }
     }
 
-    /// Takes bytes in.
+    /// Appends received bytes to the buffer.
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
         match self {
             Self::MsgApp(decoder) => decoder.extend(bytes),
@@ -142,10 +142,10 @@ impl Decoder {
         }
     }
 
-    /// The next message that is there as a whole.
+    /// Returns the next complete message, if there is one.
     ///
     /// # Errors
-    /// The connection is of no more use.
+    /// The stream is invalid, and the connection must be closed.
     pub(crate) fn decode(&mut self) -> Result<Option<Message>, DecodeError> {
         match self {
             Self::MsgApp(decoder) => decoder.decode(),
@@ -154,12 +154,12 @@ impl Decoder {
     }
 }
 
-/// Messages with their lengths before them.
+/// Decodes length-prefixed messages.
 #[derive(Debug)]
 pub(crate) struct MessageDecoder {
     pending: Pending,
     limit: u64,
-    /// Of the message that has begun.
+    /// The length of the partly received message.
     length: Option<usize>,
 }
 
@@ -184,13 +184,13 @@ impl MessageDecoder {
         parse_message(bytes).map(Some)
     }
 
-    /// What came behind the messages.
+    /// The buffered bytes after the last decoded message.
     pub(crate) fn rest(self) -> Bytes {
         self.pending.0.freeze()
     }
 }
 
-/// Bytes that have come and belong to nothing whole yet.
+/// Received bytes that are not decoded yet.
 #[derive(Debug, Default)]
 struct Pending(BytesMut);
 
@@ -217,7 +217,7 @@ impl Pending {
     }
 }
 
-/// A message with its length before it.
+/// Writes a length-prefixed message.
 pub(crate) fn put_message(message: &Message, out: &mut BytesMut) {
     put_sized(message, out);
 }
@@ -229,7 +229,7 @@ fn put_sized(message: &impl prost::Message, out: &mut BytesMut) {
     message.encode(out).expect("a BytesMut grows as it must");
 }
 
-/// A message that came from outside.
+/// Decodes an untrusted message.
 ///
 /// # Errors
 /// Not protobuf, too many entries, or a message inside it.
@@ -238,7 +238,7 @@ pub(crate) fn parse_message(bytes: Bytes) -> Result<Message, DecodeError> {
     Ok(Message::decode(bytes)?)
 }
 
-/// Looks over the outermost fields before memory is taken for them.
+/// Validates the top-level fields before decoding allocates memory for them.
 fn check_fields(mut bytes: &[u8]) -> Result<(), DecodeError> {
     let mut entries = 0;
     while !bytes.is_empty() {

@@ -24,13 +24,13 @@ struct Position {
 }
 
 impl Position {
-    /// Behind a message that was sent as a whole.
+    /// The position after a message that was sent in full.
     fn after(message: &Message) -> Self {
         let index = message.entries.last().map_or(message.index, |entry| entry.index);
         Self { term: message.term.unwrap_or_default(), index: index.unwrap_or_default() }
     }
 
-    /// Whether a message goes on here, and its indexes do not end.
+    /// Whether `message` continues at this position without overflowing the index.
     fn continues(self, message: &Message) -> bool {
         let log_term = message.log_term.unwrap_or_default();
         self.index.checked_add(message.entries.len() as u64).is_some()
@@ -89,11 +89,11 @@ enum State {
 /// Entries of an append that is not whole yet.
 #[derive(Debug)]
 struct Entries {
-    /// Still to come.
+    /// The number of entries that are not read yet.
     left: u64,
-    /// Bytes that they may still have.
+    /// The size limit for the remaining entries.
     bytes_left: u64,
-    /// Of the entry that has begun.
+    /// The length of the partly received entry.
     length: Option<usize>,
     read: Vec<Entry>,
 }

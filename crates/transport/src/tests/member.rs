@@ -173,7 +173,7 @@ impl Member {
         self.transport.add_peer(other.id, &[other.url()]).unwrap();
     }
 
-    /// The first event for which there is an answer; others are passed over.
+    /// The first event for which there is a response; others are passed over.
     pub(crate) async fn wait<T>(&mut self, mut pick: impl FnMut(Event) -> Option<T>) -> T {
         let picked = async {
             loop {
@@ -293,7 +293,7 @@ pub(crate) fn snapshot(from: u64, to: u64, index: u64) -> Message {
     }
 }
 
-/// Sends a request as it stands; the whole answer.
+/// Sends a request as it stands; the whole response.
 pub(crate) async fn raw(address: SocketAddr, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request).await.unwrap();

@@ -189,7 +189,7 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
         let answer = dialer.ask_again(&url, request, Duration::from_secs(10)).await;
         answer.unwrap().into_body()
     };
-    // Two answers on each connection, which the answer names; then it ends.
+    // Two responses on each connection, which the response names; then it ends.
     let serve = async {
         for connection in 0.. {
             let (socket, _) = listener.accept().await.unwrap();

@@ -297,7 +297,7 @@ async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
     assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0);
 }
 
-/// What a member's raft is told first when a message gets this answer. `head` is the status and the headers.
+/// What a member's raft is told first when a message gets this response. `head` is the status and the headers.
 async fn result_of_answer(head: &str) -> Event {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

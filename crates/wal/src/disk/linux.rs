@@ -11,12 +11,12 @@ use rustix::io::Errno as Failed;
 
 use super::portable;
 
-/// Reserves space for so many bytes, and leaves the length as it is.
+/// Preallocates `bytes` without changing the file's length.
 pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes) {
         Ok(()) => Ok(()),
-        // As etcd does: a file system that cannot reserve, or one that is interrupted every
-        // time, gives a file of the right length and its space later.
+        // As in etcd, this is not an error. The file still gets its length, and its blocks are allocated when they are
+        // written.
         Err(Failed::OPNOTSUPP | Failed::INTR | Failed::NOSYS) => portable::reserve(file, bytes),
         Err(errno) => Err(errno.into()),
     }

@@ -54,7 +54,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn create_new_dir(&self, dir: &Path) -> io::Result<()>;
     /// Removes a directory and all in it; one that does not exist is fine.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Bytes that are free for files in a directory. A disk that does not know has space.
+    /// Free bytes on the file system of a directory, or `u64::MAX` if that is unknown.
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
     }
@@ -66,10 +66,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
 pub trait DiskFile: Send + Sync + 'static {
     /// Reads into `buf` from `offset`; less than `buf.len()` bytes only at the end of the file.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
-    /// Writes all of `bytes` at `offset`, as one call to the system where it takes it so.
+    /// Writes all of `bytes` at `offset`, in one system call if possible.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes the contents and the length durable. After an error nothing is known about what was
-    /// written since the last success, and asking again proves nothing.
+    /// Makes the contents and the length durable. After an error, the state of all writes since the last successful
+    /// sync is unknown, even if a retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
     /// Cuts the file, or extends it by zeros without reserving space.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
@@ -78,16 +78,16 @@ pub trait DiskFile: Send + Sync + 'static {
     fn allocate(&self, len: u64, reserved: u64) -> io::Result<()>;
     /// Length in bytes.
     fn size(&self) -> io::Result<u64>;
-    /// First offset from `offset` on that may hold anything but zeros, or one behind the end. A file
-    /// that does not know its holes answers `offset`.
+    /// The first offset at or after `offset` that is not in a hole, or the file's length if there is none. An
+    /// implementation that cannot detect holes returns `offset`.
     fn next_data(&self, offset: u64) -> io::Result<u64>;
-    /// Takes the file's exclusive lock, of one that is open to read only a shared one; `false` if somebody else
-    /// holds one that does not go with it.
+    /// Tries to lock the file: exclusively, or shared if the file is open read-only. Returns `false` if a conflicting
+    /// lock is held.
     fn try_lock(&self) -> io::Result<bool>;
     /// Takes the file's exclusive lock, waiting as long as it takes.
     fn lock(&self) -> io::Result<()>;
-    /// As [`Self::try_lock`], with the lock that etcd has on a segment of its log. On the operating system it is
-    /// another one than on its database.
+    /// Like [`Self::try_lock`], with the kind of lock that etcd takes on a WAL segment. On Linux, that differs from the
+    /// lock on its database.
     fn try_lock_segment(&self) -> io::Result<bool> {
         self.try_lock()
     }

@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 /// The unit in which the system counts the space of a file.
 const BLOCK_BYTES: u64 = 512;
 
-/// Reserves space for so many bytes if the system can, and leaves the length as it is. On macOS, rustix's `fallocate`
-/// sets the length, and so would cut off records.
+/// Preallocates `bytes` if the system can, without changing the file's length. On macOS, rustix's `fallocate` sets the
+/// length, and so would truncate records.
 pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     match bytes.saturating_sub(file.metadata()?.blocks() * BLOCK_BYTES) {
         0 => Ok(()),
@@ -41,7 +41,7 @@ fn add_space(_: &File, _: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes no part of the file for a hole. So the caller reads all of it, and misses no record.
+/// Reports no holes, so the caller reads the whole file and misses no record.
 pub(super) fn next_data(_: &File, offset: u64) -> io::Result<u64> {
     Ok(offset)
 }

@@ -131,7 +131,7 @@ impl DiskFile for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // On macOS, the standard library syncs files and folders with `F_FULLFSYNC`, which also empties the disk's cache.
+        // On macOS, the standard library syncs files and directories with `F_FULLFSYNC`, which also empties the disk's cache.
         self.file.sync_data()
     }
 

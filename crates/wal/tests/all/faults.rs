@@ -107,7 +107,7 @@ impl Disk for Faulty {
     }
 }
 
-/// A folder for a log.
+/// A directory for a log.
 struct LogFolder {
     disk: Faulty,
     options: Options,

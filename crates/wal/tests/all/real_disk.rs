@@ -132,7 +132,7 @@ fn segments_come_and_go_on_threads_beside_as_they_do_without() {
     assert_eq!(names(&dir), ["0000000000000002-0000000000000021.wal"]);
     let (wal, contents) = Wal::open(RealDisk, &dir, &mark(35), &options).unwrap();
     assert_eq!(contents.entries.len(), 5);
-    // Dropping the log also releases its folder.
+    // Dropping the log also releases its directory.
     drop(wal);
     temp.close().unwrap();
 }

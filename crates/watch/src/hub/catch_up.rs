@@ -41,7 +41,7 @@ pub struct Budget {
     pub watchers: usize,
     /// Number of records that are read.
     pub records: usize,
-    /// Bytes of the records that have a watcher. As many are allowed for events with previous values.
+    /// Bytes of the records that match a watcher. The same limit applies separately to events with previous values.
     pub bytes: usize,
     /// Bytes for all streams together. Each stream gets an equal part, but at least `SHARE_MIN`. This limits how long
     /// the threads of the streams are busy with one round.
@@ -65,10 +65,10 @@ pub struct Round {
     pub wakes: Wakes,
 }
 
-/// Least bytes for a stream in a round, for any number of streams. With less, the answers would be mostly headers.
+/// Least bytes for a stream in a round, for any number of streams. With less, the responses would be mostly headers.
 const SHARE_MIN: usize = 4 << 10;
 
-/// Most revisions in one answer of the catch-up, as in etcd.
+/// Most revisions in one response of the catch-up, as in etcd.
 const REVISIONS_PER_ANSWER: usize = 1000;
 
 /// Most records that are kept of the changes during a round.
@@ -257,7 +257,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Queues the answers of a watcher, even if its stream has become full during the round. Otherwise, synced watchers
+    /// Queues the responses of a watcher, even if its stream has become full during the round. Otherwise, synced watchers
     /// of the same stream could keep this one from ever getting events.
     fn deliver(&mut self, served: &mut RoundWatcher, revision: i64, wakes: &mut Wakes) {
         let watcher = self.watchers.get_mut(served.id).expect("a reading watcher exists");
@@ -416,7 +416,7 @@ impl RoundWatcher {
         self.stopped.unwrap_or(until).max(self.cursor.next)
     }
 
-    /// Makes answers from the events of this watcher, as long as its stream has capacity for them. Only now their sizes are
+    /// Makes responses from the events of this watcher, as long as its stream has capacity for them. Only now their sizes are
     /// known, because a previous value can be much larger than the change.
     fn make_answers(
         &mut self,

@@ -132,12 +132,13 @@ impl Hub {
         self.open(Outbox::new(limits, None))
     }
 
-    /// Limits the memory for the large answers of [`Self::open_stream_with_shelf`]. Only the first call has an effect.
+    /// Limits the memory for the large responses of [`Self::open_stream_with_shelf`]. Only the first call has an effect.
     pub fn add_shelf(&self, limits: ShelfLimits, overflow: impl Overflow + 'static) {
         self.shared.shelf.get_or_init(|| Arc::new(Shelf::new(limits, Box::new(overflow))));
     }
 
-    /// As [`Self::open_stream`], for a client that may not read. Its answers come from [`Stream::poll_with_shelf`].
+    /// Like [`Self::open_stream`], for a client that might stop reading. Its responses come from
+    /// [`Stream::poll_with_shelf`].
     pub fn open_stream_with_shelf(&self, limits: Limits) -> Stream {
         self.open(Outbox::new(limits, self.shared.shelf.get().cloned()))
     }
@@ -411,7 +412,7 @@ impl Inner {
         self.cancel(watcher.stream, watcher.watch_id, reason, wakes);
     }
 
-    /// Removes a watcher of a stream, and queues the answer. Returns false if there is no such watcher.
+    /// Removes a watcher of a stream, and queues the response. Returns false if there is no such watcher.
     fn cancel(&mut self, stream: Id, watch_id: i64, reason: &str, wakes: &mut Wakes) -> bool {
         let stream = self.streams.get_mut(stream).expect("an open stream is in the hub");
         let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };

@@ -21,7 +21,7 @@ use crate::watcher::{Cursor, State, Wants, Watcher};
 /// A stream of watches. Dropping it ends all of them.
 ///
 /// One side of a connection passes the requests ([`Stream::create`], [`Stream::cancel`], [`Stream::progress`]), and the
-/// other side gets the answers ([`Stream::poll_replies`]). Both can have the stream in an `Arc`.
+/// other side gets the responses ([`Stream::poll_replies`]). Both can have the stream in an `Arc`.
 #[derive(Debug)]
 pub struct Stream {
     hub: Hub,
@@ -40,7 +40,7 @@ pub struct Backlog {
     pub pending_events: usize,
 }
 
-/// The watch id of answers that are not about one watcher.
+/// The watch id of responses that are not about one watcher.
 const NO_WATCH_ID: i64 = -1;
 
 /// Why a watch was not created. `Display` is the reason that the client gets.
@@ -82,7 +82,7 @@ impl Stream {
         backlog
     }
 
-    /// Creates a watcher, and queues the answer, even if the request is refused. Returns the watch id.
+    /// Creates a watcher, and queues the response, even if the request is refused. Returns the watch id.
     ///
     /// An empty key means the key `\0`. A range end of one zero byte means that there is no end.
     ///
@@ -110,7 +110,7 @@ impl Stream {
     /// cannot come between the check and the creation.
     ///
     /// # Errors
-    /// The error of `authorize`. No answer is queued then.
+    /// The error of `authorize`. No response is queued then.
     pub fn create_for<E>(
         &self,
         user: &str,
@@ -137,14 +137,14 @@ impl Stream {
         Ok(result)
     }
 
-    /// Queues the answer for a watcher that the caller refuses, for example for lack of permission.
+    /// Queues the response for a watcher that the caller refuses, for example for lack of permission.
     pub fn refuse(&self, reason: &str) {
         let mut wakes = Wakes::default();
         self.push_refusal(&self.hub.lock(), reason, &mut wakes);
         wakes.wake_all();
     }
 
-    /// Cancels a watcher and queues the answer. If there is no watcher with this id, returns false and queues nothing.
+    /// Cancels a watcher and queues the response. If there is no watcher with this id, returns false and queues nothing.
     pub fn cancel(&self, watch_id: i64) -> bool {
         let mut wakes = Wakes::default();
         let existed = self.hub.lock().cancel(self.id, watch_id, "", &mut wakes);
@@ -152,7 +152,7 @@ impl Stream {
         existed
     }
 
-    /// Answers a progress request with one answer for the whole stream. There is none if the stream is full or has no
+    /// Answers a progress request with one response for the whole stream. There is none if the stream is full or has no
     /// watchers, or if a watcher is not synced or waits for a later revision.
     pub fn progress(&self) {
         let mut wakes = Wakes::default();
@@ -169,7 +169,7 @@ impl Stream {
         wakes.wake_all();
     }
 
-    /// Called after each progress interval. Queues a progress answer for each synced watcher that asked for it and got
+    /// Called after each progress interval. Queues a progress response for each synced watcher that asked for it and got
     /// no event since the last call. Does nothing if the stream is full.
     pub fn progress_tick(&self) {
         let mut wakes = Wakes::default();
@@ -190,14 +190,14 @@ impl Stream {
         wakes.wake_all();
     }
 
-    /// Takes out waiting answers up to about `max_bytes`, and at least one, and adds them to `out`. Their headers are
+    /// Takes out waiting responses up to about `max_bytes`, and at least one, and adds them to `out`. Their headers are
     /// copies of `header` with the right revision.
     ///
     /// Ready(false) means that the hub is closed and nothing is left. Pending means that nothing waits. Then the task
-    /// of `cx` is woken when there is an answer. Only the last task that asked is woken.
+    /// of `cx` is woken when there is a response. Only the last task that asked is woken.
     ///
     /// # Panics
-    /// If the stream has an answer on the shelf.
+    /// If the stream has a response in the spill buffer.
     pub fn poll_replies(
         &self,
         cx: &Context<'_>,
@@ -211,7 +211,8 @@ impl Stream {
         polled
     }
 
-    /// As [`Self::poll_replies`], for [`Hub::open_stream_with_shelf`]. A reply in `last` comes after those in `out`.
+    /// Like [`Self::poll_replies`], for [`Hub::open_stream_with_shelf`]. A response in `last` comes after those in
+    /// `out`.
     pub fn poll_with_shelf(
         &self,
         cx: &Context<'_>,
@@ -230,7 +231,7 @@ impl Stream {
         })
     }
 
-    /// Ready if there is capacity for the answers to the client's next request. Otherwise the task of `cx` is woken when
+    /// Ready if there is capacity for the responses to the client's next request. Otherwise the task of `cx` is woken when
     /// half of the outbox is free. Only the last task that asked is woken.
     pub fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         self.outbox.poll_capacity(cx)

@@ -8,7 +8,7 @@ fn forbid_secret(server: &Server) {
     server.hub.review(|_, _, _| Access::Guarded(Guard(Box::new(refusal)))).wake_all();
 }
 
-/// The number of events and the reason for the cancellation in each waiting answer.
+/// The number of events and the reason for the cancellation in each waiting response.
 fn answers(stream: &Stream) -> Vec<(usize, String)> {
     drain(stream).into_iter().map(|answer| (answer.events.len(), answer.cancel_reason)).collect()
 }

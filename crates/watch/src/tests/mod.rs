@@ -93,7 +93,7 @@ impl Server {
 const HEADER: ResponseHeader =
     ResponseHeader { cluster_id: 7, member_id: 8, revision: 0, raft_term: 3 };
 
-/// Takes all answers of a stream, and decodes them as its client does.
+/// Takes all responses of a stream, and decodes them as its client does.
 fn drain(stream: &Stream) -> Vec<WatchResponse> {
     let mut replies = Vec::new();
     let cx = Context::from_waker(Waker::noop());

@@ -1,9 +1,9 @@
 //! Random interleavings against a model that knows the full history.
 //!
 //! Each seed runs one hub with transactions, compactions, creations, cancellations, progress requests, clients that
-//! read a part of their answers, and catch-up rounds with small limits. Other steps can also happen in the middle of a
-//! round. Each answer is checked when its client reads it: events are exactly the next matching ones, in whole
-//! revisions, and come once; a progress answer comes after all events up to its revision. In the end each client has
+//! read a part of their responses, and catch-up rounds with small limits. Other steps can also happen in the middle of a
+//! round. Each response is checked when its client reads it: events are exactly the next matching ones, in whole
+//! revisions, and come once; a progress response comes after all events up to its revision. In the end each client has
 //! all its events. If the test fails, it prints the seed, and `run(seed)` repeats the run.
 
 use std::collections::BTreeMap;
@@ -148,9 +148,9 @@ struct Watched {
     begin: i64,
     /// The last revision whose events it has got.
     seen: i64,
-    /// Revision of its last answer.
+    /// Revision of its last response.
     header: i64,
-    /// Fragments of an answer whose end is still to come.
+    /// Fragments of a response whose end is still to come.
     partial: Vec<Event>,
     compacted: bool,
 }
@@ -283,7 +283,7 @@ impl World {
         }
     }
 
-    /// Reads some answers and checks them; returns how many.
+    /// Reads some responses and checks them; returns how many.
     fn drain(&mut self, client: usize, max_bytes: usize) -> usize {
         let cx = Context::from_waker(Waker::noop());
         let mut replies = Vec::new();
@@ -307,7 +307,7 @@ impl World {
         replies.len()
     }
 
-    /// Checks that all clients have all their events, and get a progress answer.
+    /// Checks that all clients have all their events, and get a progress response.
     fn check_end(&mut self) {
         let changes = self.apply.past.changes();
         let current = self.apply.past.current();

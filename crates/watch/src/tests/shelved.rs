@@ -1,4 +1,4 @@
-//! Large answers that wait for their clients.
+//! Large responses that wait for their clients.
 
 use std::io;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::{Overflow, Overflowed, ShelfLimits};
 const VALUE_BYTES: usize = 20_000;
 const LIMITS: Limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 50_000, group: 0 };
 
-/// Has space for so many more answers.
+/// Has space for so many more responses.
 #[derive(Debug)]
 struct Disk(Arc<AtomicUsize>);
 

@@ -53,7 +53,7 @@ const KEYS_ONLY: &[Target] = &[target("server CPU per op", RatioAtMost(0.2))];
 const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
-/// Bytes of an answer for each of its keys: key, value, and the numbers and tags around them.
+/// Bytes of a response for each of its keys: key, value, and the numbers and tags around them.
 const ANSWER_BYTES_A_KEY: f64 = 306.0;
 /// A walk reads about so many pages, evenly spread, since etcd takes long for each.
 const PAGES_OF_A_WALK: u64 = 100;

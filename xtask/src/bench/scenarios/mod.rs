@@ -2,7 +2,7 @@
 //! of the other server or of the table.
 //!
 //! ```text
-//! group: what its scenarios find in the store, loaded once; a file of this folder each
+//! group: what its scenarios find in the store, loaded once; a file of this directory each
 //!   │
 //!   └─ scenario: a function and its targets, run in this order; the next finds what it leaves
 //! ```

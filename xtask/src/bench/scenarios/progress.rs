@@ -1,5 +1,5 @@
 //! Requests for progress beside writes. The apiserver makes them while a read waits until its cache is up to date, so
-//! their answers delay its reads.
+//! their responses delay its reads.
 
 use super::super::target::Want::RatioAtMost;
 use super::{Run, Scenario, target};

@@ -34,7 +34,7 @@ use redirect::{Client, Redirects};
 /// Answers up to this size are compressed on the network thread.
 const GZIP_INLINE_BYTES: usize = 64 << 10;
 
-/// The future of an answer. It is boxed with its own size. Otherwise each call would have a future as large as that of
+/// The future of a response. It is boxed with its own size. Otherwise each call would have a future as large as that of
 /// the largest method, and it would be moved several times.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
@@ -78,9 +78,9 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// The same call, as one of the user with these credentials.
+    /// Attributes the call to the user with these credentials, for fair queueing.
     pub(super) fn of(mut self, credentials: &Credentials) -> Self {
-        // These streams take no turns.
+        // These streams need no permits.
         if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
             && self.shared.member.auth.is_enabled()
         {
@@ -148,14 +148,14 @@ impl Call {
         let result = self.timed(request, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
-            // It was compressed within its share of the memory.
+            // It was compressed within its permit of the memory.
             (message, Encoding::Gzip) if message.is_large() => Ok(message),
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
             (message, Encoding::Gzip) => Box::pin(self.compress(message)).await,
         }
     }
 
-    /// An answer counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
+    /// A response counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
         let _unsent = self.shared.memory.unsent.share_now(self.origin.caller, message.len());
         on_read_pool(self.origin.caller, move || message.gzip()).await
@@ -193,7 +193,7 @@ impl Call {
         within.map(|result| result.unwrap_or_else(|_| Err(grpc::deadline_exceeded())))
     }
 
-    /// Reads the only message of a call with a streaming answer.
+    /// Reads the only message of a call with a streaming response.
     pub(super) async fn only_message<M: Message + Default>(
         &self,
         request: Request<GrpcRequestBody>,
@@ -247,7 +247,7 @@ impl Call {
                     Framed::Whole(bytes) => {
                         self.shared.memory.count_unsent(self.origin.caller, bytes).into()
                     }
-                    // It has a share already.
+                    // It has a permit already.
                     large @ Framed::Large(_) => large,
                 };
                 grpc::unary(message, self.encoding, self.deadline)

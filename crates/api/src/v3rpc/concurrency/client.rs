@@ -48,7 +48,7 @@ impl Client {
         Self { member, held_keys, credentials, writes, origin }
     }
 
-    /// Proposes a request in turn. Returns its answer and its revision.
+    /// Proposes a request in turn. Returns its response and its revision.
     pub(super) async fn propose(&self, field: Field, body: &[u8]) -> Result<(Answer, i64), Error> {
         let outcome = self.writes.propose(self.origin, &*self.credentials, field, body, 0).await?;
         Ok((outcome.result?, outcome.revision))
@@ -119,7 +119,7 @@ pub(super) fn deletion(key: &Bytes, created: i64) -> pb::TxnRequest {
     }
 }
 
-/// Proposes a transaction as for a client. Returns its answer and its revision.
+/// Proposes a transaction as for a client. Returns its response and its revision.
 pub(super) async fn transact(
     client: &Client,
     txn: &pb::TxnRequest,
@@ -159,7 +159,7 @@ pub(super) async fn look_locally(
     .await
 }
 
-/// The first key of a range's answer.
+/// The first key of a range's response.
 pub(super) fn first_of(reply: &OpReply) -> Result<Option<KeyValue>, Status> {
     let OpReply::Range(range) = reply else { return Err(mismatch()) };
     let first = range.kvs.first().map(|kv| KeyValue::decode(kv.clone()));

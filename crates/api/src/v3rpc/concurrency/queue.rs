@@ -74,7 +74,7 @@ impl QueuedKey {
         };
         let (sender, receiver) = oneshot::channel();
         let client = client.clone();
-        // This runs in a task of its own. So if the client leaves before the answer is known, the key is still deleted.
+        // This runs in a task of its own. So if the client leaves before the response is known, the key is still deleted.
         spans::spawn_local(async move {
             let queued = claim.enqueue(lease, value, || sender.is_closed()).await;
             let _ = sender.send(queued);
@@ -162,7 +162,7 @@ impl Claim {
             let created = found.as_ref().map_or(taken, |kv| kv.create_revision);
             let is_queued = match found {
                 None => true,
-                // A call that its client has given up must not take the key from the repeated one.
+                // A cancelled call must not take the key over from the client's retry.
                 Some(_) if is_cancelled() => false,
                 Some(kv) if value.as_ref().is_some_and(|value| *value != kv.value) => {
                     self.put_again(created, put.clone()).await?

@@ -112,7 +112,7 @@ impl Ending {
         self.code = code;
     }
 
-    /// Makes the streaming answer of the call. The end of the stream is the end of the call.
+    /// Makes the streaming response of the call. The end of the stream is the end of the call.
     pub(super) fn stream(
         self,
         source: impl ChunkSource + 'static,

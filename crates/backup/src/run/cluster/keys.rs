@@ -13,9 +13,9 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-/// Keys in one answer. etcd limits an answer only by its number of keys, and a value can have more than a megabyte.
+/// Keys in one response. etcd limits a response only by its number of keys, and a value can have more than a megabyte.
 const PAGE_KEYS: i64 = 100;
-/// etcd's answer if the lease still exists.
+/// etcd's response if the lease still exists.
 const LEASE_EXISTS: &str = "etcdserver: lease already exists";
 
 /// Some keys of the cluster in their order.

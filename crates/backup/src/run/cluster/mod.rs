@@ -23,9 +23,9 @@ mod sample;
 pub(crate) use keys::Changed;
 use pb::watch_request::RequestUnion;
 
-/// etcd's answer for a revision before the last compaction.
+/// etcd's response for a revision before the last compaction.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-/// etcd's answer for a revision that it has not reached.
+/// etcd's response for a revision that it has not reached.
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 /// A key for reads that ask only whether a revision can be read.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
@@ -38,7 +38,7 @@ pub async fn cluster_id(access: &Access) -> Result<u64, ClusterError> {
     Cluster::new(access)?.id().await
 }
 
-/// The reason why a cluster gives no answer.
+/// The reason why a cluster gives no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClusterError {
     #[error(transparent)]
@@ -87,7 +87,7 @@ pub(crate) struct Observation {
     pub(crate) revision: i64,
     pub(super) raft_term: u64,
     pub(crate) auth: Auth,
-    /// When the answer arrived.
+    /// When the response arrived.
     pub(super) time: Millis,
 }
 
@@ -132,7 +132,7 @@ impl Cluster {
         Ok((Session { channel }, status.into()))
     }
 
-    /// Without a user, no new login can help.
+    /// Makes an authentication error permanent if no user is configured, because a new login cannot help then.
     pub(super) fn without_user(&self, error: ClusterError) -> ClusterError {
         match error {
             ClusterError::LoggedOut(reason) if self.client.user_name().is_none() => {
@@ -143,7 +143,7 @@ impl Cluster {
     }
 
     /// Another connection to the same endpoint, for a watch. While nobody reads such a stream, it can fill the window of
-    /// its connection, which the answers of other requests need too. It may lead to another member.
+    /// its connection, which the responses of other requests need too. It may lead to another member.
     pub(super) async fn for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
         Ok(Session {
             channel: self.client.dial_as(&session.channel, &session.channel.endpoint).await?,
@@ -192,7 +192,7 @@ impl Session {
         Ok(self.probe(0, false).await?.unwrap_or_default())
     }
 
-    /// Needs one read, unless the cluster was compacted after the revision `floor`. No answer has the new floor, so this
+    /// Needs one read, unless the cluster was compacted after the revision `floor`. No response has the new floor, so this
     /// then looks for it with small reads.
     pub(super) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
         if let Some(revision) = self.probe(floor, false).await? {
@@ -341,10 +341,10 @@ pub(super) struct Watch {
     first: i64,
 }
 
-/// An answer of a watch. Without events, it reports that the watch has sent all changes up to `revision`.
+/// A response of a watch. Without events, it reports that the watch has sent all changes up to `revision`.
 pub(super) struct Answer {
     pub(super) events: Vec<Event>,
-    /// The last change before the first revision of the watch, if this answer had it.
+    /// The last change before the first revision of the watch, if this response had it.
     pub(super) earlier: Option<LastChange>,
     /// Whether the last revision has no more events.
     pub(super) is_complete: bool,
@@ -354,12 +354,12 @@ pub(super) struct Answer {
 impl Watch {
     /// Asks whether there are later changes. The member answers when it has sent all of them.
     pub(super) fn ask_for_progress(&self) {
-        // If the last request is still waiting, its answer is enough.
+        // If the last request is still waiting, its response is enough.
         let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
         let _ = self.requests.try_send(request);
     }
 
-    /// The next answer. Cancel safe.
+    /// The next response. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Answer, ClusterError> {
         loop {
             let told = self.answers.message().await?;
@@ -370,7 +370,7 @@ impl Watch {
             if told.canceled {
                 return Err(etched_client::Error::of_canceled_watch(&told.cancel_reason).into());
             }
-            // The first answer says nothing of changes.
+            // The first response says nothing of changes.
             if told.created {
                 continue;
             }

@@ -8,14 +8,14 @@ use tonic::Status;
 use super::{ANY_KEY, COMPACTED, ClusterError, Session};
 use crate::fingerprint::Sample;
 
-/// Keys in one answer without values.
+/// Keys in one response without values.
 const NAMES_MAX: i64 = 10_000;
-/// Keys in one answer with values, and its bytes. etcd cannot limit the bytes, so a larger answer is dropped and asked for in halves.
+/// Keys in one response with values, and its bytes. etcd cannot limit the bytes, so a larger response is dropped and asked for in halves.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
 impl Session {
-    /// The sample at a revision that this member has applied; None if it is compacted.
+    /// The hashes of all keys at a revision that this member has applied; None if it is compacted.
     pub(in crate::run) async fn sample(
         &self,
         revision: i64,
@@ -30,7 +30,7 @@ impl Session {
         let at = pb::RangeRequest { revision, serializable: true, ..Default::default() };
         let (mut sample, mut key) = (Sample::default(), ANY_KEY);
         loop {
-            // etcd counts all keys of a range for each answer. So only these few requests have no end.
+            // etcd counts all keys of a range for each response. So only these few requests have an unbounded range.
             let request = pb::RangeRequest {
                 key,
                 range_end: ANY_KEY,

@@ -1,13 +1,13 @@
-//! Finds out that a leader is of no use although its heartbeats pass, and that another member would do better.
+//! Detects a leader that is unfit although its heartbeats arrive, and finds a better successor.
 //!
 //! ```text
 //! the leader's ticks are late ───────────────────────────┬─> its heartbeats ask for offers
 //! a voter is stuck ──> the leader's large probes vanish ─┘                  │
-//!         Verdict <── offer, in the answer <── a follower's large probes reach a quorum without the leader
+//!         Verdict <── offer, in the response <── a follower's large probes reach a quorum without the leader
 //! ```
-//! Without an offer there is no verdict. So a leader stays if all members have the same trouble, or if the others are
-//! etcd. This module only decides; `stall.rs` acts. Times are counted in rounds. A round is an election timeout, and at
-//! least a second.
+//! A leader transfers its leadership only to a follower that has offered to lead. So it stays if all members have the
+//! same problem, or if its peers run etcd. This module only decides; `stall.rs` acts. Times are counted in rounds. A
+//! round is an election timeout, and at least a second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -18,15 +18,16 @@ use crate::message::Offer;
 mod tests;
 
 const ROUND_MIN: Duration = Duration::from_secs(1);
-/// A leader is starved if its ticks are so late on average, in each of [`JUDGED_ROUNDS`]. One pause counts as one round.
+/// A leader is starved of CPU if its mean tick delay reaches this in each of [`JUDGED_ROUNDS`] rounds. A single long
+/// pause counts as one round.
 const STARVED: Duration = Duration::from_millis(75);
 const JUDGED_ROUNDS: usize = 5;
-/// It asks for offers after so many late rounds.
+/// A leader requests offers after this many late rounds.
 const ASKS_AFTER: usize = 3;
-/// The ticks of its successor must be so many times less late, and at most so late.
+/// A successor's tick delay must be at most the leader's divided by this, and at most [`PUNCTUAL`].
 const BETTER_TIMES: u32 = 10;
 const PUNCTUAL: Duration = Duration::from_millis(20);
-/// Rounds in which a leader must get prompt offers, but no answers to its large probes.
+/// Rounds in which a leader must get prompt offers, but no responses to its large probes.
 const OFFERED_ROUNDS: u32 = 2;
 /// Rounds after which a question, an offer or a passed probe does not count any more.
 const STALE_ROUNDS: u32 = 2;
@@ -36,7 +37,8 @@ const REST_ROUNDS: u32 = 3;
 const YIELD_ROUNDS: u32 = 4;
 /// Rounds in which a member that has given up makes no offer, and does not try again in the same term.
 const NO_RETURN_ROUNDS: u32 = 60;
-/// Rounds for which a successor goes on leading if it has trouble from the start. The cause is then the work of a leader.
+/// Rounds for which a successor keeps leading if it has the problem from the start. The cause is then the leader's
+/// workload, and not the machine.
 const INHERITED_ROUNDS: u32 = 600;
 
 /// Why a leader gives up.
@@ -46,7 +48,7 @@ pub(super) enum Trouble {
     LosesLargePackets,
 }
 
-/// A leader should give up, in favour of this member.
+/// The decision to transfer the leadership to `successor`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Verdict {
     pub(super) trouble: Trouble,
@@ -68,7 +70,7 @@ pub(super) struct Facts {
     pub(super) last: u64,
     /// The other voters that are not known to be down, each with the index that it has acknowledged.
     pub(super) others: Vec<(u64, u64)>,
-    /// So many of the others make a quorum with this member.
+    /// The number of peers that form a quorum together with this member.
     pub(super) needed: usize,
 }
 
@@ -114,7 +116,7 @@ struct Leading {
     followers: BTreeMap<u64, Follower>,
     doubt: Option<Doubt>,
     asks: bool,
-    /// No verdict comes before this time.
+    /// The leadership is not transferred before this time.
     stays_until: Duration,
     /// The last time at which this leader had any trouble.
     troubled: Duration,
@@ -249,7 +251,8 @@ impl Fitness {
         Some(Verdict { trouble: Trouble::Starved, successor })
     }
 
-    /// Probes the links of a leader while it has a reason. Returns whether no quorum has answered for a round.
+    /// Probes the leader's links after a follower was stuck or silent. Returns true if no quorum has responded for a
+    /// round.
     fn check_links(&mut self, leading: &mut Leading, facts: &Facts) -> bool {
         let now = facts.now;
         if leading.doubt.take_if(|doubt| doubt.answered.len() >= facts.needed).is_some() {
@@ -313,7 +316,7 @@ impl Fitness {
         self.question = Some(Question { term, asked, heard: now });
     }
 
-    /// What this follower adds to its answers to the heartbeats of `term`.
+    /// What this follower adds to its responses to the heartbeats of `term`.
     pub(super) fn offer(&self, term: u64) -> Option<Offer> {
         let question = self.question.filter(|last| self.can_lead && last.term == term)?;
         Some(Offer { asked: question.asked, lateness: self.pace.mean_lateness()? })

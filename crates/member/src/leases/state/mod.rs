@@ -1,4 +1,4 @@
-//! The leases, and the renewals that are under way.
+//! The leases, and the renewals that are in flight.
 
 pub(crate) mod renewal_queue;
 

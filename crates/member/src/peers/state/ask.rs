@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::calls::{Calls, Pieces};
 
-/// Most requests of a member that wait for their answers at the same time. Each needs a file descriptor, and clients can
+/// Most requests of a member that wait for their responses at the same time. Each needs a file descriptor, and clients can
 /// cause many of them.
 const WAITING_MAX: usize = 64;
 
@@ -101,7 +101,7 @@ impl PeerClient {
         }
     }
 
-    /// A client that believes only the responses of this member.
+    /// A client that accepts responses only from `recipient`.
     pub(crate) fn for_recipient(&self, recipient: Recipient) -> Self {
         Self { recipient: Some(recipient), ..self.clone() }
     }
@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
 
-    /// Longer than any answer here takes.
+    /// Longer than any response here takes.
     const WAIT: Duration = Duration::from_secs(10);
 
     fn run<T>(work: impl Future<Output = T>) -> T {

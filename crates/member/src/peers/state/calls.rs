@@ -1,4 +1,5 @@
-//! The way of HTTP requests to other members. A server dials them, and the simulation has a network of its own.
+//! The interface for HTTP requests to peers. The server implements it with sockets, and the simulation with its own
+//! network.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The way of raft's messages to the other members. A server uses the transport, and the simulation has a network of its own.
+//! The interface for sending raft messages to peers. The server uses the transport, and the simulation its own network.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! The events that other threads send to the raft thread, and the callers that wait for its answers.
+//! The events that other threads send to the raft thread, and the callers that wait for its responses.
 
 use bytes::Bytes;
 use etched_consensus::ConfChange;

@@ -1,4 +1,4 @@
-//! The way to the raft thread, and what other threads can learn from it.
+//! The handle through which other threads send events to the raft thread and read its status.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
 //! Stops a member whose log lacks entries that it has acknowledged, and keeps it from starting again.
 //!
 //! Such a member could vote for a candidate that lacks acknowledged writes. Only the other members notice the
-//! loss, and only until they restart. So a file in the folder of the log records it for later starts.
+//! loss, and only until they restart. So a file in the directory of the log records it for later starts.
 
 use std::io;
 use std::path::Path;
@@ -50,7 +50,7 @@ impl Loss {
     }
 }
 
-/// Records the loss in the log's folder `dir`, and returns the message with which the member stops.
+/// Records the loss in the log's directory `dir`, and returns the message with which the member stops.
 pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> String {
     if let Err(error) = (Loss { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");

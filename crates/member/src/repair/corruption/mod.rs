@@ -95,7 +95,7 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
             Err(CheckError::Temporary(reason)) => {
                 tracing::warn!(error = reason, "failed to check hash KV");
             }
-            // The member ends, because further answers from this file could be wrong. That loses no acknowledged write:
+            // The member ends, because further responses from this file could be wrong. That loses no acknowledged write:
             // either the log has it, or the damage has destroyed it already.
             Err(CheckError::Unreadable(reason)) => {
                 return shared.raft.inbox.push(Event::unreadable(reason));

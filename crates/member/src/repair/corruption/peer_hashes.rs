@@ -3,7 +3,7 @@
 //! ```text
 //! GET /members/hashkv {"revision":5} ──> {"header":{"revision":9},"hash":1,"compact_revision":3,"hash_revision":5}
 //! ```
-//! One member is asked after the other, at each of its URLs in turn. Each request has the usual timeout. An answer
+//! One member is asked after the other, at each of its URLs in turn. Each request has the usual timeout. A response
 //! about another revision counts as a failure.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) const FUTURE: &str = "mvcc: required revision is a future revision";
 /// What etcd answers to a member of another cluster.
 pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// Why another member gets no hash. The text is that of the answer.
+/// Why another member gets no hash. The text is that of the response.
 #[derive(Debug, thiserror::Error)]
 pub enum NoHash {
     #[error("the member ends")]
@@ -48,7 +48,7 @@ pub enum NoHash {
     Unreadable(Error),
 }
 
-/// The answer with a hash. Fields that are 0 are left out.
+/// The response with a hash. Fields that are 0 are left out.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HashResponse {
@@ -73,7 +73,7 @@ fn is_zero(number: &i64) -> bool {
 }
 
 impl HashResponse {
-    /// An answer with this hash. `current` is the current revision of the store.
+    /// A response with this hash. `current` is the current revision of the store.
     pub fn of(hash: &KvHash, current: i64) -> Self {
         Self {
             header: HashHeader { revision: current },
@@ -201,10 +201,10 @@ fn read(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashErro
 }
 
 /// Computes the hash at `revision` for another member. The work ends when that member stops waiting. The error is the
-/// text of the answer.
+/// text of the response.
 ///
 /// The thread has the normal priority. The other member waits only for the usual timeout, and its next request starts
-/// the work from the beginning. So with a low priority it might never get an answer on a busy machine. A stored hash is
+/// the work from the beginning. So with a low priority it might never get a response on a busy machine. A stored hash is
 /// returned at once.
 pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHash, i64), NoHash> {
     match hash_in_turn(shared, &shared.peers.hash_turns, revision).await {
@@ -213,7 +213,7 @@ pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHas
         Some(Err(Error::Compacted)) => Err(NoHash::Compacted),
         Some(Err(Error::FutureRevision)) => Err(NoHash::Future),
         Some(Err(error)) => {
-            // As in a check of this member, further answers from this file could be wrong.
+            // As in a check of this member, further responses from this file could be wrong.
             shared.raft.inbox.push(Event::unreadable(error.to_string()));
             Err(NoHash::Unreadable(error))
         }
@@ -247,9 +247,8 @@ pub async fn hash_in_turn(
     }
 }
 
-/// Runs `work` on a thread of its own as soon as there is a turn. `work` gets a function that returns whether the
-/// caller still waits. The turn is free again when the thread is done, even if the caller has stopped waiting before.
-/// None if the thread panicked.
+/// Acquires a permit, and runs `work` on its own thread. `work` gets a function that returns whether the caller still
+/// waits. The permit is held until the thread ends, even if the caller has cancelled. None if the thread panicked.
 pub(crate) async fn in_turn<T: Send + 'static>(
     lifecycle: &Lifecycle,
     turns: &Arc<Semaphore>,
@@ -260,7 +259,7 @@ pub(crate) async fn in_turn<T: Send + 'static>(
     let (done, worked) = oneshot::channel();
     let work = move || {
         let made = work(&|| !done.is_closed());
-        // Who has stopped waiting needs no answer.
+        // The receiver may be gone.
         let _ = done.send(made);
         drop(turn);
     };

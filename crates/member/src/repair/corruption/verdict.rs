@@ -11,7 +11,7 @@ use etched_mvcc::KvHash;
 
 use super::peer_hashes::{PeerHash, PeerHashError, PeerResult};
 
-/// This member's hashes: before the others were asked, and after a read index that followed their answers.
+/// This member's hashes: before the others were asked, and after a read index that followed their responses.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalHashes {
     pub(super) id: u64,
@@ -53,7 +53,7 @@ pub(super) fn accused(own: &LocalHashes, results: &[PeerResult]) -> Option<u64> 
     accused
 }
 
-/// Whether an answer proves that a member is corrupt: its revision or compact revision is above the leader's, or its
+/// Whether a response proves that a member is corrupt: its revision or compact revision is above the leader's, or its
 /// hash differs at the same compact revision. The leader has by now applied everything that the member had applied when
 /// it answered.
 fn proves_corruption(own: &LocalHashes, id: u64, hashed: &PeerHash) -> bool {
@@ -136,8 +136,8 @@ pub(super) fn is_inconsistent(own: &LocalHashes, results: &[PeerResult]) -> bool
 pub(super) enum Comparison {
     /// All members have the same hash.
     Consistent,
-    /// So many other members have the same hash, and the rest has no hash of this compaction. All members may have one
-    /// of an older compaction.
+    /// `checked` peers have the same hash, and the rest have no hash of this compaction. All members may still have the
+    /// hash of an older compaction.
     Partial {
         checked: usize,
         /// The rest will never have this hash, because these members have compacted at this revision or a later one.
@@ -147,7 +147,7 @@ pub(super) enum Comparison {
     Corrupt(Vec<u64>),
 }
 
-/// Compares the leader's hash of a compaction with the answers of the other members. `hash` comes from
+/// Compares the leader's hash of a compaction with the responses of the other members. `hash` comes from
 /// [`Reader::compaction_hashes`](etched_mvcc::Reader::compaction_hashes).
 pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Comparison {
     let mut by_hash = BTreeMap::from([(hash.hash, vec![leader])]);

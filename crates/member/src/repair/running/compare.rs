@@ -36,9 +36,9 @@ use crate::state::member::MemberState;
 
 /// The pause before a comparison is tried again.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// A member that is behind waits for so long before it answers, in steps of a tenth.
+/// How long a lagging member waits to catch up before it responds. It checks ten times.
 const BEHIND_WAIT: Duration = Duration::from_millis(200);
-/// A comparison without a result is made so often. If members still differ then, the alarm is raised.
+/// The number of attempts at an inconclusive comparison. If members still differ after them, the alarm is raised.
 const ATTEMPTS: u32 = 8;
 /// A member that does not know these requests is asked again after this time, because it may have been upgraded.
 const UNSUPPORTED_FOR: Duration = Duration::from_secs(30);
@@ -118,7 +118,7 @@ struct Comparison {
     has_joined: bool,
     /// The members that have answered since this start.
     met: watch::Sender<BTreeSet<u64>>,
-    /// Those that have had the same whole store, with the nonce of their process that has last agreed.
+    /// The peers whose whole store has matched ours, each with the nonce of its process at the last match.
     agreed: RefCell<BTreeMap<u64, u64>>,
     stray_leases: RefCell<StrayLeases>,
 }
@@ -155,7 +155,7 @@ impl Comparison {
         unsupported: &mut BTreeMap<u64, Instant>,
     ) -> bool {
         let shared = &self.shared;
-        // Before that, a member of another history may not look like one yet.
+        // Until this member is published, a fork in the history may not be visible yet.
         let is_published = shared.lifecycle.is_published();
         let own = shared.repair.hashes.lock().get(from, to);
         let request = RollingRequest {

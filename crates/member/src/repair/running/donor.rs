@@ -95,7 +95,8 @@ async fn check_sender(
     }
 }
 
-/// A copy of this member would be a second vote for its data. So it gives none while the alarm names it, or all members.
+/// Fails while the alarm CORRUPT names this member or the whole cluster. A copy of its store would be a second vote for
+/// suspect data.
 pub(super) fn check_not_accused(shared: &MemberState) -> Result<(), Refusal> {
     let is_accused = |id| shared.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
     if is_accused(0) || is_accused(shared.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }

@@ -61,8 +61,8 @@ pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
     }
 }
 
-/// Disarms the alarm of this member, of which a member that takes no entries may know nothing. Returns false if the
-/// next survey has to confirm that.
+/// Disarms this member's NOSPACE alarm, which it may not see itself while it accepts no entries. Returns false if the
+/// next survey has to confirm that the alarm is gone.
 async fn withdraw_alarm(shared: &MemberState, survey: &Survey) -> bool {
     if !shared.config.has(Gate::AutoDisarm) {
         return true;

@@ -1,4 +1,5 @@
-//! Keeps the file `peers` of a running member up to date, and stops the member if its peers lead another history.
+//! Keeps the file `peers` of a running member up to date, and stops the member if its peers run a cluster with a forked
+//! history.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,7 +52,7 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
             continue;
         }
         writing = None;
-        // A learner that replays the log passes through members of the past.
+        // A learner that replays the log passes through old configurations that do not include it.
         let is_member = shared.cluster().members.contains_key(&shared.member_id);
         let was_always_alone = saved.is_none()
             && shared.config.initial_cluster.len() < 2
@@ -86,7 +87,7 @@ fn peers_of(shared: &MemberState) -> Peers {
     }
 }
 
-/// Asks the other members for their histories while this one gets nowhere with them.
+/// Compares histories with the peers while this member has no leader or is not published.
 async fn watch_histories(shared: &MemberState) {
     let (config, mut reported) = (&shared.config, Vec::new());
     while config.has(Gate::SelfRepair) {
@@ -103,7 +104,8 @@ async fn watch_histories(shared: &MemberState) {
             continue;
         }
         let (before, survey) = (shared.history(), ask(shared, &others).await);
-        // An answer is of some moment in between, and a restored member can get its first entry at any moment.
+        // Checks the history from both before and after the survey, because a restored member can get its first entry
+        // at any moment.
         let (own, history) = (shared.as_caller(), shared.history());
         let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
         let is_led =

@@ -20,8 +20,8 @@ use crate::repair::state::survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// So many bytes may wait for the flusher with 128 MiB of free space. With less, etcd soon exits. Members with equal
-/// volumes should be this near to each other when the first one is full.
+/// The flusher's capacity at 128 MiB of free disk space. With less space, etcd soon exits. When one member is full,
+/// peers with volumes of the same size are expected to be below this.
 const LITTLE_FITTING_BYTES: usize = 16 << 20;
 
 /// The body of a successful response.

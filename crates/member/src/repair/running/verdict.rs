@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Vote {
     pub(super) member_id: u64,
     pub(super) hash: u32,
-    /// Whether both processes have had the same whole store since they started, or this one has only data of the others.
+    /// Whether the whole stores of both processes have matched since they started, or the local process got all its
+    /// data from its peers.
     pub(super) has_agreed: bool,
 }
 

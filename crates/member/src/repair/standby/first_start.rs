@@ -1,4 +1,4 @@
-//! Decides what a member without data does, from the answers of the others.
+//! Decides what a member without data does, from the responses of the others.
 //!
 //! | the others | with the gate `AutoJoin` |
 //! | --- | --- |
@@ -7,7 +7,7 @@
 //! | list it, and it has never served | it takes that id, as in etcd: without a quorum or a token |
 //! | run another cluster | it asks for a new id |
 //!
-//! Any one of the others may be the only one that knows. So all must answer, or a quorum must confirm an answer, unless
+//! Any one of the others may be the only one that knows. So all must answer, or a quorum must confirm a response, unless
 //! the operator has said `--initial-cluster-state existing`.
 
 use etched_cluster::initial::ClusterState;

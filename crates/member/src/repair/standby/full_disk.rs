@@ -10,7 +10,7 @@ use crate::repair::state::damage::FullDisk;
 use crate::repair::state::survey::Survey;
 use crate::state::clock;
 
-/// The member starts when a volume has gained so much free space.
+/// The member starts when a volume has gained this much free space.
 const GAINED_BYTES: u64 = 8 << 20;
 /// It also starts after this time. The volume does not show a raised quota, and the cluster may have less data by now.
 const RETRY: Duration = Duration::from_mins(5);

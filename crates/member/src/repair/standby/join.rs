@@ -13,7 +13,8 @@ use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
 use crate::state::gate::Gate;
 
-/// Before it forms a cluster, a member listens for so many election timeouts. Members that know it call in that time.
+/// Before it forms a cluster, a member listens for this many election timeouts. Peers that already know it connect
+/// within that time.
 const LISTEN_TIMEOUTS: u32 = 2;
 
 /// `damage` is None if the member has no data.

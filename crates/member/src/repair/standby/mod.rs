@@ -6,7 +6,7 @@
 //!                      │     └─ sound data ───────> sound: is it of the cluster that runs? ─┘     │
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
 //! ```
-//! Each round decides from the files and the answers of that moment, so a member goes on when a cause has passed. The
+//! Each round decides from the files and the responses of that moment, so a member goes on when a cause has passed. The
 //! ports and the threads are behind [`Machine`], which the server and the simulation implement.
 
 mod first_start;

@@ -1,4 +1,4 @@
-//! What a member in standby answers at its ports, and what it hears there.
+//! The HTTP responses of a member in standby, and the peers that have contacted it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -48,12 +48,12 @@ impl Pages {
         *self.phase.lock()
     }
 
-    /// The answer at [`STATUS`](crate::repair::state::protocol::STATUS).
+    /// The response at [`STATUS`](crate::repair::state::protocol::STATUS).
     pub fn status(&self) -> String {
         serde_json::to_string(&Status::Standby(self.standby.lock().clone())).unwrap_or_default()
     }
 
-    /// The answer at `/metrics`. It has etcd's gauge of the leader, so that etcd's usual alert fires.
+    /// The response at `/metrics`. It has etcd's gauge of the leader, so that etcd's usual alert fires.
     pub fn metrics(&self) -> String {
         let (phase, is_damaged) = (self.phase(), self.standby.lock().damage.is_some());
         let mut text = metrics(&self.past_repairs, is_damaged && phase.expects_help());

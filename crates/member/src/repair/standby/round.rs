@@ -217,7 +217,7 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
         [self.others.clone(), callers].concat()
     }
 
-    /// Drops the answers of callers that have no member at this one's URLs. The other callers are asked from now on.
+    /// Drops the responses of callers that have no member at this one's URLs. The other callers are asked from now on.
     pub(super) fn keep_callers(&mut self, mut survey: Survey) -> Survey {
         for (urls, status) in survey.0.split_off(self.others.len()) {
             if let Ok(Status::Running(view)) = &status
@@ -284,7 +284,7 @@ fn known_urls(config: &Config, saved: Option<&Peers>) -> Vec<String> {
     urls
 }
 
-/// Refuses to take a member for one without a log, if its files show that a setting is wrong.
+/// Fails if the log seems to be missing only because a directory setting is wrong.
 fn refuse_misplaced_data<D: Disk>(
     config: &Config,
     files: &RepairFiles<D>,
@@ -296,7 +296,7 @@ fn refuse_misplaced_data<D: Disk>(
         etched_datadir::data_below::refuse(disk, dir)?;
     }
     let last = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
-    // A restore without the flag leaves its log in the default folder.
+    // A restore without the flag leaves its log in the default directory.
     let default = Paths::below(dir, None).wal;
     match last
         .into_iter()

@@ -59,7 +59,7 @@ pub(super) fn step<D: Disk>(
     }
 }
 
-/// Whether the answers give a reason to read the log, which takes time.
+/// Whether the responses give a reason to read the log, which takes time.
 fn is_in_doubt<D: Disk>(round: &Round<'_, D, impl Machine>, survey: &Survey) -> bool {
     survey.views().any(|view| {
         round.saved.as_ref().is_none_or(|saved| {

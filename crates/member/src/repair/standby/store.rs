@@ -18,7 +18,7 @@ use crate::repair::state::protocol::{self, CallError, ClusterView, MARK, STORE, 
 use crate::repair::state::survey::Survey;
 use crate::state::clock;
 
-/// After so many transfers from one member that have failed, this one exits.
+/// After this many transfers from one member that have failed, this one exits.
 const TRANSFERS_MAX: usize = 3;
 
 pub(super) async fn step<D: Disk>(

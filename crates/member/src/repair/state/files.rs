@@ -85,7 +85,7 @@ impl<D: Disk> RepairFiles<D> {
         self.read(PEERS)
     }
 
-    /// Does not make the folder. `kubeadm reset` deletes it while the member runs, and a later join needs it to stay away.
+    /// Does not make the directory. `kubeadm reset` deletes it while the member runs, and a later join needs it to stay away.
     pub(crate) fn set_peers(&self, peers: &Peers) -> io::Result<()> {
         self.replace(PEERS, peers)
     }
@@ -185,7 +185,7 @@ impl<D: Disk> RepairFiles<D> {
     }
 
     /// Renames the store's file, and for [`Kind::Member`] those of the log too. Returns the pattern of their new names.
-    /// They stay in their folders, because these may be on different volumes.
+    /// They stay in their directories, because these may be on different volumes.
     ///
     /// # Errors
     /// Those of the disk. The next start goes on with the repair.
@@ -205,7 +205,7 @@ impl<D: Disk> RepairFiles<D> {
         Ok(format!("*{suffix}"))
     }
 
-    /// The folders of the store and of the log, if they exist, with the names in them.
+    /// The directories of the store and of the log, if they exist, with the names in them.
     fn folders(&self) -> impl Iterator<Item = (&Path, Vec<String>)> {
         let folders = self.paths.store.parent().into_iter().chain([self.paths.wal.as_path()]);
         folders.filter_map(|folder| Some((folder, self.disk.list(folder).ok()?)))

@@ -13,14 +13,14 @@ use super::history::History;
 pub(crate) struct Forks {
     /// The history with which each member has last connected, and whether it contradicts that of this member by now.
     shown: Mutex<BTreeMap<u64, (History, bool)>>,
-    /// Whether any does. Each raft message looks at this.
+    /// Whether any peer is forked. This is the fast path for each raft message.
     any: AtomicBool,
 }
 
 impl Forks {
     /// Called when a member connects. etcd shows no history.
     pub(crate) fn connected(&self, member_id: u64, mut history: History, own: &History) {
-        // These two hold only for a moment.
+        // These two fields go stale quickly, so they are not kept.
         (history.restored, history.served) = (None, Vec::new());
         self.shown.lock().insert(member_id, (history, false));
         self.compare(own);

@@ -15,7 +15,7 @@ pub(crate) const EMPTY: i64 = 1;
 /// The origin of a cluster that began before any of its members kept a history.
 pub(crate) const UNRECORDED: i64 = 0;
 
-/// Of more terms than this, the two oldest and the newest ones stay.
+/// The maximum number of terms. Beyond it, the two oldest and the newest terms are kept.
 const TERMS_MAX: usize = 24;
 
 /// What a member knows about the committed entries of its cluster.
@@ -52,7 +52,7 @@ impl Term {
 }
 
 impl History {
-    /// Whether both cannot be of one cluster.
+    /// Whether the two histories cannot belong to the same cluster.
     pub fn contradicts(&self, other: &Self) -> bool {
         let has_served = |of: &Self, id: Option<u64>| id.is_some_and(|id| of.served.contains(&id));
         self.origin.zip(other.origin).is_some_and(|(own, other)| own != other)

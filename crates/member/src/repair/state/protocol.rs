@@ -100,7 +100,7 @@ pub struct ClusterView {
     /// Whether it has asked for its own promotion.
     pub promotes_itself: bool,
     pub history: Option<History>,
-    /// Its log has no committed entry after this index that an older copy could lack.
+    /// The greater of its commit index and the last index of its log at its start.
     pub last_index: u64,
     pub removals: Removals,
     /// Its disk is full, or nearly so.
@@ -199,7 +199,7 @@ pub struct StoreHash {
     pub compact_revision: i64,
 }
 
-/// A hash, and the run of the member that has computed it.
+/// A hash, and the nonce of the process that has computed it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Hashed<T> {
     #[serde(flatten)]
@@ -207,7 +207,7 @@ pub struct Hashed<T> {
     pub nonce: Option<u64>,
 }
 
-/// Why a request has no answer.
+/// Why a request has no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("it runs etcd, or an etched without this feature")]
@@ -217,7 +217,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// The error of an answer that is no success.
+    /// The error of a response that is no success.
     pub fn of(status: StatusCode, body: &[u8]) -> Self {
         /// The body comes from another program, and goes to the log.
         const TEXT_BYTES_MAX: usize = 1000;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 
-/// A member that has had so many repairs within [`REPAIRS_WITHIN`] gets no further one.
+/// A member that has had this many repairs within [`REPAIRS_WITHIN`] gets no further one.
 pub const REPAIRS_MAX: usize = 5;
 pub const REPAIRS_WITHIN: Duration = Duration::from_hours(24);
 

@@ -46,7 +46,7 @@ impl Removals {
         other.0.iter().for_each(|removal| self.add(removal.clone()));
     }
 
-    /// Forgets removals that a log lacks which is committed up to `index`.
+    /// Drops the removals after `index`.
     pub(crate) fn cut(&mut self, index: u64) {
         self.0.retain(|removal| removal.index <= index);
     }
@@ -82,8 +82,8 @@ impl Removals {
         if count < REPAIRS_MAX { Ok(()) } else { Err(Refusal::ReplacedTooOften(id)) }
     }
 
-    /// Refuses to replace the voter `id` without its log, unless a quorum stays that has not lost its log lately.
-    /// `others` are the URLs of the other voters.
+    /// Refuses to replace the voter `id`, whose log is missing, unless the voters that have not recently lost their
+    /// logs are a quorum. `others` are the URLs of the other voters.
     pub(crate) fn check_quorum(
         &self,
         id: u64,

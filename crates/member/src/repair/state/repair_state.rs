@@ -19,7 +19,7 @@ use super::rolling::RollingHashes;
 use super::ticket::{self, JoinSecret};
 use crate::state::clock;
 
-/// A member that has got its store asks for nothing while it starts. It counts as under repair for so long.
+/// How long a peer counts as under repair after its last request. It sends none while it starts on its new store.
 const UNDER_REPAIR_FOR: Duration = Duration::from_secs(30);
 
 /// What a running member keeps for its own repair and for that of others.

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use super::protocol::RollingHash;
 
-/// The hashes of so many entries stay. They take two megabytes, and last for seconds at the highest rates.
+/// The hashes of this many entries stay. They take two megabytes, and last for seconds at the highest rates.
 const ENTRIES_MAX: usize = 1 << 17;
 
 /// The hashes of the last applied entries.

@@ -100,8 +100,8 @@ impl Survey {
         })
     }
 
-    /// Whether the cluster can go on without a full member: that one is a learner, or those that run and have enough
-    /// space are a quorum. etcd does not tell its space, and counts.
+    /// Whether the cluster can continue without the member whose disk is full: it is a learner, or the running voters
+    /// with enough space are a quorum. etcd does not report its space, and is assumed to have enough.
     pub(crate) fn can_spare(&self, FullDisk { own, members, .. }: &FullDisk) -> bool {
         let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
             matches!(status, Ok(Status::Running(view)) if view.cluster_id == own.cluster_id && !view.has_little_space)
@@ -207,7 +207,7 @@ fn check_owner(
         .ok_or_else(|| CallError::Failed("another server has its address".to_owned()))
 }
 
-/// What etcd's own protocol tells.
+/// Builds the status of a peer from etcd's `/members` endpoint.
 async fn view_of_etcd(
     client: &PeerClient,
     urls: &[String],

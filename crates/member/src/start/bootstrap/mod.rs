@@ -140,7 +140,7 @@ pub fn boot<D: Disk>(
         min_ttl: etched_lease::min_ttl(config.heartbeat_interval, config.election_timeout),
         checkpoints: config.has(Gate::LeaseCheckpoint).then_some(config.lease_checkpoint_interval),
     };
-    // A server that has ended for damage must not serve again until it meets that page.
+    // After damage, all records are verified. Otherwise the server would serve again until it reaches the damaged page.
     let was_damaged =
         disk.open(&paths.read_all_records(), etched_wal::disk::OpenMode::Read).is_ok();
     let read = if was_damaged { LoadedStore::read } else { LoadedStore::read_for_member };
@@ -150,7 +150,7 @@ pub fn boot<D: Disk>(
         let log = open_log(&config, begins, disk.clone(), &paths, &found);
         (log, opened.join().expect("a damaged file is an error, not a panic"))
     });
-    // The error of the log comes first, because it explains better what is wrong with the folder.
+    // The error of the log comes first, because it explains better what is wrong with the directory.
     let mut log = log?;
     let LoadedStore { store, attachments, unswept, cluster, version, mut lessor, mut users } =
         opened?;
@@ -265,7 +265,8 @@ struct OpenLog<D: Disk> {
 }
 
 impl<D: Disk> OpenLog<D> {
-    /// Returns what is true of this log in the file `peers`. The store is at `applied` and `revision`.
+    /// Returns the contents of the file `peers`, without what does not match this log. The store is at `applied` and
+    /// `revision`.
     fn check_saved(&self, saved: Option<Peers>, applied: Applied, revision: i64) -> Peers {
         let InitialState { hard_state, entries, .. } = &self.start;
         let mut saved = saved.filter(|saved| saved.member_id == self.member_id).unwrap_or_default();

@@ -19,7 +19,7 @@ use crate::peers::state::ask::{PeerClient, PeerRequest, PeerResponse};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use crate::state::config::Config;
 
-/// Timeout for a member's answer with the members of its cluster, as in etcd.
+/// Timeout for a member's response with the members of its cluster, as in etcd.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Refuses to make a new cluster if the other members show that this one has lost its data, or that they have a cluster

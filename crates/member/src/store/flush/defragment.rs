@@ -25,9 +25,9 @@ use crate::store::state::Store;
 
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
 const STEP_BYTES: usize = 1 << 20;
-/// Limits the steps that are followed by a pause, in multiples of the steps for the size of the file at the beginning.
-/// Without this limit, a copy with pauses might never end under a load that writes as fast as it copies. The limit is
-/// generous, because steps count records without compression.
+/// The number of throttled steps is limited to this multiple of the steps that the initial file size needs. Otherwise a
+/// throttled copy might never finish under a load that writes as fast as it copies. The limit is generous, because
+/// steps count uncompressed records.
 const RESTED_PARTS: u64 = 6;
 
 /// Bytes by which the replaced file shrinks in one step. A step keeps the disk busy for a few milliseconds.

@@ -24,12 +24,12 @@ use crate::store::state::disk_state::FileState;
 /// A deletion of more keys may have to be measured. For fewer keys there is always space, unless the file is
 /// [`FileState::UsedUp`].
 const KEYS_MAX: usize = 100;
-/// If so many bytes are free, and [`KEY_BYTES`] for each key, nothing is measured.
+/// If this many bytes are free, and [`KEY_BYTES`] for each key, nothing is measured.
 const PLENTY_BYTES: u64 = 256 << 20;
 const KEY_BYTES: u64 = 4096;
 /// Bytes of a tombstone in addition to its key.
 const TOMBSTONE_HEAD_BYTES: usize = 4;
-/// There is always space for so many bytes of tombstones of expired leases in one commit, unless the file is
+/// There is always space for this many bytes of tombstones of expired leases in one commit, unless the file is
 /// [`FileState::UsedUp`].
 pub(crate) const FEW_TOMBSTONES_BYTES: u64 = 128 << 10;
 

@@ -23,9 +23,9 @@ use crate::store::state::flush_queue::Step;
 
 /// Time between two checks whether there is space again.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// So many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
+/// This many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
-/// Deletions are accepted again when there is space for so many bytes of tombstones.
+/// Deletions are accepted again when there is space for this many bytes of tombstones.
 const TOMBSTONES_BYTES: u64 = 1 << 20;
 
 impl Flusher {

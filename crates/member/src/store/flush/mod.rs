@@ -41,12 +41,13 @@ use crate::store::state::flush_queue::{Step, tell};
 use crate::store::state::removals;
 use crate::store::state::removals::Removals;
 
-/// A checkpoint is due after so many removed records. Until then their space cannot be used again.
+/// A checkpoint is due after this many removed records. Until then their space cannot be used again.
 const CHECKPOINT_REMOVED: usize = 100_000;
-/// It is also due when the removed records had this part of the store's bytes, and at least [`REMOVED_BYTES_MIN`].
+/// A checkpoint is also due when the removed bytes reach the store's size divided by this, and at least
+/// [`REMOVED_BYTES_MIN`].
 const REMOVED_PART: u64 = 128;
 const REMOVED_BYTES_MIN: u64 = 1 << 20;
-/// A checkpoint is due so long after the first change, so that a server without load restarts quickly.
+/// A checkpoint is due this long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
 /// Only the pages of a checkpoint can be counted. If a count is due, the checkpoint comes after this time.
 const COUNT_DELAY: Duration = Duration::from_secs(1);

@@ -5,14 +5,14 @@ use etched_wal::disk::{Disk as _, RealDisk};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
-/// Between two checkpoints, the log may grow by this part of the free space. The store's file grows by about as much at
-/// the same time.
+/// Between two checkpoints, the log may grow by the free space divided by this. The store's file grows by about as much
+/// at the same time.
 const LEFT_PART: u64 = 8;
-/// So many bytes of records may always wait for the file: one commit that is being written, and one that is being
+/// This many bytes of records may always wait for the file: one commit that is being written, and one that is being
 /// filled. On the smallest volumes they fit into the space that is reserved for them, see
 /// [`Margin`](etched_storage::Margin).
 const WAITING_BYTES_LEAST: u64 = 2 << 20;
-/// After a full disk, new records are accepted again when there is space for so many bytes of them.
+/// After a full disk, new records are accepted again when there is space for this many bytes of them.
 pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_LEAST;
 
 /// Free bytes on the volume of the store or on that of the log, whichever has less.

@@ -34,12 +34,13 @@ use crate::store::state::removals::{self, Batch, Removals, append};
 pub const MEMORY_TABLE_BYTES_MAX: usize = 64 << 20;
 /// How long a change may wait for others before it is written.
 const COMMIT_DELAY: Duration = Duration::from_secs(2);
-/// A step has at most so many times the bytes that make a commit due. Steps get that large only when the disk is slow.
+/// A step has at most this many times the bytes that make a commit due. Steps get that large only when the disk is
+/// slow.
 const STEP_COMMITS: usize = 8;
-/// A step has at most this part of the bytes that may wait for a disk with little space. The log frees the space of a step
-/// only after its commit, so small steps may fit one after the other when a large one would not.
+/// On a nearly full disk, a step is limited to the bytes that may wait, divided by this. The log frees the space of a
+/// step only after its commit, so small steps may fit one after the other when a large one would not.
 const STEP_PART: usize = 4;
-/// If the new value of a row has so many bytes, an older waiting value of the same row is dropped.
+/// If the new value of a row has this many bytes, an older waiting value of the same row is dropped.
 const LARGE_ROW: usize = 4096;
 
 /// The new value of a row. None deletes the row.
@@ -48,7 +49,7 @@ type RowChange = (Table, Bytes, Option<Bytes>);
 /// Changes that are not in the store's file yet.
 #[derive(Debug)]
 pub struct FlushQueue {
-    /// A commit is due when so many bytes of records wait.
+    /// A commit is due when this many bytes of records wait.
     commit_bytes: usize,
     state: Mutex<State>,
     changed: Condvar,

@@ -1,4 +1,4 @@
-//! The store's file, the way of changes into it, and its space.
+//! The store's file, its flush queue, and the accounting of its space.
 
 pub(crate) mod checkpoint_log;
 pub(crate) mod disk_state;

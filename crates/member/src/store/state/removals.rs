@@ -15,11 +15,11 @@ use etched_storage::Table;
 
 use crate::raft::state::event::Waiter;
 
-/// With so many waiting records, the sweep has to wait. Each record takes 16 bytes.
+/// With this many waiting records, the sweep has to wait. Each record takes 16 bytes.
 pub const WAITING_MAX: usize = 1_000_000;
 /// Largest batch. If a sweep has more records, there are several batches. Two of them may wait at the same time.
 const BATCH_MAX: usize = WAITING_MAX / 2;
-/// Records that one commit removes. That takes a few milliseconds of processor time.
+/// Records that one commit removes. That takes a few milliseconds of CPU time.
 pub const SLICE: usize = 1_000;
 
 type Row = (Table, Bytes, Option<Bytes>);
@@ -39,7 +39,7 @@ pub struct Batch {
     revisions: Vec<Revision>,
     /// Rows `finishedCompactRev`. They are written with the last records of the batch.
     finished: Vec<Row>,
-    /// Clients that get their answer after that.
+    /// Clients that get their response after that.
     waiters: Vec<Waiter>,
 }
 

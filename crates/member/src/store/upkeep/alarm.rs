@@ -21,14 +21,15 @@ use crate::store::state::Store;
 
 const GATE: Gate = Gate::AutoDisarm;
 const NOSPACE: i32 = AlarmType::Nospace as i32;
-/// The alarm ends when there has been space for so long.
+/// The alarm ends when there has been space for this long.
 const WAIT: Duration = Duration::from_secs(5);
 /// The wait doubles, up to this time, whenever the alarm returns before the store has grown by [`PROGRESS_BYTES`].
 const WAIT_MAX: Duration = Duration::from_secs(600);
 const PROGRESS_BYTES: u64 = 256 << 10;
-/// This part of the quota must be free.
+/// At least the quota divided by this must be free.
 const QUOTA_PART: u64 = 10;
-/// So many bytes of new records must fit on the disk, or on a small volume [`DISK_PART`] of what the store can have.
+/// This many bytes of new records must fit on the disk. On a small volume, the usable space divided by [`DISK_PART`] is
+/// enough.
 const DISK_BYTES: u64 = 64 << 20;
 const DISK_PART: u64 = 8;
 
@@ -47,7 +48,7 @@ impl Countdown {
         Self { wait: WAIT, since: None, disarmed_at_bytes: None }
     }
 
-    /// The member has raised a new alarm with so many bytes in use.
+    /// Called when the member has raised a new alarm, with `in_use` bytes in use.
     fn raised(&mut self, in_use: u64) {
         let before = self.disarmed_at_bytes.take();
         let flaps = before.is_some_and(|before| in_use.abs_diff(before) < PROGRESS_BYTES);

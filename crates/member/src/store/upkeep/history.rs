@@ -15,13 +15,13 @@ use crate::state::gate::Gate;
 use crate::store::state::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;
-/// The leader compacts while less than this part of the quota is free.
+/// The leader compacts while the free quota is below the quota divided by this.
 const FREE_PART: u64 = 5;
-/// One compaction removes this part of the revisions.
+/// One compaction removes the number of retained revisions divided by this.
 const REVISIONS_PART: i64 = 4;
-/// There is a warning at each of so many parts of the quota, except for the first.
+/// The quota is divided into this many steps. Reaching any step but the first causes a warning.
 const STEPS: u64 = 8;
-/// For so long after a compaction, somebody is taken to compact regularly.
+/// For this long after a compaction, the store is assumed to be compacted regularly.
 const COMPACTED_RECENTLY: Duration = Duration::from_hours(24);
 const WHAT_TO_DO: &str =
     "set --auto-compaction-retention, for example to 8h, or run etcdctl compact regularly";

@@ -16,11 +16,11 @@ use crate::store::state::Store;
 
 /// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
 const STORE_BYTES_MIN: u64 = 256 << 20;
-/// The index is saved again when this part of the store has changed.
+/// The index is saved again when the changed bytes reach the store's size divided by this.
 const CHANGED_PART: u64 = 16;
-/// An index is given up if it takes more than this part of the store, as it does with long keys and short values.
+/// An index is discarded if it exceeds the store's size divided by this, as it does with long keys and short values.
 const INDEX_PART: u64 = 4;
-/// There is no index while less than this part of the quota is free.
+/// No index is kept while the free quota is below the quota divided by this.
 const QUOTA_PART: u64 = 10;
 /// Usual bytes of a change in the index.
 const CHANGE_BYTES: u64 = 32;
@@ -39,7 +39,8 @@ pub(crate) enum Job {
     Discard,
 }
 
-/// What is due for a store of `store_bytes` and `records`. `fits` tells whether there is space for so many more bytes.
+/// The job that is due for a store of `store_bytes` and `records`. `fits` returns whether a given number of additional
+/// bytes fits.
 fn due(
     index: IndexStatus,
     store_bytes: u64,
@@ -183,7 +184,7 @@ fn remove_stale(
     Ok(())
 }
 
-/// Unless it `writes`, this only finds out how a save would turn out.
+/// Saves the index. If `writes` is false, this is a dry run.
 fn save(
     store: &Store,
     reader: &Reader,

@@ -1,7 +1,7 @@
 //! Defragments the store's file when much of it is unused, and new data will not need that space soon.
 //!
-//! A compaction frees space on all members at the same time. So each member waits for a turn that follows from its
-//! place in the list of members, and needs no message for that.
+//! A compaction frees space on all members at the same time. So each member waits for a time slot that follows from its
+//! position in the member list, which needs no messages.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,11 +19,11 @@ use crate::store::state::Store;
 const GATE: Gate = Gate::AutoDefrag;
 /// Less unused space is not worth a copy.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
-/// The space must stay unused for so long. In that time it shows how fast the store grows.
+/// The space must stay unused for this long. In that time it shows how fast the store grows.
 const WAIT: Duration = Duration::from_secs(10);
 /// The file stays as it is if the store fills it again within this time. That is two compactions of Kubernetes.
 const REFILL: Duration = Duration::from_secs(600);
-/// A turn takes this time, and a second for each [`COPY_BYTES_A_SECOND`] of the store.
+/// A slot lasts this long, plus one second for each [`COPY_BYTES_A_SECOND`] of the store.
 const TURN: Duration = Duration::from_secs(2);
 /// The speed of a copy that pauses for requests.
 const COPY_BYTES_A_SECOND: u64 = 10 << 20;
@@ -38,7 +38,7 @@ struct Sample {
     /// Bytes that a copy needs.
     live_bytes: u64,
     quota_bytes: Option<u64>,
-    /// Number of members whose turn comes earlier.
+    /// The number of members with an earlier slot.
     rank: u32,
 }
 
@@ -76,7 +76,7 @@ impl Schedule {
     }
 }
 
-/// `rank` counts the members whose turn comes earlier.
+/// `rank` counts the members with an earlier slot.
 pub(crate) async fn run(
     rounds: Rounds,
     config: &Config,

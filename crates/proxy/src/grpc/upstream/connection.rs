@@ -19,9 +19,9 @@ use super::Dial;
 
 /// How long an endpoint may take to accept a connection, with its TLS handshake; etcd's.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of one answer that wait for its client.
+/// Bytes of one response that wait for its client.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Bytes of all answers that wait for their clients. It is the maximum: with a smaller window, clients that read slowly would
+/// Bytes of all responses that wait for their clients. It is the maximum: with a smaller window, clients that read slowly would
 /// hold up all the others.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Memory for small frames that wait. Only the windows limit them, so that a busy watch does not end the connection.

@@ -54,7 +54,7 @@ impl Duplex {
         let _ = self.body.send_data(frame(&message.encode_to_vec()), false);
     }
 
-    /// The next message of the server. Giving up the wait loses nothing.
+    /// The next message of the server. Cancel safe.
     ///
     /// # Errors
     /// The call has ended.

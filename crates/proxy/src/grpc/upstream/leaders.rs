@@ -21,7 +21,7 @@ const LEARNER: &str = "etcdserver: rpc not supported for learner";
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A member that does not answer in this time counts as one without a leader.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// After so many failed probes in a row, the streams of an endpoint move. One may fail because of an election.
+/// After this many failed probes in a row, the streams fail over. A single probe may fail because of an election.
 const STREAMS_MOVE_AFTER: u32 = 2;
 
 /// Probes the endpoints until the proxy ends. With a single endpoint there is no choice, and no probe.
@@ -80,7 +80,7 @@ async fn has_leader(mut slot: CallSlot) -> Option<bool> {
     if let Some(status) = received.only_status() {
         return Some(![NO_LEADER, LEARNER].contains(&status.message()));
     }
-    // The server would count an answer that is not read as a cancelled call.
+    // The server would count a response that is not read as a cancelled call.
     while let Some(Ok(_)) = std::future::poll_fn(|context| received.poll_data(context)).await {}
     Some(true)
 }

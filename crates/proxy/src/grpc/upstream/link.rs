@@ -64,7 +64,7 @@ impl Link {
         found
     }
 
-    /// Opens no more calls over the connection that has these ones.
+    /// Opens no more calls on the connection that `calls` belongs to.
     pub(super) fn retire(&self, calls: &Arc<Calls>) {
         let is_other = |connection: &Connection| !Arc::ptr_eq(&connection.calls, calls);
         self.connections.borrow_mut().retain(is_other);

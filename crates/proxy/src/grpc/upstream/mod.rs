@@ -58,7 +58,7 @@ struct CallSlot {
     link: Rc<Link>,
 }
 
-/// Why a call has no answer.
+/// Why a call has no response.
 enum Lost {
     /// The server has not seen the call.
     Unseen,
@@ -141,12 +141,12 @@ impl Upstream {
         find(links.iter().any(is_usable))
     }
 
-    /// Opens no more calls where this one is. Its server does not answer.
+    /// Opens no more calls on the connection of this stream, because its server does not respond.
     pub(super) fn avoid(&self, stream: &Duplex) {
         self.links.borrow().iter().for_each(|link| link.retire(&stream.call.0));
     }
 
-    /// Sends one message, and waits for the beginning of the answer. `frame` has the message with its prefix.
+    /// Sends one message, and waits for the beginning of the response. `frame` has the message with its prefix.
     ///
     /// # Errors
     /// The connection was lost after the server may have seen the message.
@@ -205,7 +205,7 @@ impl Upstream {
         let mut document = BytesMut::new();
         while let Some(data) = body.data().await {
             let data = data.map_err(failed)?;
-            // It fails only for more than has come.
+            // This fails only if more is released than was received.
             let _ = body.flow_control().release_capacity(data.len());
             document.extend_from_slice(&data);
             if document.len() > limit {

@@ -1,4 +1,4 @@
-//! An answer of a server, as it comes.
+//! A response of a server, as it comes.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,14 +14,14 @@ use super::connection::Call;
 use super::interrupted;
 use crate::grpc::message::Cutter;
 
-/// The body of an answer, and its head.
+/// The body of a response, and its head.
 pub(in crate::grpc) struct Received {
     pub(in crate::grpc) headers: HeaderMap,
     status: StatusCode,
     stream: RecvStream,
     /// The connection was lost: the server did not end the call.
     is_lost: bool,
-    /// None if the call is counted by what has this answer.
+    /// None if the owner of this response holds the guard.
     _call: Option<Call>,
 }
 
@@ -31,7 +31,7 @@ impl Received {
         Self { headers: head.headers, status: head.status, stream, is_lost: false, _call: call }
     }
 
-    /// The status of an answer that is nothing else.
+    /// The status of a trailers-only response, or of an HTTP error.
     pub(in crate::grpc) fn only_status(&self) -> Option<Status> {
         if self.status != StatusCode::OK {
             let text = format!("unexpected HTTP status code received from server: {}", self.status);
@@ -50,14 +50,14 @@ impl Received {
         interrupted(error)
     }
 
-    /// The next bytes; None at the good end.
+    /// The next bytes; None after the status OK.
     pub(in crate::grpc) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         match ready!(self.stream.poll_data(cx)) {
             Some(Ok(data)) => {
-                // It fails only for more than has come.
+                // This fails only if more is released than was received.
                 let _ = self.stream.flow_control().release_capacity(data.len());
                 Poll::Ready(Some(Ok(data)))
             }
@@ -78,7 +78,7 @@ impl Received {
 }
 
 impl Received {
-    /// The only message of an answer.
+    /// The only message of a response.
     ///
     /// # Errors
     /// The status of the server, or that of a lost connection.

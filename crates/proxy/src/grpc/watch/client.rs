@@ -50,7 +50,7 @@ pub(super) struct Client {
     returns: mpsc::UnboundedSender<i64>,
     progress: Option<Rc<Call>>,
     moves: Rc<Cell<u64>>,
-    /// Whether the last answer to a watcher was a part of one.
+    /// Whether the last response was a fragment that others follow.
     in_fragments: bool,
     /// The header with the newest revision on the stream for single watchers.
     last: ResponseHeader,
@@ -205,12 +205,12 @@ impl Client {
         self.outlet.push(&[], &answer.encode_to_vec().into());
     }
 
-    /// Creates a watch only for this watcher. Unless the client waits for the answer, it begins behind all that the client has.
+    /// Creates a watch for this watcher alone. Unless the client awaits the response, it resumes after the last sent event.
     async fn create(&mut self, id: i64, is_awaited: bool) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(&id).cloned() else { return Ok(()) };
         self.moves.set(self.moves.get() + 1);
         let mut request = watcher.request.clone();
-        // It says how far the watcher is, also when there are no events.
+        // Progress notifications advance the watcher's revision when there are no events.
         request.progress_notify = true;
         if !is_awaited {
             request.start_revision = watcher.next.get();
@@ -240,7 +240,7 @@ impl Client {
         if let (EventSource::Own(watch_id @ 1..), Some(own_stream)) =
             (watcher.source.get(), &mut self.own_stream)
         {
-            // The answer comes from the server. The client can use the number again at once.
+            // The response comes from the server. The client can use the number again at once.
             own_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         } else {
             self.confirm_cancel(id);
@@ -270,13 +270,13 @@ impl Client {
         }
     }
 
-    /// Takes an answer of the stream for single watchers.
+    /// Takes a response of the stream for single watchers.
     fn take(&mut self, message: Bytes) -> Result<(), Status> {
         let response = Response::read(message, &self.hub.namespace)?;
         if response.revision() >= self.last.revision {
             self.last = response.head();
         }
-        // The parts of one answer follow each other.
+        // The parts of one response follow each other.
         self.in_fragments = response.fragment;
         if response.created {
             return self.take_created(&response);

@@ -26,7 +26,7 @@ pub(in crate::grpc) struct Hub {
     pub(super) upstream: Rc<Upstream>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) namespace: Arc<Namespace>,
-    /// Longest answer of a server.
+    /// Longest response of a server.
     pub(super) answer_bytes_max: usize,
     groups: RefCell<HashMap<Scope, Rc<Group>>>,
     shared_streams: RefCell<HashMap<Rights, Rc<SharedStream>>>,
@@ -62,7 +62,7 @@ pub(super) struct Watcher {
     /// The client has all events before this revision.
     pub(super) next: Cell<i64>,
     pub(super) outlet: Outlet,
-    /// None for a watcher that does not share, because it wants large answers in fragments.
+    /// None for a watcher that does not share, because it wants large responses in fragments.
     pub(super) group: Option<Rc<Group>>,
     /// Tells the client that this watcher needs a watch of its own.
     pub(super) returns: mpsc::UnboundedSender<i64>,
@@ -226,7 +226,7 @@ impl Group {
         self.members.borrow_mut().push(Rc::clone(watcher));
     }
 
-    /// Gives a member a watch of its own, which begins behind all that the client has.
+    /// Detaches a watcher from the group. Its own watch resumes after the last event that its client has.
     fn part(&self, watcher: &Watcher) {
         watcher.source.set(EventSource::Own(0));
         watcher.moves.set(watcher.moves.get() + 1);
@@ -245,7 +245,7 @@ impl Group {
     /// What the server is asked for.
     pub(super) fn request(&self) -> WatchCreateRequest {
         let Scope { key, range_end, filters, prev_kv, .. } = self.scope.clone();
-        // It has no history. So an answer about the progress of the stream, whenever the server wrote it, is true for the members.
+        // The watch starts at the current revision, so every progress response of the stream is valid for the group.
         WatchCreateRequest {
             key,
             range_end,
@@ -279,7 +279,7 @@ impl Group {
         }
     }
 
-    /// Gives the members an answer of the shared watch. Returns how many got it.
+    /// Gives the members a response of the shared watch. Returns how many got it.
     pub(super) fn deliver(&self, response: &Response) -> usize {
         let Some((first, last)) = response.events else {
             self.reach(response.revision());

@@ -13,7 +13,7 @@ pub(super) struct OwnStream {
     pub(super) stream: Duplex,
     /// The watchers by their numbers on this stream.
     pub(super) ids: HashMap<i64, i64>,
-    /// Requested watches in the order of the answers: number, watcher, and whether the client waits for the answer.
+    /// Requested watches in the order of the responses: number, watcher, and whether the client waits for the response.
     pub(super) requested: VecDeque<(i64, i64, bool)>,
     /// The last number. 0 would let the server choose.
     number: i64,
@@ -21,9 +21,9 @@ pub(super) struct OwnStream {
     pub(super) created: i64,
     /// Whether the client waits to hear how far these watchers are.
     pub(super) owes_progress: bool,
-    /// Requests for it without an answer. Some never get one.
+    /// Progress requests without a response. Some never get one.
     unanswered: usize,
-    /// How many of them the server got before the last watch. Their answers may come behind it, and do not count it.
+    /// How many of them were sent before the last watch was created. Their responses do not cover that watch.
     outdated: usize,
 }
 
@@ -59,7 +59,7 @@ impl OwnStream {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
-    /// Whether an answer about the progress up to `revision` counts all watches. If not, the server is asked again.
+    /// Whether a response about the progress up to `revision` counts all watches. If not, the server is asked again.
     pub(super) fn counts_all(&mut self, revision: i64) -> bool {
         self.unanswered = self.unanswered.saturating_sub(1);
         if !self.requested.is_empty() {
@@ -79,7 +79,7 @@ impl OwnStream {
     }
 }
 
-/// The next answer of the stream for single watchers; never without one.
+/// The next response on the client's own stream. Stays pending if there is no such stream.
 pub(super) async fn next_answer(
     own_stream: &mut Option<OwnStream>,
     limit: usize,

@@ -1,11 +1,11 @@
 //! Answers a client's requests for the progress of its watchers.
 //!
 //! The watchers of a client can be on several streams to the servers. Each stream is asked, and the lowest revision counts. As
-//! in etcd, there is no answer while a watcher has to catch up, and the client asks again. A watcher that has later events
-//! already is left out of the answer, because its client would go back and get them twice.
+//! in etcd, there is no response while a watcher has to catch up, and the client asks again. A watcher that has later events
+//! already is left out of the response, because its client would go back and get them twice.
 //!
-//! A watcher may be added during the call, or move to another stream. It may still miss events that the answers count. Then the
-//! call has no answer, and the proxy asks the streams again.
+//! A watcher may be added during the call, or move to another stream. It may still miss events that the responses count. Then the
+//! call has no response, and the proxy asks the streams again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -51,7 +51,7 @@ impl Call {
         self.left.get() > 0 && self.moves.get() != self.moves_before
     }
 
-    /// Takes the answer of one stream. The last one completes the answer to the client.
+    /// Takes the response of one stream. The last one completes the response to the client.
     pub(super) fn answer(&self, header: ResponseHeader) {
         // One of them is between two streams. When it arrives, the streams are asked again.
         let is_between = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);

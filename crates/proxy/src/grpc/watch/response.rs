@@ -24,7 +24,7 @@ const KV: u32 = 2;
 /// In a key-value pair.
 const MOD_REVISION: u32 = 3;
 
-/// The number that etcd uses where an answer is for no single watcher.
+/// The number that etcd uses where a response is for no single watcher.
 pub(super) const NO_WATCHER: i64 = -1;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -42,7 +42,7 @@ pub(super) struct Response {
 }
 
 impl Response {
-    /// Reads an answer, and takes the namespace off its keys.
+    /// Reads a response, and takes the namespace off its keys.
     ///
     /// # Errors
     /// The bytes are no such answer.
@@ -111,7 +111,7 @@ impl Response {
         self.events.is_none() && !self.created && !self.canceled
     }
 
-    /// The same answer without the events before a revision.
+    /// The same response without the events before a revision.
     pub(super) fn since(&self, revision: i64) -> Bytes {
         let Ok(mut whole) = WatchResponse::decode(self.rest.clone()) else { return Bytes::new() };
         let revision_of = |kv: &etched_proto::mvccpb::KeyValue| kv.mod_revision;
@@ -128,7 +128,7 @@ fn without(message: &Bytes, part: Range<usize>) -> Bytes {
     rest.freeze()
 }
 
-/// The field with the number of a watcher, to be put before the rest of an answer.
+/// The field with the number of a watcher, to be put before the rest of a response.
 pub(super) fn number(watch_id: i64, out: &mut Vec<u8>) {
     out.clear();
     if watch_id != 0 {

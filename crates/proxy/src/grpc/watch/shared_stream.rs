@@ -21,12 +21,12 @@ use super::response::{NO_WATCHER, Response};
 use crate::grpc::rights::Rights;
 use crate::grpc::upstream::Duplex;
 
-/// After an answer for so many clients, they get their turn to send it.
+/// After a response for at least this many clients, the task yields so that they can send it.
 const TURN_CLIENTS: usize = 16;
 
 pub(super) struct SharedStream {
     asked: mpsc::UnboundedSender<PendingRequest>,
-    /// The header of the last answer.
+    /// The header of the last response.
     last: RefCell<ResponseHeader>,
 }
 
@@ -72,7 +72,7 @@ struct Watches {
     stream: Duplex,
     /// By their numbers.
     groups: HashMap<i64, Rc<Group>>,
-    /// Numbers of requested watches, in the order of the answers.
+    /// Numbers of requested watches, in the order of the responses.
     requested: VecDeque<i64>,
     /// The last number. 0 would let the server choose.
     number: i64,
@@ -157,7 +157,7 @@ impl Watches {
         self.stream.send(&WatchRequest { request_union: Some(request) });
     }
 
-    /// Gives an answer to those whom it concerns, and returns how many they are.
+    /// Gives a response to those whom it concerns, and returns how many they are.
     fn take(&mut self, response: &Response) -> usize {
         let number = match response.created {
             true => self.requested.pop_front().unwrap_or_default(),

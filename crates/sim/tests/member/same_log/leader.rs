@@ -1,4 +1,4 @@
-//! A simulated leader: it makes the messages that bring the log to the followers, and gets no answers.
+//! A simulated leader: it makes the messages that bring the log to the followers, and gets no responses.
 
 use etched_cluster::initial::InitialMember;
 use etched_consensus::Entry;
