@@ -105,8 +105,8 @@ mod tests {
 
     use super::*;
 
-    fn contents(folder: &Path) -> BTreeMap<String, Vec<u8>> {
-        let files = read_dir(folder).expect("the folder can be listed").into_iter();
+    fn contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
+        let files = read_dir(directory).expect("the folder can be listed").into_iter();
         files
             .map(|path| {
                 let name = path.file_name().expect("an entry has a name").to_string_lossy();
@@ -144,8 +144,8 @@ mod tests {
     fn every_package_has_its_own_folder() {
         for path in proto_files(&crate::root().join("proto")).expect("proto/ can be listed") {
             let text = std::fs::read_to_string(&path).expect("a proto file is text");
-            let folder = path.parent().and_then(Path::file_name).expect("a file in a folder");
-            let package = format!("\npackage {};\n", folder.to_string_lossy());
+            let directory = path.parent().and_then(Path::file_name).expect("a file in a folder");
+            let package = format!("\npackage {};\n", directory.to_string_lossy());
             assert!(text.contains(&package), "{} is in the wrong folder", path.display());
         }
     }

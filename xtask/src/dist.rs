@@ -60,14 +60,14 @@ mod tests {
             return;
         }
         let this_test = std::env::current_exe().expect("a path");
-        let folder = this_test.with_extension("programs");
-        std::fs::create_dir_all(&folder).expect("a folder");
+        let directory = this_test.with_extension("programs");
+        std::fs::create_dir_all(&directory).expect("a folder");
         for program in ["etched", "etchedutl"] {
-            std::fs::copy(&this_test, folder.join(program)).expect("a copy");
+            std::fs::copy(&this_test, directory.join(program)).expect("a copy");
         }
-        let path = folder.to_str().expect("UTF-8");
+        let path = directory.to_str().expect("UTF-8");
         let said = refusal(&["archive", "--arch=amd64", "--arch=arm64", "--programs", path]);
-        std::fs::remove_dir_all(&folder).expect("removed");
+        std::fs::remove_dir_all(&directory).expect("removed");
         assert!(said.contains("etched is no program for Linux on "), "{said}");
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn etched() -> PathBuf {
 }
 
 /// Where the Go programs are built.
-pub(crate) fn etcd_folder() -> PathBuf {
+pub(crate) fn etcd_directory() -> PathBuf {
     target().join("compat").join("etcd")
 }
 
@@ -140,20 +140,20 @@ const RUST_STD_HOST: &str = if cfg!(target_arch = "aarch64") {
 };
 
 impl Conda {
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         target().join("compat").join(format!("{}-{}", self.name, self.version))
     }
 
     /// Where the program is after the installation.
     pub(crate) fn program(&self) -> PathBuf {
-        self.folder().join("bin").join(self.program)
+        self.directory().join("bin").join(self.program)
     }
 
     /// The commands that install the package: none if it is there. `None` if it cannot be installed on this machine.
     pub(crate) fn installation(&self) -> Option<Vec<Command>> {
         let has = |part: &&str| {
             let target = part.trim_start_matches("rust-std-");
-            self.folder().join("lib/rustlib").join(target).exists()
+            self.directory().join("lib/rustlib").join(target).exists()
         };
         if self.program().exists() && self.parts.iter().all(has) {
             return Some(Vec::new());
@@ -161,7 +161,7 @@ impl Conda {
         Command::new("micromamba").arg("--version").output().ok()?;
         let mut install = command(".", "micromamba", &["create", "--yes", "--quiet"]);
         install.args(["--override-channels", "--channel=conda-forge", "--prefix"]);
-        install.arg(self.folder()).args((!self.parts.is_empty()).then_some("--no-deps"));
+        install.arg(self.directory()).args((!self.parts.is_empty()).then_some("--no-deps"));
         let packages = std::iter::once(&self.name).chain(self.parts);
         install.args(packages.map(|name| format!("{name}={}", self.version)));
         Some(vec![install])
@@ -178,9 +178,9 @@ impl Conda {
 }
 
 /// A command in a directory of the workspace.
-pub(crate) fn command(folder: &str, program: &str, arguments: &[&str]) -> Command {
+pub(crate) fn command(directory: &str, program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(crate::root().join(folder));
+    command.args(arguments).current_dir(crate::root().join(directory));
     command
 }
 
@@ -190,8 +190,8 @@ pub(crate) fn through(outer: &[&str], command: &Command) -> Command {
     whole.args(&outer[1..]);
     whole.arg(command.get_program()).args(command.get_args());
     whole.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    if let Some(folder) = command.get_current_dir() {
-        whole.current_dir(folder);
+    if let Some(directory) = command.get_current_dir() {
+        whole.current_dir(directory);
     }
     whole
 }

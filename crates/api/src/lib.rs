@@ -7,10 +7,10 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+mod admission;
 pub mod gateway;
 pub mod http;
 mod services;
 mod spill;
 pub mod state;
-mod turns;
 pub mod v3rpc;

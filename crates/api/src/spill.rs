@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use etched_member::state::member::MemberState;
-use etched_watch::{Overflow, Overflowed};
+use etched_watch::{SpillStore, SpilledBytes};
 use parking_lot::Mutex;
 
 /// The file is given out in blocks of this size.
@@ -27,17 +27,17 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 pub(crate) struct SpillFile {
     /// Weak, because the member's watch hub has a clone of this.
     member: Weak<MemberState>,
-    open: Arc<Mutex<Weak<Open>>>,
+    open: Arc<Mutex<Weak<OpenFile>>>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenFile {
     file: File,
-    space: Mutex<Space>,
+    space: Mutex<BlockAllocator>,
 }
 
 #[derive(Debug, Default)]
-struct Space {
+struct BlockAllocator {
     length: u64,
     /// Offsets of unused blocks.
     free: Vec<u64>,
@@ -46,18 +46,18 @@ struct Space {
 /// Bytes in the file, until this is dropped.
 #[derive(Debug)]
 struct Spilled {
-    open: Arc<Open>,
+    open: Arc<OpenFile>,
     /// In ascending order.
     blocks: Vec<u64>,
     bytes: usize,
 }
 
-impl Overflow for SpillFile {
+impl SpillStore for SpillFile {
     fn write(
         &self,
         bytes: usize,
         part: &dyn Fn(Range<usize>) -> Bytes,
-    ) -> io::Result<Box<dyn Overflowed>> {
+    ) -> io::Result<Box<dyn SpilledBytes>> {
         let member =
             self.member.upgrade().ok_or_else(|| io::Error::other("the member has stopped"))?;
         let path = member.config.paths().member.join(format!("answer-{:x}", member.raft.next_id()));
@@ -71,7 +71,7 @@ impl SpillFile {
     }
 
     /// If there is no file yet, it is created at `path`.
-    fn open(&self, path: &Path) -> io::Result<Arc<Open>> {
+    fn open(&self, path: &Path) -> io::Result<Arc<OpenFile>> {
         if let Some(open) = self.open.lock().upgrade() {
             return Ok(open);
         }
@@ -81,13 +81,13 @@ impl SpillFile {
         let mut known = self.open.lock();
         // Another thread may have been faster.
         let open =
-            known.upgrade().unwrap_or_else(|| Arc::new(Open { file, space: Mutex::default() }));
+            known.upgrade().unwrap_or_else(|| Arc::new(OpenFile { file, space: Mutex::default() }));
         *known = Arc::downgrade(&open);
         Ok(open)
     }
 }
 
-impl Open {
+impl OpenFile {
     /// Stores `bytes` bytes. `available` is the free space of the disk.
     fn write(
         self: Arc<Self>,
@@ -95,7 +95,7 @@ impl Open {
         bytes: usize,
         part: &dyn Fn(Range<usize>) -> Bytes,
     ) -> io::Result<Spilled> {
-        let blocks = self.space.lock().take(bytes.div_ceil(BLOCK), available)?;
+        let blocks = self.space.lock().allocate(bytes.div_ceil(BLOCK), available)?;
         let spilled = Spilled { open: self, blocks, bytes };
         for (start, at) in (0..bytes).step_by(BLOCK).zip(&spilled.blocks) {
             spilled.open.file.write_all_at(&part(start..bytes.min(start + BLOCK)), *at)?;
@@ -116,8 +116,8 @@ impl Open {
     }
 }
 
-impl Space {
-    fn take(&mut self, blocks: usize, available: u64) -> io::Result<Vec<u64>> {
+impl BlockAllocator {
+    fn allocate(&mut self, blocks: usize, available: u64) -> io::Result<Vec<u64>> {
         let [wanted, free] = [blocks, self.free.len()].map(|blocks| (blocks * BLOCK) as u64);
         let used = self.length - free + wanted;
         if used > FILE_BYTES_MAX {
@@ -134,7 +134,7 @@ impl Space {
     }
 }
 
-impl Overflowed for Spilled {
+impl SpilledBytes for Spilled {
     /// Does not read beyond the end of a block.
     fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
         let mut piece = vec![0; most.min(BLOCK - at % BLOCK).min(self.bytes - at)];
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn the_file_leaves_space_for_the_store() {
         let fits = |mebibytes: usize, free: u64| {
-            Space::default().take((mebibytes << 20) / BLOCK, free << 20).is_ok()
+            BlockAllocator::default().allocate((mebibytes << 20) / BLOCK, free << 20).is_ok()
         };
         for (most, free) in [(44, 300), (400, 800), (1024, 9000)] {
             assert!(fits(most, free) && !fits(most + 1, free), "{free}");

@@ -18,18 +18,18 @@ use etched_cluster::state::Cluster;
 use etched_cluster::version::{self, Version};
 use etched_consensus::ConfChange;
 use etched_lease::Lessor;
-use etched_mvcc::{HashJob, Leases, ReplyMode, Revision, Store};
+use etched_mvcc::{HashJob, Leases, ResponseMode, Revision, Store};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Commit, Table};
-use etched_watch::Wakes;
+use etched_watch::WakeList;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::answer::Answer;
 use crate::error::Error;
 use crate::fatal::Fatal;
 use crate::quota;
 use crate::raft_request::{AuthRequest, Request};
+use crate::response::ApplyResponse;
 use crate::state::ReplicatedState;
 use crate::users::permission_for;
 
@@ -49,7 +49,7 @@ pub struct Options {
 
 /// The result of one entry.
 pub struct ApplyResult {
-    pub answer: Result<Answer, Error>,
+    pub response: Result<ApplyResponse, Error>,
     /// Rare changes that concern more than the caller.
     pub notice: Option<Box<Notice>>,
 }
@@ -88,12 +88,12 @@ pub struct BatchChanges {
     /// Bytes of the records in `commit`.
     pub record_bytes: usize,
     /// Watch streams that have something to send.
-    pub wakes: Wakes,
+    pub wakes: WakeList,
     pub revoked_leases: bool,
 }
 
 /// The result of one step of a compaction.
-pub struct Swept {
+pub struct SweepProgress {
     /// Records that the store's file no longer needs.
     pub records: usize,
     /// The revision of the compaction, if this step completed it.
@@ -111,7 +111,7 @@ pub struct Applier {
     notice: Option<Box<Notice>>,
     hash_jobs: Vec<HashJob>,
     /// The compact revision whose old records are not all removed yet.
-    unswept: Option<i64>,
+    pending_compaction: Option<i64>,
 }
 
 impl Applier {
@@ -122,7 +122,7 @@ impl Applier {
         store: Store,
         state: ReplicatedState,
         options: Options,
-        unswept: Option<i64>,
+        pending_compaction: Option<i64>,
         first_rows: Vec<etched_auth_store::Row>,
     ) -> Self {
         let rows = first_rows.into_iter().map(storage_row).collect();
@@ -134,11 +134,11 @@ impl Applier {
             revoked_leases: false,
             notice: None,
             hash_jobs: Vec::new(),
-            unswept,
+            pending_compaction,
         }
     }
 
-    /// Applies the normal entry at `index`. `is_wanted` says whether a client waits for the response.
+    /// Applies the normal entry at `index`. `wants_response` says whether a client waits for the response.
     ///
     /// # Errors
     /// [`Fatal`]: the member must stop.
@@ -148,15 +148,15 @@ impl Applier {
         caller: &Caller,
         request: Request,
         now: Duration,
-        is_wanted: bool,
+        wants_response: bool,
     ) -> Result<ApplyResult, Fatal> {
-        let mode = if is_wanted { ReplyMode::Full } else { ReplyMode::Minimal };
-        let answer = match self.dispatch(index, caller, request, now, mode) {
-            Ok(answer) => Ok(answer),
+        let mode = if wants_response { ResponseMode::Full } else { ResponseMode::Minimal };
+        let response = match self.dispatch(index, caller, request, now, mode) {
+            Ok(response) => Ok(response),
             Err(Failure::Refused(error)) => Err(error),
             Err(Failure::Fatal(reason)) => return Err(Fatal::Store { index, reason }),
         };
-        Ok(ApplyResult { answer, notice: self.notice.take() })
+        Ok(ApplyResult { response, notice: self.notice.take() })
     }
 
     fn dispatch(
@@ -165,25 +165,25 @@ impl Applier {
         caller: &Caller,
         request: Request,
         now: Duration,
-        mode: ReplyMode,
-    ) -> Result<Answer, Failure> {
-        if let Some(error) = alarm_against(&self.state.cluster.read(), &request) {
+        mode: ResponseMode,
+    ) -> Result<ApplyResponse, Failure> {
+        if let Some(error) = alarm_error(&self.state.cluster.read(), &request) {
             return Err(Failure::Refused(error));
         }
         self.authorize(caller, &request)?;
         let (store, mut leases) = (&mut self.store, LessorLeases(&self.state.lessor));
         Ok(match request {
-            Request::Put(request) => Answer::Put(store.put(&request, &mut leases, mode)?),
+            Request::Put(request) => ApplyResponse::Put(store.put(&request, &mut leases, mode)?),
             Request::DeleteRange(request) => {
-                Answer::DeleteRange(store.delete_range(&request, &mut leases, mode)?)
+                ApplyResponse::DeleteRange(store.delete_range(&request, &mut leases, mode)?)
             }
-            Request::Txn(request) => Answer::Txn(store.txn(&request, &mut leases, mode)?),
+            Request::Txn(request) => ApplyResponse::Txn(store.txn(&request, &mut leases, mode)?),
             Request::Compaction(request) => self.compact(&request)?,
             Request::LeaseGrant(request) => self.grant_lease(&request, now)?,
             Request::LeaseRevoke(request) => self.revoke_lease(request.id, caller)?,
             Request::LeaseCheckpoint(request) => self.checkpoint_leases(&request, now),
             Request::Alarm(request) => self.alarm(&request),
-            Request::Auth(request) => self.change_users(request, index)?,
+            Request::Auth(request) => self.apply_auth(request, index)?,
             Request::ClusterVersionSet(request) => self.set_cluster_version(request.ver)?,
             Request::ClusterMemberAttrSet(request) => {
                 let attributes = request.member_attributes.unwrap_or_default();
@@ -212,44 +212,52 @@ impl Applier {
         Ok(())
     }
 
-    fn change_users(&mut self, request: Box<AuthRequest>, index: u64) -> Result<Answer, Failure> {
-        let (answer, rows) = self.state.users.apply(&request, index).map_err(Failure::Refused)?;
+    fn apply_auth(
+        &mut self,
+        request: Box<AuthRequest>,
+        index: u64,
+    ) -> Result<ApplyResponse, Failure> {
+        let (response, rows) = self.state.users.apply(&request, index).map_err(Failure::Refused)?;
         self.notify(Notice::Auth { request, changed: !rows.is_empty() });
         self.commit.rows.extend(rows.into_iter().map(storage_row));
-        Ok(Answer::Auth(Box::new(answer)))
+        Ok(ApplyResponse::Auth(Box::new(response)))
     }
 
     fn notify(&mut self, notice: Notice) {
         self.notice = Some(Box::new(notice));
     }
 
-    fn compact(&mut self, request: &pb::CompactionRequest) -> Result<Answer, Failure> {
+    fn compact(&mut self, request: &pb::CompactionRequest) -> Result<ApplyResponse, Failure> {
         let job = self.store.compact(request.revision)?;
         self.hash_jobs.push(job);
-        self.unswept = Some(request.revision);
-        Ok(Answer::Compacted { physical: request.physical })
+        self.pending_compaction = Some(request.revision);
+        Ok(ApplyResponse::Compacted { physical: request.physical })
     }
 
     fn grant_lease(
         &mut self,
         request: &pb::LeaseGrantRequest,
         now: Duration,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<ApplyResponse, Failure> {
         let granted = self.state.lessor.lock().grant(request.id, request.ttl, now)?;
         self.commit.rows.push((Table::Lease, granted.row.key, granted.row.value));
-        Ok(Answer::LeaseGranted { id: request.id, ttl: granted.ttl })
+        Ok(ApplyResponse::LeaseGranted { id: request.id, ttl: granted.ttl })
     }
 
-    fn revoke_lease(&mut self, id: i64, caller: &Caller) -> Result<Answer, Failure> {
+    fn revoke_lease(&mut self, id: i64, caller: &Caller) -> Result<ApplyResponse, Failure> {
         let revoked = self.state.lessor.lock().revoke(id)?;
         self.store.delete_keys(&revoked.keys, &mut LessorLeases(&self.state.lessor));
         self.commit.rows.push((Table::Lease, revoked.row.key, revoked.row.value));
         self.revoked_leases = true;
         self.notify(Notice::LeaseRevoked { id, user: caller.username.clone(), keys: revoked.keys });
-        Ok(Answer::LeaseRevoked)
+        Ok(ApplyResponse::LeaseRevoked)
     }
 
-    fn checkpoint_leases(&mut self, request: &pb::LeaseCheckpointRequest, now: Duration) -> Answer {
+    fn checkpoint_leases(
+        &mut self,
+        request: &pb::LeaseCheckpointRequest,
+        now: Duration,
+    ) -> ApplyResponse {
         // In etcd, too, an option of each member decides whether the time is stored.
         let persist =
             self.options.persists_checkpoints || self.state.cluster.read().version_at_least(3, 6);
@@ -258,16 +266,16 @@ impl Applier {
             let row = lessor.checkpoint(point.id, point.remaining_ttl, persist, now);
             self.commit.rows.extend(row.map(|row| (Table::Lease, row.key, row.value)));
         }
-        Answer::Done
+        ApplyResponse::Done
     }
 
-    fn alarm(&mut self, request: &pb::AlarmRequest) -> Answer {
+    fn alarm(&mut self, request: &pb::AlarmRequest) -> ApplyResponse {
         use pb::alarm_request::AlarmAction;
         let (member_id, kind) = (request.member_id, request.alarm);
         let one = pb::AlarmMember { member_id, alarm: kind };
         let mut cluster = self.state.cluster.write();
         let (alarms, rows, notice) = match AlarmAction::try_from(request.action) {
-            Ok(AlarmAction::Get) => (cluster.alarms_of(kind), Vec::new(), None),
+            Ok(AlarmAction::Get) => (cluster.alarms_by_type(kind), Vec::new(), None),
             Ok(AlarmAction::Activate) if kind != pb::AlarmType::None as i32 => {
                 let rows = cluster.activate(member_id, kind);
                 let notice = Notice::AlarmRaised { member_id, kind };
@@ -284,11 +292,11 @@ impl Applier {
         drop(cluster);
         self.commit.rows.extend(rows);
         self.notice = notice.map(Box::new);
-        Answer::Alarms(alarms)
+        ApplyResponse::Alarms(alarms)
     }
 
-    fn set_cluster_version(&mut self, text: String) -> Result<Answer, Failure> {
-        let version = version::accept(&text).map_err(Failure::Fatal)?;
+    fn set_cluster_version(&mut self, text: String) -> Result<ApplyResponse, Failure> {
+        let version = version::parse_compatible(&text).map_err(Failure::Fatal)?;
         let before = Version::parse(&self.state.cluster.read().version).map(Version::short);
         self.notify(Notice::ClusterVersion { before, now: version.short() });
         Ok(self.change_cluster(|cluster| cluster.set_version(text)))
@@ -297,17 +305,17 @@ impl Applier {
     fn change_cluster(
         &mut self,
         change: impl FnOnce(&mut Cluster) -> Vec<etched_cluster::member::Row>,
-    ) -> Answer {
+    ) -> ApplyResponse {
         let rows = change(&mut self.state.cluster.write());
         self.commit.rows.extend(rows);
-        Answer::Done
+        ApplyResponse::Done
     }
 
     /// The effect of a membership change at this point of the log.
     ///
     /// # Errors
     /// [`ConfChangeError`].
-    pub fn validate(&self, change: &ConfChange) -> Result<Change, ConfChangeError> {
+    pub fn validate_conf_change(&self, change: &ConfChange) -> Result<Change, ConfChangeError> {
         self.state.cluster.read().validate(change, self.options.max_learners)
     }
 
@@ -324,7 +332,7 @@ impl Applier {
     /// [`Fatal::Store`]: a watcher wants a previous value that cannot be read.
     pub fn finish_batch(&mut self, applied: Applied) -> Result<BatchChanges, Fatal> {
         let (events, hub) = (self.store.take_events(), &self.state.hub);
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         if !events.is_empty() {
             wakes = hub.notify(&events, &self.state.reader).map_err(|error| Fatal::Store {
                 index: applied.index,
@@ -333,7 +341,7 @@ impl Applier {
         }
         let changes = self.store.take_changes();
         if let Some(floor) = changes.scheduled {
-            wakes.append(hub.compacted(floor));
+            wakes.append(hub.notify_compacted(floor));
             self.add_compaction_row(SCHEDULED_COMPACTION, floor);
         }
         let record_bytes = changes.records.iter().map(|(_, record)| record.bytes.len()).sum();
@@ -345,22 +353,22 @@ impl Applier {
 
     /// Whether a compaction is not complete.
     pub const fn is_sweeping(&self) -> bool {
-        self.unswept.is_some()
+        self.pending_compaction.is_some()
     }
 
     /// Removes the old records of up to `budget` keys. None while a reader still reads below the compact revision.
-    pub fn sweep(&mut self, budget: usize) -> Option<Swept> {
+    pub fn sweep(&mut self, budget: usize) -> Option<SweepProgress> {
         self.sweep_to(i64::MAX, budget)
     }
 
     /// As [`Self::sweep`], but the compactions after the one at `limit` wait. The limit never gets lower.
-    pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<Swept> {
+    pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<SweepProgress> {
         let sweep = self.store.sweep_to(limit, budget)?;
-        let swept = Swept { records: sweep.dropped.len(), finished: sweep.finished };
+        let swept = SweepProgress { records: sweep.dropped.len(), finished: sweep.finished };
         self.commit.removed.extend(sweep.dropped);
         if let Some(finished) = sweep.finished {
             self.add_compaction_row(FINISHED_COMPACTION, finished);
-            self.unswept = self.unswept.filter(|floor| *floor > finished);
+            self.pending_compaction = self.pending_compaction.filter(|floor| *floor > finished);
         }
         Some(swept)
     }
@@ -379,8 +387,8 @@ impl Applier {
     }
 
     /// The store's file contains every record up to `upto`, so they can leave memory. Dropping the result frees them.
-    pub fn flushed(&mut self, upto: Revision) -> etched_mvcc::Flushed {
-        self.store.flushed(upto)
+    pub fn evict_flushed(&mut self, upto: Revision) -> etched_mvcc::FlushedRecords {
+        self.store.evict_flushed(upto)
     }
 
     /// Bytes of records that are not in the store's file yet.
@@ -395,7 +403,7 @@ impl Applier {
 }
 
 /// The error for a request that an alarm forbids. etcd decides this in apply, so that all members refuse the same.
-pub fn alarm_against(cluster: &Cluster, request: &Request) -> Option<Error> {
+pub fn alarm_error(cluster: &Cluster, request: &Request) -> Option<Error> {
     if cluster.alarms.is_empty() {
         return None;
     }

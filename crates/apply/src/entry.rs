@@ -4,7 +4,7 @@ use etched_consensus::Entry;
 
 use crate::fatal::Fatal;
 use crate::raft_request::{AuthRequest, Request};
-use crate::v2_request::OldRequest;
+use crate::v2_request::V2Request;
 use crate::{raft_request, v2_request};
 
 fn bad_entry(entry: &Entry, reason: String) -> Fatal {
@@ -34,28 +34,28 @@ fn on_large_stack<T: Send>(
 /// Also the errors of `then`.
 pub fn with_decoded<T: Send>(
     entry: &Entry,
-    then: impl FnOnce(Option<raft_request::Decoded>) -> Result<T, Fatal> + Send,
+    then: impl FnOnce(Option<raft_request::DecodedEntry>) -> Result<T, Fatal> + Send,
 ) -> Result<T, Fatal> {
     if entry.data.is_empty() {
         return then(None);
     }
     match raft_request::decode(entry.data.clone()) {
-        Ok(decoded) => then(Some(known(entry, decoded)?)),
-        Err(_) if OldRequest::of(entry).is_some_and(|old| old.is_without_effect()) => {
+        Ok(decoded) => then(Some(require_known(entry, decoded)?)),
+        Err(_) if V2Request::from_entry(entry).is_some_and(|old| old.is_no_op()) => {
             let caller = etched_auth_store::Caller::default();
-            then(Some(raft_request::Decoded { id: 0, caller, request: None, unknown: None }))
+            then(Some(raft_request::DecodedEntry { id: 0, caller, request: None, unknown: None }))
         }
         // Only unusual requests, such as deeply nested transactions, have this form.
         Err(_) => on_large_stack(entry.index, || {
             let decoded = raft_request::decode_as_etcd(&entry.data);
             let decoded = decoded.map_err(|error| bad_entry(entry, error.to_string()))?;
-            then(Some(known(entry, decoded)?))
+            then(Some(require_known(entry, decoded)?))
         }),
     }
 }
 
 /// The password in a request of etcd 3.4, where each member hashes it by itself. Apply refuses such a request.
-pub fn clear_password(request: &mut Request) -> Option<&mut String> {
+pub fn plaintext_password(request: &mut Request) -> Option<&mut String> {
     let Request::Auth(request) = request else { return None };
     let (clear, hashed) = match &mut **request {
         AuthRequest::AuthUserAdd(user) => (&mut user.password, &user.hashed_password),
@@ -65,17 +65,20 @@ pub fn clear_password(request: &mut Request) -> Option<&mut String> {
     (hashed.is_empty() && !clear.is_empty()).then_some(clear)
 }
 
-/// Whether the entry has a [`clear_password`].
-pub fn has_clear_password(entry: &Entry) -> bool {
+/// Whether the entry has a [`plaintext_password`].
+pub fn has_plaintext_password(entry: &Entry) -> bool {
     // etcd writes fields in the order of their numbers. So only requests about users and members begin with the header.
     const HEADER_TAG: [u8; 2] = [0xa2, 0x06];
     entry.data.starts_with(&HEADER_TAG)
         && raft_request::decode(entry.data.clone())
-            .is_ok_and(|mut found| found.request.as_mut().and_then(clear_password).is_some())
+            .is_ok_and(|mut found| found.request.as_mut().and_then(plaintext_password).is_some())
 }
 
-fn known(entry: &Entry, decoded: raft_request::Decoded) -> Result<raft_request::Decoded, Fatal> {
-    let decoded = if decoded.unknown == Some(raft_request::OLD_REQUEST) {
+fn require_known(
+    entry: &Entry,
+    decoded: raft_request::DecodedEntry,
+) -> Result<raft_request::DecodedEntry, Fatal> {
+    let decoded = if decoded.unknown == Some(raft_request::V2_REQUEST) {
         v2_request::decode(entry.data.clone())
             .map_err(|error| bad_entry(entry, error.to_string()))?
     } else {

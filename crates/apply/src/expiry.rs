@@ -16,9 +16,11 @@ use crate::raft_request::{self, Request};
 ///
 /// If apply refuses such a request, the lease stays, and the lessor offers it again later. A grant alone does not count,
 /// because a client that repeats its refused grant would keep the expired lease forever.
-pub fn replaced(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
+pub fn regranted_leases(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     let (mut revoked, mut replaced) = (BTreeSet::new(), BTreeSet::new());
-    for data in unapplied.filter(|data| raft_request::revokes(data) || raft_request::grants(data)) {
+    for data in unapplied
+        .filter(|data| raft_request::is_lease_revoke(data) || raft_request::is_lease_grant(data))
+    {
         match raft_request::decode(data).ok().and_then(|decoded| decoded.request) {
             Some(Request::LeaseRevoke(revoke)) => _ = revoked.insert(revoke.id),
             Some(Request::LeaseGrant(grant)) if revoked.contains(&grant.id) => {
@@ -31,15 +33,15 @@ pub fn replaced(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
 }
 
 /// The ids of the leases that `unapplied` grants or revokes, in ascending order.
-pub fn changed(unapplied: impl Iterator<Item = Bytes>) -> Vec<i64> {
-    let of_leases =
-        unapplied.filter(|data| raft_request::revokes(data) || raft_request::grants(data));
+pub fn changed_leases(unapplied: impl Iterator<Item = Bytes>) -> Vec<i64> {
+    let lease_entries = unapplied
+        .filter(|data| raft_request::is_lease_revoke(data) || raft_request::is_lease_grant(data));
     let id = |data| match raft_request::decode(data).ok()?.request? {
         Request::LeaseRevoke(revoke) => Some(revoke.id),
         Request::LeaseGrant(grant) => Some(grant.id),
         _ => None,
     };
-    of_leases.filter_map(id).collect::<BTreeSet<i64>>().into_iter().collect()
+    lease_entries.filter_map(id).collect::<BTreeSet<i64>>().into_iter().collect()
 }
 
 #[cfg(test)]
@@ -47,16 +49,17 @@ mod tests {
     use etched_proto::etcdserverpb as pb;
 
     use super::*;
-    use crate::raft_request::{Field, encode_message};
+    use crate::raft_request::{RequestKind, encode_message};
 
     #[test]
     fn only_a_lease_that_is_revoked_and_then_granted_is_replaced() {
-        let revoke = |id| encode_message(1, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id });
+        let revoke =
+            |id| encode_message(1, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id });
         let grant =
-            |id| encode_message(1, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 });
+            |id| encode_message(1, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 });
         let unapplied =
             [revoke(1), revoke(2), Bytes::new(), grant(3), grant(4), revoke(4), grant(1)];
-        assert_eq!(changed(unapplied.iter().cloned()), [1, 2, 3, 4]);
-        assert_eq!(replaced(unapplied.into_iter()), [1].into());
+        assert_eq!(changed_leases(unapplied.iter().cloned()), [1, 2, 3, 4]);
+        assert_eq!(regranted_leases(unapplied.into_iter()), [1].into());
     }
 }

@@ -2,7 +2,6 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
-pub mod answer;
 pub mod applier;
 pub mod entry;
 pub mod error;
@@ -10,6 +9,7 @@ pub mod expiry;
 pub mod fatal;
 pub mod quota;
 pub mod raft_request;
+pub mod response;
 pub mod state;
 pub mod users;
 pub mod v2_request;

@@ -20,16 +20,16 @@ use prost::{DecodeError, Message};
 /// Field number of the header.
 const HEADER: u32 = 100;
 /// Field number of the old id. No release since 3.0 writes it, but etcd still reads it.
-const OLD_ID: u32 = 1;
+const LEGACY_ID: u32 = 1;
 /// Field number of a request of the old API. An entry can also be such a request itself; then this is the field of its
 /// method.
-pub const OLD_REQUEST: u32 = 2;
+pub const V2_REQUEST: u32 = 2;
 /// The only method of the old API.
-const OLD_METHOD: &[u8] = b"PUT";
+const V2_METHOD: &[u8] = b"PUT";
 /// Requests that do not change the replicated state, and are not applied: Range, DowngradeVersionTest.
-pub const WITHOUT_EFFECT: [u32; 2] = [3, 9900];
+pub const NO_OP_REQUESTS: [u32; 2] = [3, 9900];
 /// If an entry has several requests, etcd applies the first of this list.
-pub const ETCDS_ORDER: [u32; 30] = [
+pub const ETCD_PRECEDENCE: [u32; 30] = [
     1300, 1301, 1302, 9900, 3, 4, 5, 6, 7, 8, 9, 11, 10, 1012, 1000, 1011, 1013, 1100, 1101, 1103,
     1104, 1102, 1105, 1200, 1203, 1202, 1204, 1201, 1106, 1107,
 ];
@@ -57,7 +57,7 @@ macro_rules! requests {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[allow(dead_code, reason = "some are only read so far, from logs of other members")]
         #[repr(u32)]
-        pub enum Field {
+        pub enum RequestKind {
             $($(#[$doc])* $variant = $tag,)*
             $($(#[$auth_doc])* $auth = $auth_tag),*
         }
@@ -71,14 +71,14 @@ macro_rules! requests {
             }
         }
 
-        impl Field {
-            /// All names, indexed by [`Field::place`].
+        impl RequestKind {
+            /// All names, indexed by [`RequestKind::ordinal`].
             pub const NAMES: &[&str] =
                 &[$(stringify!($variant),)* $(stringify!($auth)),*];
 
             /// The index of the field among all of them.
-            pub fn place(self) -> usize {
-                const ALL: &[Field] = &[$(Field::$variant,)* $(Field::$auth),*];
+            pub fn ordinal(self) -> usize {
+                const ALL: &[RequestKind] = &[$(RequestKind::$variant,)* $(RequestKind::$auth),*];
                 ALL.iter().position(|field| *field == self).unwrap_or_default()
             }
         }
@@ -90,7 +90,7 @@ macro_rules! requests {
                 txn: fn(Bytes) -> Result<pb::TxnRequest, DecodeError>,
             ) -> Result<Option<Self>, DecodeError> {
                 Ok(Some(match tag {
-                    _ if tag == Field::Txn as u32 => Self::Txn(txn(body)?),
+                    _ if tag == RequestKind::Txn as u32 => Self::Txn(txn(body)?),
                     $($tag => Self::$variant(<$message>::decode(body)?),)*
                     $($auth_tag => {
                         let request = AuthRequest::$auth(<$auth_message>::decode(body)?);
@@ -179,7 +179,7 @@ requests! {
 
 /// A decoded log entry.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decoded {
+pub struct DecodedEntry {
     /// The id by which the proposer finds the response. 0 if no proposer waits.
     pub id: u64,
     /// The user who made the request.
@@ -191,12 +191,12 @@ pub struct Decoded {
 }
 
 /// Encodes an entry with the request `body` and without a user. `id` identifies the response.
-pub fn encode(id: u64, field: Field, body: &[u8]) -> Bytes {
-    encode_for(id, &Caller::default(), field, body)
+pub fn encode(id: u64, field: RequestKind, body: &[u8]) -> Bytes {
+    encode_with_caller(id, &Caller::default(), field, body)
 }
 
 /// Encodes an entry with the request `body` of `caller`. `id` identifies the response.
-pub fn encode_for(id: u64, caller: &Caller, field: Field, body: &[u8]) -> Bytes {
+pub fn encode_with_caller(id: u64, caller: &Caller, field: RequestKind, body: &[u8]) -> Bytes {
     let tag = field as u32;
     let header_len = header_len(id, caller);
     let length = key_len(tag)
@@ -243,22 +243,22 @@ fn header_len(id: u64, caller: &Caller) -> usize {
 /// Whether an entry from [`encode`] may add much data to the memory that waits for the store's file. A deletion adds
 /// only its keys, and must work on a full disk.
 pub fn adds_data(mut data: &[u8]) -> bool {
-    let growing = [Field::Put, Field::Txn, Field::LeaseGrant];
+    let growing = [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant];
     decode_key(&mut data).is_ok_and(|(tag, _)| growing.iter().any(|field| *field as u32 == tag))
 }
 
 /// Whether an entry from [`encode`] revokes a lease.
-pub fn revokes(mut data: &[u8]) -> bool {
-    decode_key(&mut data).is_ok_and(|(tag, _)| tag == Field::LeaseRevoke as u32)
+pub fn is_lease_revoke(mut data: &[u8]) -> bool {
+    decode_key(&mut data).is_ok_and(|(tag, _)| tag == RequestKind::LeaseRevoke as u32)
 }
 
 /// Whether an entry from [`encode`] grants a lease.
-pub(crate) fn grants(mut data: &[u8]) -> bool {
-    decode_key(&mut data).is_ok_and(|(tag, _)| tag == Field::LeaseGrant as u32)
+pub(crate) fn is_lease_grant(mut data: &[u8]) -> bool {
+    decode_key(&mut data).is_ok_and(|(tag, _)| tag == RequestKind::LeaseGrant as u32)
 }
 
 /// [`encode`] for a message that is not encoded yet.
-pub fn encode_message(id: u64, field: Field, message: &impl Message) -> Bytes {
+pub fn encode_message(id: u64, field: RequestKind, message: &impl Message) -> Bytes {
     encode(id, field, &message.encode_to_vec())
 }
 
@@ -266,28 +266,28 @@ pub fn encode_message(id: u64, field: Field, message: &impl Message) -> Bytes {
 ///
 /// # Errors
 /// The entry has another form. [`decode_as_etcd`] may decode it.
-pub fn decode(mut data: Bytes) -> Result<Decoded, DecodeError> {
+pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
     let (mut old_id, mut request, mut unknown, mut seen) = (0, None, None, false);
     let mut header = pb::RequestHeader::default();
     while data.has_remaining() {
         let (tag, wire) = decode_key(&mut data)?;
         match (tag, wire) {
-            (OLD_ID, WireType::Varint) => old_id = decode_varint(&mut data)?,
+            (LEGACY_ID, WireType::Varint) => old_id = decode_varint(&mut data)?,
             // protobuf merges a message that occurs twice.
             (HEADER, WireType::LengthDelimited) => header.merge(take_body(&mut data)?)?,
             // A second request, or the old id with the wrong wire type.
-            (tag, WireType::LengthDelimited) if seen || tag == OLD_ID => return Err(odd()),
-            (OLD_REQUEST, WireType::LengthDelimited) => {
+            (tag, WireType::LengthDelimited) if seen || tag == LEGACY_ID => return Err(malformed()),
+            (V2_REQUEST, WireType::LengthDelimited) => {
                 (unknown, seen) = (Some(tag), true);
                 // The entry is a request of the old API.
-                if take_body(&mut data)? == OLD_METHOD {
+                if take_body(&mut data)? == V2_METHOD {
                     break;
                 }
             }
             (_, WireType::LengthDelimited) => {
                 seen = true;
                 match Request::decode(tag, take_body(&mut data)?, txn::decode)? {
-                    None if WITHOUT_EFFECT.contains(&tag) => {}
+                    None if NO_OP_REQUESTS.contains(&tag) => {}
                     None => unknown = Some(tag),
                     found => request = found,
                 }
@@ -304,7 +304,7 @@ pub fn decode(mut data: Bytes) -> Result<Decoded, DecodeError> {
 ///
 /// # Errors
 /// etcd cannot decode the entry either, and panics.
-pub fn decode_as_etcd(data: &[u8]) -> Result<Decoded, Malformed> {
+pub fn decode_as_etcd(data: &[u8]) -> Result<DecodedEntry, Malformed> {
     let message = Schema::get().find("etcdserverpb.InternalRaftRequest");
     let mut data = as_go::rewrite(message.expect("it is in the schema"), data)?;
     let mut bodies: BTreeMap<u32, BytesMut> = BTreeMap::new();
@@ -312,7 +312,7 @@ pub fn decode_as_etcd(data: &[u8]) -> Result<Decoded, Malformed> {
         let mut old_id = 0;
         while data.has_remaining() {
             match decode_key(&mut data)? {
-                (OLD_ID, WireType::Varint) => old_id = decode_varint(&mut data)?,
+                (LEGACY_ID, WireType::Varint) => old_id = decode_varint(&mut data)?,
                 // protobuf decodes concatenated messages as one message with all their fields.
                 (tag, WireType::LengthDelimited) => {
                     bodies.entry(tag).or_default().extend_from_slice(&take_body(&mut data)?);
@@ -322,11 +322,11 @@ pub fn decode_as_etcd(data: &[u8]) -> Result<Decoded, Malformed> {
         }
         let header = bodies.remove(&HEADER).unwrap_or_default();
         let header = pb::RequestHeader::decode(header.freeze())?;
-        let first = ETCDS_ORDER.iter().find_map(|tag| Some((*tag, bodies.remove(tag)?)));
+        let first = ETCD_PRECEDENCE.iter().find_map(|tag| Some((*tag, bodies.remove(tag)?)));
         let Some((tag, body)) = first else {
             return Ok(decoded(old_id, header, None, bodies.into_keys().next()));
         };
-        let request = Request::decode(tag, body.freeze(), txn::decode_any)?;
+        let request = Request::decode(tag, body.freeze(), txn::decode_unbounded)?;
         Ok(decoded(old_id, header, request, None))
     };
     // `rewrite` has already returned the errors of Go's decoder. The remaining ones are prost's.
@@ -338,21 +338,21 @@ fn decoded(
     header: pb::RequestHeader,
     request: Option<Request>,
     unknown: Option<u32>,
-) -> Decoded {
+) -> DecodedEntry {
     let id = if header.id == 0 { old_id } else { header.id };
     let caller = Caller { username: header.username, revision: header.auth_revision };
-    Decoded { id, caller, request, unknown }
+    DecodedEntry { id, caller, request, unknown }
 }
 
 /// Only prost can create its errors. This is the one for a missing varint.
-fn odd() -> DecodeError {
+fn malformed() -> DecodeError {
     decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
 }
 
 pub fn take_body(data: &mut Bytes) -> Result<Bytes, DecodeError> {
     let length = decode_varint(data)?;
     if length > data.len() as u64 {
-        return Err(odd());
+        return Err(malformed());
     }
     Ok(data.split_to(length as usize))
 }
@@ -369,12 +369,12 @@ mod tests {
             lease: -3,
             ..Default::default()
         };
-        let bytes = encode_message(77, Field::Put, &put);
+        let bytes = encode_message(77, RequestKind::Put, &put);
         let whole = pb::InternalRaftRequest::decode(bytes.clone()).expect("an InternalRaftRequest");
         assert_eq!(whole.put.as_ref(), Some(&put));
         assert_eq!(whole.header.as_ref().map(|header| header.id), Some(77));
         let decoded = decode(bytes).expect("an entry");
-        let expected = Decoded {
+        let expected = DecodedEntry {
             id: 77,
             caller: Caller::default(),
             request: Some(Request::Put(put)),
@@ -386,7 +386,7 @@ mod tests {
     #[test]
     fn the_header_says_who_asks_and_nothing_of_nobody() {
         let header = |caller: &Caller| {
-            let bytes = encode_for(77, caller, Field::DeleteRange, b"");
+            let bytes = encode_with_caller(77, caller, RequestKind::DeleteRange, b"");
             assert_eq!(decode(bytes.clone()).expect("an entry").caller, *caller);
             let whole = pb::InternalRaftRequest::decode(bytes).expect("an InternalRaftRequest");
             whole.header.expect("a header")
@@ -418,38 +418,43 @@ mod tests {
         let entry = |field| encode(1, field, &[]);
         let whole =
             |field| pb::InternalRaftRequest::decode(entry(field)).expect("an InternalRaftRequest");
-        assert!(whole(Field::Txn).txn.is_some());
-        assert!(whole(Field::Compaction).compaction.is_some());
-        assert!(whole(Field::LeaseGrant).lease_grant.is_some());
-        assert!(whole(Field::LeaseRevoke).lease_revoke.is_some());
-        assert!(whole(Field::LeaseCheckpoint).lease_checkpoint.is_some());
-        assert!(whole(Field::DeleteRange).delete_range.is_some());
-        assert!(whole(Field::Alarm).alarm.is_some());
-        assert!(whole(Field::ClusterVersionSet).cluster_version_set.is_some());
-        assert!(whole(Field::ClusterMemberAttrSet).cluster_member_attr_set.is_some());
-        assert!(whole(Field::DowngradeInfoSet).downgrade_info_set.is_some());
+        assert!(whole(RequestKind::Txn).txn.is_some());
+        assert!(whole(RequestKind::Compaction).compaction.is_some());
+        assert!(whole(RequestKind::LeaseGrant).lease_grant.is_some());
+        assert!(whole(RequestKind::LeaseRevoke).lease_revoke.is_some());
+        assert!(whole(RequestKind::LeaseCheckpoint).lease_checkpoint.is_some());
+        assert!(whole(RequestKind::DeleteRange).delete_range.is_some());
+        assert!(whole(RequestKind::Alarm).alarm.is_some());
+        assert!(whole(RequestKind::ClusterVersionSet).cluster_version_set.is_some());
+        assert!(whole(RequestKind::ClusterMemberAttrSet).cluster_member_attr_set.is_some());
+        assert!(whole(RequestKind::DowngradeInfoSet).downgrade_info_set.is_some());
     }
 
     #[test]
     fn what_makes_space_or_says_so_is_not_taken_for_what_grows() {
-        for field in [Field::Put, Field::Txn, Field::LeaseGrant] {
+        for field in [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant] {
             assert!(adds_data(&encode(1, field, &[])), "{field:?}");
         }
-        for field in [Field::DeleteRange, Field::Compaction, Field::Alarm, Field::LeaseRevoke] {
+        for field in [
+            RequestKind::DeleteRange,
+            RequestKind::Compaction,
+            RequestKind::Alarm,
+            RequestKind::LeaseRevoke,
+        ] {
             assert!(!adds_data(&encode(1, field, &[])), "{field:?}");
         }
     }
 
     #[test]
     fn an_entry_that_ends_early_is_an_error() {
-        let bytes = encode(1, Field::Put, b"\x0a\x01k");
+        let bytes = encode(1, RequestKind::Put, b"\x0a\x01k");
         for end in [1, 2, 3, 4, bytes.len() - 1] {
             assert!(decode(bytes.slice(..end)).is_err(), "cut at {end}");
             assert!(decode_as_etcd(&bytes[..end]).is_err(), "cut at {end}");
         }
     }
 
-    fn as_etcd(bytes: &[&[u8]]) -> Decoded {
+    fn as_etcd(bytes: &[&[u8]]) -> DecodedEntry {
         let bytes = bytes.concat();
         assert!(decode(Bytes::copy_from_slice(&bytes)).is_err(), "it is of the usual shape");
         decode_as_etcd(&bytes).expect("etcd reads it")
@@ -461,7 +466,7 @@ mod tests {
 
     #[test]
     fn fields_that_etcd_passes_over_are_passed_over() {
-        let bytes = encode(7, Field::Put, b"\x08\x05\x0a\x01k\x1a\x01x");
+        let bytes = encode(7, RequestKind::Put, b"\x08\x05\x0a\x01k\x1a\x01x");
         let found = as_etcd(&[b"\x0a\x01x\x20\x01\x2b\x2c", &bytes]);
         assert_eq!((found.id, found.request), (7, Some(Request::Put(put("k", "")))));
         assert_eq!(found.unknown, None);
@@ -478,10 +483,10 @@ mod tests {
                 [&outer[..], body].concat()
             };
             let txn = (1..depth).fold(Vec::new(), |txn, _| wrap(0x12, &wrap(0x22, &txn)));
-            let data = encode(7, Field::Txn, &txn);
+            let data = encode(7, RequestKind::Txn, &txn);
             etched_consensus::Entry { data, ..Default::default() }
         };
-        let depth = |decoded: Option<Decoded>| {
+        let depth = |decoded: Option<DecodedEntry>| {
             let Some(Request::Txn(mut txn)) = decoded.expect("an entry").request else {
                 panic!("a transaction")
             };
@@ -509,14 +514,14 @@ mod tests {
     #[test]
     fn of_a_request_that_comes_twice_all_fields_count() {
         let (one, two) = (put("k", ""), put("", "v"));
-        let [one, two] = [one, two].map(|put| encode_message(7, Field::Put, &put));
+        let [one, two] = [one, two].map(|put| encode_message(7, RequestKind::Put, &put));
         assert_eq!(as_etcd(&[&one, &two]).request, Some(Request::Put(put("k", "v"))));
     }
 
     #[test]
     fn of_several_requests_the_one_counts_that_etcd_would_apply() {
-        let put = encode_message(7, Field::Put, &put("k", "v"));
-        let version = encode(7, Field::ClusterVersionSet, b"");
+        let put = encode_message(7, RequestKind::Put, &put("k", "v"));
+        let version = encode(7, RequestKind::ClusterVersionSet, b"");
         for entry in [[&put, &version], [&version, &put]] {
             let found = as_etcd(&[entry[0], entry[1]]);
             assert!(matches!(found.request, Some(Request::ClusterVersionSet(_))), "{found:?}");

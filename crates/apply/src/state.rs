@@ -23,11 +23,11 @@ pub struct ReplicatedState {
 }
 
 /// Number of keys that are checked while the lessor is locked once, because the raft thread may wait for the lock.
-const KEYS_PART: usize = 1000;
+const KEYS_PER_LOCK: usize = 1000;
 
 /// The keys of leases, for authorization.
 impl LeaseKeys for ReplicatedState {
-    fn each_key(
+    fn try_for_each_key(
         &self,
         lease: i64,
         check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
@@ -45,11 +45,11 @@ pub fn each_key(
     lease: i64,
     check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
 ) -> Result<(), etched_auth_store::Error> {
-    let mut last = each_of_part(lessor.lock().keys_of(lease), check)?;
+    let mut last = check_batch(lessor.lock().keys_of(lease), check)?;
     while let Some(key) = last {
         let lessor = lessor.lock();
         last = match lessor.keys_after(lease, &key) {
-            Some(keys) => each_of_part(keys, check)?,
+            Some(keys) => check_batch(keys, check)?,
             // The last checked key was detached since then, which cannot happen in apply. Check all keys again under
             // one lock.
             None => return lessor.keys_of(lease).try_for_each(|key| check(key)),
@@ -59,16 +59,16 @@ pub fn each_key(
 }
 
 /// Checks a part of the keys. Returns the last one if there may be more.
-fn each_of_part<'k>(
+fn check_batch<'k>(
     keys: impl Iterator<Item = &'k Bytes>,
     check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
 ) -> Result<Option<Bytes>, etched_auth_store::Error> {
     let (mut count, mut last) = (0, None);
-    for key in keys.take(KEYS_PART) {
+    for key in keys.take(KEYS_PER_LOCK) {
         check(key)?;
         (count, last) = (count + 1, Some(key));
     }
-    Ok(last.filter(|_| count == KEYS_PART).cloned())
+    Ok(last.filter(|_| count == KEYS_PER_LOCK).cloned())
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
     fn each_key_of_a_lease_is_checked_once_however_many_there_are() {
         let options = etched_lease::Options { min_ttl: 1, checkpoints: None };
         let lessor = Mutex::new(Lessor::restore::<Bytes, Bytes>(options, []).expect("no rows"));
-        for (lease, count) in [(1, 0), (2, KEYS_PART), (3, 2 * KEYS_PART + 1)] {
+        for (lease, count) in [(1, 0), (2, KEYS_PER_LOCK), (3, 2 * KEYS_PER_LOCK + 1)] {
             let mut locked = lessor.lock();
             locked.grant(lease, 60, Duration::ZERO).expect("a new lease");
             for nth in 0..count {
@@ -95,12 +95,12 @@ mod tests {
                 Ok(())
             });
             assert_eq!((all, seen.len(), calls), (Ok(()), count, count));
-            let mut left = KEYS_PART + 1;
+            let mut left = KEYS_PER_LOCK + 1;
             let refused = each_key(&lessor, lease, &mut |_| {
                 left -= 1;
                 if left == 0 { Err(etched_auth_store::Error::PermissionDenied) } else { Ok(()) }
             });
-            assert_eq!(refused.is_err(), count > KEYS_PART, "a later part is checked too");
+            assert_eq!(refused.is_err(), count > KEYS_PER_LOCK, "a later part is checked too");
         }
     }
 }

@@ -6,9 +6,9 @@ use etched_auth_store::{Action, Caller, LeaseKeys, Password, ROOT, Row, Store};
 use etched_proto::etcdserverpb::AuthRoleGrantPermissionRequest;
 use parking_lot::RwLock;
 
-use crate::answer::AuthAnswer;
 use crate::error::Error;
 use crate::raft_request::{AuthRequest, Request};
+use crate::response::AuthResponse;
 
 /// The auth store. The two atomics mirror it, so that requests need no lock while authentication is disabled.
 pub struct Users {
@@ -42,22 +42,25 @@ impl Users {
         self.store.read().user_roles(ROOT).is_ok()
     }
 
-    /// See [`Store::grant_leaves_other_right`].
-    pub fn grant_leaves_other_right(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
-        self.store.read().grant_leaves_other_right(request)
+    /// See [`Store::grant_leaves_conflicting_permission`].
+    pub fn grant_leaves_conflicting_permission(
+        &self,
+        request: &AuthRoleGrantPermissionRequest,
+    ) -> bool {
+        self.store.read().grant_leaves_conflicting_permission(request)
     }
 
-    /// Checks that `caller` has the permission for `asked`.
+    /// Checks that `caller` has the permission for `action`.
     ///
     /// # Errors
     /// The reason why it does not.
     pub fn authorize(
         &self,
         caller: &Caller,
-        asked: Action<'_>,
+        action: Action<'_>,
         leases: &impl LeaseKeys,
     ) -> Result<(), Error> {
-        Ok(self.store.read().authorize(caller, asked, leases)?)
+        Ok(self.store.read().authorize(caller, action, leases)?)
     }
 
     /// The stored password of a user.
@@ -72,18 +75,18 @@ impl Users {
     ///
     /// # Errors
     /// The user or role does not exist.
-    pub fn read(&self, request: &AuthRequest) -> Result<AuthAnswer, Error> {
+    pub fn read(&self, request: &AuthRequest) -> Result<AuthResponse, Error> {
         let store = self.store.read();
         Ok(match request {
             AuthRequest::AuthUserGet(request) => {
-                AuthAnswer::Names(store.user_roles(&request.name)?)
+                AuthResponse::Names(store.user_roles(&request.name)?)
             }
-            AuthRequest::AuthUserList(_) => AuthAnswer::Names(store.user_names()),
-            AuthRequest::AuthRoleList(_) => AuthAnswer::Names(store.role_names()),
+            AuthRequest::AuthUserList(_) => AuthResponse::Names(store.user_names()),
+            AuthRequest::AuthRoleList(_) => AuthResponse::Names(store.role_names()),
             AuthRequest::AuthRoleGet(request) => {
-                AuthAnswer::Permissions(store.role_permissions(&request.role)?)
+                AuthResponse::Permissions(store.role_permissions(&request.role)?)
             }
-            _ => AuthAnswer::Status { enabled: store.is_enabled(), revision: store.revision() },
+            _ => AuthResponse::Status { enabled: store.is_enabled(), revision: store.revision() },
         })
     }
 
@@ -92,7 +95,7 @@ impl Users {
         &self,
         request: &AuthRequest,
         index: u64,
-    ) -> Result<(AuthAnswer, Vec<Row>), Error> {
+    ) -> Result<(AuthResponse, Vec<Row>), Error> {
         match request {
             AuthRequest::AuthStatus(_)
             | AuthRequest::AuthUserGet(_)
@@ -104,14 +107,14 @@ impl Users {
                 store.authenticate(&request.name)?;
                 // As in etcd, where the index is a part of the token.
                 let assigned = format!("{}.{}", request.simple_token, index - 1);
-                Ok((AuthAnswer::Token { assigned, revision: store.revision() }, Vec::new()))
+                Ok((AuthResponse::Token { assigned, revision: store.revision() }, Vec::new()))
             }
             _ => {
                 let mut store = self.store.write();
-                let rows = change(&mut store, request)?;
+                let rows = apply_change(&mut store, request)?;
                 self.revision.store(store.revision(), Ordering::Release);
                 self.enabled.store(store.is_enabled(), Ordering::Release);
-                Ok((AuthAnswer::Done, rows))
+                Ok((AuthResponse::Done, rows))
             }
         }
     }
@@ -142,7 +145,7 @@ pub fn permission_for(request: &Request) -> Option<Action<'_>> {
 }
 
 /// Applies a change of users and roles.
-fn change(store: &mut Store, request: &AuthRequest) -> Result<Vec<Row>, Error> {
+fn apply_change(store: &mut Store, request: &AuthRequest) -> Result<Vec<Row>, Error> {
     Ok(match request {
         AuthRequest::AuthEnable(_) => store.enable()?,
         AuthRequest::AuthDisable(_) => store.disable(),

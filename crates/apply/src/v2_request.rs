@@ -11,7 +11,7 @@ use etched_proto::membershippb;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Deserialize;
 
-use crate::raft_request::{Decoded, OLD_REQUEST, Request, take_body};
+use crate::raft_request::{DecodedEntry, Request, V2_REQUEST, take_body};
 
 const ID: u32 = 1;
 const PATH: u32 = 3;
@@ -20,7 +20,7 @@ const PREVIOUS_VALUE: u32 = 6;
 const PREVIOUS_INDEX: u32 = 7;
 const RECURSIVE: u32 = 12;
 /// The first byte of each request of the old API: the tag of its id. Current requests begin with another byte.
-const BEGIN: u8 = 0x08;
+const FIRST_BYTE: u8 = 0x08;
 
 /// A member's attributes as JSON.
 #[derive(Deserialize)]
@@ -33,7 +33,7 @@ struct Attributes {
 
 /// A request of the old API.
 #[derive(Debug, Default)]
-pub struct OldRequest {
+pub struct V2Request {
     id: u64,
     pub method: String,
     pub path: String,
@@ -42,26 +42,26 @@ pub struct OldRequest {
     pub is_recursive: bool,
 }
 
-impl OldRequest {
+impl V2Request {
     /// The request in an entry. None if the entry has another form.
-    pub fn of(entry: &Entry) -> Option<Self> {
-        if entry.kind != EntryKind::Normal || entry.data.first() != Some(&BEGIN) {
+    pub fn from_entry(entry: &Entry) -> Option<Self> {
+        if entry.kind != EntryKind::Normal || entry.data.first() != Some(&FIRST_BYTE) {
             return None;
         }
         let request = Self::decode(entry.data.clone()).ok()?;
         let is_write = matches!(request.method.as_str(), "PUT" | "POST" | "DELETE");
-        (is_write || request.is_without_effect()).then_some(request)
+        (is_write || request.is_no_op()).then_some(request)
     }
 
     /// Whether it changes a key or a user of the old API. Members and versions are below `/0`.
-    pub fn is_write_of_client(&self) -> bool {
+    pub fn is_client_write(&self) -> bool {
         matches!(self.method.as_str(), "PUT" | "POST" | "DELETE")
             && matches!(self.path.split('/').nth(1), Some("1" | "2"))
     }
 
     /// Whether it leaves all data of the v3 API alone, as a read for `/health` and the tick that expires old keys do.
-    pub(crate) fn is_without_effect(&self) -> bool {
-        matches!(self.method.as_str(), "QGET" | "SYNC") || self.is_write_of_client()
+    pub(crate) fn is_no_op(&self) -> bool {
+        matches!(self.method.as_str(), "QGET" | "SYNC") || self.is_client_write()
     }
 
     fn decode(mut data: Bytes) -> Result<Self, prost::DecodeError> {
@@ -72,7 +72,7 @@ impl OldRequest {
         while !data.is_empty() {
             match decode_key(&mut data)? {
                 (ID, WireType::Varint) => found.id = decode_varint(&mut data)?,
-                (OLD_REQUEST, WireType::LengthDelimited) => found.method = text(&mut data)?,
+                (V2_REQUEST, WireType::LengthDelimited) => found.method = text(&mut data)?,
                 (PATH, WireType::LengthDelimited) => found.path = text(&mut data)?,
                 (VALUE, WireType::LengthDelimited) => found.value = text(&mut data)?,
                 (PREVIOUS_VALUE, WireType::LengthDelimited) => {
@@ -95,14 +95,14 @@ impl OldRequest {
 ///
 /// # Errors
 /// The entry is not protobuf.
-pub fn decode(data: Bytes) -> Result<Decoded, prost::DecodeError> {
-    let OldRequest { id, path, value, .. } = OldRequest::decode(data)?;
-    let request = request(&path, &value);
-    let unknown = request.is_none().then_some(OLD_REQUEST);
-    Ok(Decoded { id, caller: Caller::default(), request, unknown })
+pub fn decode(data: Bytes) -> Result<DecodedEntry, prost::DecodeError> {
+    let V2Request { id, path, value, .. } = V2Request::decode(data)?;
+    let request = convert_to_v3(&path, &value);
+    let unknown = request.is_none().then_some(V2_REQUEST);
+    Ok(DecodedEntry { id, caller: Caller::default(), request, unknown })
 }
 
-fn request(path: &str, text: &str) -> Option<Request> {
+fn convert_to_v3(path: &str, text: &str) -> Option<Request> {
     if path == "/0/version" {
         let ver = text.to_owned();
         return Some(Request::ClusterVersionSet(membershippb::ClusterVersionSetRequest { ver }));
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use crate::entry::with_decoded;
 
-    fn decoded(path: &str, value: &str) -> Result<Decoded, String> {
+    fn decoded(path: &str, value: &str) -> Result<DecodedEntry, String> {
         let mut bytes = vec![0x08, 0x85, 0x01, 0x12, 3];
         bytes.extend_from_slice(b"PUT");
         for (tag, text) in [(0x1a, path), (0x22, value)] {

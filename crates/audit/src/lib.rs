@@ -25,13 +25,13 @@ use bytes::Bytes;
 use etched_apply::applier::Notice;
 use etched_proto::etcdserverpb::AlarmType;
 
-use line::{Field, Keys, Line, Operation};
+use line::{FieldValue, KeyAccess, Line, Operation};
 use queue::Queue;
 use revocations::{Cause, Revocations};
 use subject::Subject;
 
 pub use queue::Counts;
-pub use subject::may_change;
+pub use subject::is_always_logged;
 
 /// Deleted keys in one line. More keys have several lines.
 const LINE_KEYS_MAX: usize = 500;
@@ -103,28 +103,39 @@ impl Audit {
     }
 
     /// Called when the request of a call has arrived. `method` is its service and name, as in the schema.
-    pub fn begin(&self, origin: &Origin, method: &str, request: &Bytes) {
+    pub fn on_call_start(&self, origin: &Origin, method: &str, request: &Bytes) {
         if let Some(lease) = subject::revoked_lease(method, request) {
             self.0.revocations.add_call(lease, origin);
         }
     }
 
     /// Logs a call that has ended, unless it was a read that succeeded. `request` is None if it has not arrived.
-    pub fn end(&self, origin: &Origin, method: &str, request: Option<&Bytes>, outcome: Outcome) {
-        let answer = if let Outcome::Done(answer) = outcome { Some(answer) } else { None };
+    pub fn on_call_end(
+        &self,
+        origin: &Origin,
+        method: &str,
+        request: Option<&Bytes>,
+        outcome: Outcome,
+    ) {
+        let response = if let Outcome::Done(response) = outcome { Some(response) } else { None };
         if let Some(lease) = request.and_then(|request| subject::revoked_lease(method, request)) {
             self.0.revocations.remove_call(lease, origin);
-            if answer.is_some() {
+            if response.is_some() {
                 // Apply has logged it, with the keys.
                 return;
             }
         }
         let mut subject = request.map_or_else(Subject::default, |request| {
-            Subject::of(method, request, answer).unwrap_or_default()
+            Subject::from_call(method, request, response).unwrap_or_default()
         });
-        if matches!((outcome, subject::name(method)), (Outcome::Unknown(_), "Lock" | "Campaign")) {
+        if matches!(
+            (outcome, subject::method_name(method)),
+            (Outcome::Unknown(_), "Lock" | "Campaign")
+        ) {
             // A caller that gives up leaves the queue.
-            subject.keys.extend(subject.keys.first().map(|keys| keys.with(Operation::Delete)));
+            subject
+                .keys
+                .extend(subject.keys.first().map(|keys| keys.with_operation(Operation::Delete)));
         }
         let is_refused = matches!(outcome, Outcome::Refused(_));
         if !is_refused && (subject.is_read || !self.retain_included(&mut subject.keys)) {
@@ -132,11 +143,11 @@ impl Audit {
         }
         let mut line = Line::new(&self.0.member);
         line.origin(subject.login.as_deref().unwrap_or(&origin.user), origin.address);
-        line.text("call", subject::name(method));
+        line.text("call", subject::method_name(method));
         subject.fields.iter().for_each(|(name, value)| line.field(name, value));
         line.keys(&subject.keys);
         match outcome {
-            Outcome::Done(answer) => line.done(subject::revision(answer)),
+            Outcome::Done(response) => line.done(subject::revision(response)),
             Outcome::Refused(error) => line.failed("refused", error),
             Outcome::Unknown(error) => line.failed("unknown", error),
         }
@@ -144,27 +155,29 @@ impl Audit {
     }
 
     /// Called when this member proposes to revoke an expired lease, with the id of that request.
-    pub fn expires(&self, request: u64) {
+    pub fn on_expiry_proposed(&self, request: u64) {
         self.0.revocations.add_expiry(request);
     }
 
     /// Called on the member `member_id` when it has applied a request, and its store is at `revision`.
-    pub fn applied(&self, member_id: u64, request: u64, notice: &Notice, revision: i64) {
+    pub fn on_applied(&self, member_id: u64, request: u64, notice: &Notice, revision: i64) {
         match notice {
             Notice::LeaseRevoked { id, user, keys } if is_proposer(member_id, request) => {
                 let cause = self.0.revocations.cause(request, user, *id);
-                self.lease_ended(&cause, *id, keys, revision);
+                self.log_lease_end(&cause, *id, keys, revision);
             }
-            Notice::AlarmRaised { member_id, kind } => self.alarm("AlarmRaised", *member_id, *kind),
+            Notice::AlarmRaised { member_id, kind } => {
+                self.log_alarm("AlarmRaised", *member_id, *kind)
+            }
             Notice::AlarmDisarmed { member_id, kind } => {
-                self.alarm("AlarmDisarmed", *member_id, *kind);
+                self.log_alarm("AlarmDisarmed", *member_id, *kind);
             }
             _ => {}
         }
     }
 
     /// Logs the keys that a revision has deleted, if there are any.
-    pub fn deleted(&self, deletion: &Deletion, keys: impl Iterator<Item = Bytes>) {
+    pub fn log_deletion(&self, deletion: &Deletion, keys: impl Iterator<Item = Bytes>) {
         let is_included =
             |key: &Bytes| !self.0.excluded.iter().any(|prefix| key.starts_with(prefix));
         let keys: Vec<Bytes> = keys.filter(is_included).collect();
@@ -172,21 +185,24 @@ impl Audit {
             Some((first, last)) if keys.len() > DELETED_KEYS_MAX => {
                 let end = [&last[..], &[0]].concat().into();
                 vec![
-                    Keys::range(Operation::Delete, first.clone(), end)
-                        .deleted(i64::try_from(keys.len()).ok()),
+                    KeyAccess::range(Operation::Delete, first.clone(), end)
+                        .with_deleted(i64::try_from(keys.len()).ok()),
                 ]
             }
-            _ => keys.into_iter().map(|key| Keys::one(Operation::Delete, key).deleted(1)).collect(),
+            _ => keys
+                .into_iter()
+                .map(|key| KeyAccess::one(Operation::Delete, key).with_deleted(1))
+                .collect(),
         };
         for part in named.chunks(LINE_KEYS_MAX) {
             let mut line = Line::new(&self.0.member);
             line.origin(&deletion.user, None);
             line.text("call", "KeysDeleted");
             if deletion.lease != 0 {
-                line.field("lease", &subject::lease(deletion.lease));
+                line.field("lease", &subject::lease_id_field(deletion.lease));
             }
             if deletion.is_replayed {
-                line.field("replayed", &Field::Bool(true));
+                line.field("replayed", &FieldValue::Bool(true));
             }
             line.keys(part);
             line.done(deletion.revision);
@@ -204,7 +220,7 @@ impl Audit {
         self.0.queue.counts()
     }
 
-    fn lease_ended(&self, cause: &Cause, lease: i64, keys: &[Bytes], revision: i64) {
+    fn log_lease_end(&self, cause: &Cause, lease: i64, keys: &[Bytes], revision: i64) {
         let nobody = Origin::default();
         let (call, origin) = match cause {
             Cause::Expiry => ("LeaseExpired", &nobody),
@@ -212,7 +228,8 @@ impl Audit {
             Cause::Unknown(origin) => ("LeaseEnded", origin),
         };
         for part in keys.chunks(LINE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
-            let deleted = |key: &Bytes| Keys::one(Operation::Delete, key.clone()).deleted(1);
+            let deleted =
+                |key: &Bytes| KeyAccess::one(Operation::Delete, key.clone()).with_deleted(1);
             let mut part = part.iter().map(deleted).collect();
             if !self.retain_included(&mut part) {
                 continue;
@@ -220,27 +237,27 @@ impl Audit {
             let mut line = Line::new(&self.0.member);
             line.origin(&origin.user, origin.address);
             line.text("call", call);
-            line.field("lease", &subject::lease(lease));
+            line.field("lease", &subject::lease_id_field(lease));
             line.keys(&part);
             line.done(revision);
             self.0.queue.push(&line.finish());
         }
     }
 
-    fn alarm(&self, call: &str, member_id: u64, kind: i32) {
+    fn log_alarm(&self, call: &str, member_id: u64, kind: i32) {
         let mut line = Line::new(&self.0.member);
         line.origin("", None);
         line.text("call", call);
         line.text("alarm", AlarmType::try_from(kind).map_or("", |kind| kind.as_str_name()));
-        line.field("member_id", &subject::member(member_id));
+        line.field("member_id", &subject::member_id_field(member_id));
         line.done(0);
         self.0.queue.push(&line.finish());
     }
 
     /// Removes the excluded keys. Returns false if there were keys and all of them were excluded.
-    fn retain_included(&self, keys: &mut Vec<Keys>) -> bool {
+    fn retain_included(&self, keys: &mut Vec<KeyAccess>) -> bool {
         let had_none = keys.is_empty();
-        keys.retain(|keys| !self.0.excluded.iter().any(|prefix| keys.are_within(prefix)));
+        keys.retain(|keys| !self.0.excluded.iter().any(|prefix| keys.is_within(prefix)));
         had_none || !keys.is_empty()
     }
 }

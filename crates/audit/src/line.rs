@@ -26,7 +26,7 @@ pub(crate) enum Operation {
 
 /// A key, or a range of keys.
 #[derive(Debug)]
-pub(crate) struct Keys {
+pub(crate) struct KeyAccess {
     pub(crate) operation: Operation,
     key: Bytes,
     range_end: Bytes,
@@ -34,7 +34,7 @@ pub(crate) struct Keys {
     deleted: Option<i64>,
 }
 
-impl Keys {
+impl KeyAccess {
     pub(crate) const fn one(operation: Operation, key: Bytes) -> Self {
         Self::range(operation, key, Bytes::new())
     }
@@ -44,16 +44,16 @@ impl Keys {
     }
 
     /// Another operation on the same keys.
-    pub(crate) fn with(&self, operation: Operation) -> Self {
+    pub(crate) fn with_operation(&self, operation: Operation) -> Self {
         Self::range(operation, self.key.clone(), self.range_end.clone())
     }
 
-    pub(crate) fn deleted(self, count: impl Into<Option<i64>>) -> Self {
+    pub(crate) fn with_deleted(self, count: impl Into<Option<i64>>) -> Self {
         Self { deleted: count.into(), ..self }
     }
 
     /// Whether all of these keys have the prefix. A permission is no change of its keys.
-    pub(crate) fn are_within(&self, prefix: &[u8]) -> bool {
+    pub(crate) fn is_within(&self, prefix: &[u8]) -> bool {
         let ends_inside = match (&self.range_end[..], prefix.split_last()) {
             ([], _) => true,
             ([0], _) | (_, None) => false,
@@ -69,7 +69,7 @@ impl Keys {
 
 /// The value of a field.
 #[derive(Debug)]
-pub(crate) enum Field {
+pub(crate) enum FieldValue {
     Text(String),
     Number(i64),
     Bool(bool),
@@ -101,18 +101,18 @@ impl Line {
         self.quote(text.as_bytes());
     }
 
-    pub(crate) fn field(&mut self, name: &str, value: &Field) {
+    pub(crate) fn field(&mut self, name: &str, value: &FieldValue) {
         self.name(name);
         match value {
-            Field::Text(text) => self.quote(text.as_bytes()),
-            Field::Number(number) => _ = write!(self.0, "{number}"),
-            Field::Bool(value) => _ = write!(self.0, "{value}"),
+            FieldValue::Text(text) => self.quote(text.as_bytes()),
+            FieldValue::Number(number) => _ = write!(self.0, "{number}"),
+            FieldValue::Bool(value) => _ = write!(self.0, "{value}"),
         }
     }
 
-    pub(crate) fn keys(&mut self, all: &[Keys]) {
-        for (place, keys) in all.iter().enumerate() {
-            self.0.push_str(if place == 0 { ",\"keys\":[{\"op\":\"" } else { ",{\"op\":\"" });
+    pub(crate) fn keys(&mut self, all: &[KeyAccess]) {
+        for (position, keys) in all.iter().enumerate() {
+            self.0.push_str(if position == 0 { ",\"keys\":[{\"op\":\"" } else { ",{\"op\":\"" });
             self.0.push_str(match keys.operation {
                 Operation::Put => "put",
                 Operation::Delete => "delete",
@@ -128,16 +128,16 @@ impl Line {
                 self.quote(&keys.range_end);
             }
             if let Some(count) = keys.deleted {
-                self.field("deleted", &Field::Number(count));
+                self.field("deleted", &FieldValue::Number(count));
             }
-            self.0.push_str(if place + 1 == all.len() { "}]" } else { "}" });
+            self.0.push_str(if position + 1 == all.len() { "}]" } else { "}" });
         }
     }
 
     /// `revision` is 0 for a call that has none.
     pub(crate) fn done(&mut self, revision: i64) {
         if revision > 0 {
-            self.field("revision", &Field::Number(revision));
+            self.field("revision", &FieldValue::Number(revision));
         }
         self.0.push_str(",\"result\":\"ok\"");
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::line::{Field, Line};
+use crate::line::{FieldValue, Line};
 
 /// The most bytes of queued lines. Further lines are dropped. The thread may hold the same amount while it writes.
 pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
@@ -22,7 +22,7 @@ const WRITE_BYTES: usize = 64 << 10;
 /// How long a stop waits for the output.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a failure of the output, the time until the report of dropped lines is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lines since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -58,10 +58,10 @@ impl Queue {
     pub(crate) fn start(member: String, output: Box<dyn Write + Send>) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let mut writer = Writer { member, output, has_failed: false };
-        let of_thread = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || writer.run(&of_thread))?;
+            .spawn(move || writer.run(&thread_shared))?;
         Ok(Self(shared))
     }
 
@@ -112,8 +112,8 @@ impl Writer {
         loop {
             if state.counts.dropped == state.reported {
                 let is_empty = |state: &mut State| {
-                    let is_told = state.counts.dropped == state.reported;
-                    state.waiting.is_empty() && is_told && !state.is_closed
+                    let all_reported = state.counts.dropped == state.reported;
+                    state.waiting.is_empty() && all_reported && !state.is_closed
                 };
                 shared.has_work.wait_while(&mut state, is_empty);
             }
@@ -121,7 +121,7 @@ impl Writer {
                 let is_urgent = state.is_flushing && !state.waiting.is_empty();
                 state.waiting.len() < BATCH_BYTES && !is_urgent && !state.is_closed
             };
-            let linger = if self.has_failed { RETRY } else { LINGER };
+            let linger = if self.has_failed { RETRY_INTERVAL } else { LINGER };
             shared.has_work.wait_while_for(&mut state, may_wait, linger);
             std::mem::swap(&mut state.waiting, &mut batch);
             let (unreported, is_last) = (state.counts.dropped - state.reported, state.is_closed);
@@ -158,7 +158,7 @@ impl Writer {
     fn report(&mut self, dropped: u64) -> bool {
         let mut line = Line::new(&self.member);
         line.text("call", "LinesDropped");
-        line.field("dropped", &Field::Number(dropped.cast_signed()));
+        line.field("dropped", &FieldValue::Number(dropped.cast_signed()));
         self.write(line.finish().as_bytes())
     }
 

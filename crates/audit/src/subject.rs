@@ -8,15 +8,15 @@ use etched_proto::schema::Schema;
 use etched_proto::{as_go, etcdserverpb as pb, txn, v3electionpb, v3lockpb};
 use prost::Message;
 
-use crate::line::{Field, Keys, Operation};
+use crate::line::{FieldValue, KeyAccess, Operation};
 
 use pb::request_op::Request;
 use pb::response_op::Response;
 
 #[derive(Debug, Default)]
 pub(crate) struct Subject {
-    pub(crate) keys: Vec<Keys>,
-    pub(crate) fields: Vec<(&'static str, Field)>,
+    pub(crate) keys: Vec<KeyAccess>,
+    pub(crate) fields: Vec<(&'static str, FieldValue)>,
     /// The name of a user who logs in.
     pub(crate) login: Option<String>,
     /// Whether the request only reads, although its method can change something.
@@ -24,14 +24,14 @@ pub(crate) struct Subject {
 }
 
 /// The name of a method, without its service.
-pub(crate) fn name(method: &str) -> &str {
+pub(crate) fn method_name(method: &str) -> &str {
     method.rsplit('/').next().unwrap_or(method)
 }
 
 /// Whether a call of this method is logged even if it succeeds. A snapshot counts, because it has all keys and passwords.
-pub fn may_change(method: &str) -> bool {
+pub fn is_always_logged(method: &str) -> bool {
     !matches!(
-        name(method),
+        method_name(method),
         "Range"
             | "RangeStream"
             | "Watch"
@@ -56,30 +56,30 @@ pub fn may_change(method: &str) -> bool {
 
 /// The lease of a call of LeaseRevoke.
 pub(crate) fn revoked_lease(method: &str, request: &Bytes) -> Option<i64> {
-    let call = method.ends_with("/LeaseRevoke").then_some(Call { method, request, answer: None });
+    let call = method.ends_with("/LeaseRevoke").then_some(Call { method, request, response: None });
     Some(call?.request::<pb::LeaseRevokeRequest>()?.id)
 }
 
 /// The id of a lease, as etcdctl writes it.
-pub(crate) fn lease(id: i64) -> Field {
-    Field::Text(format!("{id:016x}"))
+pub(crate) fn lease_id_field(id: i64) -> FieldValue {
+    FieldValue::Text(format!("{id:016x}"))
 }
 
 /// The id of a member, as etcdctl writes it.
-pub(crate) fn member(id: u64) -> Field {
-    Field::Text(format!("{id:x}"))
+pub(crate) fn member_id_field(id: u64) -> FieldValue {
+    FieldValue::Text(format!("{id:x}"))
 }
 
 /// Each response begins with its header.
 #[derive(Message)]
-struct AnyAnswer {
+struct AnyResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<pb::ResponseHeader>,
 }
 
 /// The revision in the header of a response, or 0.
-pub(crate) fn revision(answer: &Bytes) -> i64 {
-    let header = AnyAnswer::decode(&answer[..]).ok().and_then(|answer| answer.header);
+pub(crate) fn revision(response: &Bytes) -> i64 {
+    let header = AnyResponse::decode(&response[..]).ok().and_then(|response| response.header);
     header.map_or(0, |header| header.revision)
 }
 
@@ -87,152 +87,160 @@ pub(crate) fn revision(answer: &Bytes) -> i64 {
 struct Call<'a> {
     method: &'a str,
     request: &'a Bytes,
-    answer: Option<&'a Bytes>,
+    response: Option<&'a Bytes>,
 }
 
 impl Call<'_> {
     fn request<M: Message + Default>(&self) -> Option<M> {
-        M::decode(self.request.clone()).ok().or_else(|| M::decode(self.as_etcd_reads()?).ok())
+        M::decode(self.request.clone()).ok().or_else(|| M::decode(self.normalized_request()?).ok())
     }
 
     /// The server accepts some requests that prost refuses. They must not escape the log.
-    fn as_etcd_reads(&self) -> Option<Bytes> {
+    fn normalized_request(&self) -> Option<Bytes> {
         as_go::rewrite(Schema::get().method(self.method)?.input, self.request).ok()
     }
 
-    fn answer<M: Message + Default>(&self) -> Option<M> {
-        M::decode(self.answer.filter(|answer| !answer.is_empty())?.clone()).ok()
+    fn decode_response<M: Message + Default>(&self) -> Option<M> {
+        M::decode(self.response.filter(|response| !response.is_empty())?.clone()).ok()
     }
 }
 
 impl Subject {
     /// None if the request is malformed, or names nothing.
-    pub(crate) fn of(method: &str, request: &Bytes, answer: Option<&Bytes>) -> Option<Self> {
-        let (call, subject) = (Call { method, request, answer }, Self::default());
+    pub(crate) fn from_call(
+        method: &str,
+        request: &Bytes,
+        response: Option<&Bytes>,
+    ) -> Option<Self> {
+        let (call, subject) = (Call { method, request, response }, Self::default());
         match method.split_once('/')?.0 {
-            "etcdserverpb.KV" | "etcdserverpb.Watch" => subject.of_keys(&call),
-            "etcdserverpb.Lease" => subject.of_lease(&call),
-            "etcdserverpb.Auth" => subject.of_users(&call),
-            "v3lockpb.Lock" | "v3electionpb.Election" => subject.of_queue(&call),
-            _ => subject.of_members(&call),
+            "etcdserverpb.KV" | "etcdserverpb.Watch" => subject.describe_kv(&call),
+            "etcdserverpb.Lease" => subject.describe_lease(&call),
+            "etcdserverpb.Auth" => subject.describe_auth(&call),
+            "v3lockpb.Lock" | "v3electionpb.Election" => subject.describe_lock_or_election(&call),
+            _ => subject.describe_cluster(&call),
         }
     }
 
-    fn with(mut self, name: &'static str, value: Field) -> Self {
+    fn with(mut self, name: &'static str, value: FieldValue) -> Self {
         self.fields.push((name, value));
         self
     }
 
     fn text(self, name: &'static str, text: impl Into<String>) -> Self {
-        self.with(name, Field::Text(text.into()))
+        self.with(name, FieldValue::Text(text.into()))
     }
 
-    fn about(mut self, keys: Keys) -> Self {
+    fn with_keys(mut self, keys: KeyAccess) -> Self {
         self.keys.push(keys);
         self
     }
 
-    fn leased(self, id: i64) -> Self {
-        if id == 0 { self } else { self.with("lease", lease(id)) }
+    fn with_lease(self, id: i64) -> Self {
+        if id == 0 { self } else { self.with("lease", lease_id_field(id)) }
     }
 
-    fn of_keys(self, call: &Call<'_>) -> Option<Self> {
-        Some(match name(call.method) {
+    fn describe_kv(self, call: &Call<'_>) -> Option<Self> {
+        Some(match method_name(call.method) {
             "Put" => {
                 let put: pb::PutRequest = call.request()?;
-                self.leased(put.lease).about(Keys::one(Operation::Put, put.key))
+                self.with_lease(put.lease).with_keys(KeyAccess::one(Operation::Put, put.key))
             }
-            "DeleteRange" => self.about(deletion(&call.request()?, call.answer().as_ref())),
-            "Txn" => self.of_txn(call)?,
+            "DeleteRange" => {
+                self.with_keys(deletion(&call.request()?, call.decode_response().as_ref()))
+            }
+            "Txn" => self.describe_txn(call)?,
             "Compact" => {
                 let revision = call.request::<pb::CompactionRequest>()?.revision;
-                self.with("compact_revision", Field::Number(revision))
+                self.with("compact_revision", FieldValue::Number(revision))
             }
             "Watch" => {
                 let watch = call.request::<pb::WatchRequest>()?.request_union?;
                 let pb::watch_request::RequestUnion::CreateRequest(watch) = watch else {
                     return None;
                 };
-                self.about(Keys::range(Operation::Watch, watch.key, watch.range_end))
+                self.with_keys(KeyAccess::range(Operation::Watch, watch.key, watch.range_end))
             }
-            _ => self.about(read(&call.request()?)),
+            _ => self.with_keys(read(&call.request()?)),
         })
     }
 
     /// A transaction with a response names the writes that it has made. Without any, it names its comparisons.
-    fn of_txn(mut self, call: &Call<'_>) -> Option<Self> {
+    fn describe_txn(mut self, call: &Call<'_>) -> Option<Self> {
         let decoded = txn::decode(call.request.clone()).ok();
-        let txn = decoded.or_else(|| txn::decode(call.as_etcd_reads()?).ok())?;
-        self.is_read = !writes(&txn);
-        if self.is_read && call.answer.is_some() {
+        let txn = decoded.or_else(|| txn::decode(call.normalized_request()?).ok())?;
+        self.is_read = !has_writes(&txn);
+        if self.is_read && call.response.is_some() {
             return Some(self);
         }
-        let answer: Option<pb::TxnResponse> = call.answer();
-        add_operations(&txn, answer.as_ref(), &mut self.keys);
+        let response: Option<pb::TxnResponse> = call.decode_response();
+        add_operations(&txn, response.as_ref(), &mut self.keys);
         if self.keys.is_empty() {
             let compared =
-                |one: pb::Compare| Keys::range(Operation::Compare, one.key, one.range_end);
+                |one: pb::Compare| KeyAccess::range(Operation::Compare, one.key, one.range_end);
             self.keys.extend(txn.compare.into_iter().map(compared));
         }
-        self.fields.extend(answer.map(|answer| ("succeeded", Field::Bool(answer.succeeded))));
+        self.fields
+            .extend(response.map(|response| ("succeeded", FieldValue::Bool(response.succeeded))));
         Some(self)
     }
 
-    fn of_lease(self, call: &Call<'_>) -> Option<Self> {
-        Some(match name(call.method) {
+    fn describe_lease(self, call: &Call<'_>) -> Option<Self> {
+        Some(match method_name(call.method) {
             "LeaseGrant" => {
                 let grant: pb::LeaseGrantRequest = call.request()?;
-                let granted = call.answer::<pb::LeaseGrantResponse>();
+                let granted = call.decode_response::<pb::LeaseGrantResponse>();
                 let (id, ttl) = granted.map_or((grant.id, grant.ttl), |new| (new.id, new.ttl));
-                self.leased(id).with("ttl", Field::Number(ttl))
+                self.with_lease(id).with("ttl", FieldValue::Number(ttl))
             }
-            "LeaseRevoke" => self.leased(call.request::<pb::LeaseRevokeRequest>()?.id),
-            "LeaseTimeToLive" => self.leased(call.request::<pb::LeaseTimeToLiveRequest>()?.id),
+            "LeaseRevoke" => self.with_lease(call.request::<pb::LeaseRevokeRequest>()?.id),
+            "LeaseTimeToLive" => self.with_lease(call.request::<pb::LeaseTimeToLiveRequest>()?.id),
             _ => self,
         })
     }
 
     /// The key of a caller in a lock or an election is its name, a slash and its lease.
-    fn of_queue(self, call: &Call<'_>) -> Option<Self> {
+    fn describe_lock_or_election(self, call: &Call<'_>) -> Option<Self> {
         let join = |subject: Self, name: Bytes, lease: i64, key: Option<Bytes>| {
             let own = if lease == 0 { String::new() } else { format!("{lease:x}") };
             let key = key.unwrap_or_else(|| [&name[..], b"/", own.as_bytes()].concat().into());
-            subject.leased(lease).about(Keys::one(Operation::Put, key))
+            subject.with_lease(lease).with_keys(KeyAccess::one(Operation::Put, key))
         };
-        Some(match name(call.method) {
+        Some(match method_name(call.method) {
             "Lock" => {
                 let lock: v3lockpb::LockRequest = call.request()?;
-                let key = call.answer::<v3lockpb::LockResponse>().map(|answer| answer.key);
+                let key =
+                    call.decode_response::<v3lockpb::LockResponse>().map(|response| response.key);
                 join(self, lock.name, lock.lease, key)
             }
             "Campaign" => {
                 let campaign: v3electionpb::CampaignRequest = call.request()?;
-                let won = call.answer::<v3electionpb::CampaignResponse>();
+                let won = call.decode_response::<v3electionpb::CampaignResponse>();
                 join(self, campaign.name, campaign.lease, won.and_then(|won| Some(won.leader?.key)))
             }
             "Unlock" => {
                 let key = call.request::<v3lockpb::UnlockRequest>()?.key;
-                self.about(Keys::one(Operation::Delete, key))
+                self.with_keys(KeyAccess::one(Operation::Delete, key))
             }
             "Proclaim" => {
                 let leader = call.request::<v3electionpb::ProclaimRequest>()?.leader?;
-                self.about(Keys::one(Operation::Put, leader.key))
+                self.with_keys(KeyAccess::one(Operation::Put, leader.key))
             }
             "Resign" => {
                 let leader = call.request::<v3electionpb::ResignRequest>()?.leader?;
-                self.about(Keys::one(Operation::Delete, leader.key))
+                self.with_keys(KeyAccess::one(Operation::Delete, leader.key))
             }
             _ => {
                 let name = call.request::<v3electionpb::LeaderRequest>()?.name;
-                self.about(Keys::one(Operation::Read, [&name[..], b"/"].concat().into()))
+                self.with_keys(KeyAccess::one(Operation::Read, [&name[..], b"/"].concat().into()))
             }
         })
     }
 
-    fn of_users(self, call: &Call<'_>) -> Option<Self> {
+    fn describe_auth(self, call: &Call<'_>) -> Option<Self> {
         // Several request types are decoded as this one, because each has the name as its first field.
         let first_name = || Some(call.request::<pb::AuthUserGetRequest>()?.name);
-        Some(match name(call.method) {
+        Some(match method_name(call.method) {
             "Authenticate" => Self { login: first_name(), ..self },
             "UserAdd" | "UserGet" | "UserDelete" | "UserChangePassword" => {
                 self.text("name", first_name()?)
@@ -247,25 +255,35 @@ impl Subject {
                 let permission: Permission = grant.perm.unwrap_or_default();
                 self.text("role", grant.name)
                     .text("permission", permission.perm_type().as_str_name())
-                    .about(Keys::range(Operation::Permission, permission.key, permission.range_end))
+                    .with_keys(KeyAccess::range(
+                        Operation::Permission,
+                        permission.key,
+                        permission.range_end,
+                    ))
             }
             "RoleRevokePermission" => {
                 let pb::AuthRoleRevokePermissionRequest { role, key, range_end } =
                     call.request()?;
-                self.text("role", role).about(Keys::range(Operation::Permission, key, range_end))
+                self.text("role", role).with_keys(KeyAccess::range(
+                    Operation::Permission,
+                    key,
+                    range_end,
+                ))
             }
             _ => self,
         })
     }
 
-    fn of_members(self, call: &Call<'_>) -> Option<Self> {
-        let of = |subject: Self, id| subject.with("member_id", member(id));
-        Some(match name(call.method) {
+    fn describe_cluster(self, call: &Call<'_>) -> Option<Self> {
+        let of = |subject: Self, id| subject.with("member_id", member_id_field(id));
+        Some(match method_name(call.method) {
             "MemberAdd" => {
                 let add: pb::MemberAddRequest = call.request()?;
-                let added = call.answer::<pb::MemberAddResponse>().and_then(|answer| answer.member);
+                let added = call
+                    .decode_response::<pb::MemberAddResponse>()
+                    .and_then(|response| response.member);
                 let subject = added.iter().map(|new| new.id).fold(self, of);
-                subject.peer_urls(&add.peer_ur_ls).with("learner", Field::Bool(add.is_learner))
+                subject.peer_urls(&add.peer_ur_ls).with("learner", FieldValue::Bool(add.is_learner))
             }
             "MemberUpdate" => {
                 let update: pb::MemberUpdateRequest = call.request()?;
@@ -301,35 +319,42 @@ impl Subject {
     }
 }
 
-fn read(range: &pb::RangeRequest) -> Keys {
-    Keys::range(Operation::Read, range.key.clone(), range.range_end.clone())
+fn read(range: &pb::RangeRequest) -> KeyAccess {
+    KeyAccess::range(Operation::Read, range.key.clone(), range.range_end.clone())
 }
 
-fn deletion(request: &pb::DeleteRangeRequest, answer: Option<&pb::DeleteRangeResponse>) -> Keys {
-    Keys::range(Operation::Delete, request.key.clone(), request.range_end.clone())
-        .deleted(answer.map(|answer| answer.deleted))
+fn deletion(
+    request: &pb::DeleteRangeRequest,
+    response: Option<&pb::DeleteRangeResponse>,
+) -> KeyAccess {
+    KeyAccess::range(Operation::Delete, request.key.clone(), request.range_end.clone())
+        .with_deleted(response.map(|response| response.deleted))
 }
 
-fn writes(txn: &pb::TxnRequest) -> bool {
+fn has_writes(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
         Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => true,
-        Some(Request::RequestTxn(inner)) => writes(inner),
+        Some(Request::RequestTxn(inner)) => has_writes(inner),
         Some(Request::RequestRange(_)) | None => false,
     })
 }
 
 /// Adds the writes that the response confirms. Without a response, adds all operations of both branches.
-fn add_operations(txn: &pb::TxnRequest, answer: Option<&pb::TxnResponse>, keys: &mut Vec<Keys>) {
-    let branches: [&[pb::RequestOp]; 2] = match answer.map(|answer| answer.succeeded) {
+fn add_operations(
+    txn: &pb::TxnRequest,
+    response: Option<&pb::TxnResponse>,
+    keys: &mut Vec<KeyAccess>,
+) {
+    let branches: [&[pb::RequestOp]; 2] = match response.map(|response| response.succeeded) {
         Some(true) => [&txn.success, &[]],
         Some(false) => [&txn.failure, &[]],
         None => [&txn.success, &txn.failure],
     };
-    for (place, operation) in branches.into_iter().flatten().enumerate() {
-        let own = answer.and_then(|answer| answer.responses.get(place)?.response.as_ref());
+    for (position, operation) in branches.into_iter().flatten().enumerate() {
+        let own = response.and_then(|response| response.responses.get(position)?.response.as_ref());
         match (&operation.request, own) {
             (Some(Request::RequestPut(put)), _) => {
-                keys.push(Keys::one(Operation::Put, put.key.clone()));
+                keys.push(KeyAccess::one(Operation::Put, put.key.clone()));
             }
             (Some(Request::RequestDeleteRange(one)), Some(Response::ResponseDeleteRange(own))) => {
                 keys.push(deletion(one, Some(own)));

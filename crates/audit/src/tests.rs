@@ -45,7 +45,7 @@ fn lines((audit, written): (Audit, mpsc::Receiver<Vec<u8>>)) -> Vec<Value> {
 
 fn put(audit: &Audit, key: &[u8], outcome: Outcome<'_>) {
     let put = pb::PutRequest { key: key.to_vec().into(), ..Default::default() };
-    audit.end(&Origin::default(), PUT, Some(&put.encode_to_vec().into()), outcome);
+    audit.on_call_end(&Origin::default(), PUT, Some(&put.encode_to_vec().into()), outcome);
 }
 
 #[test]
@@ -64,7 +64,12 @@ fn a_prefix_is_left_out_unless_a_range_leaves_it_or_the_call_is_refused() {
     for end in ["", "/leases/z", "/leases0", "/leases00", "/m", "\0"] {
         let (key, range_end) = ("/leases/a".into(), end.into());
         let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false }.encode_to_vec();
-        log.0.end(&Origin::default(), "etcdserverpb.KV/DeleteRange", Some(&request.into()), DONE);
+        log.0.on_call_end(
+            &Origin::default(),
+            "etcdserverpb.KV/DeleteRange",
+            Some(&request.into()),
+            DONE,
+        );
     }
     put(&log.0, b"/leases/a", Outcome::Refused("no"));
     let ends: Value = lines(log).iter().map(|line| line["keys"][0]["range_end"].clone()).collect();
@@ -77,9 +82,9 @@ fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
     let keys = (0..=LINE_KEYS_MAX).map(|number| number.to_string().into()).collect();
     let notice = Notice::LeaseRevoked { id: 1, user: String::new(), keys };
     let (own, other) = (7 << 48, 8 << 48);
-    log.0.expires(own + 1);
+    log.0.on_expiry_proposed(own + 1);
     for request in [other + 1, own + 1, own + 2] {
-        log.0.applied(7, request, &notice, 5);
+        log.0.on_applied(7, request, &notice, 5);
     }
     let told = |line: &Value| json!([line["call"], line["keys"].as_array().map(Vec::len)]);
     let expected =
@@ -89,8 +94,8 @@ fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
 
 #[test]
 fn an_output_that_hangs_or_fails_stops_nobody_and_each_lost_line_is_counted() {
-    let (works, answers) = mpsc::channel();
-    let (audit, written) = start(Some(answers));
+    let (works, responses) = mpsc::channel();
+    let (audit, written) = start(Some(responses));
     let total = 3 * queue::WAITING_BYTES_MAX / 4000;
     (0..total).for_each(|_| put(&audit, &[b'k'; 4000], DONE));
     let full = audit.counts().dropped;
@@ -120,7 +125,7 @@ fn a_text_in_any_field_of_any_request_gives_a_line_and_a_password_stays_out() {
     let request = Bytes::from_static(b"\x0a\x02\x0a\x00\x12\x06secret");
     let secrets = ["Put", "Authenticate", "UserAdd", "UserChangePassword", "Proclaim"];
     for method in &methods {
-        log.0.end(&Origin::default(), method, Some(&request), Outcome::Refused("no"));
+        log.0.on_call_end(&Origin::default(), method, Some(&request), Outcome::Refused("no"));
     }
     let lines = lines(log);
     assert_eq!(lines.len(), methods.len());
@@ -134,7 +139,7 @@ fn very_many_deleted_keys_are_one_range_and_excluded_ones_have_no_line() {
     let log = start(None);
     for prefix in ["/leases/", "/a/"] {
         let keys = (0..=DELETED_KEYS_MAX).map(|number| format!("{prefix}{number:05}").into());
-        log.0.deleted(&Deletion::default(), keys);
+        log.0.log_deletion(&Deletion::default(), keys);
     }
     let keys: Value = lines(log).iter().map(|line| line["keys"].clone()).collect();
     let range =
@@ -147,7 +152,7 @@ fn a_caller_that_gives_up_a_lock_has_deleted_its_key() {
     let log = start(None);
     let request =
         etched_proto::v3lockpb::LockRequest { name: "a".into(), lease: 7 }.encode_to_vec();
-    log.0.end(
+    log.0.on_call_end(
         &Origin::default(),
         "v3lockpb.Lock/Lock",
         Some(&request.into()),

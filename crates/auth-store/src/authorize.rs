@@ -16,7 +16,7 @@ pub trait LeaseKeys {
     ///
     /// # Errors
     /// The first error of `check`.
-    fn each_key(
+    fn try_for_each_key(
         &self,
         lease: i64,
         check: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
@@ -45,13 +45,13 @@ pub enum Action<'a> {
     /// Read the permissions of a role.
     RoleGet(&'a str),
     /// An action that every user may do.
-    SignedIn,
+    Authenticated,
     /// An action that only root may do.
     Admin,
 }
 
 impl Store {
-    /// Checks that `caller` has the permission for `asked`. While authentication is disabled, every caller has all
+    /// Checks that `caller` has the permission for `action`. While authentication is disabled, every caller has all
     /// permissions.
     ///
     /// # Errors
@@ -60,15 +60,15 @@ impl Store {
     pub fn authorize(
         &self,
         caller: &Caller,
-        asked: Action<'_>,
+        action: Action<'_>,
         leases: &impl LeaseKeys,
     ) -> Result<(), Error> {
         if !self.is_enabled() {
             return Ok(());
         }
         let user = self.user(&caller.username);
-        let check = Check { store: self, caller, user, leases, writable_lease: Cell::new(0) };
-        match asked {
+        let check = Authorizer { store: self, caller, user, leases, writable_lease: Cell::new(0) };
+        match action {
             Action::Range(request) => check.read(&request.key, &request.range_end),
             Action::Put(request) => check.put(request),
             Action::DeleteRange(request) => check.delete_range(request),
@@ -78,15 +78,15 @@ impl Store {
             Action::ReadLease(lease) => check.lease(Access::Read, lease),
             Action::UserGet(name) if name == caller.username => Ok(()),
             Action::RoleGet(name) if check.has_role(name) => Ok(()),
-            Action::SignedIn if caller.is_anonymous() => Err(Error::UserEmpty),
-            Action::SignedIn => Ok(()),
+            Action::Authenticated if caller.is_anonymous() => Err(Error::UserEmpty),
+            Action::Authenticated => Ok(()),
             Action::UserGet(_) | Action::RoleGet(_) | Action::Admin => check.admin(),
         }
     }
 }
 
 /// The check of one request.
-struct Check<'a, L> {
+struct Authorizer<'a, L> {
     store: &'a Store,
     caller: &'a Caller,
     user: Option<&'a User>,
@@ -95,7 +95,7 @@ struct Check<'a, L> {
     writable_lease: Cell<i64>,
 }
 
-impl<L: LeaseKeys> Check<'_, L> {
+impl<L: LeaseKeys> Authorizer<'_, L> {
     fn has_role(&self, role: &str) -> bool {
         self.user.is_some_and(|user| user.has_role(role))
     }
@@ -120,7 +120,7 @@ impl<L: LeaseKeys> Check<'_, L> {
             return Err(Error::OldRevision);
         }
         let user = self.user.ok_or(Error::PermissionDenied)?;
-        if user.is_root() || self.store.permissions(user).allow(access, key, range_end) {
+        if user.is_root() || self.store.permissions(user).allows(access, key, range_end) {
             return Ok(());
         }
         Err(Error::PermissionDenied)
@@ -176,7 +176,7 @@ impl<L: LeaseKeys> Check<'_, L> {
             return Ok(());
         }
         // The order of the keys does not matter, because the error is the same for each.
-        self.leases.each_key(lease, &mut |key| self.keys(access, key, b""))
+        self.leases.try_for_each_key(lease, &mut |key| self.keys(access, key, b""))
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
     struct Walks(Cell<usize>);
 
     impl LeaseKeys for Walks {
-        fn each_key(
+        fn try_for_each_key(
             &self,
             lease: i64,
             check: &mut dyn FnMut(&[u8]) -> Result<(), Error>,

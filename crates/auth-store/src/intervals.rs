@@ -21,7 +21,7 @@ pub(crate) struct Span {
 
 impl Span {
     /// Whether the span ends after `key`.
-    pub(crate) fn reaches(&self, key: &[u8]) -> bool {
+    pub(crate) fn ends_after(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 }
@@ -30,19 +30,19 @@ impl Span {
 struct Node {
     span: Span,
     /// The last end of the spans in this node and below it. None: one of them has no end.
-    last: Option<Bytes>,
+    max_end: Option<Bytes>,
     children: [usize; 2],
     red: bool,
 }
 
 /// A user's permissions in the order in which they were granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Intervals {
+pub(crate) struct IntervalTree {
     nodes: Vec<Node>,
     root: usize,
 }
 
-impl Default for Intervals {
+impl Default for IntervalTree {
     fn default() -> Self {
         Self { nodes: Vec::new(), root: NONE }
     }
@@ -53,13 +53,13 @@ fn is_later(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
     other.is_some_and(|other| end.is_none_or(|end| end > other))
 }
 
-impl Intervals {
+impl IntervalTree {
     pub(crate) fn new(spans: &[Span]) -> Self {
         let mut tree = Self { nodes: Vec::with_capacity(spans.len()), root: NONE };
         for span in spans {
             tree.insert(span.clone());
         }
-        tree.find_last(tree.root);
+        tree.compute_max_end(tree.root);
         tree
     }
 
@@ -74,10 +74,10 @@ impl Intervals {
         if key < &node.span.start[..] {
             return self.intersects_below(left, key, end);
         }
-        if node.span.reaches(key) {
+        if node.span.ends_after(key) {
             return true;
         }
-        let may_be_below = node.last.as_ref().is_none_or(|last| &last[..] > key);
+        let may_be_below = node.max_end.as_ref().is_none_or(|last| &last[..] > key);
         may_be_below
             && &node.span.start[..] < end
             && (self.intersects_below(left, key, end) || self.intersects_below(right, key, end))
@@ -94,7 +94,7 @@ impl Intervals {
             at = node.children[side];
         }
         let new = self.nodes.len();
-        self.nodes.push(Node { span, last: None, children: [NONE; 2], red: true });
+        self.nodes.push(Node { span, max_end: None, children: [NONE; 2], red: true });
         match path.last() {
             Some(&parent) => self.nodes[parent].children[side] = new,
             None => self.root = new,
@@ -105,12 +105,12 @@ impl Intervals {
 
     /// Restores the colours on the path to a new node: no red node has a red child.
     fn balance(&mut self, mut path: Vec<usize>) {
-        while let [.., above, parent, node] = path[..]
+        while let [.., grandparent, parent, node] = path[..]
             && self.nodes[parent].red
         {
-            let side = usize::from(self.nodes[above].children[RIGHT] == parent);
-            let uncle = self.nodes[above].children[1 - side];
-            self.nodes[above].red = true;
+            let side = usize::from(self.nodes[grandparent].children[RIGHT] == parent);
+            let uncle = self.nodes[grandparent].children[1 - side];
+            self.nodes[grandparent].red = true;
             if self.nodes.get(uncle).is_some_and(|uncle| uncle.red) {
                 self.nodes[uncle].red = false;
                 self.nodes[parent].red = false;
@@ -118,15 +118,16 @@ impl Intervals {
                 continue;
             }
             if self.nodes[parent].children[1 - side] == node {
-                self.nodes[above].children[side] = self.rotate(parent, side);
+                self.nodes[grandparent].children[side] = self.rotate(parent, side);
             }
-            let top = self.rotate(above, 1 - side);
+            let top = self.rotate(grandparent, 1 - side);
             self.nodes[top].red = false;
             match path.len().checked_sub(4).map(|place| path[place]) {
                 None => self.root = top,
-                Some(over) => {
-                    let side = usize::from(self.nodes[over].children[RIGHT] == above);
-                    self.nodes[over].children[side] = top;
+                Some(great_grandparent) => {
+                    let side =
+                        usize::from(self.nodes[great_grandparent].children[RIGHT] == grandparent);
+                    self.nodes[great_grandparent].children[side] = top;
                 }
             }
             break;
@@ -142,17 +143,17 @@ impl Intervals {
         child
     }
 
-    fn find_last(&mut self, at: usize) -> Option<Bytes> {
+    fn compute_max_end(&mut self, at: usize) -> Option<Bytes> {
         let mut last = self.nodes.get(at)?.span.end.clone();
         for child in self.nodes[at].children {
             if child != NONE {
-                let below = self.find_last(child);
+                let below = self.compute_max_end(child);
                 if is_later(below.as_ref(), last.as_ref()) {
                     last = below;
                 }
             }
         }
-        self.nodes[at].last.clone_from(&last);
+        self.nodes[at].max_end.clone_from(&last);
         last
     }
 }
@@ -168,11 +169,11 @@ mod tests {
 
     #[test]
     fn a_range_that_ends_before_it_begins_is_looked_for_as_etcd_does() {
-        let tree = Intervals::new(&[span(b'c', b'd'), span(b'x', b'z')]);
+        let tree = IntervalTree::new(&[span(b'c', b'd'), span(b'x', b'z')]);
         assert!(tree.intersects(b"y", b"cc"));
         assert!(!tree.intersects(b"y", b"b"), "the first entry begins behind the end");
         assert!(tree.intersects(b"c", b"b"));
-        let other = Intervals::new(&[span(b'x', b'z'), span(b'c', b'd')]);
+        let other = IntervalTree::new(&[span(b'x', b'z'), span(b'c', b'd')]);
         assert!(other.intersects(b"y", b"b"), "another order is another tree");
     }
 
@@ -192,7 +193,7 @@ mod tests {
                     span(start, if length == 11 { 0 } else { start + 1 + length })
                 })
                 .collect();
-            let tree = Intervals::new(&spans);
+            let tree = IntervalTree::new(&spans);
             for question in 0..20 {
                 let key = 2 + next(70);
                 let end = 1 + next(u32::from(key) - 1);

@@ -37,7 +37,9 @@ pub use authorize::{Action, LeaseKeys};
 pub use error::Error;
 pub use row::{RestoreError, Row, Table};
 pub use store::{Password, Store};
-pub use token::{SIMPLE_TOKEN_TTL, SimpleTokens, TOKEN_LETTERS, TOKENS_MAX, letters, token_parts};
+pub use token::{
+    SIMPLE_TOKEN_TTL, SimpleTokens, TOKEN_PREFIX_LEN, TOKENS_MAX, prefix_from_random, split_token,
+};
 
 /// The user and the role that may do everything.
 pub const ROOT: &str = "root";
@@ -61,7 +63,11 @@ impl Caller {
     ///
     /// None if the request came through the JSON gateway, because the certificate is then that of the gateway. An empty
     /// name is an unknown user, not a missing one.
-    pub fn of_certificate(common_name: &str, through_gateway: bool, revision: u64) -> Option<Self> {
+    pub fn from_certificate(
+        common_name: &str,
+        through_gateway: bool,
+        revision: u64,
+    ) -> Option<Self> {
         (!through_gateway).then(|| Self { username: common_name.to_owned(), revision })
     }
 }
@@ -73,9 +79,9 @@ mod tests {
     #[test]
     fn a_certificate_names_its_user_but_not_that_of_the_gateway() {
         let alice = Caller { username: "alice".to_owned(), revision: 7 };
-        assert_eq!(Caller::of_certificate("alice", false, 7), Some(alice));
-        assert_eq!(Caller::of_certificate("alice", true, 7), None);
-        let nameless = Caller::of_certificate("", false, 7).unwrap();
+        assert_eq!(Caller::from_certificate("alice", false, 7), Some(alice));
+        assert_eq!(Caller::from_certificate("alice", true, 7), None);
+        let nameless = Caller::from_certificate("", false, 7).unwrap();
         assert!(!nameless.is_anonymous());
         assert!(Caller::default().is_anonymous());
     }

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use etched_proto::authpb;
 use etched_proto::authpb::permission::Type;
 
-use crate::intervals::{Intervals, Span};
+use crate::intervals::{IntervalTree, Span};
 
 /// The access that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl Permissions {
     pub(crate) fn merge<'a>(granted: impl Iterator<Item = &'a authpb::Permission>) -> Self {
         let (mut read, mut write) = (Vec::new(), Vec::new());
         for permission in granted {
-            let span = span_of(permission);
+            let span = permission_span(permission);
             match Type::try_from(permission.perm_type) {
                 Ok(Type::Read) => read.push(span),
                 Ok(Type::Write) => write.push(span),
@@ -46,17 +46,17 @@ impl Permissions {
 
     /// Whether the user has the permission for all keys from `key` to `range_end`, which have the same meaning as in a
     /// request.
-    pub(crate) fn allow(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+    pub(crate) fn allows(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         let ranges = match access {
             Access::Read => &self.read,
             Access::Write => &self.write,
         };
-        ranges.cover(key, range_end)
+        ranges.covers(key, range_end)
     }
 }
 
 /// The range of a permission.
-fn span_of(permission: &authpb::Permission) -> Span {
+fn permission_span(permission: &authpb::Permission) -> Span {
     let start = permission.key.clone();
     let end = match &permission.range_end[..] {
         b"" => Some([&start[..], b"\0"].concat().into()),
@@ -73,7 +73,7 @@ struct Ranges {
     merged: Vec<Span>,
     /// All spans in the order in which they were granted.
     granted: Vec<Span>,
-    tree: OnceLock<Intervals>,
+    tree: OnceLock<IntervalTree>,
 }
 
 impl Ranges {
@@ -99,7 +99,7 @@ impl Ranges {
         Self { merged, granted, tree: OnceLock::new() }
     }
 
-    fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
+    fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         // An empty key is invalid. The API refuses it before, and a watch replaces it by the first key.
         if key.is_empty() {
             return false;
@@ -109,14 +109,14 @@ impl Ranges {
             return false;
         };
         match range_end {
-            b"" => span.reaches(key),
+            b"" => span.ends_after(key),
             b"\0" => span.end.is_none(),
             // A range that ends before it begins has no keys; but the user needs the permission for its first key, and
             // etcd must find that permission.
             end if end <= key => {
-                self.tree.get_or_init(|| Intervals::new(&self.granted)).intersects(key, end)
+                self.tree.get_or_init(|| IntervalTree::new(&self.granted)).intersects(key, end)
             }
-            end => span.reaches(key) && span.end.as_ref().is_none_or(|last| end <= &last[..]),
+            end => span.ends_after(key) && span.end.as_ref().is_none_or(|last| end <= &last[..]),
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     }
 
     fn readable(granted: &[(Type, &'static str, &'static str)], key: &str, end: &str) -> bool {
-        permissions(granted).allow(Access::Read, key.as_bytes(), end.as_bytes())
+        permissions(granted).allows(Access::Read, key.as_bytes(), end.as_bytes())
     }
 
     const AC: (Type, &str, &str) = (Type::Read, "a", "c");
@@ -192,7 +192,7 @@ mod tests {
         let both = permissions(&[(Type::Write, "a", ""), (Type::Read, "b", ""), CE]);
         let allowed = |key: &str| {
             let key = key.as_bytes();
-            (both.allow(Access::Read, key, b""), both.allow(Access::Write, key, b""))
+            (both.allows(Access::Read, key, b""), both.allows(Access::Write, key, b""))
         };
         assert_eq!(allowed("a"), (false, true));
         assert_eq!(allowed("b"), (true, false));

@@ -5,7 +5,7 @@ use etched_proto::authpb;
 use etched_proto::authpb::permission::Type;
 use etched_proto::etcdserverpb as pb;
 
-use crate::users::text;
+use crate::users::lossy_name;
 use crate::{Error, ROOT, Row, Store, Table, go_sort};
 
 impl Store {
@@ -35,7 +35,7 @@ impl Store {
         }
         self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
         let mut rows = vec![Row::deleted(Table::Roles, name)];
-        for mut user in self.holders(name) {
+        for mut user in self.users_with_role(name) {
             user.roles.retain(|own| own != name);
             rows.push(self.put_user(user));
         }
@@ -56,10 +56,10 @@ impl Store {
         request: &pb::AuthRoleGrantPermissionRequest,
     ) -> Result<Vec<Row>, Error> {
         let permission = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
-        if !has_keys(permission) {
+        if !is_valid_range(permission) {
             return Err(Error::InvalidManagement);
         }
-        let own = self.permissions_of(&request.name)?;
+        let own = self.role_permissions_mut(&request.name)?;
         let first = own.partition_point(|own| own.key < permission.key);
         match own.get_mut(first) {
             Some(found)
@@ -77,7 +77,10 @@ impl Store {
 
     /// Whether [`Self::grant_permission`] would leave in place an older permission for the same range, which allows an
     /// access that the new one does not.
-    pub fn grant_leaves_other_right(&self, request: &pb::AuthRoleGrantPermissionRequest) -> bool {
+    pub fn grant_leaves_conflicting_permission(
+        &self,
+        request: &pb::AuthRoleGrantPermissionRequest,
+    ) -> bool {
         let (Some(role), Some(new)) = (self.role(&request.name), &request.perm) else {
             return false;
         };
@@ -98,7 +101,7 @@ impl Store {
         &mut self,
         request: &pb::AuthRoleRevokePermissionRequest,
     ) -> Result<Vec<Row>, Error> {
-        let own = self.permissions_of(&request.role)?;
+        let own = self.role_permissions_mut(&request.role)?;
         let before = own.len();
         own.retain(|own| own.key != request.key || own.range_end != request.range_end);
         if own.len() == before {
@@ -125,15 +128,15 @@ impl Store {
 
     /// The names of all roles, in byte order.
     pub fn role_names(&self) -> Vec<String> {
-        self.roles.keys().map(|name| text(name)).collect()
+        self.roles.keys().map(|name| lossy_name(name)).collect()
     }
 
-    fn permissions_of(&mut self, role: &str) -> Result<&mut Vec<authpb::Permission>, Error> {
+    fn role_permissions_mut(&mut self, role: &str) -> Result<&mut Vec<authpb::Permission>, Error> {
         let role = self.roles.get_mut(role.as_bytes()).ok_or(Error::RoleNotFound)?;
         Ok(&mut role.key_permission)
     }
 
-    fn holders(&self, role: &str) -> Vec<authpb::User> {
+    fn users_with_role(&self, role: &str) -> Vec<authpb::User> {
         let holders = self.users.values().filter(|user| user.has_role(role));
         holders.map(|user| user.stored.clone()).collect()
     }
@@ -141,7 +144,7 @@ impl Store {
 
 /// Whether the range of a permission can contain keys: it is a single key, it has no end, or its end is after its
 /// start.
-fn has_keys(permission: &authpb::Permission) -> bool {
+fn is_valid_range(permission: &authpb::Permission) -> bool {
     let (key, end) = (&permission.key[..], &permission.range_end[..]);
     !key.is_empty() && (end.is_empty() || end == b"\0" || key < end)
 }
@@ -153,7 +156,7 @@ mod tests {
 
     fn store() -> Store {
         let mut store = Store::default();
-        store.begin();
+        store.init_revision();
         store.add_role(&pb::AuthRoleAddRequest { name: "r".to_owned() }).unwrap();
         store
     }
@@ -170,7 +173,7 @@ mod tests {
 
     fn permissions(store: &Store) -> Vec<(i32, String, String)> {
         let own = store.role_permissions("r").unwrap().into_iter();
-        own.map(|own| (own.perm_type, text(&own.key), text(&own.range_end))).collect()
+        own.map(|own| (own.perm_type, lossy_name(&own.key), lossy_name(&own.range_end))).collect()
     }
 
     fn permission(kind: i32, key: &str, end: &str) -> (i32, String, String) {
@@ -230,7 +233,7 @@ mod tests {
         store.add_user(&user).unwrap();
         store.grant_role("u", "r").unwrap();
         let reads = |store: &Store, key: &[u8]| {
-            store.permissions(store.user("u").unwrap()).allow(Access::Read, key, b"")
+            store.permissions(store.user("u").unwrap()).allows(Access::Read, key, b"")
         };
         assert!(!reads(&store, b"a"));
         for key in ["a", "b", "c"] {

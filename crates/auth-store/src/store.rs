@@ -18,7 +18,7 @@ use crate::{Error, ROOT, RestoreError, Row};
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Store {
     enabled: bool,
-    /// At least 1 after [`Store::begin`].
+    /// At least 1 after [`Store::init_revision`].
     revision: u64,
     pub(crate) users: BTreeMap<Bytes, User>,
     pub(crate) roles: BTreeMap<Bytes, authpb::Role>,
@@ -97,14 +97,14 @@ impl Store {
         }
         for (key, value) in roles {
             let role = authpb::Role::decode(value).map_err(|error| RestoreError::Role {
-                name: name_of(key.as_ref()),
+                name: lossy_name(key.as_ref()),
                 reason: error.to_string(),
             })?;
             store.roles.insert(Bytes::copy_from_slice(key.as_ref()), role);
         }
         for (key, value) in users {
             let stored = authpb::User::decode(value).map_err(|error| RestoreError::User {
-                name: name_of(key.as_ref()),
+                name: lossy_name(key.as_ref()),
                 reason: error.to_string(),
             })?;
             store.users.insert(Bytes::copy_from_slice(key.as_ref()), User::new(stored));
@@ -113,7 +113,7 @@ impl Store {
     }
 
     /// Gives a new store its first revision. A store that has one is not changed.
-    pub fn begin(&mut self) -> Vec<Row> {
+    pub fn init_revision(&mut self) -> Vec<Row> {
         if self.revision == 0 { vec![self.next_revision()] } else { Vec::new() }
     }
 
@@ -219,6 +219,6 @@ impl Store {
     }
 }
 
-fn name_of(key: &[u8]) -> String {
+fn lossy_name(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 pub const SIMPLE_TOKEN_TTL: Duration = Duration::from_secs(300);
 
 /// Length of a token's random prefix.
-pub const TOKEN_LETTERS: usize = 16;
+pub const TOKEN_PREFIX_LEN: usize = 16;
 
 /// Largest number of tokens. Each takes about 200 bytes. With more, the token that would expire first is removed, and
 /// its user has to log in again.
@@ -24,33 +24,35 @@ const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWX
 
 /// Converts random bytes to the prefix of a token. None if too few of the bytes can be used: some are skipped so that
 /// all letters are equally likely.
-pub fn letters(random: &[u8]) -> Option<String> {
+pub fn prefix_from_random(random: &[u8]) -> Option<String> {
     let whole = 256 / ALPHABET.len() * ALPHABET.len();
-    let fair = random.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < whole);
-    let text: String =
-        fair.map(|byte| char::from(ALPHABET[byte % ALPHABET.len()])).take(TOKEN_LETTERS).collect();
-    (text.len() == TOKEN_LETTERS).then_some(text)
+    let unbiased = random.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < whole);
+    let text: String = unbiased
+        .map(|byte| char::from(ALPHABET[byte % ALPHABET.len()]))
+        .take(TOKEN_PREFIX_LEN)
+        .collect();
+    (text.len() == TOKEN_PREFIX_LEN).then_some(text)
 }
 
 /// Splits a token into its prefix and its index. A member knows the token only when it has applied an entry after that
 /// index. None if the text is not a token.
-pub fn token_parts(token: &str) -> Option<(&str, u64)> {
-    let (letters, index) = token.split_once('.')?;
+pub fn split_token(token: &str) -> Option<(&str, u64)> {
+    let (prefix, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
-    if digits { Some((letters, index.parse().ok()?)) } else { None }
+    if digits { Some((prefix, index.parse().ok()?)) } else { None }
 }
 
 /// The tokens that this member knows, by prefix. All times are durations since the same instant.
 #[derive(Default)]
 pub struct SimpleTokens {
     ttl: Duration,
-    known: HashMap<String, Token>,
+    by_prefix: HashMap<String, Token>,
     next_sweep: Duration,
 }
 
 struct Token {
     username: String,
-    ends: Duration,
+    expires_at: Duration,
 }
 
 impl SimpleTokens {
@@ -60,39 +62,39 @@ impl SimpleTokens {
     }
 
     /// Adds a token.
-    pub fn assign(&mut self, letters: String, username: &str, now: Duration) {
+    pub fn assign(&mut self, prefix: String, username: &str, now: Duration) {
         if now >= self.next_sweep {
-            self.known.retain(|_, token| token.ends > now);
+            self.by_prefix.retain(|_, token| token.expires_at > now);
             self.next_sweep = now + SWEEP_INTERVAL;
         }
-        if self.known.len() >= TOKENS_MAX {
-            self.forget_oldest();
+        if self.by_prefix.len() >= TOKENS_MAX {
+            self.evict_oldest();
         }
-        let ends = now.saturating_add(self.ttl);
-        self.known.insert(letters, Token { username: username.to_owned(), ends });
+        let expires_at = now.saturating_add(self.ttl);
+        self.by_prefix.insert(prefix, Token { username: username.to_owned(), expires_at });
     }
 
     /// Returns the user of a token, and counts as a use of it.
-    pub fn user_of(&mut self, letters: &str, now: Duration) -> Option<String> {
-        let token = self.known.get_mut(letters).filter(|token| token.ends > now)?;
-        token.ends = now.saturating_add(self.ttl);
+    pub fn lookup_user(&mut self, prefix: &str, now: Duration) -> Option<String> {
+        let token = self.by_prefix.get_mut(prefix).filter(|token| token.expires_at > now)?;
+        token.expires_at = now.saturating_add(self.ttl);
         Some(token.username.clone())
     }
 
     /// Removes all tokens of a user.
-    pub fn forget_user(&mut self, username: &str) {
-        self.known.retain(|_, token| token.username != username);
+    pub fn invalidate_user(&mut self, username: &str) {
+        self.by_prefix.retain(|_, token| token.username != username);
     }
 
     /// Removes all tokens.
-    pub fn forget_all(&mut self) {
-        self.known = HashMap::new();
+    pub fn clear(&mut self) {
+        self.by_prefix = HashMap::new();
     }
 
-    fn forget_oldest(&mut self) {
-        let oldest = self.known.iter().min_by_key(|(_, token)| token.ends);
+    fn evict_oldest(&mut self) {
+        let oldest = self.by_prefix.iter().min_by_key(|(_, token)| token.expires_at);
         if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-            self.known.remove(&name);
+            self.by_prefix.remove(&name);
         }
     }
 }
@@ -109,10 +111,10 @@ mod tests {
     fn a_token_lives_on_while_it_is_used() {
         let mut tokens = SimpleTokens::new(seconds(10));
         tokens.assign("t1".to_owned(), "alice", seconds(0));
-        assert_eq!(tokens.user_of("t1", seconds(9)).as_deref(), Some("alice"));
-        assert_eq!(tokens.user_of("t1", seconds(18)).as_deref(), Some("alice"));
-        assert_eq!(tokens.user_of("t1", seconds(28)), None);
-        assert_eq!(tokens.user_of("t2", seconds(1)), None);
+        assert_eq!(tokens.lookup_user("t1", seconds(9)).as_deref(), Some("alice"));
+        assert_eq!(tokens.lookup_user("t1", seconds(18)).as_deref(), Some("alice"));
+        assert_eq!(tokens.lookup_user("t1", seconds(28)), None);
+        assert_eq!(tokens.lookup_user("t2", seconds(1)), None);
     }
 
     #[test]
@@ -120,7 +122,7 @@ mod tests {
         let mut tokens = SimpleTokens::new(seconds(10));
         tokens.assign("old1".to_owned(), "alice", seconds(0));
         tokens.assign("new2".to_owned(), "alice", seconds(11));
-        assert_eq!(tokens.known.len(), 1);
+        assert_eq!(tokens.by_prefix.len(), 1);
     }
 
     #[test]
@@ -129,31 +131,35 @@ mod tests {
         for (token, user) in [("a1", "alice"), ("a2", "alice"), ("b3", "bob")] {
             tokens.assign(token.to_owned(), user, seconds(0));
         }
-        tokens.forget_user("alice");
-        assert_eq!(tokens.user_of("a1", seconds(1)), None);
-        assert_eq!(tokens.user_of("a2", seconds(1)), None);
-        assert_eq!(tokens.user_of("b3", seconds(1)).as_deref(), Some("bob"));
-        tokens.forget_all();
-        assert_eq!(tokens.user_of("b3", seconds(1)), None);
+        tokens.invalidate_user("alice");
+        assert_eq!(tokens.lookup_user("a1", seconds(1)), None);
+        assert_eq!(tokens.lookup_user("a2", seconds(1)), None);
+        assert_eq!(tokens.lookup_user("b3", seconds(1)).as_deref(), Some("bob"));
+        tokens.clear();
+        assert_eq!(tokens.lookup_user("b3", seconds(1)), None);
     }
 
     #[test]
     fn the_index_of_a_token_is_decimal_behind_one_dot() {
-        assert_eq!(token_parts("abc.17"), Some(("abc", 17)));
-        assert_eq!(token_parts(".0"), Some(("", 0)));
-        assert_eq!(token_parts("abc.18446744073709551615"), Some(("abc", u64::MAX)));
+        assert_eq!(split_token("abc.17"), Some(("abc", 17)));
+        assert_eq!(split_token(".0"), Some(("", 0)));
+        assert_eq!(split_token("abc.18446744073709551615"), Some(("abc", u64::MAX)));
         for token in ["abc", "", ".", "abc.", "a.b.1", "a.1.", "abc.+1", "abc.-1", "abc.1 "] {
-            assert_eq!(token_parts(token), None, "{token:?}");
+            assert_eq!(split_token(token), None, "{token:?}");
         }
-        assert_eq!(token_parts("abc.18446744073709551616"), None);
+        assert_eq!(split_token("abc.18446744073709551616"), None);
     }
 
     #[test]
     fn letters_are_drawn_without_favour() {
         let all: Vec<u8> = (0..=255).collect();
-        assert_eq!(letters(&all).unwrap(), "abcdefghijklmnop");
-        assert_eq!(letters(&[208; 64]), None, "a byte that would favour the first letters");
-        assert_eq!(letters(&[51; 16]).unwrap(), "Z".repeat(16));
-        assert_eq!(letters(&[51; 15]), None);
+        assert_eq!(prefix_from_random(&all).unwrap(), "abcdefghijklmnop");
+        assert_eq!(
+            prefix_from_random(&[208; 64]),
+            None,
+            "a byte that would favour the first letters"
+        );
+        assert_eq!(prefix_from_random(&[51; 16]).unwrap(), "Z".repeat(16));
+        assert_eq!(prefix_from_random(&[51; 15]), None);
     }
 }

@@ -26,7 +26,7 @@ impl Store {
         let password = if options.no_password {
             Bytes::new()
         } else {
-            hashed(&request.password, &request.hashed_password)?
+            password_hash(&request.password, &request.hashed_password)?
         };
         let user = authpb::User {
             name: Bytes::copy_from_slice(request.name.as_bytes()),
@@ -59,7 +59,7 @@ impl Store {
     ) -> Result<Vec<Row>, Error> {
         let user = self.user(&request.name).ok_or(Error::UserNotFound)?;
         let password = if user.has_password() {
-            hashed(&request.password, &request.hashed_password)?
+            password_hash(&request.password, &request.hashed_password)?
         } else {
             Bytes::new()
         };
@@ -76,11 +76,11 @@ impl Store {
         if role != ROOT && self.role(role).is_none() {
             return Err(Error::RoleNotFound);
         }
-        let Err(place) = user.stored.roles.binary_search_by(|own| own.as_str().cmp(role)) else {
+        let Err(position) = user.stored.roles.binary_search_by(|own| own.as_str().cmp(role)) else {
             return Ok(Vec::new());
         };
         let mut user = user.stored.clone();
-        user.roles.insert(place, role.to_owned());
+        user.roles.insert(position, role.to_owned());
         Ok(vec![self.put_user(user), self.next_revision()])
     }
 
@@ -112,22 +112,22 @@ impl Store {
 
     /// The names of all users, in byte order.
     pub fn user_names(&self) -> Vec<String> {
-        self.users.keys().map(|name| text(name)).collect()
+        self.users.keys().map(|name| lossy_name(name)).collect()
     }
 }
 
 /// The hash to store. Only releases before 3.5 wrote entries with passwords in clear text. Each member made a different
 /// hash of them, so they are refused.
-fn hashed(password: &str, hashed: &str) -> Result<Bytes, Error> {
+fn password_hash(password: &str, hashed: &str) -> Result<Bytes, Error> {
     if !password.is_empty() && hashed.is_empty() {
         return Err(Error::NoPasswordUser);
     }
-    decoded(hashed).map(Bytes::from).ok_or(Error::NoPasswordUser)
+    decode_base64(hashed).map(Bytes::from).ok_or(Error::NoPasswordUser)
 }
 
 /// Decodes base64 like Go's standard decoder: padding is required, line ends are allowed everywhere, and the unused
 /// bits of the last letter are ignored.
-fn decoded(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     const GO: GeneralPurpose = GeneralPurpose::new(
         &STANDARD,
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
@@ -136,7 +136,7 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
     GO.decode(letters).ok()
 }
 
-pub(crate) fn text(name: &[u8]) -> String {
+pub(crate) fn lossy_name(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_hash_that_go_decodes_is_decoded() {
-        let decoded = |text| decoded(text).map(|bytes| String::from_utf8(bytes).unwrap());
+        let decoded = |text| decode_base64(text).map(|bytes| String::from_utf8(bytes).unwrap());
         assert_eq!(decoded(""), Some(String::new()));
         assert_eq!(decoded("Zg=="), Some("f".to_owned()));
         assert_eq!(decoded("Zm8="), Some("fo".to_owned()));
@@ -154,14 +154,14 @@ mod tests {
         assert_eq!(decoded("Zm\r\n9v\n"), Some("foo".to_owned()));
         assert_eq!(decoded("Zg=\n="), Some("f".to_owned()));
         assert_eq!(decoded("Zh=="), Some("f".to_owned()), "bits too many in the last letter");
-        assert_eq!(super::decoded("+/+/"), Some(vec![0xfb, 0xff, 0xbf]));
+        assert_eq!(decode_base64("+/+/"), Some(vec![0xfb, 0xff, 0xbf]));
     }
 
     #[test]
     fn a_hash_that_go_refuses_is_refused() {
         for text in ["Z", "Zg", "Zg=", "Zg==Zg==", "=", "====", "Z===", "Zm9v Zm9v", "Zm9-", "é==="]
         {
-            assert_eq!(decoded(text), None, "{text:?}");
+            assert_eq!(decode_base64(text), None, "{text:?}");
         }
     }
 
@@ -195,7 +195,7 @@ mod tests {
 
     fn store() -> Store {
         let mut store = Store::default();
-        store.begin();
+        store.init_revision();
         store
     }
 
@@ -223,7 +223,7 @@ mod tests {
         store.delete_user("a").unwrap();
         revisions.push(store.revision());
         assert_eq!(revisions, [1, 2, 4, 4, 7]);
-        assert_eq!(store.begin(), Vec::new());
+        assert_eq!(store.init_revision(), Vec::new());
     }
 
     #[test]

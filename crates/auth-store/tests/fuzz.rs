@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_auth_store::{Action, Caller, Error, LeaseKeys, SimpleTokens, Store, token_parts};
+use etched_auth_store::{Action, Caller, Error, LeaseKeys, SimpleTokens, Store, split_token};
 use etched_fuzz::{Target, outcome, shape};
 use etched_proto::authpb::{Permission, Role, User};
 use etched_proto::etcdserverpb as pb;
@@ -16,7 +16,7 @@ use prost::Message as _;
 struct Hanging;
 
 impl LeaseKeys for Hanging {
-    fn each_key(
+    fn try_for_each_key(
         &self,
         lease: i64,
         check: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
@@ -89,8 +89,8 @@ fn fuzzed_tokens_are_nobodys() {
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "tokens").seeds(seeds).bytes_max(64);
     target.run(|input| {
         let token = String::from_utf8_lossy(input);
-        let Some((letters, index)) = token_parts(&token) else { return 0 };
-        let user = known.user_of(letters, Duration::from_secs(1));
+        let Some((letters, index)) = split_token(&token) else { return 0 };
+        let user = known.lookup_user(letters, Duration::from_secs(1));
         assert_eq!(user.is_some(), token.starts_with("abcdefghijklmnop."), "{token}");
         shape(&[1, index as usize])
     });

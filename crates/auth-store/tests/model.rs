@@ -78,7 +78,7 @@ struct Model {
 struct Leases(BTreeMap<i64, Vec<Bytes>>);
 
 impl LeaseKeys for Leases {
-    fn each_key(
+    fn try_for_each_key(
         &self,
         lease: i64,
         check: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
@@ -233,7 +233,7 @@ impl Asking {
             Self::Lease(_, lease) => Action::ReadLease(*lease),
             Self::User(name) => Action::UserGet(name),
             Self::Role(name) => Action::RoleGet(name),
-            Self::SignedIn => Action::SignedIn,
+            Self::SignedIn => Action::Authenticated,
             Self::Admin => Action::Admin,
         }
     }
@@ -397,7 +397,7 @@ fn grant(random: &mut Random, role: &'static str, store: &mut Store, model: &mut
 fn run(seed: u64) -> BTreeMap<String, u32> {
     let mut random = Random(Rng::new(seed));
     let (mut store, mut model) = (Store::default(), Model::default());
-    store.begin();
+    store.init_revision();
     let mut seen = BTreeMap::new();
     for number in 1..4 {
         let keys = (0..random.0.below(3)).map(|_| random.key()).collect();

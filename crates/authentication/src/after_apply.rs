@@ -11,31 +11,31 @@ impl Auth {
     /// Called after a request was applied at `now`. `changed` is whether users or roles changed.
     pub fn after_apply(&self, request: &AuthRequest, changed: bool, now: Duration) {
         if changed {
-            self.passwords.forget(self.revision());
+            self.passwords.invalidate_cache(self.revision());
         }
         match request {
             // A login at a member with JWT has an empty prefix. It is not registered, because anybody could guess that
             // token.
             AuthRequest::Authenticate(request) if !request.simple_token.is_empty() => {
-                self.simple_tokens(|tokens| {
+                self.with_simple_tokens(|tokens| {
                     tokens.assign(request.simple_token.clone(), &request.name, now);
                 });
             }
             AuthRequest::AuthUserDelete(request) => {
-                self.simple_tokens(|tokens| tokens.forget_user(&request.name));
+                self.with_simple_tokens(|tokens| tokens.invalidate_user(&request.name));
             }
             AuthRequest::AuthUserChangePassword(request) => {
-                self.simple_tokens(|tokens| tokens.forget_user(&request.name));
+                self.with_simple_tokens(|tokens| tokens.invalidate_user(&request.name));
             }
             AuthRequest::AuthDisable(_) if changed => {
-                self.simple_tokens(SimpleTokens::forget_all);
+                self.with_simple_tokens(SimpleTokens::clear);
             }
             _ => {}
         }
         log(request, !changed);
     }
 
-    fn simple_tokens(&self, change: impl FnOnce(&mut SimpleTokens)) {
+    fn with_simple_tokens(&self, change: impl FnOnce(&mut SimpleTokens)) {
         if let TokenProvider::Simple(tokens) = &self.tokens {
             change(&mut tokens.lock());
         }
@@ -43,7 +43,7 @@ impl Auth {
 
     /// The caller for this member's own requests, such as the revocation of an expired lease: root, or an empty name
     /// while authentication is disabled.
-    pub fn own_caller(&self) -> Caller {
+    pub fn internal_caller(&self) -> Caller {
         if !self.is_enabled() {
             return Caller::default();
         }

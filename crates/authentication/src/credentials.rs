@@ -18,7 +18,7 @@ pub(super) struct CredentialFields {
     pub(super) through_gateway: bool,
 }
 
-static NOBODY: Credentials = Credentials(None);
+static ANONYMOUS: Credentials = Credentials(None);
 
 /// A type that gives the credentials of a call. While authentication is disabled, most calls use [`NoCredentials`],
 /// which needs no space in their futures.
@@ -33,7 +33,7 @@ pub struct NoCredentials;
 
 impl HasCredentials for NoCredentials {
     fn credentials(&self) -> &Credentials {
-        &NOBODY
+        &ANONYMOUS
     }
 }
 
@@ -63,7 +63,7 @@ impl Credentials {
 
     /// The user that the certificate names. None if there is a token, which takes precedence, or if the call came
     /// through the JSON gateway.
-    pub fn user_of_certificate(&self) -> Option<&str> {
+    pub fn certificate_user(&self) -> Option<&str> {
         let fields = self.0.as_ref()?;
         fields.common_name.as_deref().filter(|_| fields.token.is_none() && !fields.through_gateway)
     }

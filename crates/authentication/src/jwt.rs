@@ -33,20 +33,20 @@ pub struct Jwt {
 
 /// The result of the last check of the key files.
 struct KeyFiles {
-    at: Instant,
-    files: [Option<Stamp>; 2],
+    checked_at: Instant,
+    files: [Option<FileStamp>; 2],
     /// The error of the last check. The same error is logged only once.
     failure: Option<String>,
 }
 
 /// Time of the last change and length of a file, to detect a new version.
-type Stamp = (SystemTime, u64);
+type FileStamp = (SystemTime, u64);
 
 impl Jwt {
     /// # Errors
     /// One line with the error in the options or in the keys.
     pub(super) fn new(options: JwtOptions) -> Result<Self, String> {
-        let method = Method::of_name(&options.sign_method).ok_or_else(|| {
+        let method = Method::from_name(&options.sign_method).ok_or_else(|| {
             format!("auth: invalid auth options: sign method {:?}", options.sign_method)
         })?;
         let files = stamps(&options);
@@ -55,7 +55,7 @@ impl Jwt {
             method,
             options,
             key: RwLock::new(key),
-            key_files: Mutex::new(KeyFiles { at: Instant::now(), files, failure: None }),
+            key_files: Mutex::new(KeyFiles { checked_at: Instant::now(), files, failure: None }),
         })
     }
 
@@ -65,8 +65,8 @@ impl Jwt {
     /// [`Error::VerifyOnly`].
     pub(super) fn sign(&self, username: &str, revision: u64) -> Result<String, Error> {
         self.reload_changed_keys(Instant::now());
-        let ends = unix_seconds() + self.options.ttl.as_secs() as i64;
-        self.token(&json!({ "exp": ends, "revision": revision, "username": username }))
+        let expires_at = unix_seconds() + self.options.ttl.as_secs() as i64;
+        self.token(&json!({ "exp": expires_at, "revision": revision, "username": username }))
             .ok_or(Error::VerifyOnly)
     }
 
@@ -87,19 +87,19 @@ impl Jwt {
             return None;
         }
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        if !self.key.read().verifies(text.as_bytes(), &signature) {
+        if !self.key.read().verify(text.as_bytes(), &signature) {
             return None;
         }
         let claims = decode(claims)?;
         let now = unix_seconds() as f64;
-        let moment = |name| match claims.get(name) {
+        let time_claim = |name| match claims.get(name) {
             None => Some(None),
-            Some(moment) => moment.as_f64().map(Some),
+            Some(time_claim) => time_claim.as_f64().map(Some),
         };
-        if moment("exp")?.is_some_and(|ends| now >= ends) {
+        if time_claim("exp")?.is_some_and(|expires_at| now >= expires_at) {
             return None;
         }
-        if moment("nbf")?.is_some_and(|begins| now < begins) {
+        if time_claim("nbf")?.is_some_and(|not_before| now < not_before) {
             return None;
         }
         let username = claims.get("username")?.as_str()?.to_owned();
@@ -109,10 +109,10 @@ impl Jwt {
     /// Reads the keys again when their files have changed.
     fn reload_changed_keys(&self, now: Instant) {
         let mut key_files = self.key_files.lock();
-        if now.saturating_duration_since(key_files.at) < RELOAD_INTERVAL {
+        if now.saturating_duration_since(key_files.checked_at) < RELOAD_INTERVAL {
             return;
         }
-        key_files.at = now;
+        key_files.checked_at = now;
         let files = stamps(&self.options);
         if files == key_files.files {
             return;
@@ -145,7 +145,7 @@ fn unix_seconds() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
-fn stamps(options: &JwtOptions) -> [Option<Stamp>; 2] {
+fn stamps(options: &JwtOptions) -> [Option<FileStamp>; 2] {
     [&options.private_key, &options.public_key].map(|path| {
         let file = fs::metadata(path.as_ref()?).ok()?;
         Some((file.modified().ok()?, file.len()))
@@ -168,8 +168,8 @@ mod tests {
     use super::*;
 
     fn options(method: &str, private: Option<&str>, public: Option<&str>) -> JwtOptions {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/test_keys");
-        let path = |name: &str| folder.join(name);
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/test_keys");
+        let path = |name: &str| directory.join(name);
         JwtOptions {
             sign_method: method.to_owned(),
             private_key: private.map(path),
@@ -289,8 +289,8 @@ mod tests {
 
     #[test]
     fn changed_keys_are_read_again_and_bad_ones_are_not_taken() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         fs::write(&path, "first").unwrap();
         let options = JwtOptions {
             sign_method: "HS256".to_owned(),
@@ -322,7 +322,7 @@ mod tests {
         let words =
             ["\"exp\":", "\"nbf\":", "\"revision\":", "\"username\":", "1e400", "-1", "null", "."];
         let target = etched_fuzz::Target::new(env!("CARGO_MANIFEST_DIR"), "jwt");
-        target.seeds(seeds).words(&words).bytes_max(1024).memory(64 << 10, 64).run(|input| {
+        target.seeds(seeds).dictionary(&words).bytes_max(1024).memory(64 << 10, 64).run(|input| {
             let token = String::from_utf8_lossy(input);
             assert_eq!(jwt.caller(&token).is_some(), token == *good, "{token}");
             let head = URL_SAFE_NO_PAD.encode(json!({ "alg": "HS256" }).to_string());
@@ -342,10 +342,10 @@ mod tests {
         let files = files.iter().zip([3, 131, 131, 3, 131]);
         let small = ["ec.pem", "ec.pub.pem", "ec.pkcs8.pem", "ed.pem", "ed.pub.pem"];
         let small = small.iter().zip([9, 137, 9, 12, 140]);
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/test_keys");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/test_keys");
         let seeds = files
             .chain(small)
-            .map(|(name, how)| [vec![how], fs::read(folder.join(name)).unwrap()].concat());
+            .map(|(name, how)| [vec![how], fs::read(directory.join(name)).unwrap()].concat());
         let target = etched_fuzz::Target::new(env!("CARGO_MANIFEST_DIR"), "key-files");
         target.seeds(seeds).memory(64 << 10, 64).run(|input| {
             let Some((how, file)) = input.split_first() else { return 0 };
@@ -355,7 +355,7 @@ mod tests {
             match Key::new(method, private, public) {
                 Ok(key) => {
                     let made =
-                        key.sign(b"text").is_none_or(|signature| key.verifies(b"text", &signature));
+                        key.sign(b"text").is_none_or(|signature| key.verify(b"text", &signature));
                     assert!(made, "what a key signs it also checks");
                     etched_fuzz::shape(&[1, usize::from(how % 13)])
                 }

@@ -39,7 +39,7 @@ pub(super) static METHODS: [Method; 13] = [
 ];
 
 impl Method {
-    pub(super) fn of_name(name: &str) -> Option<&'static Self> {
+    pub(super) fn from_name(name: &str) -> Option<&'static Self> {
         METHODS.iter().find(|method| method.0 == name)
     }
 
@@ -51,7 +51,7 @@ impl Method {
     fn key_pair(&self, file: &[u8]) -> Result<KeyPair, String> {
         let der = match self.1 {
             Algorithm::Hmac(_) => file.to_vec(),
-            _ => etched_tls::key_in(file).ok_or("the private key file is no PEM file")?,
+            _ => etched_tls::key_from_pem(file).ok_or("the private key file is no PEM file")?,
         };
         let pair = match self.1 {
             Algorithm::Hmac(algorithm) => {
@@ -115,7 +115,7 @@ impl Key {
         let pair = private.map(|file| method.key_pair(file)).transpose()?;
         let own = pair.as_ref().and_then(|pair| pair.public_key(method));
         let given = public.map(|file| {
-            let key = etched_tls::key_in(file).and_then(|der| method.public_key(&der));
+            let key = etched_tls::key_from_pem(file).and_then(|der| method.public_key(&der));
             key.ok_or("the public key file holds no key for this method")
         });
         let given = given.transpose()?;
@@ -144,7 +144,7 @@ impl Key {
     }
 
     /// Whether the signature of the message is valid.
-    pub(super) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match (&self.pair, &self.public) {
             (Some(KeyPair::Hmac(key)), _) => hmac::verify(key, message, signature).is_ok(),
             (_, Some(key)) => key.verify_sig(message, signature).is_ok(),

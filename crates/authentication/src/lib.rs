@@ -29,7 +29,7 @@ use std::time::Duration;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use etched_apply::error::Error;
 use etched_apply::users::Users;
-use etched_auth_store::{Action, Caller, LeaseKeys, Password, SimpleTokens, token_parts};
+use etched_auth_store::{Action, Caller, LeaseKeys, Password, SimpleTokens, split_token};
 use parking_lot::Mutex;
 
 pub use config::{AuthConfig, JwtOptions, TokenKind};
@@ -37,7 +37,7 @@ use credentials::fingerprint;
 pub use credentials::{Credentials, HasCredentials, NoCredentials};
 use jwt::Jwt;
 pub use passwords::Passwords;
-use workers::Workers;
+use workers::WorkerPool;
 
 /// Random bytes that are drawn for the prefix of a token. They are nearly always enough.
 const TOKEN_RANDOM_BYTES: usize = 64;
@@ -49,7 +49,7 @@ pub struct Auth {
     /// Hashes and checks passwords.
     pub passwords: Passwords,
     /// Signs tokens.
-    signing: Workers,
+    signing: WorkerPool,
 }
 
 /// Makes and checks the tokens of one kind.
@@ -88,7 +88,7 @@ impl Auth {
             users,
             tokens,
             passwords: Passwords::new(config.bcrypt_cost),
-            signing: Workers::new("tokens", 1, 0),
+            signing: WorkerPool::new("tokens", 1, 0),
         }
     }
 
@@ -117,18 +117,18 @@ impl Auth {
         who: &Credentials,
         now: impl FnOnce() -> Duration,
     ) -> Result<Caller, Error> {
-        let Some(said) = who.0.as_ref().filter(|_| self.is_enabled()) else {
+        let Some(fields) = who.0.as_ref().filter(|_| self.is_enabled()) else {
             return Ok(Caller::default());
         };
         let revision = self.revision();
-        let Some(token) = &said.token else {
-            let name = said.common_name.as_deref();
-            let caller =
-                name.and_then(|name| Caller::of_certificate(name, said.through_gateway, revision));
+        let Some(token) = &fields.token else {
+            let name = fields.common_name.as_deref();
+            let caller = name
+                .and_then(|name| Caller::from_certificate(name, fields.through_gateway, revision));
             return Ok(caller.unwrap_or_default());
         };
-        let text = std::str::from_utf8(token.as_bytes()).ok().map(without_scheme);
-        text.and_then(|text| self.caller_of_token(text, revision, now)).ok_or_else(|| {
+        let text = std::str::from_utf8(token.as_bytes()).ok().map(strip_bearer_prefix);
+        text.and_then(|text| self.caller_from_token(text, revision, now)).ok_or_else(|| {
             let fingerprint = fingerprint(token.as_bytes());
             tracing::warn!("token-fingerprint" = fingerprint, "invalid auth token");
             Error::InvalidAuthToken
@@ -137,17 +137,17 @@ impl Auth {
 
     /// The name of a caller for a log: the user of its token, or the common name of its certificate. The latter counts
     /// while authentication is disabled too. Empty for a token that is not valid.
-    pub fn name_of(&self, who: &Credentials, now: impl FnOnce() -> Duration) -> String {
-        let Some(said) = &who.0 else { return String::new() };
-        let Some(token) = said.token.as_ref().filter(|_| self.is_enabled()) else {
-            return said.common_name.clone().unwrap_or_default();
+    pub fn caller_name(&self, who: &Credentials, now: impl FnOnce() -> Duration) -> String {
+        let Some(fields) = &who.0 else { return String::new() };
+        let Some(token) = fields.token.as_ref().filter(|_| self.is_enabled()) else {
+            return fields.common_name.clone().unwrap_or_default();
         };
-        let text = std::str::from_utf8(token.as_bytes()).ok().map(without_scheme);
-        let caller = text.and_then(|text| self.caller_of_token(text, self.revision(), now));
+        let text = std::str::from_utf8(token.as_bytes()).ok().map(strip_bearer_prefix);
+        let caller = text.and_then(|text| self.caller_from_token(text, self.revision(), now));
         caller.unwrap_or_default().username
     }
 
-    fn caller_of_token(
+    fn caller_from_token(
         &self,
         token: &str,
         revision: u64,
@@ -156,8 +156,8 @@ impl Auth {
         match &self.tokens {
             TokenProvider::Off => None,
             TokenProvider::Simple(tokens) => {
-                let (letters, _) = token_parts(token)?;
-                let username = tokens.lock().user_of(letters, now())?;
+                let (letters, _) = split_token(token)?;
+                let username = tokens.lock().lookup_user(letters, now())?;
                 Some(Caller { username, revision })
             }
             TokenProvider::Jwt(jwt) => jwt.caller(token),
@@ -166,7 +166,7 @@ impl Auth {
 
     /// Whether the caller's token may come from an entry after `applied`, the last applied one. Then this member does
     /// not know whether the token is valid.
-    pub fn is_ahead(
+    pub fn is_token_ahead(
         &self,
         who: &Credentials,
         applied: u64,
@@ -176,24 +176,24 @@ impl Auth {
         if !self.is_enabled() {
             return false;
         }
-        let token = who.0.as_ref().and_then(|said| said.token.as_ref());
+        let token = who.0.as_ref().and_then(|fields| fields.token.as_ref());
         let text = token.and_then(|token| token.to_str().ok()).unwrap_or_default();
-        token_parts(without_scheme(text)).is_some_and(|(letters, index)| {
-            index >= applied && tokens.lock().user_of(letters, now()).is_none()
+        split_token(strip_bearer_prefix(text)).is_some_and(|(letters, index)| {
+            index >= applied && tokens.lock().lookup_user(letters, now()).is_none()
         })
     }
 
-    /// Checks that `caller` has the permission for `asked`.
+    /// Checks that `caller` has the permission for `action`.
     ///
     /// # Errors
     /// The reason why it does not.
     pub fn authorize(
         &self,
         caller: &Caller,
-        asked: Action<'_>,
+        action: Action<'_>,
         leases: &impl LeaseKeys,
     ) -> Result<(), Error> {
-        self.users.authorize(caller, asked, leases)
+        self.users.authorize(caller, action, leases)
     }
 
     /// The stored password of a user.
@@ -205,14 +205,14 @@ impl Auth {
     }
 
     /// A random prefix for a simple token that is about to be proposed. Empty for other kinds of tokens.
-    pub fn draw_letters(&self) -> String {
+    pub fn generate_token_prefix(&self) -> String {
         if !matches!(self.tokens, TokenProvider::Simple(_)) {
             return String::new();
         }
         loop {
             let mut random = [0; TOKEN_RANDOM_BYTES];
             SystemRandom::new().fill(&mut random).expect("the system has random numbers");
-            if let Some(letters) = etched_auth_store::letters(&random) {
+            if let Some(letters) = etched_auth_store::prefix_from_random(&random) {
                 return letters;
             }
         }
@@ -243,15 +243,15 @@ impl Auth {
     }
 
     /// Removes the tokens that a replay of the log has added, because the log does not say when they were last used.
-    pub fn forget_tokens(&self) {
+    pub fn clear_tokens(&self) {
         if let TokenProvider::Simple(tokens) = &self.tokens {
-            tokens.lock().forget_all();
+            tokens.lock().clear();
         }
     }
 }
 
 /// The token in the header `authorization`.
-fn without_scheme(text: &str) -> &str {
+fn strip_bearer_prefix(text: &str) -> &str {
     text.strip_prefix("Bearer ").unwrap_or(text)
 }
 
@@ -266,8 +266,8 @@ mod tests {
     }
 
     async fn signed_concurrently() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let key = folder.path().join("key");
+        let directory = tempfile::tempdir().expect("a folder");
+        let key = directory.path().join("key");
         std::fs::write(&key, "secret").expect("written");
         let options = JwtOptions {
             sign_method: "HS256".to_owned(),

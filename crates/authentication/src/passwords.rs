@@ -8,8 +8,8 @@ use bcrypt::Version;
 use etched_apply::error::Error;
 use etched_auth_store::Password;
 
-use super::verified::Verified;
-use super::workers::Workers;
+use super::verified::PasswordCache;
+use super::workers::WorkerPool;
 
 /// How many bytes of a password bcrypt uses.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -18,13 +18,13 @@ const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const COST_DEFAULT: u32 = 10;
 /// A hash that matches no password, without its cost prefix. A login of an unknown user is checked against it, so that
 /// it takes as long as that of a known user.
-const NOBODYS_HASH: &str = "abcdefghijklmnopqrstuuABCDEFGHIJKLMNOPQRSTUVWXYZ01232";
+const DUMMY_HASH: &str = "abcdefghijklmnopqrstuuABCDEFGHIJKLMNOPQRSTUVWXYZ01232";
 
 /// Hashes and checks passwords.
 pub struct Passwords {
     cost: u32,
-    workers: Workers,
-    verified: Verified,
+    workers: WorkerPool,
+    cache: PasswordCache,
 }
 
 impl Passwords {
@@ -47,8 +47,8 @@ impl Passwords {
         // Half of the cores get a thread of normal priority. The rest get one of low priority, which yields to
         // requests.
         let own = (cores / 2).max(1);
-        let workers = Workers::new("passwords", own, cores - own);
-        Self { cost, workers, verified: Verified::new() }
+        let workers = WorkerPool::new("passwords", own, cores - own);
+        Self { cost, workers, cache: PasswordCache::new() }
     }
 
     /// Checks that a password is short enough, without hashing it.
@@ -95,23 +95,23 @@ impl Passwords {
         password: &str,
         stored: impl Fn() -> Result<Password, Error>,
     ) -> Result<Option<u64>, Error> {
-        let seen = &password.as_bytes()[..password.len().min(PASSWORD_BYTES_MAX)];
-        let look = || {
+        let truncated = &password.as_bytes()[..password.len().min(PASSWORD_BYTES_MAX)];
+        let lookup = || {
             let Password { hash, revision } = stored()?;
-            let digest = hash.as_ref().map(|hash| self.verified.digest(seen, hash));
-            let is_known = digest.is_some_and(|digest| self.verified.holds(&digest, revision));
-            Ok::<_, Error>((hash, revision, digest, is_known))
+            let digest = hash.as_ref().map(|hash| self.cache.digest(truncated, hash));
+            let is_cached = digest.is_some_and(|digest| self.cache.contains(&digest, revision));
+            Ok::<_, Error>((hash, revision, digest, is_cached))
         };
-        if let (_, revision, _, true) = look()? {
+        if let (_, revision, _, true) = lookup()? {
             return Ok(Some(revision));
         }
-        let turn = self.workers.turn().await?;
+        let turn = self.workers.acquire().await?;
         // In the meantime, another login with the same password may have been checked.
-        let (hash, revision, digest, is_known) = look()?;
-        if is_known {
+        let (hash, revision, digest, is_cached) = lookup()?;
+        if is_cached {
             return Ok(Some(revision));
         }
-        let hash = hash.unwrap_or_else(|| format!("$2a${:02}${NOBODYS_HASH}", self.cost).into());
+        let hash = hash.unwrap_or_else(|| format!("$2a${:02}${DUMMY_HASH}", self.cost).into());
         let password = password.to_owned();
         let fits = turn.run(move || {
             // An invalid hash, such as an empty one, fits no password.
@@ -120,7 +120,7 @@ impl Passwords {
         });
         match (fits.await?, digest) {
             (true, Some(digest)) => {
-                self.verified.keep(digest, revision);
+                self.cache.insert(digest, revision);
                 Ok(Some(revision))
             }
             _ => Ok(None),
@@ -128,8 +128,8 @@ impl Passwords {
     }
 
     /// Forgets all checked passwords, because the auth store has a new revision.
-    pub(super) fn forget(&self, revision: u64) {
-        self.verified.forget(revision);
+    pub(super) fn invalidate_cache(&self, revision: u64) {
+        self.cache.invalidate(revision);
     }
 }
 
@@ -137,7 +137,7 @@ impl Passwords {
 impl Passwords {
     /// True if no password has been hashed or checked yet.
     pub fn are_unused(&self) -> bool {
-        self.workers.begun() == 0
+        self.workers.started_jobs() == 0
     }
 }
 
@@ -184,7 +184,7 @@ pub(crate) mod tests {
         for hash in [None, Some(""), Some("$2a$04$x"), Some("plain")] {
             assert_eq!(passwords.check("", || stored(hash)).await, Ok(None), "{hash:?}");
         }
-        let nobody = format!("$2a$04${NOBODYS_HASH}");
+        let nobody = format!("$2a$04${DUMMY_HASH}");
         assert!(bcrypt::verify("x", &nobody).is_ok(), "it is looked at like any other");
     }
 
@@ -207,17 +207,17 @@ pub(crate) mod tests {
         for login in &mut waiting {
             assert_eq!(futures_poll(login.as_mut()).await, None, "all threads are busy");
         }
-        let before = passwords.workers.begun();
+        let before = passwords.workers.started_jobs();
         busy.end().await;
         for login in waiting {
             assert_eq!(login.await, RIGHT);
         }
-        let hashed = passwords.workers.begun() - before;
+        let hashed = passwords.workers.started_jobs() - before;
         assert!((1..=threads()).contains(&hashed), "hashed {hashed} times");
         let _busy = passwords.occupy(threads()).await;
         assert_eq!(futures_poll(pin!(check("secret"))).await, Some(RIGHT));
         assert_eq!(futures_poll(pin!(check("Secret"))).await, None, "a wrong one is hashed");
-        passwords.forget(REVISION + 1);
+        passwords.invalidate_cache(REVISION + 1);
         assert_eq!(futures_poll(pin!(check("secret"))).await, None);
     }
 

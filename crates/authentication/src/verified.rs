@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! login ──> digest ──known?── yes ──> right
-//!                      └───── no ───> bcrypt ──right──> keep
+//!                      └───── no ───> bcrypt ──right──> insert
 //! ```
 //! Clients log in again when their tokens expire, and after a restart all clients do so at once. An entry is a digest
 //! of the password and of its hash in the auth store. The key of the digest exists only in this process, so an entry is
@@ -21,35 +21,35 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Time since the last login after which a password is hashed again. It is twice the lifetime of a token.
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_secs(600);
 /// Largest number of digests. Further passwords are not remembered.
-const KEPT_MAX: usize = 10_000;
+const CAPACITY: usize = 10_000;
 
 /// A digest of a password and its bcrypt hash.
 pub(super) type Digest = [u8; 32];
 
-pub(super) struct Verified {
+pub(super) struct PasswordCache {
     /// The first login creates the key, because the first random numbers of a process take a tenth of a second.
     key: LazyLock<hmac::Key>,
-    kept: Arc<Mutex<Cache>>,
+    state: Arc<Mutex<CacheState>>,
 }
 
 #[derive(Default)]
-struct Cache {
+struct CacheState {
     /// The revision of the auth store at which the passwords were correct.
     revision: u64,
-    until: HashMap<Digest, Instant>,
+    expires_at: HashMap<Digest, Instant>,
     /// Whether a task removes expired digests.
-    is_swept: bool,
+    has_sweeper: bool,
 }
 
-impl Verified {
+impl PasswordCache {
     pub(super) fn new() -> Self {
         let key = || {
             let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
             key.expect("the system has random numbers")
         };
-        Self { key: LazyLock::new(key), kept: Arc::default() }
+        Self { key: LazyLock::new(key), state: Arc::default() }
     }
 
     /// The digest of a password and its bcrypt hash. `password` is only the part that bcrypt uses.
@@ -62,15 +62,15 @@ impl Verified {
     }
 
     /// Whether the password is known to be correct at this revision.
-    pub(super) fn holds(&self, digest: &Digest, revision: u64) -> bool {
-        let mut kept = self.kept.lock();
+    pub(super) fn contains(&self, digest: &Digest, revision: u64) -> bool {
+        let mut state = self.state.lock();
         let now = Instant::now();
-        if kept.revision != revision {
+        if state.revision != revision {
             return false;
         }
-        match kept.until.get_mut(digest) {
-            Some(until) if now < *until => {
-                *until = now + KEPT_FOR;
+        match state.expires_at.get_mut(digest) {
+            Some(expires_at) if now < *expires_at => {
+                *expires_at = now + TTL;
                 true
             }
             _ => false,
@@ -78,41 +78,41 @@ impl Verified {
     }
 
     /// Remembers a password that was correct at `revision`. Call this inside a runtime.
-    pub(super) fn keep(&self, digest: Digest, revision: u64) {
-        let mut kept = self.kept.lock();
-        if revision > kept.revision {
-            kept.begin(revision);
+    pub(super) fn insert(&self, digest: Digest, revision: u64) {
+        let mut state = self.state.lock();
+        if revision > state.revision {
+            state.reset(revision);
         }
-        if revision < kept.revision || kept.until.len() >= KEPT_MAX {
+        if revision < state.revision || state.expires_at.len() >= CAPACITY {
             return;
         }
-        kept.until.insert(digest, Instant::now() + KEPT_FOR);
-        if !std::mem::replace(&mut kept.is_swept, true) {
-            tokio::spawn(sweep(Arc::clone(&self.kept)));
+        state.expires_at.insert(digest, Instant::now() + TTL);
+        if !std::mem::replace(&mut state.has_sweeper, true) {
+            tokio::spawn(sweep(Arc::clone(&self.state)));
         }
     }
 
     /// Removes all digests, because the auth store has a new revision.
-    pub(super) fn forget(&self, revision: u64) {
-        self.kept.lock().begin(revision);
+    pub(super) fn invalidate(&self, revision: u64) {
+        self.state.lock().reset(revision);
     }
 }
 
-impl Cache {
-    fn begin(&mut self, revision: u64) {
+impl CacheState {
+    fn reset(&mut self, revision: u64) {
         self.revision = revision;
-        self.until.clear();
+        self.expires_at.clear();
     }
 }
 
 /// Removes expired digests. Ends when there are no digests left.
-async fn sweep(kept: Arc<Mutex<Cache>>) {
+async fn sweep(state: Arc<Mutex<CacheState>>) {
     loop {
-        tokio::time::sleep(KEPT_FOR / 10).await;
-        let (mut kept, now) = (kept.lock(), Instant::now());
-        kept.until.retain(|_, until| now < *until);
-        if kept.until.is_empty() {
-            kept.is_swept = false;
+        tokio::time::sleep(TTL / 10).await;
+        let (mut state, now) = (state.lock(), Instant::now());
+        state.expires_at.retain(|_, expires_at| now < *expires_at);
+        if state.expires_at.is_empty() {
+            state.has_sweeper = false;
             return;
         }
     }
@@ -124,45 +124,45 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_password_is_known_until_the_store_changes_or_nobody_logs_in_for_long() {
-        let verified = Verified::new();
+        let verified = PasswordCache::new();
         let right = verified.digest(b"secret", b"hash");
-        assert!(!verified.holds(&right, 0));
-        verified.keep(right, 7);
-        assert!(verified.holds(&right, 7) && !verified.holds(&right, 8));
+        assert!(!verified.contains(&right, 0));
+        verified.insert(right, 7);
+        assert!(verified.contains(&right, 7) && !verified.contains(&right, 8));
         for (password, hash) in [("Secret", "hash"), ("secret", "hasH"), ("ecret", "hashs")] {
             let other = verified.digest(password.as_bytes(), hash.as_bytes());
-            assert!(!verified.holds(&other, 7), "{password} {hash}");
+            assert!(!verified.contains(&other, 7), "{password} {hash}");
         }
         for _ in 0..3 {
-            tokio::time::advance(KEPT_FOR - Duration::from_secs(1)).await;
-            assert!(verified.holds(&right, 7), "each login gives it more time");
+            tokio::time::advance(TTL - Duration::from_secs(1)).await;
+            assert!(verified.contains(&right, 7), "each login gives it more time");
         }
-        tokio::time::advance(KEPT_FOR).await;
-        assert!(!verified.holds(&right, 7));
+        tokio::time::advance(TTL).await;
+        assert!(!verified.contains(&right, 7));
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn nothing_stays_in_memory_when_its_time_is_over_or_the_store_has_changed() {
-        let verified = Verified::new();
-        let left = || verified.kept.lock().until.len();
+        let verified = PasswordCache::new();
+        let left = || verified.state.lock().expires_at.len();
         let digest = verified.digest(b"secret", b"hash");
         for revision in [7, 8] {
-            verified.keep(digest, revision);
+            verified.insert(digest, revision);
             assert_eq!(left(), 1);
-            tokio::time::sleep(KEPT_FOR * 2).await;
+            tokio::time::sleep(TTL * 2).await;
             assert_eq!(left(), 0);
         }
-        verified.keep(digest, 8);
-        verified.forget(9);
+        verified.insert(digest, 8);
+        verified.invalidate(9);
         assert_eq!(left(), 0);
         // This check had started before the change.
-        verified.keep(digest, 8);
+        verified.insert(digest, 8);
         assert_eq!(left(), 0);
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn another_process_has_another_key() {
-        let digest = |verified: Verified| verified.digest(b"secret", b"hash");
-        assert_ne!(digest(Verified::new()), digest(Verified::new()));
+        let digest = |verified: PasswordCache| verified.digest(b"secret", b"hash");
+        assert_ne!(digest(PasswordCache::new()), digest(PasswordCache::new()));
     }
 }

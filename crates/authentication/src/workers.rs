@@ -20,102 +20,105 @@ const NICE: i32 = 10;
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A pool of threads. They start when jobs overlap, and end when the pool is dropped.
-pub(super) struct Workers {
-    own: Group,
+pub(super) struct WorkerPool {
+    primary: ThreadGroup,
     /// Threads that use only idle cores.
-    helpers: Group,
+    helpers: ThreadGroup,
     waiting: AtomicUsize,
 }
 
-struct Group {
+struct ThreadGroup {
     name: &'static str,
     threads: usize,
-    steps_back: bool,
+    is_low_priority: bool,
     /// One permit for each thread.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     jobs: Sender<Job>,
     queue: Arc<Mutex<Receiver<Job>>>,
     started: Mutex<usize>,
     #[cfg(any(test, feature = "testing"))]
-    begun: AtomicUsize,
+    started_jobs: AtomicUsize,
 }
 
 /// A permit to run one job on a thread.
-pub(super) struct Turn<'a> {
-    group: &'a Group,
+pub(super) struct WorkerPermit<'a> {
+    group: &'a ThreadGroup,
     permit: OwnedSemaphorePermit,
 }
 
 /// Counts a waiting request until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaitGuard<'a>(&'a AtomicUsize);
 
-impl Workers {
+impl WorkerPool {
     /// A pool of `threads` threads, and `helpers` threads that use only idle cores.
     pub(super) fn new(name: &'static str, threads: usize, helpers: usize) -> Self {
-        let group = |threads, steps_back| {
+        let group = |threads, is_low_priority| {
             let (jobs, queue) = channel();
-            Group {
+            ThreadGroup {
                 name,
                 threads,
-                steps_back,
-                turns: Arc::new(Semaphore::new(threads)),
+                is_low_priority,
+                permits: Arc::new(Semaphore::new(threads)),
                 jobs,
                 queue: Arc::new(Mutex::new(queue)),
                 started: Mutex::new(0),
                 #[cfg(any(test, feature = "testing"))]
-                begun: AtomicUsize::new(0),
+                started_jobs: AtomicUsize::new(0),
             }
         };
-        let (own, helpers) = (group(threads, false), group(helpers, true));
-        Self { own, helpers, waiting: AtomicUsize::new(0) }
+        let (primary, helpers) = (group(threads, false), group(helpers, true));
+        Self { primary, helpers, waiting: AtomicUsize::new(0) }
     }
 
     /// Waits for a free thread.
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] when too many wait, [`Error::Stopped`].
-    pub(super) async fn turn(&self) -> Result<Turn<'_>, Error> {
-        let _waiting = Waiting::begin(&self.waiting)?;
+    pub(super) async fn acquire(&self) -> Result<WorkerPermit<'_>, Error> {
+        let _waiting = WaitGuard::enter(&self.waiting)?;
         tokio::select! {
             biased;
-            turn = self.own.turn() => turn,
-            turn = self.helpers.turn() => turn,
+            turn = self.primary.acquire() => turn,
+            turn = self.helpers.acquire() => turn,
         }
     }
 
     /// Runs `work` on one of the threads.
     ///
     /// # Errors
-    /// Those of [`Self::turn`].
+    /// Those of [`Self::acquire`].
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.turn().await?.run(work).await
+        self.acquire().await?.run(work).await
     }
 
     /// Number of jobs that have been started.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn begun(&self) -> usize {
-        [&self.own, &self.helpers].iter().map(|group| group.begun.load(Ordering::Relaxed)).sum()
+    pub(super) fn started_jobs(&self) -> usize {
+        [&self.primary, &self.helpers]
+            .iter()
+            .map(|group| group.started_jobs.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
-impl<'a> Waiting<'a> {
-    fn begin(count: &'a AtomicUsize) -> Result<Self, Error> {
+impl<'a> WaitGuard<'a> {
+    fn enter(count: &'a AtomicUsize) -> Result<Self, Error> {
         let waiting = Self(count);
         let before = count.fetch_add(1, Ordering::Relaxed);
         if before < WAITING_MAX { Ok(waiting) } else { Err(Error::TooManyRequests) }
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Turn<'_> {
+impl WorkerPermit<'_> {
     /// Runs `work` on the thread.
     ///
     /// # Errors
@@ -132,29 +135,29 @@ impl Turn<'_> {
             drop(permit);
         });
         #[cfg(any(test, feature = "testing"))]
-        self.group.begun.fetch_add(1, Ordering::Relaxed);
+        self.group.started_jobs.fetch_add(1, Ordering::Relaxed);
         self.group.start_threads()?;
         self.group.jobs.send(job).map_err(|_| Error::Stopped)?;
         receiver.await.map_err(|_| Error::Stopped)
     }
 }
 
-impl Group {
-    async fn turn(&self) -> Result<Turn<'_>, Error> {
-        let permit = Arc::clone(&self.turns).acquire_owned().await;
-        permit.map(|permit| Turn { group: self, permit }).map_err(|_| Error::Stopped)
+impl ThreadGroup {
+    async fn acquire(&self) -> Result<WorkerPermit<'_>, Error> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        permit.map(|permit| WorkerPermit { group: self, permit }).map_err(|_| Error::Stopped)
     }
 
     /// Starts threads until there is one for each turn that is taken.
     fn start_threads(&self) -> Result<(), Error> {
         let mut started = self.started.lock();
-        while *started < self.threads - self.turns.available_permits() {
-            let (receiver, steps_back, number) =
-                (Arc::clone(&self.queue), self.steps_back, *started);
-            let kind = if steps_back { "-idle" } else { "" };
+        while *started < self.threads - self.permits.available_permits() {
+            let (receiver, is_low_priority, number) =
+                (Arc::clone(&self.queue), self.is_low_priority, *started);
+            let kind = if is_low_priority { "-idle" } else { "" };
             let thread = std::thread::Builder::new().name(format!("{}{kind}-{number}", self.name));
             let work = move || {
-                if steps_back && cfg!(target_os = "linux") {
+                if is_low_priority && cfg!(target_os = "linux") {
                     // Only on Linux does each thread have its own nice value. If a sandbox refuses the call, helpers take
                     // more of the cores.
                     let _ = rustix::process::nice(NICE);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use etched_mvcc::Revision;
 
-use crate::changes::{self, Changes, Keys};
-use crate::clock::Order;
+use crate::changes::{self, ChangeReader, KeyRange};
+use crate::clock::PieceOrder;
 use crate::error::Error;
 use crate::format::{BaseContent, State};
 use crate::names::{Millis, Piece, TimelineName};
@@ -16,7 +16,7 @@ use crate::snapshot::{base_name, part_names};
 use crate::timeline::Timeline;
 
 /// A running backup sees a change of users or roles within this time.
-const USERS_DELAY: Millis = 35_000;
+const AUTH_DELAY_MAX: Millis = 35_000;
 
 /// A backup, as its repository listed it when it was opened.
 #[derive(Debug, Clone)]
@@ -28,19 +28,19 @@ pub struct Backup {
     orphans: Vec<(TimelineName, TimelineName)>,
     /// Timelines that are gone or have no base any more, although `prune` has not removed them; each with its last time.
     pub lost: BTreeMap<TimelineName, Millis>,
-    /// The argument of [`Self::only`].
-    chosen: Option<String>,
+    /// The argument of [`Self::select_timeline`].
+    selected_timeline: Option<String>,
 }
 
 /// The revision that a cluster had at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Moment {
+pub struct PointInTime {
     pub timeline: TimelineName,
     pub revision: i64,
     /// The backup was not running between these two times, so the cluster may have had a higher revision.
     pub pause: Option<(Millis, Millis)>,
     /// The writer's clock was set back, so it passed this range of time twice.
-    pub doubt: Option<(Millis, Millis)>,
+    pub clock_overlap: Option<(Millis, Millis)>,
 }
 
 impl Backup {
@@ -49,14 +49,14 @@ impl Backup {
     /// # Errors
     /// [`Error::Empty`], [`Error::Foreign`], [`Error::Storage`].
     pub async fn open(repository: Repository) -> Result<Self, Error> {
-        let (folders, objects) = repository.folders().await?;
+        let (directories, objects) = repository.directories().await?;
         let mut names: Vec<TimelineName> =
-            folders.iter().filter_map(|name| name.parse().ok()).collect();
+            directories.iter().filter_map(|name| name.parse().ok()).collect();
         names.sort_unstable();
         if names.is_empty() {
             let name = repository.name().to_owned();
             // Some file systems have this directory at the root of a volume.
-            let foreign = objects || folders.iter().any(|folder| folder != "lost+found");
+            let foreign = objects || directories.iter().any(|directory| directory != "lost+found");
             return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
         }
         let (mut timelines, mut orphans) = (Vec::new(), Vec::new());
@@ -66,7 +66,7 @@ impl Backup {
                 // `prune` removes a timeline only if its cluster has a later one.
                 if let Note::Next { time, timeline: next } = note
                     && !names.iter().any(|other| other.cluster == next.cluster && *other >= next)
-                    && timeline.times().is_some_and(|(_, until)| until <= time)
+                    && timeline.time_range().is_some_and(|(_, until)| until <= time)
                 {
                     orphans.push((name, next));
                 }
@@ -82,17 +82,17 @@ impl Backup {
                 *until = time.max(*until);
             }
         }
-        Ok(Self { repository, timelines, orphans, lost, chosen: None })
+        Ok(Self { repository, timelines, orphans, lost, selected_timeline: None })
     }
 
     /// Lists the repository again.
     ///
     /// # Errors
-    /// Those of [`Self::open`] and [`Self::only`].
+    /// Those of [`Self::open`] and [`Self::select_timeline`].
     pub async fn reopen(&self) -> Result<Self, Error> {
         let backup = Self::open(self.repository.clone()).await?;
-        match &self.chosen {
-            Some(name) => backup.only(name),
+        match &self.selected_timeline {
+            Some(name) => backup.select_timeline(name),
             None => Ok(backup),
         }
     }
@@ -108,19 +108,23 @@ impl Backup {
     }
 
     /// The end time and the name of each timeline that has a base.
-    fn ends(&self) -> impl Iterator<Item = (Millis, TimelineName)> {
-        self.timelines.iter().filter_map(|timeline| Some((timeline.times()?.1, timeline.name)))
+    fn timeline_ends(&self) -> impl Iterator<Item = (Millis, TimelineName)> {
+        self.timelines.iter().filter_map(|timeline| Some((timeline.time_range()?.1, timeline.name)))
     }
 
     /// Stores notes that link a new timeline to the earlier ones, so that a reader notices the loss of any of them.
-    pub(crate) async fn note_begin(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
+    pub(crate) async fn record_timeline_start(
+        &self,
+        name: TimelineName,
+        time: Millis,
+    ) -> Result<(), Error> {
         // No `prune` is removing these now: each is the last one of its cluster.
-        let last: BTreeMap<_, _> = self.ends().map(|end| (end.1.cluster, end)).collect();
+        let last: BTreeMap<_, _> = self.timeline_ends().map(|end| (end.1.cluster, end)).collect();
         for (time, timeline) in last.into_values() {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
         }
         // Last, so that this note never names a timeline that has had no object.
-        if let Some((until, old)) = self.ends().max() {
+        if let Some((until, old)) = self.timeline_ends().max() {
             Note::Next { time: until.max(time), timeline: name }
                 .store(&self.repository, old)
                 .await?;
@@ -129,9 +133,13 @@ impl Backup {
     }
 
     /// Notes in the timeline `name` which newest timelines are missing. Later writes would hide that.
-    pub(crate) async fn note_missing(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
+    pub(crate) async fn record_missing_timelines(
+        &self,
+        name: TimelineName,
+        time: Millis,
+    ) -> Result<(), Error> {
         // The successor of an earlier one has been noted before, and may have been given up since.
-        let newest = self.ends().max().map(|(_, name)| name);
+        let newest = self.timeline_ends().max().map(|(_, name)| name);
         for &(_, timeline) in self.orphans.iter().filter(|(older, _)| Some(*older) == newest) {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
         }
@@ -174,26 +182,29 @@ impl Backup {
     ///
     /// # Errors
     /// [`Error::NoTimeline`].
-    pub fn only(mut self, name: &str) -> Result<Self, Error> {
+    pub fn select_timeline(mut self, name: &str) -> Result<Self, Error> {
         self.timelines.retain(|timeline| timeline.name.to_string() == name);
         self.orphans.clear();
         self.lost.clear();
-        self.chosen = Some(name.to_owned());
+        self.selected_timeline = Some(name.to_owned());
         if self.timelines.is_empty() {
             return Err(Error::NoTimeline(name.to_owned()));
         }
         Ok(self)
     }
 
-    /// Of the timelines that `fits` accepts, the one that was written last. The names do not say that: a restored cluster
+    /// Of the timelines that `predicate` accepts, the one that was written last. The names do not say that: a restored cluster
     /// may have a lower id. None if none of them has a base.
     ///
     /// # Errors
     /// [`Error::TwoTimelines`] if another one of them was written at the same time.
-    pub fn newest(&self, fits: impl Fn(&Timeline) -> bool) -> Result<Option<&Timeline>, Error> {
-        let fitting = self.timelines.iter().filter(|timeline| fits(timeline));
+    pub fn newest(
+        &self,
+        predicate: impl Fn(&Timeline) -> bool,
+    ) -> Result<Option<&Timeline>, Error> {
+        let fitting = self.timelines.iter().filter(|timeline| predicate(timeline));
         let mut found: Vec<_> =
-            fitting.filter_map(|timeline| Some((timeline.times()?, timeline))).collect();
+            fitting.filter_map(|timeline| Some((timeline.time_range()?, timeline))).collect();
         found.sort_by_key(|((_, until), _)| *until);
         let Some(((since, _), newest)) = found.pop() else { return Ok(None) };
         // A higher number of the same cluster began later, whatever the clock has said.
@@ -206,15 +217,18 @@ impl Backup {
         }
     }
 
-    /// Of the timelines that `fits` accepts, the one that has the present data of the cluster.
+    /// Of the timelines that `predicate` accepts, the one that has the present data of the cluster.
     ///
     /// # Errors
     /// [`Error::NoBase`], [`Error::TwoTimelines`], [`Error::NewestIsMissing`] and [`Error::NewestHasNoBase`]: older
     /// data is never taken unasked.
-    pub fn present(&self, fits: impl Fn(&Timeline) -> bool) -> Result<&Timeline, Error> {
-        let newest = self.newest(&fits)?.ok_or(Error::NoBase)?;
+    pub fn current_timeline(
+        &self,
+        predicate: impl Fn(&Timeline) -> bool,
+    ) -> Result<&Timeline, Error> {
+        let newest = self.newest(&predicate)?.ok_or(Error::NoBase)?;
         self.check_successor(newest)?;
-        let until = newest.times().map(|(_, until)| until);
+        let until = newest.time_range().map(|(_, until)| until);
         let is_later = |other: &&Timeline| match other.name.cluster == newest.name.cluster {
             true => other.name > newest.name,
             false => {
@@ -223,7 +237,7 @@ impl Backup {
             }
         };
         let mut without_base =
-            self.timelines.iter().filter(|other| other.bases.is_empty() && fits(other));
+            self.timelines.iter().filter(|other| other.bases.is_empty() && predicate(other));
         match without_base.rfind(is_later) {
             Some(other) => Err(Error::NewestHasNoBase { newest: other.name, older: newest.name }),
             None => Ok(newest),
@@ -234,7 +248,7 @@ impl Backup {
     ///
     /// # Errors
     /// [`Error::BeforeBegin`], [`Error::AfterEnd`], [`Error::TwoTimelines`], and those of reading a piece.
-    pub async fn at(&self, time: Millis) -> Result<Moment, Error> {
+    pub async fn revision_at(&self, time: Millis) -> Result<PointInTime, Error> {
         match self.find(time).await {
             // A running backup may have merged this piece with others after the repository was listed.
             Err(Error::Missing { .. }) => {
@@ -250,10 +264,10 @@ impl Backup {
 
     fn timeline_at(&self, time: Millis) -> Result<&Timeline, Error> {
         let covers = |timeline: &Timeline| {
-            timeline.times().is_some_and(|(since, until)| (since..=until).contains(&time))
+            timeline.time_range().is_some_and(|(since, until)| (since..=until).contains(&time))
         };
         self.newest(covers)?.ok_or_else(|| {
-            let times = || self.timelines.iter().filter_map(Timeline::times);
+            let times = || self.timelines.iter().filter_map(Timeline::time_range);
             let end = times().map(|(_, until)| until).filter(|until| *until < time).max();
             match (end, times().map(|(since, _)| since).min()) {
                 (Some(end), _) => Error::AfterEnd { end },
@@ -263,15 +277,15 @@ impl Backup {
         })
     }
 
-    async fn find(&self, time: Millis) -> Result<Moment, Error> {
+    async fn find(&self, time: Millis) -> Result<PointInTime, Error> {
         let timeline = self.timeline_at(time)?;
         let covering =
             timeline.moments().filter(|piece| piece.since <= time && time <= piece.until);
         // A piece knows more than a base, which has only one moment. While a watch catches up, all its pieces have the
         // same time, and only the first one has the state at that time.
-        let order = Order::of(&timeline.pieces);
+        let order = PieceOrder::new(&timeline.pieces);
         let doubt =
-            timeline.doubtful_times().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
+            timeline.clock_overlaps().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
         // Prefer the piece that the fewest others contradict: a clock is usually wrong only for a short time.
         let best = covering.max_by_key(|piece| {
             let contradictions = Reverse(order.contradictions(*piece));
@@ -279,14 +293,24 @@ impl Backup {
         });
         if let Some(piece) = best {
             let revision = self.revision_within(timeline.name, piece, time).await?;
-            return Ok(Moment { timeline: timeline.name, revision, pause: None, doubt });
+            return Ok(PointInTime {
+                timeline: timeline.name,
+                revision,
+                pause: None,
+                clock_overlap: doubt,
+            });
         }
         let before = timeline.moments().filter(|piece| piece.until < time);
         let before = before.max_by_key(|piece| (piece.until, Reverse(piece.start)));
         let after = timeline.moments().map(|piece| piece.since).filter(|since| *since > time).min();
         let (before, after) = before.zip(after).expect("the timeline has earlier and later times");
         let revision = self.revision_within(timeline.name, before, before.until).await?;
-        Ok(Moment { timeline: timeline.name, revision, pause: Some((before.until, after)), doubt })
+        Ok(PointInTime {
+            timeline: timeline.name,
+            revision,
+            pause: Some((before.until, after)),
+            clock_overlap: doubt,
+        })
     }
 
     async fn revision_within(
@@ -311,8 +335,8 @@ impl Backup {
         &self,
         timeline: &Timeline,
         revisions: std::ops::RangeInclusive<i64>,
-        keys: Keys,
-    ) -> Result<Changes, Error> {
+        keys: KeyRange,
+    ) -> Result<ChangeReader, Error> {
         let pieces = match revisions.is_empty() {
             true => Vec::new(),
             false => timeline.chain(Revision::start_of(*revisions.start())),
@@ -321,7 +345,7 @@ impl Backup {
         if end <= *revisions.end() {
             return Err(Error::NoRevision(end));
         }
-        Ok(Changes::new(self.repository.clone(), timeline.name, pieces, revisions, keys))
+        Ok(ChangeReader::new(self.repository.clone(), timeline.name, pieces, revisions, keys))
     }
 
     /// Fails if the newest base of a timeline is encrypted, and the keys of the repository do not fit.
@@ -346,7 +370,7 @@ impl Backup {
     ///
     /// # Errors
     /// Those of reading an object, except for damage.
-    pub async fn late_users(
+    pub async fn late_auth_change(
         &self,
         timeline: &Timeline,
         time: Millis,
@@ -355,7 +379,7 @@ impl Backup {
         let after = timeline
             .states
             .iter()
-            .find(|state| (time + 1..time + USERS_DELAY).contains(&state.time));
+            .find(|state| (time + 1..time + AUTH_DELAY_MAX).contains(&state.time));
         let Some((before, after)) = before.zip(after) else { return Ok(None) };
         let mut users = Vec::new();
         for name in [before, after] {

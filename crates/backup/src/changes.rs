@@ -16,18 +16,18 @@ use crate::timeline::Timeline;
 
 /// A range of keys, as in a request to etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Keys {
+pub struct KeyRange {
     start: Bytes,
     /// The first key after the range; None for all keys from `start` on.
     end: Option<Bytes>,
 }
 
-impl Keys {
+impl KeyRange {
     pub fn all() -> Self {
         Self { start: Bytes::new(), end: None }
     }
 
-    pub fn one(key: &[u8]) -> Self {
+    pub fn single(key: &[u8]) -> Self {
         Self { start: Bytes::copy_from_slice(key), end: Some([key, &[0]].concat().into()) }
     }
 
@@ -78,14 +78,14 @@ impl Change {
 /// The changes of one piece, and the leases that their keys are attached to. A lease with TTL 0 had already ended when
 /// the backup asked for its TTL.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Part {
+pub struct PieceChanges {
     pub changes: Vec<Change>,
     pub leases: Vec<Lease>,
     /// Revisions at which the cluster was compacted.
     pub floors: Vec<i64>,
 }
 
-impl Part {
+impl PieceChanges {
     /// The TTLs that are known. A lease that has ended keeps the TTL that an earlier piece or the base has.
     pub(crate) fn ttls(&self) -> impl Iterator<Item = (i64, i64)> {
         self.leases.iter().filter(|lease| lease.ttl > 0).map(|lease| (lease.id, lease.ttl))
@@ -94,7 +94,7 @@ impl Part {
 
 /// Reads changes. It has one piece in memory.
 #[derive(Debug)]
-pub struct Changes {
+pub struct ChangeReader {
     repository: Repository,
     timeline: TimelineName,
     pieces: VecDeque<Piece>,
@@ -102,16 +102,16 @@ pub struct Changes {
     next: Revision,
     /// The last revision that is read.
     last: i64,
-    keys: Keys,
+    keys: KeyRange,
 }
 
-impl Changes {
+impl ChangeReader {
     pub(crate) fn new(
         repository: Repository,
         timeline: TimelineName,
         pieces: Vec<Piece>,
         revisions: std::ops::RangeInclusive<i64>,
-        keys: Keys,
+        keys: KeyRange,
     ) -> Self {
         let (next, last) = (Revision::start_of(*revisions.start()), *revisions.end());
         Self { repository, timeline, pieces: pieces.into(), next, last, keys }
@@ -121,7 +121,7 @@ impl Changes {
     ///
     /// # Errors
     /// [`Error::Missing`], [`Error::Damaged`], [`Error::Storage`].
-    pub async fn next(&mut self) -> Result<Option<Part>, Error> {
+    pub async fn next(&mut self) -> Result<Option<PieceChanges>, Error> {
         if self.next.main > self.last {
             return Ok(None);
         }
@@ -155,24 +155,25 @@ pub(crate) async fn read(
     repository: &Repository,
     timeline: TimelineName,
     piece: Piece,
-) -> Result<Part, Error> {
+) -> Result<PieceChanges, Error> {
     let name = format!("{timeline}/changes/{piece}");
     let PieceContent { batches, leases, floors, .. } = repository.read(&name).await?;
-    let changes = numbered(piece, batches).map_err(|reason| Error::damaged(&name, reason))?;
-    Ok(Part { changes, leases, floors })
+    let changes =
+        assign_revisions(piece, batches).map_err(|reason| Error::damaged(&name, reason))?;
+    Ok(PieceChanges { changes, leases, floors })
 }
 
 /// Gives each event of a piece its position.
 ///
 /// # Errors
 /// The reason why the events do not fit the name of the piece.
-pub(crate) fn numbered(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>, String> {
+pub(crate) fn assign_revisions(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>, String> {
     let (mut changes, mut next) = (Vec::new(), piece.start);
     for batch in batches {
         for event in batch.events {
             let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            let revision =
-                follow(next, main).ok_or_else(|| format!("revision {main} does not follow"))?;
+            let revision = next_position(next, main)
+                .ok_or_else(|| format!("revision {main} does not follow"))?;
             next = Revision { sub: revision.sub + 1, ..revision };
             changes.push(Change { revision, time: batch.time, event });
         }
@@ -185,7 +186,7 @@ pub(crate) fn numbered(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>,
 
 /// The position of a change in revision `main`, if it can be the next one after the changes before `next`. A revision that
 /// has changes may be complete, or have more of them.
-pub(crate) fn follow(next: Revision, main: i64) -> Option<Revision> {
+pub(crate) fn next_position(next: Revision, main: i64) -> Option<Revision> {
     if main == next.main {
         return Some(next);
     }
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_prefix_has_the_keys_that_begin_with_it_and_no_others() {
-        let keys = Keys::with_prefix(b"/a\xff");
+        let keys = KeyRange::with_prefix(b"/a\xff");
         for (key, inside) in [
             (&b"/a\xff"[..], true),
             (b"/a\xff\xff\xff", true),
@@ -208,9 +209,11 @@ mod tests {
         ] {
             assert_eq!(keys.contains(key), inside, "{key:?}");
         }
-        assert!(Keys::with_prefix(b"").contains(b"\xff") && !Keys::all().contains(b""));
-        assert!(Keys::with_prefix(b"\xff").contains(b"\xff\xff"));
-        assert!(!Keys::with_prefix(b"\xff").contains(b"\xfe"));
-        assert!(Keys::one(b"/a").contains(b"/a") && !Keys::one(b"/a").contains(b"/a\0"));
+        assert!(KeyRange::with_prefix(b"").contains(b"\xff") && !KeyRange::all().contains(b""));
+        assert!(KeyRange::with_prefix(b"\xff").contains(b"\xff\xff"));
+        assert!(!KeyRange::with_prefix(b"\xff").contains(b"\xfe"));
+        assert!(
+            KeyRange::single(b"/a").contains(b"/a") && !KeyRange::single(b"/a").contains(b"/a\0")
+        );
     }
 }

@@ -9,14 +9,14 @@ use etched_mvcc::Revision;
 
 use crate::backup::Backup;
 use crate::changes;
-use crate::clock::Order;
+use crate::clock::PieceOrder;
 use crate::error::Error;
 use crate::format::{BaseContent, State};
 use crate::listing::Object;
 use crate::names::{Base, Millis, TimelineName, now};
 use crate::notes::Note;
 use crate::repository::Repository;
-use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_folder};
+use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_directory};
 use crate::timeline::Timeline;
 
 /// A running backup may merge pieces, and `prune` may remove a base, between a list and a read.
@@ -24,7 +24,7 @@ const ATTEMPTS: usize = 3;
 
 /// Which objects a check reads. It always reads those that have changed since this process stored or checked them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Depth {
+pub enum CheckDepth {
     /// Other objects only need to appear in the listing.
     Names,
     /// Also reads the objects that this process has not stored or checked.
@@ -41,9 +41,9 @@ pub struct Health {
     /// What is wrong with each newer base than the one that a restore will use.
     pub damaged_bases: Vec<String>,
     /// Whether users or roles have changed after that base. Then `until` is the time at which the change was seen.
-    pub has_old_users: bool,
+    pub has_stale_auth: bool,
     /// Whether such a change would not be seen, because the secret key is missing.
-    pub has_hidden_users: bool,
+    pub has_unchecked_auth: bool,
     /// The base that a restore will use.
     base: Base,
 }
@@ -52,20 +52,20 @@ pub struct Health {
 ///
 /// # Errors
 /// The reason why a restore of the last revision would fail.
-pub async fn health(backup: &Backup, depth: Depth) -> Result<Health, Error> {
-    let name = backup.present(|_| true)?.name;
+pub async fn health(backup: &Backup, depth: CheckDepth) -> Result<Health, Error> {
+    let name = backup.current_timeline(|_| true)?.name;
     let (timeline, mut health) = check(backup.repository(), name, depth, None).await?;
-    if depth == Depth::Contents || backup.repository().encryption().has_identity() {
+    if depth == CheckDepth::Contents || backup.repository().encryption().has_identity() {
         check_state(backup.repository(), &timeline, health.revision).await?;
     }
-    if let Some(time) = users_changed(backup.repository(), &timeline, health.base).await? {
-        (health.until, health.has_old_users) = (health.until.min(time), true);
+    if let Some(time) = auth_changed_at(backup.repository(), &timeline, health.base).await? {
+        (health.until, health.has_stale_auth) = (health.until.min(time), true);
     }
     Ok(health)
 }
 
 /// Since when the cluster has other users or roles than a base. None also if the states cannot be read.
-async fn users_changed(
+async fn auth_changed_at(
     repository: &Repository,
     timeline: &Timeline,
     base: Base,
@@ -103,14 +103,14 @@ pub(crate) async fn check_state(
     let read = if repository.can_read(&name) {
         repository.get(&name).await
     } else {
-        repository.get_stored(&name).await
+        repository.get_raw(&name).await
     };
     read.map(|_| true)
 }
 
 /// What a running backup has stored.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Written {
+pub(crate) struct WriterPosition {
     /// The revision of its last base. Older bases do not count.
     pub(crate) base: i64,
     /// The position after its last stored change.
@@ -122,8 +122,8 @@ pub(crate) struct Written {
 pub(crate) async fn check(
     repository: &Repository,
     name: TimelineName,
-    depth: Depth,
-    written: Option<Written>,
+    depth: CheckDepth,
+    written: Option<WriterPosition>,
 ) -> Result<(Timeline, Health), Error> {
     let mut attempts = 1..ATTEMPTS;
     loop {
@@ -145,11 +145,11 @@ struct Check<'c> {
     timeline: &'c Timeline,
     /// By their names.
     pieces: HashMap<String, Object>,
-    depth: Depth,
+    depth: CheckDepth,
 }
 
 impl Check<'_> {
-    async fn last_revision(&self, written: Option<Written>) -> Result<Health, Error> {
+    async fn last_revision(&self, written: Option<WriterPosition>) -> Result<Health, Error> {
         let timeline = self.timeline;
         let revision = timeline.last_span()?.last;
         let end = timeline.end().ok_or(Error::NoBase)?;
@@ -167,7 +167,7 @@ impl Check<'_> {
             let held = match check_base(self.repository, timeline.name, base, self.depth).await {
                 Ok(held) if timeline.reaches(&Base { revision: held, ..base }, revision) => held,
                 Ok(held) => {
-                    damages.push(too_old(timeline.name, base, held));
+                    damages.push(stale_base_error(timeline.name, base, held));
                     continue;
                 }
                 Err(error) if error.is_damage() => {
@@ -176,19 +176,19 @@ impl Check<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            self.pieces_after(held).await?;
+            self.check_pieces_after(held).await?;
             // The time of a base may be from a clock that was ahead, and nothing would contradict it.
-            let seen = timeline.last_seen(&Order::of(&timeline.pieces), end);
-            let of_base = Some(base.time).filter(|time| *time <= now());
-            let until = seen.max(of_base).unwrap_or(base.time);
+            let seen = timeline.last_seen(&PieceOrder::new(&timeline.pieces), end);
+            let base_time = Some(base.time).filter(|time| *time <= now());
+            let until = seen.max(base_time).unwrap_or(base.time);
             let damaged_bases = damages.iter().map(Error::to_string).collect();
             return Ok(Health {
                 timeline: timeline.name,
                 revision,
                 until,
                 damaged_bases,
-                has_old_users: false,
-                has_hidden_users: timeline
+                has_stale_auth: false,
+                has_unchecked_auth: timeline
                     .states
                     .last()
                     .is_some_and(|state| !self.repository.can_read(&state.to_string())),
@@ -198,7 +198,7 @@ impl Check<'_> {
         Err(damages.into_iter().next().unwrap_or(Error::NoBase))
     }
 
-    async fn pieces_after(&self, revision: i64) -> Result<(), Error> {
+    async fn check_pieces_after(&self, revision: i64) -> Result<(), Error> {
         let name = self.timeline.name;
         for piece in self.timeline.chain(Revision::start_of(revision + 1)) {
             let object = self.pieces.get(&format!("{name}/changes/{piece}"));
@@ -206,21 +206,21 @@ impl Check<'_> {
             if must_read(self.repository, object, self.depth) {
                 match self.repository.can_read(&object.name) {
                     true => drop(changes::read(self.repository, name, piece).await?),
-                    false => drop(self.repository.get_stored(&object.name).await?),
+                    false => drop(self.repository.get_raw(&object.name).await?),
                 }
-                self.repository.note_whole(object);
+                self.repository.mark_verified(object);
             }
         }
         Ok(())
     }
 }
 
-fn must_read(repository: &Repository, object: &Object, depth: Depth) -> bool {
-    repository.has_changed(object).unwrap_or(depth == Depth::Contents)
+fn must_read(repository: &Repository, object: &Object, depth: CheckDepth) -> bool {
+    repository.has_changed(object).unwrap_or(depth == CheckDepth::Contents)
 }
 
 /// The error for a base whose snapshot ends at the revision `held`, before that of its name.
-pub(crate) fn too_old(timeline: TimelineName, base: Base, held: i64) -> Error {
+pub(crate) fn stale_base_error(timeline: TimelineName, base: Base, held: i64) -> Error {
     Error::damaged(&base_name(timeline, base), format!("its snapshot ends at revision {held}"))
 }
 
@@ -229,34 +229,34 @@ pub(crate) async fn check_base(
     repository: &Repository,
     timeline: TimelineName,
     base: Base,
-    depth: Depth,
+    depth: CheckDepth,
 ) -> Result<i64, Error> {
     let content: BaseContent = repository.read(&base_name(timeline, base)).await?;
-    let listed = repository.objects(&parts_folder(timeline, base.id)).await?;
+    let listed = repository.objects(&parts_directory(timeline, base.id)).await?;
     let listed: HashMap<&str, &Object> = listed.iter().map(|part| (&*part.name, part)).collect();
     let mut parts = Vec::new();
     for name in part_names(timeline, base, &content) {
         match listed.get(&*name) {
             Some(&part) => parts.push(part.clone()),
             None => {
-                let bytes = repository.get_stored(&name).await?.len() as u64;
+                let bytes = repository.get_raw(&name).await?.len() as u64;
                 parts.push(Object { name, bytes, stored: base.time, e_tag: None });
             }
         }
     }
-    let is_unchecked = !content.is_checked && depth == Depth::Contents;
+    let is_unchecked = !content.is_checked && depth == CheckDepth::Contents;
     parts.retain(|part| is_unchecked || must_read(repository, part, depth));
     let mut held = base.revision;
     if parts.first().is_some_and(|part| repository.can_read(&part.name)) {
         let whole = fetch_snapshot(repository, timeline, base, io::sink()).await?;
         if is_unchecked {
-            held = whole.held(repository, base.revision).await?.revision;
+            held = whole.inspect(repository, base.revision).await?.revision;
         }
     } else {
         for part in &parts {
-            repository.get_stored(&part.name).await?;
+            repository.get_raw(&part.name).await?;
         }
     }
-    parts.iter().for_each(|part| repository.note_whole(part));
+    parts.iter().for_each(|part| repository.mark_verified(part));
     Ok(held)
 }

@@ -11,25 +11,25 @@ use crate::names::{Millis, Piece, now};
 pub(crate) const STEP_MIN: Millis = 2000;
 
 /// Compares the system clock with the monotonic clock.
-pub(crate) struct Clock {
+pub(crate) struct ClockStepDetector {
     system: Millis,
-    steady: Instant,
+    monotonic: Instant,
 }
 
-impl Clock {
+impl ClockStepDetector {
     pub(crate) fn new() -> Self {
-        Self { system: now(), steady: Instant::now() }
+        Self { system: now(), monotonic: Instant::now() }
     }
 
     /// How far the time of the system was set forward since the last call, if it was set.
-    pub(crate) fn step(&mut self) -> Option<Millis> {
+    pub(crate) fn detect_step(&mut self) -> Option<Millis> {
         let (before, next) = (Instant::now(), Self::new());
         // The process may have been paused between the two readings.
         if before.elapsed().as_millis() > 100 {
             return None;
         }
         let elapsed =
-            Millis::try_from((next.steady - self.steady).as_millis()).unwrap_or(Millis::MAX);
+            Millis::try_from((next.monotonic - self.monotonic).as_millis()).unwrap_or(Millis::MAX);
         let step = next.system - self.system - elapsed;
         *self = next;
         (step.abs() > STEP_MIN).then_some(step)
@@ -37,14 +37,14 @@ impl Clock {
 }
 
 /// The times of the pieces of a timeline, in the order in which they must have been written.
-pub(crate) struct Order {
+pub(crate) struct PieceOrder {
     /// In ascending order, each with the earliest end of a piece from it on.
     pieces: Vec<(Piece, Millis)>,
 }
 
-impl Order {
+impl PieceOrder {
     /// `pieces` are in ascending order.
-    pub(crate) fn of(pieces: &[Piece]) -> Self {
+    pub(crate) fn new(pieces: &[Piece]) -> Self {
         // While a watch catches up, the time of its pieces stands still.
         let timed = pieces.iter().filter(|piece| piece.since < piece.until);
         let mut pieces: Vec<_> = timed.map(|piece| (*piece, piece.until)).collect();

@@ -19,7 +19,7 @@ use etched_datadir::error::RestoreError;
 use etched_datadir::import::ImportError;
 use etched_datadir::paths::Paths;
 use etched_datadir::release::Release;
-use etched_datadir::restore::{Restore, RestoreDisk, io, lock_folder};
+use etched_datadir::restore::{Restore, RestoreDisk, io, lock_directory};
 use etched_datadir::{snap_file, snapshot};
 use etched_storage::{Options, Storage};
 use etched_wal::disk::{Disk as _, RealDisk};
@@ -29,7 +29,7 @@ type Progress<'p> = dyn FnMut(u64, u64) + 'p;
 
 /// The server that will use a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Server {
+pub enum TargetServer {
     Etched,
     /// Its log is always in the data directory.
     Etcd(Release),
@@ -42,16 +42,16 @@ pub enum Server {
 pub(crate) fn make_directory(
     plan: &Restore,
     contents: &dyn RestoreSource,
-    server: Server,
+    server: TargetServer,
     progress: &mut Progress<'_>,
 ) -> Result<(), RestoreError> {
     // Locked until the end. So an unfinished directory belongs to a restore that was killed, or to this one.
-    let held = lock_folder(&plan.data_dir)?;
+    let lock = lock_directory(&plan.data_dir)?;
     let made = match server {
-        Server::Etched => disk().restore(plan, contents, progress),
-        Server::Etcd(release) => make_for_etcd(release, plan, contents, progress),
+        TargetServer::Etched => disk().restore(plan, contents, progress),
+        TargetServer::Etcd(release) => make_for_etcd(release, plan, contents, progress),
     };
-    drop(held);
+    drop(lock);
     made
 }
 
@@ -69,15 +69,15 @@ fn make_for_etcd(
     let plan = &Restore { wal_dir: None, ..plan.clone() };
     let unfinished = plan.unfinished();
     disk().begin(plan, &unfinished)?;
-    let folder = &unfinished.member;
-    let inner = Restore { data_dir: folder.join("etched"), ..plan.clone() };
+    let directory = &unfinished.member;
+    let inner = Restore { data_dir: directory.join("etched"), ..plan.clone() };
     let made = Paths::below(&inner.data_dir, None);
     let published = disk()
         .restore(&inner, contents, progress)
-        .and_then(|()| become_database(&made, release))
+        .and_then(|()| convert_to_bbolt(&made, release))
         .and_then(|()| publish(&made.member, &plan.data_dir));
     // After an error, that one is reported. After a success, a leftover does no harm.
-    let _ = RealDisk.remove_dir(folder);
+    let _ = RealDisk.remove_dir(directory);
     published
 }
 
@@ -92,7 +92,7 @@ fn publish(from: &Path, data_dir: &Path) -> Result<(), RestoreError> {
 }
 
 /// Replaces a store by a database of etcd with the same contents.
-fn become_database(paths: &Paths, release: Release) -> Result<(), RestoreError> {
+fn convert_to_bbolt(paths: &Paths, release: Release) -> Result<(), RestoreError> {
     let store = &paths.store;
     let path = store.with_extension("etcd");
     let opened = Storage::open_read_only(store, Options::default());
@@ -103,22 +103,22 @@ fn become_database(paths: &Paths, release: Release) -> Result<(), RestoreError> 
         let mut out = &file;
         move |part: Vec<u8>| out.write_all(&part)
     });
-    written.map_err(as_io).and_then(|()| file.sync_all()).map_err(io("write", &path))?;
+    written.map_err(to_io_error).and_then(|()| file.sync_all()).map_err(io("write", &path))?;
     snap_file::write(&RealDisk, paths, &storage.view(), release)
         .map_err(io("write", &paths.member))?;
     drop(storage);
     RealDisk.rename(&path, store).map_err(io("rename", &path))?;
-    let folder = store.parent().expect("the store lies in a folder");
-    RealDisk.sync_dir(folder).map_err(io("sync", folder))
+    let directory = store.parent().expect("the store lies in a folder");
+    RealDisk.sync_dir(directory).map_err(io("sync", directory))
 }
 
 /// The plan of a directory that no server will use.
-pub(crate) fn scratch_plan(folder: &Path) -> Restore {
+pub(crate) fn scratch_plan(directory: &Path) -> Restore {
     let name = "default".to_owned();
     Restore {
         snapshot: "".into(),
         skip_hash_check: false,
-        data_dir: folder.join("data"),
+        data_dir: directory.join("data"),
         wal_dir: None,
         members: [(name.clone(), vec!["http://localhost:2380".to_owned()])].into(),
         name,
@@ -127,27 +127,27 @@ pub(crate) fn scratch_plan(folder: &Path) -> Restore {
     }
 }
 
-/// Writes the store of a data directory as a snapshot of etcd to the new file `path` in `folder`. Only its owner can read
+/// Writes the store of a data directory as a snapshot of etcd to the new file `path` in `directory`. Only its owner can read
 /// it.
 pub(crate) fn write_snapshot(
     data_dir: &Path,
-    folder: &Path,
+    directory: &Path,
     path: &Path,
 ) -> Result<(), RestoreError> {
     let opened = Storage::open_read_only(&Paths::below(data_dir, None).store, Options::default());
     let (storage, _) = opened.map_err(ImportError::from)?;
     let write = || {
         let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(data_dir)?);
-        snapshot::write(&storage.view(), |part| out.write_all(&part.bytes)).map_err(as_io)?;
+        snapshot::write(&storage.view(), |part| out.write_all(&part.bytes)).map_err(to_io_error)?;
         let file = out.into_inner()?;
         file.as_file().sync_all()?;
         file.persist_noclobber(path)?;
-        RealDisk.sync_dir(folder)
+        RealDisk.sync_dir(directory)
     };
     write().map_err(io("write", path))
 }
 
-fn as_io(error: snapshot::Error) -> IoError {
+fn to_io_error(error: snapshot::Error) -> IoError {
     match error {
         snapshot::Error::Bolt(etched_bolt::Error::Io(error)) => error,
         error => IoError::other(error.to_string()),

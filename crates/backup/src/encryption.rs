@@ -16,9 +16,9 @@ use age_core::format::{FileKey, Stanza};
 use crate::error::Error;
 
 /// The type of the stanza with a note.
-const NOTE: &str = "etched-backup";
+const NOTE_STANZA_TAG: &str = "etched-backup";
 /// The beginning of a secret key.
-const SECRET: &str = "AGE-SECRET-KEY-";
+const SECRET_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
 
 /// The crate `age` encrypts only for recipients with equal labels. Post-quantum keys have this one.
 const POST_QUANTUM: &str = "postquantum";
@@ -43,12 +43,12 @@ impl Encryption {
     /// The reason why a line is no key, or that there is none.
     #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
     pub fn for_recipients(text: &str) -> Result<Self, String> {
-        let (mut usual, mut post_quantum) = (Vec::<Recipient>::new(), Vec::<Recipient>::new());
+        let (mut classic, mut post_quantum) = (Vec::<Recipient>::new(), Vec::<Recipient>::new());
         for line in lines(text) {
             match (line.parse::<x25519::Recipient>(), line.parse::<pq::Recipient>()) {
-                (Ok(key), _) => usual.push(Arc::new(key)),
+                (Ok(key), _) => classic.push(Arc::new(key)),
                 (_, Ok(key)) => post_quantum.push(Arc::new(key)),
-                _ if line.to_uppercase().contains(SECRET) => {
+                _ if line.to_uppercase().contains(SECRET_KEY_PREFIX) => {
                     return Err(
                         "this is a secret key; \"age-keygen -y\" prints its public key".to_owned()
                     );
@@ -63,7 +63,7 @@ impl Encryption {
         }
         let is_post_quantum = !post_quantum.is_empty();
         let (mut recipients, own, public): (_, Identity, Recipient) =
-            match (usual.is_empty(), is_post_quantum) {
+            match (classic.is_empty(), is_post_quantum) {
                 (true, false) => return Err("there is no key".to_owned()),
                 (false, true) => {
                     return Err("post-quantum keys cannot be mixed with others".to_owned());
@@ -74,7 +74,7 @@ impl Encryption {
                 }
                 (false, false) => {
                     let own = x25519::Identity::generate();
-                    (usual, Arc::new(own.clone()), Arc::new(own.to_public()))
+                    (classic, Arc::new(own.clone()), Arc::new(own.to_public()))
                 }
             };
         recipients.push(public);
@@ -161,7 +161,8 @@ struct Note<'n> {
 impl age::Recipient for Note<'_> {
     fn wrap_file_key(&self, _: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
         let digits = self.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let stanza = Stanza { tag: NOTE.to_owned(), args: vec![digits], body: Vec::new() };
+        let stanza =
+            Stanza { tag: NOTE_STANZA_TAG.to_owned(), args: vec![digits], body: Vec::new() };
         Ok((
             Vec::from_iter((!self.bytes.is_empty()).then_some(stanza)),
             HashSet::from_iter(self.is_post_quantum.then(|| POST_QUANTUM.to_owned())),
@@ -170,10 +171,10 @@ impl age::Recipient for Note<'_> {
 }
 
 /// The note of an encrypted object.
-pub(crate) fn note_in(encrypted: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn read_note(encrypted: &[u8]) -> Option<Vec<u8>> {
     let mut header =
         encrypted.split(|byte| *byte == b'\n').take_while(|line| !line.starts_with(b"---"));
-    let start = format!("-> {NOTE} ");
+    let start = format!("-> {NOTE_STANZA_TAG} ");
     let digits = header.find_map(|line| line.strip_prefix(start.as_bytes()))?;
     digits.chunks(2).map(|two| u8::from_str_radix(str::from_utf8(two).ok()?, 16).ok()).collect()
 }

@@ -18,15 +18,15 @@ use crate::format::Fingerprint;
 /// A fingerprint that is not whole covers at most this many of the lowest keys.
 const PARTIAL_KEYS_MAX: usize = 10_000;
 /// The entries are in this many sorted lists. A hash table would need up to three times their memory while it grows.
-const LISTS: u64 = if cfg!(test) { 4 } else { 4096 };
+const SHARDS: u64 = if cfg!(test) { 4 } else { 4096 };
 
 /// The hash of a key, and the hash of the key with its value and its revisions.
 type Entry = (u64, [u8; 16]);
 
 /// Hashes of all keys of a cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Sample {
-    lists: Vec<Vec<Entry>>,
+pub(crate) struct KeyHashes {
+    shards: Vec<Vec<Entry>>,
     hasher: RandomState,
     /// The hashes of the first puts. Directly after a full read, these belong to the lowest keys.
     lowest: Vec<u128>,
@@ -38,7 +38,7 @@ pub(crate) struct Sample {
     complete: (i64, u128, u64),
 }
 
-impl Sample {
+impl KeyHashes {
     /// Sets the value of a key.
     pub(crate) fn put(&mut self, kv: &KeyValue) {
         let hash = hash(&kv.encode_to_vec());
@@ -51,8 +51,8 @@ impl Sample {
     /// None removes the key.
     fn set(&mut self, key: &[u8], hash: Option<u128>) {
         let id = self.hasher.hash_one(key);
-        self.lists.resize_with(LISTS as usize, Vec::new);
-        let list = &mut self.lists[(id % LISTS) as usize];
+        self.shards.resize_with(SHARDS as usize, Vec::new);
+        let list = &mut self.shards[(id % SHARDS) as usize];
         let at = list.partition_point(|(other, _)| *other < id);
         if list.get(at).is_some_and(|(other, _)| *other == id) {
             let old = u128::from_be_bytes(list.remove(at).1);
@@ -68,7 +68,7 @@ impl Sample {
     }
 
     /// Records that all changes up to this revision are applied.
-    pub(crate) fn complete(&mut self, revision: i64) {
+    pub(crate) fn mark_complete(&mut self, revision: i64) {
         self.changed = revision;
         self.complete = (revision, self.sum, self.keys);
     }
@@ -79,11 +79,11 @@ impl Sample {
     }
 
     /// Follows a response of a watch. `is_complete` says that its last revision has no more events.
-    pub(crate) fn follow(&mut self, events: &[Event], is_complete: bool) {
+    pub(crate) fn apply_events(&mut self, events: &[Event], is_complete: bool) {
         for event in events {
             let Some(kv) = &event.kv else { continue };
             if kv.mod_revision > self.changed {
-                self.complete(self.changed);
+                self.mark_complete(self.changed);
                 self.changed = kv.mod_revision;
             }
             match event.r#type() {
@@ -92,7 +92,7 @@ impl Sample {
             }
         }
         if is_complete {
-            self.complete(self.changed);
+            self.mark_complete(self.changed);
         }
     }
 
@@ -102,7 +102,7 @@ impl Sample {
     }
 
     /// Whether these hashes match a fingerprint. They must have just been read at the fingerprint's revision.
-    pub(crate) fn has(&self, fingerprint: &Fingerprint) -> bool {
+    pub(crate) fn matches(&self, fingerprint: &Fingerprint) -> bool {
         let keys = usize::try_from(fingerprint.keys).unwrap_or(usize::MAX);
         let sum = match fingerprint.is_whole {
             true => self.sum,

@@ -17,13 +17,13 @@ use etched_proto::mvccpb::{Event, KeyValue};
 use prost::Message as _;
 
 /// A skippable frame of 12 bytes, with the version of the format.
-const HEAD: [u8; 12] = *b"\x50\x2A\x4D\x18\x0C\x00\x00\x00ebk1";
+const MAGIC: [u8; 12] = *b"\x50\x2A\x4D\x18\x0C\x00\x00\x00ebk1";
 /// The frame and the fields in it.
-const HEAD_BYTES: usize = HEAD.len() + 8;
+const HEADER_BYTES: usize = MAGIC.len() + 8;
 /// The most bytes in one object. A piece has a few megabytes, and more only if it has one large event.
 pub(crate) const CONTENT_BYTES_MAX: usize = 1 << 30;
 /// zstd's usual level: an eighth of the time of gzip, and smaller.
-const LEVEL: i32 = zstd::DEFAULT_COMPRESSION_LEVEL;
+const COMPRESSION_LEVEL: i32 = zstd::DEFAULT_COMPRESSION_LEVEL;
 
 /// The contents of a piece.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -100,7 +100,7 @@ pub(crate) struct LastChange {
 }
 
 impl LastChange {
-    pub(crate) fn of(event: &Event) -> Option<Self> {
+    pub(crate) fn from_event(event: &Event) -> Option<Self> {
         let kv = event.kv.as_ref()?;
         let checksum = (event.r#type() == EventType::Put).then(|| checksum(kv));
         Some(Self { revision: kv.mod_revision, key: kv.key.clone(), checksum })
@@ -202,10 +202,11 @@ pub struct State {
 pub(crate) fn pack(content: &[u8]) -> Result<Vec<u8>, String> {
     let length = u32::try_from(content.len()).ok().filter(|_| content.len() <= CONTENT_BYTES_MAX);
     let length = length.ok_or_else(|| format!("{} bytes are too many", content.len()))?;
-    let frame = zstd::bulk::compress(content, LEVEL).map_err(|error| error.to_string())?;
+    let frame =
+        zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|error| error.to_string())?;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&length.to_le_bytes()), &frame);
-    let mut object = Vec::with_capacity(HEAD_BYTES + frame.len());
-    object.extend_from_slice(&HEAD);
+    let mut object = Vec::with_capacity(HEADER_BYTES + frame.len());
+    object.extend_from_slice(&MAGIC);
     object.extend_from_slice(&crc.to_le_bytes());
     object.extend_from_slice(&length.to_le_bytes());
     object.extend_from_slice(&frame);
@@ -213,13 +214,13 @@ pub(crate) fn pack(content: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// Compares the checksum of an object, and returns the length of its contents and their compressed bytes.
-fn checked(object: &[u8]) -> Result<(usize, &[u8]), String> {
-    let Some((head, frame)) = object.split_at_checked(HEAD_BYTES) else {
+fn check_header(object: &[u8]) -> Result<(usize, &[u8]), String> {
+    let Some((head, frame)) = object.split_at_checked(HEADER_BYTES) else {
         return Err(format!("it has only {} bytes", object.len()));
     };
-    let (version, fields) = head.split_at(HEAD.len());
-    if version != HEAD {
-        let other = version[..8] == HEAD[..8] && version[8..11] == HEAD[8..11];
+    let (version, fields) = head.split_at(MAGIC.len());
+    if version != MAGIC {
+        let other = version[..8] == MAGIC[..8] && version[8..11] == MAGIC[8..11];
         return Err(match other {
             true => "a newer version of etchedutl has written it".to_owned(),
             false => "it is not an object of a backup".to_owned(),
@@ -241,7 +242,7 @@ fn checked(object: &[u8]) -> Result<(usize, &[u8]), String> {
 /// # Errors
 /// The reason why these bytes are not a whole object.
 pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
-    let (length, frame) = checked(object)?;
+    let (length, frame) = check_header(object)?;
     let mut content = Vec::new();
     let mut decoder = zstd::Decoder::with_buffer(frame).map_err(|error| error.to_string())?;
     let read = decoder.by_ref().take(length as u64 + 1).read_to_end(&mut content);

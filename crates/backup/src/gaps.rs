@@ -68,19 +68,19 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
 
     let spans = timeline.spans();
     let before = spans.first().map_or(0, |span| span.first - 1);
-    let mut gaps = explained(&notes, oldest, before, GapKind::Lost);
+    let mut gaps = classify_gaps(&notes, oldest, before, GapKind::Lost);
     for two in spans.windows(2) {
         let kind = if two[0].last >= noted { GapKind::Lost } else { GapKind::Unknown };
-        gaps.extend(explained(&notes, two[0].last + 1, two[1].first - 1, kind));
+        gaps.extend(classify_gaps(&notes, two[0].last + 1, two[1].first - 1, kind));
     }
     if let Some((first, last)) = timeline.missing() {
-        gaps.extend(explained(&notes, first, last, GapKind::Lost));
+        gaps.extend(classify_gaps(&notes, first, last, GapKind::Lost));
     }
     // A base says nothing about the pieces below it.
     notes.retain(|note| note.base().is_none());
     let begin = timeline.bases.first().map_or(0, |base| base.revision + 1);
     for (first, last) in spans.iter().flat_map(|span| holes(&pieces, span.first, span.last)) {
-        for gap in explained(&notes, first, last, GapKind::WithoutTimes) {
+        for gap in classify_gaps(&notes, first, last, GapKind::WithoutTimes) {
             match gap.kind {
                 GapKind::Lost => gaps.push(Gap { kind: GapKind::LostTimes, ..gap }),
                 GapKind::WithoutTimes if gap.last >= begin => {
@@ -109,7 +109,7 @@ fn holes(pieces: &[Piece], first: i64, last: i64) -> Vec<(i64, i64)> {
 }
 
 /// Splits absent revisions by what the notes say about them.
-fn explained(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) -> Vec<Gap> {
+fn classify_gaps(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) -> Vec<Gap> {
     let mut gaps: Vec<Gap> = Vec::new();
     while first <= last {
         let ranges = notes.iter().filter_map(|note| note.revisions());
@@ -150,7 +150,7 @@ fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
 ///
 /// # Errors
 /// Those of reading an object, except for damage.
-pub async fn doubtful_users(
+pub async fn uncertain_auth_ranges(
     backup: &Backup,
     timeline: &Timeline,
 ) -> Result<Vec<(Millis, Millis)>, Error> {
@@ -168,7 +168,7 @@ pub async fn doubtful_users(
         let read = repository.read::<State>(&format!("{}/states/{state}", timeline.name)).await;
         states.extend(known(state.time, read.map(|state| state.auth))?);
     }
-    let Some((_, end)) = timeline.times() else { return Ok(Vec::new()) };
+    let Some((_, end)) = timeline.time_range() else { return Ok(Vec::new()) };
     let lacks = |all: &[(Millis, Auth)], auth| all.iter().all(|(_, other)| *other != auth);
     let mut ranges = Vec::new();
     for two in bases.windows(2) {

@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 
 use crate::backup::Backup;
-use crate::check::{Depth, check_base};
+use crate::check::{CheckDepth, check_base};
 use crate::error::Error;
 use crate::listing::Object;
-use crate::names::{Millis, TimelineName, checksum_in};
+use crate::names::{Millis, TimelineName, checksum_from_name};
 use crate::snapshot::{is_whole_snapshot, snapshot_id};
 use crate::timeline::Timeline;
 
 /// For this time after its last part, a writer may still complete a base.
-const UNFINISHED_MAX: Millis = 24 * 3_600_000;
+const UNFINISHED_GRACE_PERIOD: Millis = 24 * 3_600_000;
 
 /// The names of the leftovers among the `objects` of a timeline. No state from before `horizon` has to stay.
 pub(crate) async fn leftovers(
@@ -26,7 +26,7 @@ pub(crate) async fn leftovers(
 ) -> Result<Vec<String>, Error> {
     if timeline.bases.is_empty()
         && let Some(stored) = objects.iter().map(|object| object.stored).max()
-        && stored < now - UNFINISHED_MAX
+        && stored < now - UNFINISHED_GRACE_PERIOD
         && is_superseded(backup, timeline.name, stored, horizon).await?
     {
         return Ok(objects.iter().map(|object| object.name.clone()).collect());
@@ -43,7 +43,7 @@ pub(crate) async fn leftovers(
     let mut names = Vec::new();
     for (id, parts) in snapshots {
         let stored = parts.iter().map(|part| part.stored).max().unwrap_or(now);
-        if stored < now - UNFINISHED_MAX
+        if stored < now - UNFINISHED_GRACE_PERIOD
             && (is_superseded(backup, timeline.name, stored, horizon).await?
                 || !may_be_whole(backup, timeline.name, id, &parts).await?)
         {
@@ -68,7 +68,7 @@ async fn is_superseded(
         for base in
             later.bases.iter().rev().filter(|base| stored < base.time && base.time <= horizon)
         {
-            match check_base(backup.repository(), later.name, *base, Depth::Contents).await {
+            match check_base(backup.repository(), later.name, *base, CheckDepth::Contents).await {
                 Err(error) if error.is_damage() => {}
                 checked => return checked.map(|_| true),
             }
@@ -85,11 +85,11 @@ async fn may_be_whole(
 ) -> Result<bool, Error> {
     let repository = backup.repository();
     // `prune` has no secret key. A running backup must not download the same parts each hour.
-    let may_be_whole = parts.iter().any(|part| checksum_in(&part.name).is_some())
+    let may_be_whole = parts.iter().any(|part| checksum_from_name(&part.name).is_some())
         || parts.iter().all(|part| repository.has_changed(part) == Some(false))
         || is_whole_snapshot(repository, timeline, id).await?;
     if may_be_whole {
-        parts.iter().for_each(|part| repository.note_whole(part));
+        parts.iter().for_each(|part| repository.mark_verified(part));
     }
     Ok(may_be_whole)
 }

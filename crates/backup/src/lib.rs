@@ -43,7 +43,6 @@ mod error;
 mod fingerprint;
 mod format;
 mod gaps;
-mod held;
 mod leftovers;
 mod listing;
 mod location;
@@ -57,6 +56,7 @@ mod restore;
 mod restore_keys;
 mod run;
 mod snapshot;
+mod snapshot_info;
 #[cfg(test)]
 mod tests;
 mod timeline;
@@ -64,20 +64,22 @@ mod verify;
 mod view;
 mod writer;
 
-pub use backup::{Backup, Moment};
-pub use changes::{Change, Changes, Keys, Part};
-pub use check::{Depth, Health, health};
+pub use backup::{Backup, PointInTime};
+pub use changes::{Change, ChangeReader, KeyRange, PieceChanges};
+pub use check::{CheckDepth, Health, health};
 pub use difference::{Difference, differences};
-pub use directory::Server;
+pub use directory::TargetServer;
 pub use encryption::Encryption;
 pub use error::Error;
 pub use etched_proto::mvccpb::KeyValue;
 pub use format::{Auth, State};
-pub use gaps::{Gap, GapKind, doubtful_users, gaps};
+pub use gaps::{Gap, GapKind, gaps, uncertain_auth_ranges};
 pub use names::{Base, Millis, Piece, StateName, TimelineName};
-pub use prune::{Keep, Pruned, prune};
+pub use prune::{Pruned, Retention, prune};
 pub use repository::Repository;
-pub use restore::{History, RestoreError, Restored, UNKNOWN_TTL, restore, restore_snapshot};
+pub use restore::{
+    HistoryRetention, RestoreError, Restored, UNKNOWN_TTL, restore, restore_snapshot,
+};
 pub use restore_keys::{KeysError, KeysPlan, KeysRestored, restore_keys};
 pub use run::cluster::{ClusterError, cluster_id};
 pub use run::{RunError, Settings, block_on, run};

@@ -9,12 +9,12 @@ use object_store::ObjectStoreScheme;
 use object_store::path::Path;
 use url::Url;
 
-const KINDS: &str = "give a folder, or a URL that begins with s3://, gs:// or az://";
+const LOCATION_HINT: &str = "give a folder, or a URL that begins with s3://, gs:// or az://";
 const SCHEMES: [&str; 9] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "http", "https"];
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Location {
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// An object store, and the prefix in it.
     Bucket(Box<Url>, ObjectStoreScheme, Path),
 }
@@ -25,16 +25,16 @@ const HOSTS: [&str; 3] = [".amazonaws.com", ".googleapis.com", ".core.windows.ne
 impl Location {
     /// # Errors
     /// The reason why the text is no location.
-    pub(crate) fn read(text: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         if text.trim() != text || text.contains(char::is_control) {
             return Err("it has a space at one end, or a control character");
         }
-        if text.contains("://") { Self::url(text) } else { Self::folder(text) }
+        if text.contains("://") { Self::parse_url(text) } else { Self::parse_directory(text) }
     }
 
-    fn folder(text: &str) -> Result<Self, &'static str> {
+    fn parse_directory(text: &str) -> Result<Self, &'static str> {
         if text.starts_with("./") {
-            return Ok(Self::Folder(text.into()));
+            return Ok(Self::Directory(text.into()));
         }
         let (first, rest) = text.split_once(['/', '\\']).unwrap_or((text, ""));
         let scheme = first.trim_end_matches(|c: char| c.is_ascii_punctuation()).to_lowercase();
@@ -57,25 +57,27 @@ impl Location {
                 "no shell has replaced its beginning: write the whole path; for a folder of this name, write ./ before it",
             );
         }
-        Ok(Self::Folder(text.into()))
+        Ok(Self::Directory(text.into()))
     }
 
-    fn url(text: &str) -> Result<Self, &'static str> {
-        let url = Url::parse(text).map_err(|_| KINDS)?;
+    fn parse_url(text: &str) -> Result<Self, &'static str> {
+        let url = Url::parse(text).map_err(|_| LOCATION_HINT)?;
         if url.query().is_some() || url.fragment().is_some() {
             return Err("nothing may follow ? or #: settings come from the environment");
         }
-        let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|_| KINDS)?;
+        let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|_| LOCATION_HINT)?;
         // In Azure's URLs, this part is the container.
         let has_user = !url.username().is_empty() && scheme != ObjectStoreScheme::MicrosoftAzure;
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         match scheme {
-            ObjectStoreScheme::Local => Ok(Self::Folder(url.to_file_path().map_err(|()| KINDS)?)),
+            ObjectStoreScheme::Local => {
+                Ok(Self::Directory(url.to_file_path().map_err(|()| LOCATION_HINT)?))
+            }
             ObjectStoreScheme::Http => Err(
                 "for a store with the interface of S3, give s3://bucket/prefix and set AWS_ENDPOINT",
             ),
             // Memory would be lost at the end.
-            ObjectStoreScheme::Memory => Err(KINDS),
+            ObjectStoreScheme::Memory => Err(LOCATION_HINT),
             _ if has_user || url.password().is_some() => {
                 Err("credentials come from the environment")
             }
@@ -92,7 +94,7 @@ impl Location {
 }
 
 /// The text without a password that it may have.
-pub(crate) fn shown(text: &str) -> String {
+pub(crate) fn redact(text: &str) -> String {
     let text = text.split_once('?').map_or(text.to_owned(), |(before, _)| format!("{before}?..."));
     let login =
         text.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?)));
@@ -108,18 +110,18 @@ mod tests {
 
     #[test]
     fn folders_and_urls_of_object_stores_are_locations() {
-        for (text, folder) in [
+        for (text, directory) in [
             ("/var/a:b", "/var/a:b"),
             ("file:///var/b", "/var/b"),
             ("./s3:/b", "./s3:/b"),
             ("s3/b", "s3/b"),
         ] {
-            assert_eq!(Location::read(text), Ok(Location::Folder(folder.into())));
+            assert_eq!(Location::parse(text), Ok(Location::Directory(directory.into())));
         }
         for text in
             ["s3://bucket/prefix/", "gs://bucket", "az://c/p", "abfss://c@a.dfs.core.windows.net/p"]
         {
-            assert!(matches!(Location::read(text), Ok(Location::Bucket(..))), "{text}");
+            assert!(matches!(Location::parse(text), Ok(Location::Bucket(..))), "{text}");
         }
     }
 
@@ -158,8 +160,8 @@ mod tests {
             "ftp://a/b",
             "://",
         ] {
-            assert!(Location::read(wrong).is_err(), "{wrong}");
+            assert!(Location::parse(wrong).is_err(), "{wrong}");
         }
-        assert_eq!(shown("s3://key:se/cret@bucket/p?sig=1"), "s3://...@bucket/p?...");
+        assert_eq!(redact("s3://key:se/cret@bucket/p?sig=1"), "s3://...@bucket/p?...");
     }
 }

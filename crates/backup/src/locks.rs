@@ -11,7 +11,7 @@ const LOCK_WORDS: [&[u8]; 6] =
     [b"lock", b"locks", b"mutex", b"leader", b"election", b"leaderelection"];
 
 /// The name of the lock, if the key is that of `lease` in one.
-pub fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
+pub fn lock_name(key: &Bytes, lease: i64) -> Option<Bytes> {
     let slash = key.iter().rposition(|byte| *byte == b'/')?;
     let id = i64::from_str_radix(std::str::from_utf8(&key[slash + 1..]).ok()?, 16).ok()?;
     (id == lease && lease != 0).then(|| key.slice(..slash))
@@ -31,7 +31,7 @@ pub fn has_lock_word(key: &[u8]) -> bool {
 
 /// Whether a key has a lease, and the name of a lock of either kind.
 pub fn is_named_like_lock(kv: &KeyValue) -> bool {
-    kv.lease != 0 && (name_of(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
+    kv.lease != 0 && (lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
 }
 
 /// Also true for what may be a lock with any name. Such a lock has no value, or the bytes of a UUID.

@@ -36,7 +36,7 @@ pub(crate) async fn merge(
             content => content?,
         };
         let bytes = content.memory().map_err(|error| Error::damaged(&name, error))?;
-        if !group.takes(piece, bytes) {
+        if !group.can_add(piece, bytes) {
             merged.extend(std::mem::take(&mut group).store(repository, timeline).await?);
         }
         group.add(piece, content, bytes);
@@ -58,7 +58,7 @@ struct Group {
 }
 
 impl Group {
-    fn takes(&self, piece: Piece, bytes: usize) -> bool {
+    fn can_add(&self, piece: Piece, bytes: usize) -> bool {
         // After a pause, the backup does not know when the changes were made. A merged piece would hide the pause.
         self.pieces.last().is_none_or(|last| {
             last.end == piece.start

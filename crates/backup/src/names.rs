@@ -21,7 +21,7 @@ pub(crate) fn now() -> Millis {
 /// The end of each object's name. `zstd -d` decompresses an object.
 const SUFFIX: &str = ".zst";
 /// The end of an encrypted object's name. Its checksum stands before it.
-const ENCRYPTED: &str = ".zst.age";
+const ENCRYPTED_SUFFIX: &str = ".zst.age";
 
 /// The name that an object has with this checksum of its encrypted bytes. None is an object without encryption.
 pub(crate) fn with_checksum(plain: &str, checksum: Option<u32>) -> String {
@@ -30,8 +30,8 @@ pub(crate) fn with_checksum(plain: &str, checksum: Option<u32>) -> String {
 }
 
 /// The checksum in the name of an encrypted object.
-pub(crate) fn checksum_in(name: &str) -> Option<u32> {
-    u32::from_str_radix(name.strip_suffix(ENCRYPTED)?.rsplit_once('-')?.1, 16).ok()
+pub(crate) fn checksum_from_name(name: &str) -> Option<u32> {
+    u32::from_str_radix(name.strip_suffix(ENCRYPTED_SUFFIX)?.rsplit_once('-')?.1, 16).ok()
 }
 
 struct Suffix(Option<u32>);
@@ -39,7 +39,7 @@ struct Suffix(Option<u32>);
 impl fmt::Display for Suffix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Some(checksum) => write!(f, "-{checksum:08x}{ENCRYPTED}"),
+            Some(checksum) => write!(f, "-{checksum:08x}{ENCRYPTED_SUFFIX}"),
             None => f.write_str(SUFFIX),
         }
     }
@@ -114,7 +114,7 @@ impl fmt::Display for StateName {
 
 /// The parts of an object's name; None if there are more or fewer.
 fn parts<const N: usize>(name: &str) -> Option<[&str; N]> {
-    let encrypted = || Some(name.strip_suffix(ENCRYPTED)?.rsplit_once('-')?.0);
+    let encrypted = || Some(name.strip_suffix(ENCRYPTED_SUFFIX)?.rsplit_once('-')?.0);
     let parts: Vec<&str> = name.strip_suffix(SUFFIX).or_else(encrypted)?.split('-').collect();
     parts.try_into().ok()
 }
@@ -142,7 +142,7 @@ impl FromStr for TimelineName {
 }
 
 /// Reads a name, and accepts only the form that `Display` writes.
-fn exact<T: fmt::Display>(name: &str, read: impl FnOnce() -> Option<T>) -> Result<T, ()> {
+fn parse_canonical<T: fmt::Display>(name: &str, read: impl FnOnce() -> Option<T>) -> Result<T, ()> {
     read().filter(|read| read.to_string() == name).ok_or(())
 }
 
@@ -150,7 +150,7 @@ impl FromStr for Piece {
     type Err = ();
 
     fn from_str(name: &str) -> Result<Self, ()> {
-        exact(name, || {
+        parse_canonical(name, || {
             let [start, end, since, until] = parts(name)?;
             let (start, end) = (revision(start)?, revision(end)?);
             let (since, until) = (since.parse().ok()?, until.parse().ok()?);
@@ -159,7 +159,7 @@ impl FromStr for Piece {
                 end,
                 since,
                 until,
-                checksum: checksum_in(name),
+                checksum: checksum_from_name(name),
             })
         })
     }
@@ -169,7 +169,7 @@ impl FromStr for Base {
     type Err = ();
 
     fn from_str(name: &str) -> Result<Self, ()> {
-        exact(name, || {
+        parse_canonical(name, || {
             let [revision, floor, time, id] = parts(name)?;
             Some(Self {
                 revision: main_revision(revision)?,
@@ -185,12 +185,12 @@ impl FromStr for StateName {
     type Err = ();
 
     fn from_str(name: &str) -> Result<Self, ()> {
-        exact(name, || {
+        parse_canonical(name, || {
             let [revision, time] = parts(name)?;
             Some(Self {
                 revision: main_revision(revision)?,
                 time: time.parse().ok()?,
-                checksum: checksum_in(name),
+                checksum: checksum_from_name(name),
             })
         })
     }

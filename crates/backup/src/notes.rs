@@ -38,7 +38,7 @@ impl fmt::Display for Note {
 }
 
 impl Note {
-    pub(crate) fn read(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         let (kind, rest) = name.strip_suffix(".zst")?.split_once('-')?;
         Some(match (kind, rest.split_once('-')) {
             ("pruned", None) => Self::Pruned(main_revision(rest)?),
@@ -116,7 +116,7 @@ impl Note {
         let objects = repository.objects(&format!("{timeline}/notes")).await?;
         Ok(objects
             .iter()
-            .filter_map(|object| Self::read(object.name.rsplit('/').next()?))
+            .filter_map(|object| Self::parse(object.name.rsplit('/').next()?))
             .collect())
     }
 }
@@ -139,8 +139,8 @@ mod tests {
             ),
             ("stored-3-9.zst", Note::Stored { first: 3, last: 9 }),
         ] {
-            assert_eq!((Note::read(name), &*note.to_string()), (Some(note), name));
+            assert_eq!((Note::parse(name), &*note.to_string()), (Some(note), name));
         }
-        assert_eq!(["other-7.zst", "pruned-7.zst#1", "next-5.zst"].map(Note::read), [None; 3]);
+        assert_eq!(["other-7.zst", "pruned-7.zst#1", "next-5.zst"].map(Note::parse), [None; 3]);
     }
 }

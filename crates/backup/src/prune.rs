@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etched_mvcc::Revision;
 
 use crate::backup::Backup;
-use crate::check::{Depth, check_base, too_old};
+use crate::check::{CheckDepth, check_base, stale_base_error};
 use crate::error::Error;
 use crate::leftovers::leftovers;
 use crate::listing::Object;
@@ -32,14 +32,14 @@ const DAY: Millis = 24 * HOUR;
 
 /// The retention policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Keep {
+pub struct Retention {
     /// Hours in which each moment can be restored.
     pub hours: u32,
     /// Days of which one moment can be restored.
     pub days: u32,
 }
 
-impl Keep {
+impl Retention {
     /// No state from before this time has to stay, unless it is the last one.
     fn horizon(self, now: Millis) -> Millis {
         now - (Millis::from(self.hours) * HOUR).max(Millis::from(self.days) * DAY)
@@ -57,7 +57,7 @@ pub struct Pruned {
 
 /// The names of old objects.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Old {
+struct ExpiredObjects {
     bases: Vec<Base>,
     pieces: Vec<Piece>,
     states: Vec<StateName>,
@@ -65,7 +65,7 @@ struct Old {
     replaced_by: Option<Base>,
 }
 
-impl Old {
+impl ExpiredObjects {
     /// The highest revision that may need the old bases and pieces. A piece that stays can begin below its base.
     fn last_revision(&self) -> Option<i64> {
         let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
@@ -83,13 +83,13 @@ impl Old {
 /// # Errors
 /// Those of the storage, and damage of the base that would replace older data. The rest of the backup can still be
 /// restored, and another call continues.
-pub async fn prune(backup: &Backup, keep: Keep, is_dry_run: bool) -> Result<Pruned, Error> {
+pub async fn prune(backup: &Backup, keep: Retention, is_dry_run: bool) -> Result<Pruned, Error> {
     prune_at(backup, keep, is_dry_run, now()).await
 }
 
 pub(crate) async fn prune_at(
     backup: &Backup,
-    keep: Keep,
+    keep: Retention,
     is_dry_run: bool,
     now: Millis,
 ) -> Result<Pruned, Error> {
@@ -97,18 +97,18 @@ pub(crate) async fn prune_at(
     let horizon = keep.horizon(now);
     for (at, timeline) in backup.timelines.iter().enumerate() {
         let timeline = &mut timeline.clone();
-        let listed = timeline.complete(repository).await?;
-        if lacks_its_end(backup, timeline, horizon) {
+        let listed = timeline.relist(repository).await?;
+        if is_listing_truncated(backup, timeline, horizon) {
             continue;
         }
         let is_last = !is_replaced(repository, timeline, &backup.timelines[at + 1..]).await?;
-        let old = old(timeline, is_last, keep, now);
+        let old = find_expired(timeline, is_last, keep, now);
         if let Err(error) = check_replacement(repository, timeline.name, &old).await {
             damage = damage.or(Some(error));
             continue;
         }
         if !old.bases.is_empty() && old.has_all_bases(timeline) {
-            pruned.objects.extend(forget(backup, timeline.name, is_dry_run).await?);
+            pruned.objects.extend(remove_timeline_notes(backup, timeline.name, is_dry_run).await?);
         }
         let mut objects = old_base_notes(timeline, &old, is_last, keep, now);
         objects.extend(old_objects(timeline, &old, &listed));
@@ -124,7 +124,7 @@ pub(crate) async fn prune_at(
     }
     for (name, _) in backup.lost.iter().filter(|(_, until)| **until < horizon) {
         if Timeline::list(repository, *name).await?.bases.is_empty() {
-            pruned.objects.extend(forget(backup, *name, is_dry_run).await?);
+            pruned.objects.extend(remove_timeline_notes(backup, *name, is_dry_run).await?);
         }
     }
     // A note can be both in an old timeline and about one.
@@ -134,8 +134,8 @@ pub(crate) async fn prune_at(
 }
 
 /// Whether a note says that a timeline went on after its last listed object, and after `horizon`.
-fn lacks_its_end(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
-    let end = listed.times().map_or(horizon, |(_, until)| until.max(horizon));
+fn is_listing_truncated(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
+    let end = listed.time_range().map_or(horizon, |(_, until)| until.max(horizon));
     let mut notes = backup.timelines.iter().flat_map(|later| &later.notes);
     notes.any(|note| matches!(*note, Note::Previous { time, timeline } if timeline == listed.name && time > end))
 }
@@ -144,15 +144,15 @@ fn lacks_its_end(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
 async fn check_replacement(
     repository: &Repository,
     timeline: TimelineName,
-    old: &Old,
+    old: &ExpiredObjects,
 ) -> Result<(), Error> {
     let Some(base) = old.replaced_by else { return Ok(()) };
-    let held = check_base(repository, timeline, base, Depth::Contents).await?;
-    if held < base.revision { Err(too_old(timeline, base, held)) } else { Ok(()) }
+    let held = check_base(repository, timeline, base, CheckDepth::Contents).await?;
+    if held < base.revision { Err(stale_base_error(timeline, base, held)) } else { Ok(()) }
 }
 
 /// Removes the notes that refer to a timeline, so that its absence is not reported as a loss. Returns their names.
-async fn forget(
+async fn remove_timeline_notes(
     backup: &Backup,
     name: TimelineName,
     is_dry_run: bool,
@@ -168,7 +168,7 @@ async fn forget(
 async fn remove(
     repository: &Repository,
     timeline: &Timeline,
-    old: &Old,
+    old: &ExpiredObjects,
     objects: &[String],
 ) -> Result<(), Error> {
     let note = old.last_revision().map(Note::Pruned);
@@ -197,7 +197,7 @@ async fn is_replaced(
 ) -> Result<bool, Error> {
     for next in later.iter().rev().filter(|next| next.name.cluster == timeline.name.cluster) {
         let Some(base) = next.bases.last() else { continue };
-        match check_base(repository, next.name, *base, Depth::Contents).await {
+        match check_base(repository, next.name, *base, CheckDepth::Contents).await {
             Ok(_) => return Ok(true),
             Err(error) if error.is_damage() => {}
             Err(error) => return Err(error),
@@ -206,24 +206,30 @@ async fn is_replaced(
     Ok(false)
 }
 
-fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
+fn find_expired(
+    timeline: &Timeline,
+    is_last: bool,
+    keep: Retention,
+    now: Millis,
+) -> ExpiredObjects {
     let last_base =
         |time| timeline.bases.iter().filter(|base| base.time <= time).max_by_key(by_time);
-    let Some((first, (_, ended))) = timeline.bases.iter().min_by_key(by_time).zip(timeline.times())
+    let Some((first, (_, ended))) =
+        timeline.bases.iter().min_by_key(by_time).zip(timeline.time_range())
     else {
-        return Old::default();
+        return ExpiredObjects::default();
     };
     let since = now - Millis::from(keep.hours) * HOUR;
     // What lies before the first listed base may belong to one that is not listed.
     if first.time > since {
-        return Old::default();
+        return ExpiredObjects::default();
     }
     // An old timeline can be too old as a whole. The last one is what the cluster is now.
     let all_since = (is_last || ended >= since).then(|| last_base(since).unwrap_or(first));
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
     let days = days.take_while(|end| *end >= first.time);
     let daily = days.filter(|end| is_last || end - DAY < ended).filter_map(last_base);
-    let ends = ends(timeline, is_last, now - Millis::from(keep.days) * DAY);
+    let ends = chain_ends(timeline, is_last, now - Millis::from(keep.days) * DAY);
     let kept: BTreeSet<Base> = daily.copied().chain(ends.iter().map(|(base, _)| *base)).collect();
     // After a step of the clock, a later revision may have an earlier time.
     let is_recent = |revision, time| {
@@ -251,7 +257,7 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
     let last = all_since.or(timeline.bases.last().filter(|base| kept.contains(base)));
     let is_old =
         |state: &StateName| !is_recent(state.revision, state.time) && !described.contains(state);
-    Old {
+    ExpiredObjects {
         replaced_by: last.copied().filter(|_| !pieces.is_empty() || !bases.is_empty()),
         bases,
         pieces,
@@ -262,16 +268,16 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
 /// The paths of the notes of the `removed` bases, and of lost bases that would be too old by now.
 fn old_base_notes(
     timeline: &Timeline,
-    removed: &Old,
+    removed: &ExpiredObjects,
     is_last: bool,
-    keep: Keep,
+    keep: Retention,
     now: Millis,
 ) -> Vec<String> {
     let noted = || timeline.notes.iter().filter_map(|note| note.base());
     let mut with_lost = timeline.clone();
     with_lost.bases.extend(noted().filter(|base| !timeline.bases.contains(base)));
     with_lost.bases.sort_unstable();
-    let too_old = old(&with_lost, is_last, keep, now).bases;
+    let too_old = find_expired(&with_lost, is_last, keep, now).bases;
     let is_old = |base: &Base| {
         removed.bases.contains(base) || too_old.contains(base) && !timeline.bases.contains(base)
     };
@@ -279,7 +285,7 @@ fn old_base_notes(
 }
 
 /// The bases whose pieces end before a gap or with the timeline, later than `since`; each with the end of these pieces.
-fn ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
+fn chain_ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
     let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
     let end = |(at, (span, base)): (usize, (Span, &Base))| {
         let (next, end) = (timeline.bases.get(at + 1), Revision::start_of(span.last + 1));
@@ -306,7 +312,7 @@ fn by_time(base: &&Base) -> (Millis, i64) {
 }
 
 /// The old objects, in the order in which they can be removed.
-fn old_objects(timeline: &Timeline, old: &Old, listed: &[Object]) -> Vec<String> {
+fn old_objects(timeline: &Timeline, old: &ExpiredObjects, listed: &[Object]) -> Vec<String> {
     let name = timeline.name;
     // Bases first. Without its base, nobody reads a snapshot.
     let bases = old.bases.iter().map(|base| format!("{name}/bases/{base}"));
@@ -350,10 +356,10 @@ mod tests {
             pieces: hours.map(piece).collect(),
             states: Vec::new(),
             notes: Vec::new(),
-            users_at: None,
+            auth_time: None,
         };
-        let keep = Keep { hours: 48, days: 30 };
-        let removed = old(&timeline, true, keep, now);
+        let keep = Retention { hours: 48, days: 30 };
+        let removed = find_expired(&timeline, true, keep, now);
         timeline.bases.retain(|base| !removed.bases.contains(base));
         timeline.pieces.retain(|piece| !removed.pieces.contains(piece));
         let spans = timeline.spans();
@@ -363,14 +369,18 @@ mod tests {
         assert!(timeline.newest_base(now / HOUR - 48).is_ok());
         let days: BTreeSet<Millis> = timeline.bases.iter().map(|base| base.time / DAY).collect();
         assert_eq!(days, (71..=99).collect());
-        assert_eq!(old(&timeline, true, keep, now), Old::default(), "a second time");
+        assert_eq!(
+            find_expired(&timeline, true, keep, now),
+            ExpiredObjects::default(),
+            "a second time"
+        );
         // The cluster has gone on in another timeline. This one is removed when it is old enough.
-        let much_later = old(&timeline, false, keep, now + 31 * DAY);
+        let much_later = find_expired(&timeline, false, keep, now + 31 * DAY);
         assert_eq!(
             much_later.bases.len() + much_later.pieces.len(),
             timeline.bases.len() + timeline.pieces.len()
         );
-        let idle = old(&timeline, true, keep, now + 90 * DAY);
+        let idle = find_expired(&timeline, true, keep, now + 90 * DAY);
         assert_eq!(idle.bases.len(), timeline.bases.len() - 1, "the newest state stays");
     }
 
@@ -384,10 +394,11 @@ mod tests {
             pieces: vec![Piece { start, end, since: DAY + 1, until: DAY + 2, checksum: None }],
             states: Vec::new(),
             notes: Vec::new(),
-            users_at: None,
+            auth_time: None,
         };
         for _ in 0..2 {
-            let removed = old(&timeline, true, Keep { hours: 0, days: 30 }, DAY + HOUR);
+            let removed =
+                find_expired(&timeline, true, Retention { hours: 0, days: 30 }, DAY + HOUR);
             timeline.bases.retain(|base| !removed.bases.contains(base));
             timeline.pieces.retain(|piece| !removed.pieces.contains(piece));
             assert_eq!(timeline.bases, [base(3, DAY + 3), base(7, DAY + 5)]);

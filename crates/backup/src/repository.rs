@@ -16,15 +16,15 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message as _;
 
 use crate::cloud;
-use crate::encryption::{Encryption, note_in};
+use crate::encryption::{Encryption, read_note};
 use crate::error::Error;
 use crate::format::{self, CONTENT_BYTES_MAX, Fingerprint};
 use crate::listing::{self, Object};
-use crate::location::{Location, shown};
-use crate::names::{checksum_in, with_checksum};
+use crate::location::{Location, redact};
+use crate::names::{checksum_from_name, with_checksum};
 
 /// An object that was just stored.
-pub(crate) struct Stored {
+pub(crate) struct StoredObject {
     pub(crate) bytes: u64,
     /// A part of its name, if it is encrypted.
     pub(crate) checksum: Option<u32>,
@@ -45,7 +45,7 @@ pub struct Repository {
     hint: &'static str,
     encryption: Arc<Encryption>,
     /// The objects that this process has stored or checked. A running backup forgets those that it does not need.
-    whole: Arc<Mutex<Versions>>,
+    verified: Arc<Mutex<Versions>>,
 }
 
 impl Repository {
@@ -56,26 +56,26 @@ impl Repository {
     /// [`Error::BadLocation`], [`Error::Settings`], [`Error::Empty`].
     pub fn open(name: &str, create: bool) -> Result<Self, Error> {
         let failed = |reason: String| Error::Settings { repository: name.to_owned(), reason };
-        let location = Location::read(name);
-        match location.map_err(|reason| Error::BadLocation { repository: shown(name), reason })? {
+        let location = Location::parse(name);
+        match location.map_err(|reason| Error::BadLocation { repository: redact(name), reason })? {
             Location::Bucket(url, scheme, prefix) => {
                 let (store, hint) = cloud::open(&url, &scheme).map_err(failed)?;
                 Ok(Self { hint, ..Self::new(name, Arc::new(PrefixStore::new(store, prefix))) })
             }
-            Location::Folder(folder) => {
+            Location::Directory(directory) => {
                 if create {
                     // A backup has all secrets of the cluster.
-                    let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+                    let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
                     made.map_err(|error| failed(error.to_string()))?;
                 }
-                let metadata = listing::if_present(&folder, folder.metadata());
+                let metadata = listing::if_present(&directory, directory.metadata());
                 if !metadata
                     .map_err(|error| failed(error.to_string()))?
                     .is_some_and(|found| found.is_dir())
                 {
                     return Err(Error::Empty(name.to_owned()));
                 }
-                let root = folder.canonicalize().map_err(|error| failed(error.to_string()))?;
+                let root = directory.canonicalize().map_err(|error| failed(error.to_string()))?;
                 let store = LocalFileSystem::new_with_prefix(&root);
                 let store = store.map_err(|error| failed(error.to_string()))?;
                 let store = Arc::new(store.with_fsync(true).with_automatic_cleanup(true));
@@ -86,12 +86,12 @@ impl Repository {
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {
         let (encryption, whole) = Default::default();
-        Self { name: name.to_owned(), store, root: None, hint: "", encryption, whole }
+        Self { name: name.to_owned(), store, root: None, hint: "", encryption, verified: whole }
     }
 
     /// The same repository with these keys.
     #[must_use]
-    pub fn with(self, encryption: Encryption) -> Self {
+    pub fn with_encryption(self, encryption: Encryption) -> Self {
         Self { encryption: Arc::new(encryption), ..self }
     }
 
@@ -110,7 +110,7 @@ impl Repository {
         name: &str,
         content: &[u8],
         fingerprint: Option<&Fingerprint>,
-    ) -> Result<Stored, Error> {
+    ) -> Result<StoredObject, Error> {
         if !self.encryption.encrypts() {
             return self.put_plain(name, content).await;
         }
@@ -120,44 +120,48 @@ impl Repository {
         drop(object);
         let checksum = Some(crc32c::crc32c(&encrypted));
         let bytes = self.put_bytes(with_checksum(name, checksum), encrypted).await?;
-        Ok(Stored { bytes, checksum })
+        Ok(StoredObject { bytes, checksum })
     }
 
     /// Stores an object that has no secret.
-    pub(crate) async fn put_plain(&self, name: &str, content: &[u8]) -> Result<Stored, Error> {
+    pub(crate) async fn put_plain(
+        &self,
+        name: &str,
+        content: &[u8],
+    ) -> Result<StoredObject, Error> {
         let object = format::pack(content).map_err(|reason| Error::damaged(name, reason))?;
-        Ok(Stored { bytes: self.put_bytes(name.to_owned(), object).await?, checksum: None })
+        Ok(StoredObject { bytes: self.put_bytes(name.to_owned(), object).await?, checksum: None })
     }
 
     async fn put_bytes(&self, name: String, object: Vec<u8>) -> Result<u64, Error> {
         let bytes = object.len() as u64;
         let put = self.store.put(&Path::from(&*name), object.into()).await;
-        let e_tag = put.map_err(|error| self.failed(error))?.e_tag;
-        self.whole().insert(name, (bytes, e_tag.map(unquoted)));
+        let e_tag = put.map_err(|error| self.storage_error(error))?.e_tag;
+        self.lock_verified().insert(name, (bytes, e_tag.map(unquoted)));
         Ok(bytes)
     }
 
     /// Removes an object, which may already be gone.
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
-        self.whole().remove(name);
+        self.lock_verified().remove(name);
         match self.store.delete(&Path::from(name)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.storage_error(error)),
         }
     }
 
     /// The stored bytes. Compares the checksum of an encrypted object.
-    pub(crate) async fn get_stored(&self, name: &str) -> Result<Bytes, Error> {
+    pub(crate) async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
         let got = self.store.get(&Path::from(name)).await;
         let got = got.map_err(|error| match error {
             object_store::Error::NotFound { .. } => Error::Missing { name: name.to_owned() },
-            error => self.failed(error),
+            error => self.storage_error(error),
         })?;
         if got.meta.size > CONTENT_BYTES_MAX as u64 {
             return Err(Error::damaged(name, "it is too large"));
         }
-        let object = got.bytes().await.map_err(|error| self.failed(error))?;
-        if checksum_in(name).is_some_and(|checksum| checksum != crc32c::crc32c(&object)) {
+        let object = got.bytes().await.map_err(|error| self.storage_error(error))?;
+        if checksum_from_name(name).is_some_and(|checksum| checksum != crc32c::crc32c(&object)) {
             return Err(Error::damaged(name, "its checksum is wrong"));
         }
         Ok(object)
@@ -165,8 +169,8 @@ impl Repository {
 
     /// The contents of an object.
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
-        let mut object = self.get_stored(name).await?;
-        if checksum_in(name).is_some() {
+        let mut object = self.get_raw(name).await?;
+        if checksum_from_name(name).is_some() {
             object = self.encryption.decrypt(name, &object)?.into();
         }
         format::unpack(&object).map(Bytes::from).map_err(|reason| Error::damaged(name, reason))
@@ -174,12 +178,12 @@ impl Repository {
 
     /// Whether [`get`](Self::get) should work for an object of any writer.
     pub(crate) fn can_read(&self, name: &str) -> bool {
-        checksum_in(name).is_none() || self.encryption.has_identity()
+        checksum_from_name(name).is_none() || self.encryption.has_identity()
     }
 
     /// The fingerprint of an encrypted object.
     pub(crate) async fn fingerprint(&self, name: &str) -> Result<Option<Fingerprint>, Error> {
-        let note = note_in(&self.get_stored(name).await?);
+        let note = read_note(&self.get_raw(name).await?);
         Ok(note.and_then(|note| Fingerprint::decode(&*note).ok()))
     }
 
@@ -189,22 +193,22 @@ impl Repository {
     }
 
     /// All objects in a directory and in the directories below it.
-    pub(crate) async fn objects(&self, folder: &str) -> Result<Vec<Object>, Error> {
+    pub(crate) async fn objects(&self, directory: &str) -> Result<Vec<Object>, Error> {
         if let Some(root) = self.root.clone() {
-            let folder = folder.to_owned();
-            return self.blocking(move || listing::files(&root, &folder)).await;
+            let directory = directory.to_owned();
+            return self.blocking(move || listing::files(&root, &directory)).await;
         }
-        let objects = self.store.list(Some(&Path::from(folder))).map_ok(|object| Object {
+        let objects = self.store.list(Some(&Path::from(directory))).map_ok(|object| Object {
             name: object.location.into(),
             bytes: object.size,
             stored: object.last_modified.timestamp_millis(),
             e_tag: object.e_tag.map(unquoted),
         });
-        objects.try_collect().await.map_err(|error| self.failed(error))
+        objects.try_collect().await.map_err(|error| self.storage_error(error))
     }
 
     /// The directories at the top, and whether there are objects at the top too.
-    pub(crate) async fn folders(&self) -> Result<(Vec<String>, bool), Error> {
+    pub(crate) async fn directories(&self) -> Result<(Vec<String>, bool), Error> {
         // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
         let is_marker =
             |name: &str| matches!(name, ".keep" | ".bzEmpty" | ".emptyFolderPlaceholder");
@@ -214,7 +218,11 @@ impl Repository {
             let names = top.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name);
             return Ok((names.collect(), has_objects));
         }
-        let top = self.store.list_with_delimiter(None).await.map_err(|error| self.failed(error))?;
+        let top = self
+            .store
+            .list_with_delimiter(None)
+            .await
+            .map_err(|error| self.storage_error(error))?;
         let names = top.common_prefixes.iter().filter_map(|path| path.filename());
         let mut objects = top.objects.iter().filter_map(|object| object.location.filename());
         Ok((names.map(str::to_owned).collect(), !objects.all(is_marker)))
@@ -222,7 +230,7 @@ impl Repository {
 
     /// Asks for an object by its name, so the result does not depend on a listing.
     pub(crate) async fn exists(&self, name: &str) -> Result<bool, Error> {
-        match self.get_stored(name).await {
+        match self.get_raw(name).await {
             Ok(_) | Err(Error::Damaged { .. }) => Ok(true),
             Err(Error::Missing { .. }) => Ok(false),
             Err(error) => Err(error),
@@ -236,32 +244,35 @@ impl Repository {
         let result =
             tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
         result.map_err(|error| {
-            self.failed(object_store::Error::Generic { store: "directory", source: error.into() })
+            self.storage_error(object_store::Error::Generic {
+                store: "directory",
+                source: error.into(),
+            })
         })
     }
 
     /// Whether an object has changed since this process stored or checked it; None if it has done neither.
     pub(crate) fn has_changed(&self, object: &Object) -> Option<bool> {
-        let whole = self.whole();
+        let whole = self.lock_verified();
         let (bytes, e_tag) = whole.get(&object.name)?;
         let both = e_tag.as_ref().zip(object.e_tag.as_ref());
         Some(*bytes != object.bytes || both.is_some_and(|(then, now)| then != now))
     }
 
-    pub(crate) fn note_whole(&self, object: &Object) {
-        self.whole().insert(object.name.clone(), (object.bytes, object.e_tag.clone()));
+    pub(crate) fn mark_verified(&self, object: &Object) {
+        self.lock_verified().insert(object.name.clone(), (object.bytes, object.e_tag.clone()));
     }
 
     /// Removes the matching names from the cache of verified objects.
-    pub(crate) fn forget(&self, is_needless: impl Fn(&str) -> bool) {
-        self.whole().retain(|name, _| !is_needless(name));
+    pub(crate) fn evict_verified(&self, is_needless: impl Fn(&str) -> bool) {
+        self.lock_verified().retain(|name, _| !is_needless(name));
     }
 
-    fn whole(&self) -> MutexGuard<'_, Versions> {
-        self.whole.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_verified(&self) -> MutexGuard<'_, Versions> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failed(&self, error: object_store::Error) -> Error {
+    fn storage_error(&self, error: object_store::Error) -> Error {
         Error::Storage { repository: self.name.clone(), error: error.into(), hint: self.hint }
     }
 }

@@ -27,14 +27,14 @@ use etched_proto::leasepb::Lease;
 use prost::Message as _;
 
 use crate::backup::Backup;
-use crate::changes::{self, Keys};
-use crate::directory::{Server, make_directory, scratch_plan, write_snapshot};
+use crate::changes::{self, KeyRange};
+use crate::directory::{TargetServer, make_directory, scratch_plan, write_snapshot};
 use crate::error::Error;
 use crate::format::{Auth, BaseContent};
 use crate::names::{Base, Millis};
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
-use crate::view::{View, key_of};
+use crate::view::{View, decode_key};
 
 /// The TTL in seconds of a lease that had ended before the backup could ask for its TTL. Its keys exist at the restored
 /// revision, and must end too.
@@ -55,7 +55,7 @@ pub struct Restored {
     /// What is wrong with each base that was left out.
     pub damaged_bases: Vec<String>,
     /// Users and roles had changed between this time and the revision, and the directory has the older ones.
-    pub old_users: Option<Millis>,
+    pub stale_auth_time: Option<Millis>,
     /// The users and roles that the directory has.
     pub auth: Auth,
     /// Leases whose TTL the backup does not have. They get [`UNKNOWN_TTL`].
@@ -66,9 +66,9 @@ pub struct Restored {
 
 /// The old values that a restore keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum History {
+pub enum HistoryRetention {
     /// Those that the cluster had not compacted. So the result is about as large as the cluster was.
-    OfCluster,
+    Uncompacted,
     /// Those from this revision on. It must not be above the restored one.
     From(i64),
 }
@@ -82,9 +82,9 @@ pub async fn restore(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
-    history: History,
+    history: HistoryRetention,
     plan: &Restore,
-    server: Server,
+    server: TargetServer,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
     let plan = plan.with_checked_wal_dir()?;
@@ -93,7 +93,7 @@ pub async fn restore(
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     made.map_err(io("mkdir", &dir))?;
     // A raised revision marks everything as compacted.
-    let history = plan.bump_revision.map_or(history, |_| History::From(revision));
+    let history = plan.bump_revision.map_or(history, |_| HistoryRetention::From(revision));
     let progress = Arc::clone(progress);
     let restored = async {
         let (contents, restored) =
@@ -120,19 +120,20 @@ pub async fn restore_snapshot(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
-    history: History,
+    history: HistoryRetention,
     file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
     if file.symlink_metadata().is_ok() {
         return Err(io("create", file)(std::io::ErrorKind::AlreadyExists.into()).into());
     }
-    let folder = file.parent().filter(|folder| *folder != Path::new("")).unwrap_or(Path::new("."));
-    let scratch = tempfile::tempdir_in(folder).map_err(io("create", file))?;
+    let directory =
+        file.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
+    let scratch = tempfile::tempdir_in(directory).map_err(io("create", file))?;
     let plan = scratch_plan(scratch.path());
     let restored =
-        restore(backup, timeline, revision, history, &plan, Server::Etched, progress).await?;
-    write_snapshot(&plan.data_dir, folder, file)?;
+        restore(backup, timeline, revision, history, &plan, TargetServer::Etched, progress).await?;
+    write_snapshot(&plan.data_dir, directory, file)?;
     Ok(restored)
 }
 
@@ -149,7 +150,7 @@ impl Contents {
         backup: &Backup,
         timeline: &Timeline,
         revision: i64,
-        history: History,
+        history: HistoryRetention,
         scratch: &Path,
     ) -> Result<(Self, Restored), Error> {
         let (auth, is_known) = match auth_at(backup, timeline, revision).await {
@@ -157,22 +158,31 @@ impl Contents {
             auth => (auth?, true),
         };
         let mut bases: Vec<Base> = timeline.bases_for(revision).collect();
-        if let Some(at) = base_with(backup, timeline, &bases, auth).await? {
+        if let Some(at) = find_base_with_auth(backup, timeline, &bases, auth).await? {
             bases[..=at].rotate_right(1);
         }
-        if let History::From(floor) = history {
+        if let HistoryRetention::From(floor) = history {
             bases.sort_by_key(|base| base.floor > floor);
         }
-        let view =
-            View::of_first_whole(backup, timeline, bases, revision, Keys::all(), scratch).await?;
+        let view = View::from_first_intact_base(
+            backup,
+            timeline,
+            bases,
+            revision,
+            KeyRange::all(),
+            scratch,
+        )
+        .await?;
         let floor = match history {
-            History::OfCluster => view.floor.max(last_floor(backup, timeline, revision).await?),
-            History::From(floor) => floor.max(view.base().floor),
+            HistoryRetention::Uncompacted => {
+                view.floor.max(last_floor(backup, timeline, revision).await?)
+            }
+            HistoryRetention::From(floor) => floor.max(view.base().floor),
         };
         let has_users = is_known && auth.is_none_or(|auth| auth == view.auth);
         let restored = Restored {
             damaged_bases: view.damages().to_vec(),
-            old_users: (!has_users).then_some(view.base().time),
+            stale_auth_time: (!has_users).then_some(view.base().time),
             auth: view.auth,
             unknown_leases: 0,
             floor,
@@ -181,7 +191,7 @@ impl Contents {
         Ok((Self { view, compaction, unknown_leases: Cell::default() }, restored))
     }
 
-    fn give_all(&self, filling: &mut Import<'_, '_>) -> Result<(), Error> {
+    fn import_all(&self, importer: &mut Import<'_, '_>) -> Result<(), Error> {
         let mut leases =
             Leases { ttls: self.view.leases.clone().into_iter().collect(), ..Leases::default() };
         let mut buckets = self.view.database.root().entries()?;
@@ -189,39 +199,43 @@ impl Contents {
             let name = String::from_utf8_lossy(entry.key).into_owned();
             let bucket = buckets.bucket()?;
             let bucket = bucket.ok_or_else(|| ImportError::Unknown(format!("key {name:?}")))?;
-            filling.begin(&name)?;
+            importer.begin_bucket(&name)?;
             match &*name {
-                etcd::KEY => self.give_records(&mut leases, filling)?,
+                etcd::KEY => self.import_records(&mut leases, importer)?,
                 etcd::LEASE => leases.read(&bucket)?,
                 etcd::ALARM => {}
-                _ => give_pairs(&name, &bucket, filling)?,
+                _ => import_pairs(&name, &bucket, importer)?,
             }
         }
         for (id, ttl) in leases.attached() {
             self.unknown_leases.update(|count| count + usize::from(ttl.is_none()));
             let lease = Lease { id, ttl: ttl.unwrap_or(UNKNOWN_TTL), remaining_ttl: 0 };
-            filling.pair(etcd::LEASE, &id.to_be_bytes(), lease.encode_to_vec().into())?;
+            importer.pair(etcd::LEASE, &id.to_be_bytes(), lease.encode_to_vec().into())?;
         }
         if let Some(main) = self.compaction {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
-            let row = etcd::Revision { main, sub: 0, tombstone: false }.bytes(&mut buffer);
+            let row = etcd::Revision { main, sub: 0, tombstone: false }.encode(&mut buffer);
             for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
-                filling.pair(etcd::META, name.as_bytes(), Bytes::copy_from_slice(row))?;
+                importer.pair(etcd::META, name.as_bytes(), Bytes::copy_from_slice(row))?;
             }
         }
         Ok(())
     }
 
     /// Leaves out what the compaction removes. A server would remove it too, but its file would stay as large.
-    fn give_records(&self, leases: &mut Leases, filling: &mut Import<'_, '_>) -> Result<(), Error> {
+    fn import_records(
+        &self,
+        leases: &mut Leases,
+        importer: &mut Import<'_, '_>,
+    ) -> Result<(), Error> {
         let (floor, remaining) = (self.compaction.unwrap_or_default(), self.remaining()?);
-        self.view.each_stored(&mut |at, value| {
+        self.view.for_each_stored(&mut |at, value| {
             if at.main <= floor && remaining.binary_search(&at).is_err() {
                 return Ok(());
             }
             let value = Bytes::copy_from_slice(value);
-            leases.note(&Attachment::decode(value.clone()).unwrap_or_default());
-            Ok(filling.pair(etcd::KEY, at.bytes(&mut [0; etcd::Revision::BYTES_MAX]), value)?)
+            leases.record(&Attachment::decode(value.clone()).unwrap_or_default());
+            Ok(importer.pair(etcd::KEY, at.encode(&mut [0; etcd::Revision::BYTES_MAX]), value)?)
         })
     }
 
@@ -230,11 +244,11 @@ impl Contents {
     fn remaining(&self) -> Result<Vec<etcd::Revision>, Error> {
         let Some(floor) = self.compaction else { return Ok(Vec::new()) };
         let mut last = HashMap::new();
-        self.view.each_stored(&mut |at, value| {
+        self.view.for_each_stored(&mut |at, value| {
             if at.main < floor && at.tombstone {
-                last.remove(&key_of(value)?);
+                last.remove(&decode_key(value)?);
             } else if at.main <= floor {
-                last.insert(key_of(value)?, at);
+                last.insert(decode_key(value)?, at);
             }
             Ok(())
         })?;
@@ -253,8 +267,8 @@ impl RestoreSource for Contents {
         self.view.database.size() + self.view.changes_end
     }
 
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-        self.give_all(filling).map_err(|error| match error {
+    fn import_into(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        self.import_all(importer).map_err(|error| match error {
             Error::Import(error) => error,
             Error::Database(error) => error.into(),
             Error::Io(error) => etched_bolt::Error::Io(error).into(),
@@ -273,10 +287,10 @@ async fn auth_at(
     let is_newer = |base: &&Base| {
         (state.revision..=revision).contains(&base.revision)
             && base.time > state.time
-            && timeline.users_at.is_none_or(|time| base.time <= time)
+            && timeline.auth_time.is_none_or(|time| base.time <= time)
     };
     let Some(base) = timeline.bases.iter().rfind(is_newer) else { return Ok(state.auth) };
-    let of_base =
+    let base_auth =
         match backup.repository().read::<BaseContent>(&base_name(timeline.name, *base)).await {
             // The restore names this damage when it passes over the base.
             Err(error) if error.is_damage() => None,
@@ -284,12 +298,12 @@ async fn auth_at(
         };
     // A clock that was ahead makes an old base look new.
     let is_later = |auth: &Auth| state.auth.is_none_or(|known| auth.revision >= known.revision);
-    Ok(of_base.filter(is_later).or(state.auth))
+    Ok(base_auth.filter(is_later).or(state.auth))
 }
 
 /// The position of the first base with these users and roles. Passwords are only in snapshots, so the next base after a
 /// revision or an older one may be better than the newest one.
-async fn base_with(
+async fn find_base_with_auth(
     backup: &Backup,
     timeline: &Timeline,
     bases: &[Base],
@@ -316,14 +330,14 @@ async fn last_floor(backup: &Backup, timeline: &Timeline, revision: i64) -> Resu
     }
 }
 
-fn give_pairs(
+fn import_pairs(
     name: &str,
     bucket: &Bucket<'_, File>,
-    filling: &mut Import<'_, '_>,
+    importer: &mut Import<'_, '_>,
 ) -> Result<(), ImportError> {
     let mut pairs = bucket.entries()?;
     while let Some(pair) = pairs.next()? {
-        filling.pair(name, pair.key, Bytes::copy_from_slice(pair.value))?;
+        importer.pair(name, pair.key, Bytes::copy_from_slice(pair.value))?;
     }
     Ok(())
 }
@@ -341,18 +355,18 @@ struct Attachment {
 #[derive(Default)]
 struct Leases {
     /// The leases of the keys that have one.
-    of_keys: HashMap<Vec<u8>, i64>,
+    by_key: HashMap<Vec<u8>, i64>,
     /// The granted TTLs that the backup knows.
     ttls: HashMap<i64, i64>,
 }
 
 impl Leases {
     /// Notes the newest change of a key.
-    fn note(&mut self, Attachment { key, lease }: &Attachment) {
+    fn record(&mut self, Attachment { key, lease }: &Attachment) {
         if *lease == 0 {
-            self.of_keys.remove(&**key);
+            self.by_key.remove(&**key);
         } else {
-            self.of_keys.insert(key.to_vec(), *lease);
+            self.by_key.insert(key.to_vec(), *lease);
         }
     }
 
@@ -369,7 +383,7 @@ impl Leases {
 
     /// The leases that have keys and their TTLs, in the order of their ids.
     fn attached(self) -> impl Iterator<Item = (i64, Option<i64>)> {
-        let ids: BTreeSet<i64> = self.of_keys.into_values().collect();
+        let ids: BTreeSet<i64> = self.by_key.into_values().collect();
         ids.into_iter().map(move |id| (id, self.ttls.get(&id).copied().filter(|ttl| *ttl > 0)))
     }
 }

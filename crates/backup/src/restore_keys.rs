@@ -16,12 +16,12 @@
 
 use std::collections::BTreeSet;
 
-use etched_client::Access;
+use etched_client::ClientConfig;
 
 use crate::difference::{Difference, differences};
 use crate::error::Error;
 use crate::restore::UNKNOWN_TTL;
-use crate::run::cluster::{Changed, Cluster, ClusterError, Session};
+use crate::run::cluster::{Cluster, ClusterError, Session, TxnOutcome};
 use crate::view::View;
 
 /// Changes in one transaction: etcd's default of `--max-txn-ops`.
@@ -34,7 +34,7 @@ const BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeysPlan {
     /// The revision of the cluster with which the backup is compared; None is the present one.
-    pub shown: Option<i64>,
+    pub preview_revision: Option<i64>,
     /// Change the keys. Otherwise this only finds the differences.
     pub apply: bool,
 }
@@ -47,7 +47,7 @@ pub struct KeysRestored {
     /// Chosen keys that differ, all of which were changed if the plan says so.
     pub keys: usize,
     /// Keys that differ, but were not chosen.
-    pub left: usize,
+    pub skipped: usize,
     /// Whether the cluster or the backup has any of the keys.
     pub has_keys: bool,
     /// Leases of these keys whose TTL the backup does not have. Those that have ended get [`UNKNOWN_TTL`].
@@ -77,7 +77,7 @@ pub enum KeysError {
 /// [`KeysError`].
 pub async fn restore_keys(
     view: &View,
-    access: &Access,
+    access: &ClientConfig,
     plan: KeysPlan,
     choose: &mut dyn FnMut(&Difference) -> bool,
 ) -> Result<KeysRestored, KeysError> {
@@ -87,25 +87,25 @@ pub async fn restore_keys(
     let (session, _) = Cluster::new(access)?.connect().await?;
     let mut batch =
         Batch { session, view, changes: Vec::new(), bytes: 0, made: 0, granted: BTreeSet::new() };
-    let revision = plan.shown.unwrap_or_default();
-    let mut restored = KeysRestored { revision, keys: 0, left: 0, has_keys, unknown_leases: 0 };
+    let revision = plan.preview_revision.unwrap_or_default();
+    let mut restored = KeysRestored { revision, keys: 0, skipped: 0, has_keys, unknown_leases: 0 };
     let mut leases = BTreeSet::from([0]);
     let mut next = Some(view.keys().range_start());
     while let Some(first) = next {
         let page = batch.session.page(view.keys(), first, restored.revision).await?;
         (next, restored.revision) = (page.next, page.revision);
         restored.has_keys |= !page.rows.is_empty();
-        let there = page.rows.into_iter().map(Ok);
+        let current = page.rows.into_iter().map(Ok);
         let wanted = std::iter::from_fn(|| {
             rows.next_if(|row| match (row, &next) {
                 (Ok(row), Some(next)) => row.key < *next,
                 _ => true,
             })
         });
-        for difference in differences(there, wanted) {
+        for difference in differences(current, wanted) {
             let difference = difference?;
             if !choose(&difference) {
-                restored.left += 1;
+                restored.skipped += 1;
                 continue;
             }
             restored.keys += 1;
@@ -165,13 +165,15 @@ impl Batch<'_> {
             let (made, some) = (self.made, &self.changes[..count.min(self.changes.len())]);
             match self
                 .session
-                .change(some)
+                .apply_differences(some)
                 .await
                 .map_err(|error| KeysError::Stopped { made, error })?
             {
-                Changed::All => self.made += self.changes.drain(..some.len()).len(),
-                Changed::TooLarge => count = some.len() / 2,
-                Changed::Conflict(key) => return Err(KeysError::Changed { key, revision, made }),
+                TxnOutcome::Applied => self.made += self.changes.drain(..some.len()).len(),
+                TxnOutcome::TooLarge => count = some.len() / 2,
+                TxnOutcome::Conflict(key) => {
+                    return Err(KeysError::Changed { key, revision, made });
+                }
             }
         }
         self.bytes = 0;

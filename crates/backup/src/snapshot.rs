@@ -5,16 +5,16 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use etched_bolt::snapshot::{HASH_BYTES, Hashed, has_hash};
+use etched_bolt::snapshot::{HASH_BYTES, HashingWriter, has_hash};
 use prost::Message as _;
 
 use crate::error::Error;
 use crate::format::{Auth, BaseContent, Fingerprint};
-use crate::held::{Held, Pages};
 use crate::names::{Base, Millis, TimelineName, with_checksum};
 use crate::notes::Note;
 use crate::repository::Repository;
-use crate::timeline::names;
+use crate::snapshot_info::{PageCache, SnapshotInfo};
+use crate::timeline::parse_names;
 
 /// Bytes of a part before compression.
 const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
@@ -29,7 +29,7 @@ pub struct BaseWriter {
     content: BaseContent,
     /// Bytes of the stored parts.
     stored: u64,
-    hash: EndHash,
+    hash: TrailingHash,
     /// Set before the base is stored. The store may have it even if that fails.
     base: Option<Base>,
 }
@@ -44,7 +44,7 @@ impl BaseWriter {
             parts: Parts::default(),
             content: BaseContent { is_checked: true, ..BaseContent::default() },
             stored: 0,
-            hash: EndHash::new(),
+            hash: TrailingHash::new(),
             base: None,
         })
     }
@@ -82,7 +82,7 @@ impl BaseWriter {
         {
             return Ok(());
         }
-        for part in self.repository.objects(&parts_folder(self.timeline, self.id)).await? {
+        for part in self.repository.objects(&parts_directory(self.timeline, self.id)).await? {
             self.repository.delete(&part.name).await?;
         }
         Ok(())
@@ -107,19 +107,19 @@ impl BaseWriter {
     /// # Errors
     /// [`Error::Snapshot`] if the snapshot is not whole, [`Error::OldSnapshot`], [`Error::Storage`].
     pub async fn finish(&mut self, revision: i64, time: Millis) -> Result<Base, Error> {
-        if !std::mem::replace(&mut self.hash, EndHash::new()).ends_with_hash() {
+        if !std::mem::replace(&mut self.hash, TrailingHash::new()).ends_with_hash() {
             return Err(Error::Snapshot);
         }
         self.store_part().await?;
         self.part = Vec::new();
-        let held = self.parts.held(&self.repository, revision).await?;
+        let held = self.parts.inspect(&self.repository, revision).await?;
         // It is higher if the member was compacted beyond the revision in the meantime.
         if held.revision != revision {
             return Err(Error::OldSnapshot { held: held.revision, wanted: revision });
         }
         let base = Base { revision, floor: held.floor, time, id: self.id };
         let others = self.repository.objects(&format!("{}/bases", self.timeline)).await?;
-        let floors = names::<Base>(&others).into_iter().map(|other| other.floor);
+        let floors = parse_names::<Base>(&others).into_iter().map(|other| other.floor);
         self.content.oldest = floors.fold(base.floor, i64::min).max(1);
         (self.content.bytes, self.content.auth) = (self.parts.length(), Some(held.auth));
         self.base = Some(base);
@@ -136,12 +136,12 @@ pub(crate) fn base_name(timeline: TimelineName, base: Base) -> String {
     format!("{timeline}/bases/{base}")
 }
 
-pub(crate) fn parts_folder(timeline: TimelineName, id: u32) -> String {
+pub(crate) fn parts_directory(timeline: TimelineName, id: u32) -> String {
     format!("{timeline}/snapshots/{id:08x}")
 }
 
 fn part_name(timeline: TimelineName, id: u32, part: u32) -> String {
-    format!("{}/{part:06}.zst", parts_folder(timeline, id))
+    format!("{}/{part:06}.zst", parts_directory(timeline, id))
 }
 
 /// The id in the name of a part.
@@ -155,7 +155,7 @@ pub(crate) async fn is_whole_snapshot(
     timeline: TimelineName,
     id: u32,
 ) -> Result<bool, Error> {
-    let mut hash = EndHash::new();
+    let mut hash = TrailingHash::new();
     for part in 0..u32::MAX {
         match repository.get(&part_name(timeline, id, part)).await {
             Err(error) if error.is_damage() => break,
@@ -186,7 +186,7 @@ pub(crate) async fn fetch_snapshot(
 ) -> Result<Parts, Error> {
     let name = base_name(timeline, base);
     let content: BaseContent = repository.read(&name).await?;
-    let (mut parts, mut hash) = (Parts::default(), EndHash::new());
+    let (mut parts, mut hash) = (Parts::default(), TrailingHash::new());
     for name in part_names(timeline, base, &content) {
         let part = repository.get(&name).await?;
         out.write_all(&part)?;
@@ -213,12 +213,16 @@ impl Parts {
     }
 
     /// Looks into the stored snapshot. That needs a few parts, one at a time, and no file.
-    pub(crate) async fn held(&self, repository: &Repository, wanted: i64) -> Result<Held, Error> {
-        let mut pages = Pages { length: self.length(), ..Pages::default() };
+    pub(crate) async fn inspect(
+        &self,
+        repository: &Repository,
+        wanted: i64,
+    ) -> Result<SnapshotInfo, Error> {
+        let mut pages = PageCache { length: self.length(), ..PageCache::default() };
         let mut last: Option<(usize, Bytes)> = None;
         loop {
-            let held = Held::of(&pages, wanted);
-            let Some((offset, length)) = pages.wanted.take() else { return Ok(held?) };
+            let held = SnapshotInfo::read(&pages, wanted);
+            let Some((offset, length)) = pages.missing.take() else { return Ok(held?) };
             let mut bytes = Vec::with_capacity(length);
             while bytes.len() < length {
                 let next = offset + bytes.len() as u64;
@@ -240,16 +244,16 @@ impl Parts {
 }
 
 /// Compares the bytes of a snapshot with the hash at their end, while they pass.
-struct EndHash {
-    hash: Hashed<io::Sink>,
+struct TrailingHash {
+    hash: HashingWriter<io::Sink>,
     /// The last bytes so far. They may be the hash.
     tail: Vec<u8>,
     bytes: u64,
 }
 
-impl EndHash {
+impl TrailingHash {
     fn new() -> Self {
-        Self { hash: Hashed::new(io::sink()), tail: Vec::new(), bytes: 0 }
+        Self { hash: HashingWriter::new(io::sink()), tail: Vec::new(), bytes: 0 }
     }
 
     fn add(&mut self, bytes: &[u8]) -> io::Result<()> {

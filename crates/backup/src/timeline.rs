@@ -2,7 +2,7 @@
 
 use etched_mvcc::Revision;
 
-use crate::clock::Order;
+use crate::clock::PieceOrder;
 use crate::error::Error;
 use crate::listing::Object;
 use crate::names::{Base, Millis, Piece, StateName, TimelineName};
@@ -19,7 +19,7 @@ pub struct Timeline {
     /// In no order.
     pub(crate) notes: Vec<Note>,
     /// A restore has the users of this time, and prefers the bases from before it. None stands for the newest ones.
-    pub users_at: Option<Millis>,
+    pub auth_time: Option<Millis>,
 }
 
 /// Revisions that can all be restored.
@@ -45,16 +45,16 @@ impl Timeline {
     ) -> Result<(Self, Vec<Object>), Error> {
         // Pieces last: then their list has everything that a note names, or that follows the last base.
         let notes = Note::list(repository, name).await?;
-        let bases = names(&repository.objects(&format!("{name}/bases")).await?);
-        let states = names(&repository.objects(&format!("{name}/states")).await?);
+        let bases = parse_names(&repository.objects(&format!("{name}/bases")).await?);
+        let states = parse_names(&repository.objects(&format!("{name}/states")).await?);
         let mut objects = repository.objects(&format!("{name}/changes")).await?;
         let mut timeline =
-            Self { name, bases, pieces: names(&objects), states, notes, users_at: None };
+            Self { name, bases, pieces: parse_names(&objects), states, notes, auth_time: None };
         timeline.add_noted_bases(repository).await?;
         if timeline.missing().is_some() {
             // A list that is made during a merge may have neither the small pieces nor the large one.
             objects = repository.objects(&format!("{name}/changes")).await?;
-            timeline.pieces = names(&objects);
+            timeline.pieces = parse_names(&objects);
         }
         Ok((timeline, objects))
     }
@@ -72,7 +72,7 @@ impl Timeline {
     }
 
     /// Lists the timeline once more, and adds what the first listing has missed. Returns all its objects.
-    pub(crate) async fn complete(&mut self, repository: &Repository) -> Result<Vec<Object>, Error> {
+    pub(crate) async fn relist(&mut self, repository: &Repository) -> Result<Vec<Object>, Error> {
         fn add<N: Ord>(names: &mut Vec<N>, name: Option<N>) {
             if let Some(name) = name
                 && let Err(at) = names.binary_search(&name)
@@ -87,7 +87,7 @@ impl Timeline {
                 Some(("changes", name)) => add(&mut self.pieces, name.parse().ok()),
                 Some(("states", name)) => add(&mut self.states, name.parse().ok()),
                 Some(("notes", name)) => {
-                    let note = Note::read(name).filter(|note| !self.notes.contains(note));
+                    let note = Note::parse(name).filter(|note| !self.notes.contains(note));
                     self.notes.extend(note);
                 }
                 _ => {}
@@ -112,7 +112,7 @@ impl Timeline {
     pub fn forget_states_after(&mut self, time: Millis) {
         let first = self.states.iter().map(|state| state.time).min().unwrap_or_default();
         self.states.retain(|state| state.time <= time.max(first));
-        self.users_at = Some(time);
+        self.auth_time = Some(time);
     }
 
     /// Whether `older` was the last timeline of its cluster that had a base when this one began.
@@ -140,7 +140,7 @@ impl Timeline {
 
     /// For each base, the revisions that can be restored from it.
     pub fn spans_of_bases(&self) -> Vec<Span> {
-        let order = Order::of(&self.pieces);
+        let order = PieceOrder::new(&self.pieces);
         let span = |base: &Base| {
             let start = Revision::start_of(base.revision + 1);
             let end = self.chain(start).last().map_or(start, |piece| piece.end);
@@ -155,14 +155,14 @@ impl Timeline {
     }
 
     /// The last time at which the change before `end` was the newest one. Pieces without changes say that too.
-    pub(crate) fn last_seen(&self, order: &Order, end: Revision) -> Option<Millis> {
+    pub(crate) fn last_seen(&self, order: &PieceOrder, end: Revision) -> Option<Millis> {
         let ending = self.pieces.iter().filter(|piece| piece.end == end);
         ending.map(|piece| order.set_back_after(*piece).unwrap_or(piece.until)).max()
     }
 
     /// The ranges of time that a clock has passed twice, because it was set back.
-    pub fn doubtful_times(&self) -> Vec<(Millis, Millis)> {
-        let order = Order::of(&self.pieces);
+    pub fn clock_overlaps(&self) -> Vec<(Millis, Millis)> {
+        let order = PieceOrder::new(&self.pieces);
         let doubtful = |piece: Piece| Some((order.set_back_after(piece)?, piece.until));
         let mut ranges: Vec<_> = self.moments().filter_map(doubtful).collect();
         ranges.sort_unstable();
@@ -212,9 +212,9 @@ impl Timeline {
     }
 
     /// When the timeline began and ended. None if there is no base. A clock that was wrong in between changes neither.
-    pub(crate) fn times(&self) -> Option<(Millis, Millis)> {
+    pub(crate) fn time_range(&self) -> Option<(Millis, Millis)> {
         self.bases.first()?;
-        let order = Order::of(&self.pieces);
+        let order = PieceOrder::new(&self.pieces);
         let ends = self.moments().filter(|moment| order.set_back_after(*moment).is_none());
         let until = ends.map(|moment| moment.until).max()?;
         let first = self.bases.iter().min_by_key(|base| (base.revision, base.time))?;
@@ -261,7 +261,7 @@ impl Timeline {
         let below = self.bases.iter().rev().filter(move |base| base.revision <= revision);
         let above = self.bases.iter().filter(move |base| base.revision > revision);
         let mut bases: Vec<Base> = below.chain(above).copied().collect();
-        bases.sort_by_key(|base| self.users_at.is_some_and(|time| base.time > time));
+        bases.sort_by_key(|base| self.auth_time.is_some_and(|time| base.time > time));
         bases.into_iter().filter(move |base| self.reaches(base, revision))
     }
 
@@ -295,7 +295,7 @@ impl Timeline {
 }
 
 /// The names of one kind, in ascending order. Passes over names that no writer gives, such as those of unfinished files.
-pub(crate) fn names<N: std::str::FromStr + Ord>(objects: &[Object]) -> Vec<N> {
+pub(crate) fn parse_names<N: std::str::FromStr + Ord>(objects: &[Object]) -> Vec<N> {
     let name = |object: &Object| object.name.splitn(3, '/').nth(2)?.parse().ok();
     let mut names: Vec<N> = objects.iter().filter_map(name).collect();
     names.sort_unstable();
@@ -325,7 +325,7 @@ mod tests {
             pieces,
             states: Vec::new(),
             notes: Vec::new(),
-            users_at: None,
+            auth_time: None,
         }
     }
 

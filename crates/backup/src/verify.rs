@@ -5,18 +5,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_client::Access;
+use etched_client::ClientConfig;
 use etched_datadir::error::StartError;
 use etched_datadir::offline::{Offline, store_file};
 use etched_mvcc::KvHash;
 
 use crate::backup::Backup;
-use crate::directory::{Server, scratch_plan};
+use crate::directory::{TargetServer, scratch_plan};
 use crate::error::Error;
 use crate::gaps::{Gap, gaps};
 use crate::names::{Base, Millis, TimelineName};
 use crate::notes::Note;
-use crate::restore::{History, RestoreError, Restored, restore};
+use crate::restore::{HistoryRetention, RestoreError, Restored, restore};
 use crate::run::cluster::{Cluster, ClusterError};
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
@@ -35,7 +35,7 @@ pub struct Verified {
     /// Whether the cluster has the same hash; false if no cluster was asked.
     pub is_compared: bool,
     /// Whether the restore lacks a change of users or roles.
-    pub has_old_users: bool,
+    pub has_stale_auth: bool,
     /// A revision that the cluster is known to have reached, if the last one of the backup was wanted and is lower.
     pub later_revision: Option<i64>,
     /// When the backup ends, if its last revision was wanted.
@@ -90,7 +90,7 @@ impl VerifyError {
 pub async fn verify(
     backup: &Backup,
     revision: Option<i64>,
-    access: Option<&Access>,
+    access: Option<&ClientConfig>,
 ) -> Result<Verified, VerifyError> {
     let (mut backup, mut attempts) = (backup.clone(), 1..ATTEMPTS_MAX);
     loop {
@@ -114,7 +114,7 @@ pub async fn verify(
 async fn verify_listed(
     backup: &Backup,
     revision: Option<i64>,
-    access: Option<&Access>,
+    access: Option<&ClientConfig>,
 ) -> Result<Verified, VerifyError> {
     let cluster = access.map(Cluster::new).transpose()?;
     let mut now = None;
@@ -124,16 +124,16 @@ async fn verify_listed(
     let id = now.map(|now| now.cluster_id);
     // Only the last revision stands for the present cluster.
     let now = now.filter(|_| revision.is_none());
-    let is_asked = |timeline: &Timeline| id.is_none_or(|id| timeline.name.cluster == id);
-    if let Some(id) = id.filter(|_| !backup.timelines.iter().any(is_asked)) {
+    let is_selected = |timeline: &Timeline| id.is_none_or(|id| timeline.name.cluster == id);
+    if let Some(id) = id.filter(|_| !backup.timelines.iter().any(is_selected)) {
         return Err(VerifyError::OtherCluster(id));
     }
     let timeline = match revision {
-        Some(_) => backup.newest(is_asked)?.ok_or(Error::NoBase)?,
-        None => backup.present(is_asked)?,
+        Some(_) => backup.newest(is_selected)?.ok_or(Error::NoBase)?,
+        None => backup.current_timeline(is_selected)?,
     };
-    let of_state = timeline.states.last().filter(|_| revision.is_none());
-    let reached = now.map(|now| now.revision).or(of_state.map(|state| state.revision));
+    let last_state = timeline.states.last().filter(|_| revision.is_none());
+    let reached = now.map(|now| now.revision).or(last_state.map(|state| state.revision));
     let (revision, until) = match revision {
         Some(revision) => (revision, None),
         None => timeline.last_span().map(|span| (span.last, Some(span.until)))?,
@@ -156,7 +156,7 @@ async fn verify_listed(
                 timeline: timeline.name,
                 hash: ours,
                 is_compared: theirs.is_some(),
-                has_old_users: restored.old_users.is_some()
+                has_stale_auth: restored.stale_auth_time.is_some()
                     || now.is_some_and(|now| now.auth != restored.auth),
                 later_revision: reached.filter(|later| *later > revision),
                 until,
@@ -235,12 +235,12 @@ async fn restored_hash(
     revision: i64,
     floor: Option<i64>,
 ) -> Result<(KvHash, Restored), VerifyError> {
-    let folder = tempfile::tempdir().map_err(Error::from)?;
-    let (plan, progress) = (scratch_plan(folder.path()), Arc::default());
+    let directory = tempfile::tempdir().map_err(Error::from)?;
+    let (plan, progress) = (scratch_plan(directory.path()), Arc::default());
     let floor = floor.map(|floor| floor.max(1));
-    let history = floor.map_or(History::OfCluster, History::From);
+    let history = floor.map_or(HistoryRetention::Uncompacted, HistoryRetention::From);
     let restored =
-        restore(backup, timeline, revision, history, &plan, Server::Etched, &progress).await;
+        restore(backup, timeline, revision, history, &plan, TargetServer::Etched, &progress).await;
     let restored = restored.map_err(|error| match error {
         RestoreError::Backup(error) => VerifyError::Backup(error),
         RestoreError::Directory(error) => VerifyError::Restore(error),

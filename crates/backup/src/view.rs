@@ -22,12 +22,12 @@ use etched_proto::mvccpb::{Event, KeyValue};
 use prost::Message as _;
 
 use crate::backup::Backup;
-use crate::changes::{Change, Keys};
+use crate::changes::{Change, KeyRange};
 use crate::error::Error;
 use crate::format::Auth;
-use crate::held::Held;
 use crate::names::Base;
 use crate::snapshot::{base_name, fetch_snapshot};
+use crate::snapshot_info::SnapshotInfo;
 use crate::timeline::Timeline;
 
 /// Bytes of the keys in one index, with [`ENTRY_BYTES`] for each.
@@ -44,7 +44,7 @@ pub struct View {
     changes: File,
     pub(crate) changes_end: u64,
     revision: i64,
-    keys: Keys,
+    keys: KeyRange,
     /// With the revision and the floor that its snapshot really has.
     base: Base,
     pub(crate) leases: BTreeMap<i64, i64>,
@@ -94,11 +94,11 @@ impl View {
         backup: &Backup,
         timeline: &Timeline,
         revision: i64,
-        keys: Keys,
+        keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
         let bases = timeline.bases_for(revision).collect();
-        Self::of_first_whole(backup, timeline, bases, revision, keys, scratch).await
+        Self::from_first_intact_base(backup, timeline, bases, revision, keys, scratch).await
     }
 
     /// The same from the oldest base, for the longest [`history`](Self::history).
@@ -109,21 +109,21 @@ impl View {
         backup: &Backup,
         timeline: &Timeline,
         revision: i64,
-        keys: Keys,
+        keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
         let mut bases: Vec<Base> = timeline.bases_for(revision).collect();
         bases.sort_by_key(|base| (base.floor, base.revision));
-        Self::of_first_whole(backup, timeline, bases, revision, keys, scratch).await
+        Self::from_first_intact_base(backup, timeline, bases, revision, keys, scratch).await
     }
 
     /// Uses the first of these bases that is whole. If there is none, the error is that of the first one.
-    pub(crate) async fn of_first_whole(
+    pub(crate) async fn from_first_intact_base(
         backup: &Backup,
         timeline: &Timeline,
         bases: Vec<Base>,
         revision: i64,
-        keys: Keys,
+        keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
         let (mut damages, mut damaged_after) = (Vec::new(), 0);
@@ -132,7 +132,7 @@ impl View {
             if base.revision <= damaged_after {
                 continue;
             }
-            let opened = match Self::of_base(
+            let opened = match Self::from_base(
                 backup,
                 timeline,
                 base,
@@ -164,17 +164,18 @@ impl View {
     }
 
     /// Fetches a snapshot. If it has fewer revisions than its name says, the pieces must have the others.
-    async fn of_base(
+    async fn from_base(
         backup: &Backup,
         timeline: &Timeline,
         named: Base,
         revision: i64,
-        keys: Keys,
+        keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
         let snapshot = tempfile::tempfile_in(scratch)?;
         fetch_snapshot(backup.repository(), timeline.name, named, &snapshot).await?;
-        let Held { revision: held, floor, auth } = Held::of(&snapshot, named.revision)?;
+        let SnapshotInfo { revision: held, floor, auth } =
+            SnapshotInfo::read(&snapshot, named.revision)?;
         let base = Base { revision: held, floor, ..named };
         if !timeline.reaches(&base, revision) {
             let reason = format!(
@@ -228,11 +229,11 @@ impl View {
     }
 
     /// Visits the records that the store of a server would have, in their order. The view must have all keys.
-    pub(crate) fn each_stored(&self, visit: &mut VisitRecord<'_>) -> Result<(), Error> {
-        self.each_record(&mut |at, value| {
+    pub(crate) fn for_each_stored(&self, visit: &mut VisitRecord<'_>) -> Result<(), Error> {
+        self.for_each_record(&mut |at, value| {
             if at.main <= self.base.revision { visit(at, value) } else { Ok(()) }
         })?;
-        self.each_row(&mut |_, Row { sub, event, .. }| {
+        self.for_each_row(&mut |_, Row { sub, event, .. }| {
             let event = event.unwrap_or_default();
             let tombstone = event.r#type() == EventType::Delete;
             let mut kv = event.kv.unwrap_or_default();
@@ -244,7 +245,7 @@ impl View {
         })
     }
 
-    pub(crate) fn keys(&self) -> &Keys {
+    pub(crate) fn keys(&self) -> &KeyRange {
         &self.keys
     }
 
@@ -278,9 +279,9 @@ impl View {
     /// # Errors
     /// Those of the files, and those of `visit`.
     pub fn history(&self, visit: &mut dyn FnMut(Change) -> Result<(), Error>) -> Result<(), Error> {
-        self.each_record(&mut |at, value| {
+        self.for_each_record(&mut |at, value| {
             // The rows have the later changes with their times.
-            if at.main > self.base.revision || !self.keys.contains(&key_of(value)?) {
+            if at.main > self.base.revision || !self.keys.contains(&decode_key(value)?) {
                 return Ok(());
             }
             let mut kv = decode::<KeyValue>(value)?;
@@ -290,7 +291,7 @@ impl View {
             let revision = Revision { main: at.main, sub: at.sub };
             visit(Change { revision, time: self.base.time, event })
         })?;
-        self.each_row(&mut |_, Row { time, sub, event }| {
+        self.for_each_row(&mut |_, Row { time, sub, event }| {
             let event = event.unwrap_or_default();
             let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             visit(Change { revision: Revision { main, sub }, time, event })
@@ -298,13 +299,13 @@ impl View {
     }
 
     /// Visits the records of the snapshot up to the revision of the view.
-    fn each_record(&self, visit: &mut VisitRecord<'_>) -> Result<(), Error> {
+    fn for_each_record(&self, visit: &mut VisitRecord<'_>) -> Result<(), Error> {
         let bucket = self.database.root().bucket(etcd::KEY.as_bytes())?;
         let Some(mut records) = bucket.map(|bucket| bucket.entries()).transpose()? else {
             return Ok(());
         };
         while let Some(record) = records.next()? {
-            let at = etcd::Revision::read(record.key).ok_or_else(|| damaged("a revision"))?;
+            let at = etcd::Revision::parse(record.key).ok_or_else(|| damaged("a revision"))?;
             if at.main > self.revision {
                 break;
             }
@@ -314,7 +315,10 @@ impl View {
     }
 
     /// Visits the rows of the file of changes with their offsets.
-    fn each_row(&self, visit: &mut dyn FnMut(u64, Row) -> Result<(), Error>) -> Result<(), Error> {
+    fn for_each_row(
+        &self,
+        visit: &mut dyn FnMut(u64, Row) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let mut offset = 0;
         while offset < self.changes_end {
             let (row, end) = self.row(offset)?;
@@ -343,14 +347,14 @@ impl View {
     ) -> Result<(BTreeMap<Bytes, Location>, Option<Bytes>), Error> {
         let mut index = Index { locations: BTreeMap::new(), bytes: 0, end: None };
         let wanted = |key: &Bytes| key >= first && self.keys.contains(key);
-        self.each_record(&mut |at, value| {
-            let key = key_of(value)?;
+        self.for_each_record(&mut |at, value| {
+            let key = decode_key(value)?;
             if at.main <= revision && wanted(&key) {
                 index.set(key, (!at.tombstone).then_some(Location::Database(at)));
             }
             Ok(())
         })?;
-        self.each_row(&mut |offset, Row { event, .. }| {
+        self.for_each_row(&mut |offset, Row { event, .. }| {
             let event = event.unwrap_or_default();
             let exists = event.r#type() == EventType::Put;
             let KeyValue { key, mod_revision, .. } = event.kv.unwrap_or_default();
@@ -370,7 +374,7 @@ impl View {
             Location::Database(revision) => {
                 let mut buffer = [0; etcd::Revision::BYTES_MAX];
                 let bucket = self.database.root().bucket(etcd::KEY.as_bytes())?;
-                let value = bucket.map(|bucket| bucket.get(revision.bytes(&mut buffer)));
+                let value = bucket.map(|bucket| bucket.get(revision.encode(&mut buffer)));
                 decode(&value.transpose()?.flatten().ok_or_else(|| damaged("a record"))?)
             }
         }
@@ -438,7 +442,7 @@ impl Iterator for Rows<'_> {
     }
 }
 
-pub(crate) fn key_of(value: &[u8]) -> Result<Bytes, Error> {
+pub(crate) fn decode_key(value: &[u8]) -> Result<Bytes, Error> {
     Ok(decode::<KeyOnly>(value)?.key)
 }
 

@@ -13,7 +13,7 @@ use etched_proto::leasepb::Lease;
 use etched_proto::mvccpb::Event;
 use prost::Message as _;
 
-use crate::changes::follow;
+use crate::changes::next_position;
 use crate::error::Error;
 use crate::format::{EncodedPiece, Fingerprint, LastChange, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
@@ -110,11 +110,11 @@ impl Writer {
     /// # Errors
     /// [`Error::Gap`]. The writer then has the changes before the gap.
     pub fn add(&mut self, events: Vec<Event>, complete: bool, now: Millis) -> Result<(), Error> {
-        let last_change = events.last().and_then(LastChange::of);
+        let last_change = events.last().and_then(LastChange::from_event);
         let mut gap = Ok(());
         for event in events {
             let got = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            let Some(revision) = follow(self.arriving, got) else {
+            let Some(revision) = next_position(self.arriving, got) else {
                 gap = Err(Error::Gap { expected: self.arriving.main, got });
                 break;
             };
@@ -129,7 +129,7 @@ impl Writer {
             self.end = self.end.max(self.arriving);
             self.last_change = last_change;
         }
-        self.seen(now);
+        self.advance_time(now);
         gap
     }
 
@@ -151,13 +151,13 @@ impl Writer {
     }
 
     /// Notes that the cluster had this revision at this time.
-    pub(crate) fn expect(&mut self, revision: i64, time: Millis) {
+    pub(crate) fn await_revision(&mut self, revision: i64, time: Millis) {
         self.awaited.get_or_insert((revision, time.max(self.until + 1)));
-        self.seen(time);
+        self.advance_time(time);
     }
 
     /// Notes that the watch has reported all changes up to this time.
-    pub fn seen(&mut self, now: Millis) {
+    pub fn advance_time(&mut self, now: Millis) {
         let time = match self.awaited {
             Some((revision, _)) if revision >= self.end.main => return,
             Some((_, time)) => time,
@@ -181,7 +181,7 @@ impl Writer {
     }
 
     /// Notes that the cluster has compacted the revisions before this one.
-    pub(crate) fn note_floor(&mut self, floor: i64) {
+    pub(crate) fn record_floor(&mut self, floor: i64) {
         if floor > self.floor {
             // A restore of an earlier revision in this piece needs the earlier floor.
             self.content.floors.push(std::mem::replace(&mut self.floor, floor));

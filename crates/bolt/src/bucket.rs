@@ -2,7 +2,7 @@
 
 use crate::database::Database;
 use crate::error::{Error, Result};
-use crate::layout::{BUCKET, Header, u64_at};
+use crate::layout::{BUCKET_HEADER_BYTES, Header, u64_at};
 use crate::node::Node;
 use crate::source::Source;
 
@@ -40,12 +40,12 @@ pub struct Entry<'e> {
 impl<S: Source> Database<S> {
     /// The bucket of buckets.
     pub const fn root(&self) -> Bucket<'_, S> {
-        Bucket::at(self, self.meta().root)
+        Bucket::from_root_page(self, self.meta().root)
     }
 }
 
 impl<'d, S: Source> Bucket<'d, S> {
-    pub(crate) const fn at(database: &'d Database<S>, root: u64) -> Self {
+    pub(crate) const fn from_root_page(database: &'d Database<S>, root: u64) -> Self {
         Self { database, root: Root::Page(root) }
     }
 
@@ -53,9 +53,9 @@ impl<'d, S: Source> Bucket<'d, S> {
     pub(crate) fn nested(database: &'d Database<S>, page: u64, value: &[u8]) -> Result<Self> {
         let root = u64_at(value, 0);
         if root != 0 {
-            return Ok(Self::at(database, root));
+            return Ok(Self::from_root_page(database, root));
         }
-        let bytes = value.get(BUCKET..).unwrap_or_default().to_vec();
+        let bytes = value.get(BUCKET_HEADER_BYTES..).unwrap_or_default().to_vec();
         if Header::read(&bytes).overflow != 0 {
             return Err(Error::damaged(page, "a bucket in a value runs over"));
         }
@@ -67,8 +67,8 @@ impl<'d, S: Source> Bucket<'d, S> {
     /// # Errors
     /// [`Error::Damaged`] for the first pages, [`Error::Io`].
     pub fn entries(&self) -> Result<Entries<'d, S>> {
-        let left = self.database.meta().pages;
-        let mut entries = Entries { database: self.database, path: Vec::new(), left };
+        let pages_left = self.database.meta().pages;
+        let mut entries = Entries { database: self.database, path: Vec::new(), pages_left };
         entries.push(self.root()?, None)?;
         Ok(entries)
     }
@@ -148,17 +148,17 @@ pub(crate) fn check_inner(node: &Node, depth: usize) -> Result<()> {
 #[derive(Debug)]
 pub struct Entries<'d, S> {
     database: &'d Database<S>,
-    path: Vec<Step>,
+    path: Vec<CursorFrame>,
     /// Pages that the cursor may still read. Without this limit, overlapping overflow pages would be read again and
     /// again, and a small damaged file could take almost forever.
-    left: u64,
+    pages_left: u64,
 }
 
 #[derive(Debug)]
-struct Step {
+struct CursorFrame {
     node: Node,
     /// Elements that the walk has passed.
-    passed: usize,
+    visited: usize,
     /// The exclusive upper bound of the keys in this page.
     upper: Option<Vec<u8>>,
 }
@@ -171,24 +171,24 @@ impl<'d, S: Source> Entries<'d, S> {
     #[allow(clippy::should_implement_trait, reason = "an entry lives in the page of the walk")]
     pub fn next(&mut self) -> Result<Option<Entry<'_>>> {
         while let Some(step) = self.path.last_mut() {
-            if step.passed == step.node.count() {
+            if step.visited == step.node.count() {
                 self.path.pop();
                 continue;
             }
-            let at = step.passed;
-            step.passed += 1;
+            let at = step.visited;
+            step.visited += 1;
             if step.node.is_leaf() {
                 let node = &self.path.last().expect("it was there").node;
                 let (key, value) = (node.key(at), node.value(at));
                 return Ok(Some(Entry { key, value, is_bucket: node.is_bucket(at) }));
             }
-            let next = step.passed < step.node.count();
+            let next = step.visited < step.node.count();
             let upper =
-                if next { Some(step.node.key(step.passed).to_vec()) } else { step.upper.clone() };
+                if next { Some(step.node.key(step.visited).to_vec()) } else { step.upper.clone() };
             let lower = step.node.key(at).to_vec();
             let id = step.node.child(at);
             let (child, pages) = self.database.node(id)?;
-            self.left = self.left.checked_sub(pages).ok_or_else(|| {
+            self.pages_left = self.pages_left.checked_sub(pages).ok_or_else(|| {
                 Error::damaged(id, "belongs to a bucket with more pages than there are")
             })?;
             child.check_order(Some(&lower), upper.as_deref())?;
@@ -202,8 +202,8 @@ impl<'d, S: Source> Entries<'d, S> {
     /// # Errors
     /// [`Error::Damaged`].
     pub fn bucket(&self) -> Result<Option<Bucket<'d, S>>> {
-        let Some(Step { node, passed, .. }) = self.path.last() else { return Ok(None) };
-        match passed.checked_sub(1).filter(|at| node.is_bucket(*at)) {
+        let Some(CursorFrame { node, visited, .. }) = self.path.last() else { return Ok(None) };
+        match visited.checked_sub(1).filter(|at| node.is_bucket(*at)) {
             Some(at) => Bucket::nested(self.database, node.page(), node.value(at)).map(Some),
             None => Ok(None),
         }
@@ -217,7 +217,7 @@ impl<'d, S: Source> Entries<'d, S> {
         if !(node.is_leaf() && self.path.is_empty()) {
             check_inner(&node, self.path.len())?;
         }
-        self.path.push(Step { node, passed: 0, upper });
+        self.path.push(CursorFrame { node, visited: 0, upper });
         Ok(())
     }
 }

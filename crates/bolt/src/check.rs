@@ -1,4 +1,4 @@
-//! Checks a whole bbolt file, page by page, as bbolt's own `Check` does.
+//! Checks a whole bbolt file, page by page, as bbolt's own `Checker` does.
 //!
 //! Each page must be reached exactly once or be free, and keys must be in order. The check needs one bit of memory for
 //! each page.
@@ -6,7 +6,7 @@
 use crate::bucket::{Bucket, check_inner};
 use crate::database::Database;
 use crate::error::{Error, Result};
-use crate::layout::{FREELIST, HEADER, NO_FREELIST, u64_at};
+use crate::layout::{FREELIST, HEADER_BYTES, NO_FREELIST, u64_at};
 use crate::source::Source;
 
 /// Buckets inside buckets that are followed; etcd has one level.
@@ -20,7 +20,7 @@ impl<S: Source> Database<S> {
     /// # Errors
     /// The first thing that is wrong: [`Error::Damaged`], [`Error::Io`].
     pub fn check(&self) -> Result<()> {
-        let mut check = Check { database: self, used: Pages::new(self.meta().pages) };
+        let mut check = Checker { database: self, used: PageBitmap::new(self.meta().pages) };
         check.used.mark(0, 1)?;
         check.used.mark(1, 1)?;
         check.tree(self.meta().root, (None, None), 0, 0)?;
@@ -29,19 +29,19 @@ impl<S: Source> Database<S> {
             return Ok(());
         }
         check.free_list()?;
-        check.used.all()
+        check.used.check_all_marked()
     }
 }
 
-struct Check<'d, S> {
+struct Checker<'d, S> {
     database: &'d Database<S>,
-    used: Pages,
+    used: PageBitmap,
 }
 
 /// From which key on, and below which one.
 type Bounds<'k> = (Option<&'k [u8]>, Option<&'k [u8]>);
 
-impl<S: Source> Check<'_, S> {
+impl<S: Source> Checker<'_, S> {
     fn tree(
         &mut self,
         page: u64,
@@ -90,7 +90,7 @@ impl<S: Source> Check<'_, S> {
     /// the header's 16 bits.
     fn free_list(&mut self) -> Result<()> {
         let first = self.database.meta().freelist;
-        let mut start = [0; HEADER + 8];
+        let mut start = [0; HEADER_BYTES + 8];
         let header = self.database.header(first, &mut start)?;
         if header.flags != FREELIST {
             return Err(Error::damaged(first, "is no free list"));
@@ -98,8 +98,8 @@ impl<S: Source> Check<'_, S> {
         let pages = u64::from(header.overflow) + 1;
         self.used.mark(first, pages)?;
         let (count, skip) = match header.count {
-            u16::MAX => (u64_at(&start, HEADER), HEADER as u64 + 8),
-            count => (u64::from(count), HEADER as u64),
+            u16::MAX => (u64_at(&start, HEADER_BYTES), HEADER_BYTES as u64 + 8),
+            count => (u64::from(count), HEADER_BYTES as u64),
         };
         let space = (pages * u64::from(self.database.page_size()) - skip) / 8;
         if count > space {
@@ -121,12 +121,12 @@ impl<S: Source> Check<'_, S> {
 }
 
 /// A bit for each page.
-struct Pages {
+struct PageBitmap {
     count: u64,
     bits: Vec<u64>,
 }
 
-impl Pages {
+impl PageBitmap {
     /// The caller has checked `count` against the file's length, so the bitmap is much smaller than the file.
     fn new(count: u64) -> Self {
         Self { count, bits: vec![0; count.div_ceil(64) as usize] }
@@ -149,7 +149,7 @@ impl Pages {
         Ok(())
     }
 
-    fn all(&self) -> Result<()> {
+    fn check_all_marked(&self) -> Result<()> {
         match (0..self.count).find(|page| self.bits[(page / 64) as usize] & (1 << (page % 64)) == 0)
         {
             Some(page) => Err(Error::damaged(page, "is neither used nor free")),

@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::error::{Error, Result};
-use crate::layout::{ELEMENT, HEADER, Header, Meta};
+use crate::layout::{ELEMENT_BYTES, HEADER_BYTES, Header, Meta};
 use crate::node::{self, Node};
 use crate::source::Source;
 
@@ -100,7 +100,7 @@ impl<S: Source> Database<S> {
         if length > NODE_BYTES_MAX {
             return Err(Error::damaged(id, format!("takes {length} bytes")));
         }
-        let table = HEADER + usize::from(header.count) * ELEMENT;
+        let table = HEADER_BYTES + usize::from(header.count) * ELEMENT_BYTES;
         if table as u64 > length {
             return Err(Error::damaged(
                 id,
@@ -111,7 +111,7 @@ impl<S: Source> Database<S> {
             bytes.resize(table, 0);
             self.source.read_at(bytes, self.offset(id))?;
         }
-        let end = node::check_places(id, bytes, length as usize)?;
+        let end = node::check_offsets(id, bytes, length as usize)?;
         // Old releases of bolt took one page more when the last one was full.
         if (end as u64).div_ceil(page_size) < u64::from(header.overflow) {
             return Err(Error::damaged(
@@ -127,14 +127,14 @@ impl<S: Source> Database<S> {
 
 fn newest_meta(source: &impl Source, length: u64) -> Result<Meta> {
     let first = meta_at(source, length, 0);
-    let places: Vec<u64> = match &first {
+    let positions: Vec<u64> = match &first {
         Ok(meta) => vec![u64::from(meta.page_size)],
         // Without the first, nothing says how large a page is.
         Err(Error::Io(_)) => Vec::new(),
         Err(_) => (9..=24).map(|bits| 1 << bits).collect(),
     };
-    let second = places.into_iter().filter_map(|place| {
-        meta_at(source, length, place).ok().filter(|meta| u64::from(meta.page_size) == place)
+    let second = positions.into_iter().filter_map(|position| {
+        meta_at(source, length, position).ok().filter(|meta| u64::from(meta.page_size) == position)
     });
     match (first, second.max_by_key(|meta| meta.transaction)) {
         (Ok(first), Some(second)) if second.transaction > first.transaction => Ok(second),
@@ -144,14 +144,14 @@ fn newest_meta(source: &impl Source, length: u64) -> Result<Meta> {
     }
 }
 
-fn meta_at(source: &impl Source, length: u64, place: u64) -> Result<Meta> {
-    let mut page = [0; HEADER + crate::layout::META];
+fn meta_at(source: &impl Source, length: u64, position: u64) -> Result<Meta> {
+    let mut page = [0; HEADER_BYTES + crate::layout::META_BYTES];
     // bbolt reads this much of the first meta page, and never writes a shorter file.
-    let needed = if place == 0 { 4096 } else { page.len() as u64 };
-    if place.saturating_add(needed) > length {
+    let needed = if position == 0 { 4096 } else { page.len() as u64 };
+    if position.saturating_add(needed) > length {
         return Err(Error::Invalid);
     }
-    match source.read_at(&mut page, place) {
+    match source.read_at(&mut page, position) {
         // The file was truncated after it was opened.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Error::Invalid),
         read => Meta::read(&page).and_then(|meta| Ok(read.map(|()| meta)?)),

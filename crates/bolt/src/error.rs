@@ -49,7 +49,7 @@ pub enum Error {
     #[error("snapshot missing hash but --skip-hash-check=false")]
     MissingHash,
     /// The hash at the end does not match the bytes before it. The text is etcdutl's.
-    #[error("expected sha256 {}, got {}", numbers(expected), numbers(found))]
+    #[error("expected sha256 {}, got {}", format_go_bytes(expected), format_go_bytes(found))]
     OtherHash {
         /// What the file says.
         expected: [u8; 32],
@@ -68,7 +68,7 @@ pub enum Error {
 }
 
 /// Bytes as Go prints them.
-fn numbers(bytes: &[u8]) -> String {
+fn format_go_bytes(bytes: &[u8]) -> String {
     format!("{bytes:?}").replace(',', "")
 }
 

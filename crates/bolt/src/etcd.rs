@@ -76,7 +76,7 @@ impl Revision {
     pub const BYTES_MAX: usize = 18;
 
     /// Reads one.
-    pub fn read(bytes: &[u8]) -> Option<Self> {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (main, rest) = bytes.split_first_chunk::<8>()?;
         let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
         if !matches!(rest, b"" | b"t") {
@@ -87,7 +87,7 @@ impl Revision {
     }
 
     /// Its bytes: the first 17 or 18 of the array.
-    pub fn bytes(self, buffer: &mut [u8; Self::BYTES_MAX]) -> &[u8] {
+    pub fn encode(self, buffer: &mut [u8; Self::BYTES_MAX]) -> &[u8] {
         buffer[..8].copy_from_slice(&self.main.to_be_bytes());
         buffer[8] = b'_';
         buffer[9..17].copy_from_slice(&self.sub.to_be_bytes());
@@ -110,11 +110,11 @@ mod tests {
         let mut buffer = [0; Revision::BYTES_MAX];
         for tombstone in [false, true] {
             let revision = Revision { main: 258, sub: 3, tombstone };
-            assert_eq!(Revision::read(revision.bytes(&mut buffer)), Some(revision));
+            assert_eq!(Revision::parse(revision.encode(&mut buffer)), Some(revision));
         }
         assert_eq!(&buffer[..10], b"\0\0\0\0\0\0\x01\x02_\0");
         for wrong in [&buffer[..16], b"", &[0; 17], &[b'_'; 19]] {
-            assert_eq!(Revision::read(wrong), None);
+            assert_eq!(Revision::parse(wrong), None);
         }
     }
 }

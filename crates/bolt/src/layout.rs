@@ -15,13 +15,13 @@
 use crate::error::{Error, Result};
 
 /// Bytes of a page's header.
-pub(crate) const HEADER: usize = 16;
+pub(crate) const HEADER_BYTES: usize = 16;
 /// Bytes of an element, in leaves and branches alike.
-pub(crate) const ELEMENT: usize = 16;
+pub(crate) const ELEMENT_BYTES: usize = 16;
 /// Bytes of a bucket's root and sequence.
-pub(crate) const BUCKET: usize = 16;
+pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
 /// Bytes of a meta without its page header.
-pub(crate) const META: usize = 64;
+pub(crate) const META_BYTES: usize = 64;
 /// What a branch page has as flags.
 pub(crate) const BRANCH: u16 = 0x01;
 /// What a leaf page has as flags.
@@ -104,14 +104,14 @@ pub(crate) struct Meta {
 impl Meta {
     /// The meta behind the header of a meta page.
     pub(crate) fn read(page: &[u8]) -> Result<Self> {
-        let meta = page.get(HEADER..HEADER + META).ok_or(Error::Invalid)?;
+        let meta = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES).ok_or(Error::Invalid)?;
         if u32_at(meta, 0) != MAGIC {
             return Err(Error::Invalid);
         }
         if u32_at(meta, 4) != VERSION {
             return Err(Error::VersionMismatch);
         }
-        if u64_at(meta, META - 8) != fnv1a(&meta[..META - 8]) {
+        if u64_at(meta, META_BYTES - 8) != fnv1a(&meta[..META_BYTES - 8]) {
             return Err(Error::Checksum);
         }
         Ok(Self {
@@ -161,7 +161,7 @@ mod tests {
         let mut page = Vec::new();
         meta.write(1, &mut page);
         assert_eq!(Meta::read(&page).expect("just written"), meta);
-        for bit in HEADER * 8..page.len() * 8 {
+        for bit in HEADER_BYTES * 8..page.len() * 8 {
             let mut damaged = page.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert!(Meta::read(&damaged).is_err(), "bit {bit}");

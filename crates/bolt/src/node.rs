@@ -2,7 +2,8 @@
 
 use crate::error::{Error, Result};
 use crate::layout::{
-    BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, KEY_BYTES_MAX, LEAF, u32_at, u64_at,
+    BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, KEY_BYTES_MAX,
+    LEAF, u32_at, u64_at,
 };
 
 /// A page whose elements lie inside it, in order and apart from each other.
@@ -28,12 +29,12 @@ impl Node {
     /// # Errors
     /// [`Error::Damaged`] when they are no leaf or branch, or an element reaches where it must not.
     pub(crate) fn new(page: u64, bytes: Vec<u8>) -> Result<Self> {
-        let leaf = kind(page, &bytes)?;
+        let leaf = is_leaf_page(page, &bytes)?;
         let count = usize::from(Header::read(&bytes).count);
-        check_places(page, &bytes, bytes.len())?;
+        check_offsets(page, &bytes, bytes.len())?;
         let node = Self { page, bytes, leaf, count };
         for at in 0..count {
-            if node.is_bucket(at) && node.value(at).len() < BUCKET {
+            if node.is_bucket(at) && node.value(at).len() < BUCKET_HEADER_BYTES {
                 return Err(Error::damaged(page, format!("element {at} is no bucket")));
             }
         }
@@ -53,24 +54,24 @@ impl Node {
     }
 
     pub(crate) fn key(&self, at: usize) -> &[u8] {
-        let place = place(&self.bytes, self.leaf, at);
-        self.bytes.get(place.key..place.value).unwrap_or_default()
+        let offsets = offsets(&self.bytes, self.leaf, at);
+        self.bytes.get(offsets.key..offsets.value).unwrap_or_default()
     }
 
     /// Value of a leaf's element.
     pub(crate) fn value(&self, at: usize) -> &[u8] {
-        let place = place(&self.bytes, self.leaf, at);
-        self.bytes.get(place.value..place.end).unwrap_or_default()
+        let offsets = offsets(&self.bytes, self.leaf, at);
+        self.bytes.get(offsets.value..offsets.end).unwrap_or_default()
     }
 
     /// Whether that value is a bucket.
     pub(crate) fn is_bucket(&self, at: usize) -> bool {
-        self.leaf && u32_at(&self.bytes, HEADER + at * ELEMENT) & IS_BUCKET != 0
+        self.leaf && u32_at(&self.bytes, HEADER_BYTES + at * ELEMENT_BYTES) & IS_BUCKET != 0
     }
 
     /// Page of a branch's child.
     pub(crate) fn child(&self, at: usize) -> u64 {
-        u64_at(&self.bytes, HEADER + at * ELEMENT + 8)
+        u64_at(&self.bytes, HEADER_BYTES + at * ELEMENT_BYTES + 8)
     }
 
     /// The last element whose key is not above `key`, or else the first.
@@ -108,8 +109,8 @@ impl Node {
 }
 
 /// Whether a page is a leaf.
-fn kind(page: u64, bytes: &[u8]) -> Result<bool> {
-    if bytes.len() < HEADER {
+fn is_leaf_page(page: u64, bytes: &[u8]) -> Result<bool> {
+    if bytes.len() < HEADER_BYTES {
         return Err(Error::damaged(page, "is shorter than its header"));
     }
     match Header::read(bytes).flags {
@@ -121,30 +122,30 @@ fn kind(page: u64, bytes: &[u8]) -> Result<bool> {
 
 /// Checks all elements against the page's `length`. `bytes` needs to hold only the header and the element table.
 /// Returns the end offset of the last element's data.
-pub(crate) fn check_places(page: u64, bytes: &[u8], length: usize) -> Result<usize> {
-    let leaf = kind(page, bytes)?;
+pub(crate) fn check_offsets(page: u64, bytes: &[u8], length: usize) -> Result<usize> {
+    let leaf = is_leaf_page(page, bytes)?;
     let count = usize::from(Header::read(bytes).count);
-    let mut free_from = HEADER + count * ELEMENT;
+    let mut free_from = HEADER_BYTES + count * ELEMENT_BYTES;
     if free_from > length.min(bytes.len()) {
         return Err(Error::damaged(page, format!("has no room for its {count} elements")));
     }
     for at in 0..count {
-        let place = place(bytes, leaf, at);
-        if place.key < free_from || place.end > length {
+        let offsets = offsets(bytes, leaf, at);
+        if offsets.key < free_from || offsets.end > length {
             return Err(Error::damaged(page, format!("element {at} lies outside")));
         }
         // A bucket's name has no other limit in bbolt than the page, a key has.
-        if place.value - place.key > KEY_BYTES_MAX {
+        if offsets.value - offsets.key > KEY_BYTES_MAX {
             return Err(Error::damaged(page, format!("key {at} is too long")));
         }
-        free_from = place.end;
+        free_from = offsets.end;
     }
     Ok(free_from)
 }
 
 /// The position and the lengths have 32 bits each, so their sum cannot overflow 64 bits.
-fn place(bytes: &[u8], leaf: bool, at: usize) -> Offsets {
-    let start = HEADER + at * ELEMENT;
+fn offsets(bytes: &[u8], leaf: bool, at: usize) -> Offsets {
+    let start = HEADER_BYTES + at * ELEMENT_BYTES;
     let number = |offset| u32_at(bytes, start + offset) as usize;
     let (position, key, value) =
         if leaf { (number(4), number(8), number(12)) } else { (number(0), number(4), 0) };

@@ -46,18 +46,18 @@ pub const fn has_hash(length: u64) -> bool {
 }
 
 /// Passes bytes on and hashes them.
-pub struct Hashed<W> {
+pub struct HashingWriter<W> {
     out: W,
     hash: Context,
 }
 
-impl<W> std::fmt::Debug for Hashed<W> {
+impl<W> std::fmt::Debug for HashingWriter<W> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Hashed").finish_non_exhaustive()
     }
 }
 
-impl<W> Hashed<W> {
+impl<W> HashingWriter<W> {
     /// A hash of nothing yet.
     pub fn new(out: W) -> Self {
         Self { out, hash: Context::new(&SHA256) }
@@ -69,7 +69,7 @@ impl<W> Hashed<W> {
     }
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = self.out.write(bytes)?;
         self.hash.update(&bytes[..taken]);
@@ -93,7 +93,7 @@ pub fn verify(file: &impl Source) -> Result<u64> {
     let database = length - HASH_BYTES as u64;
     let mut expected = [0; HASH_BYTES];
     file.read_at(&mut expected, database)?;
-    let mut hashed = Hashed::new(io::sink());
+    let mut hashed = HashingWriter::new(io::sink());
     let reader = Reader { file, offset: 0, end: database };
     io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, reader), &mut hashed)?;
     let (_, found) = hashed.finish();
@@ -153,7 +153,7 @@ pub fn status<S: Source>(database: &Database<S>) -> Result<Status> {
             }
             status.hash = crc32c::crc32c_append(status.hash, entry.value);
             if name == etcd::KEY {
-                status.revision = keys.change(entry.key, entry.value)?;
+                status.revision = keys.apply_change(entry.key, entry.value)?;
             }
         }
     }
@@ -182,9 +182,9 @@ struct LiveKeys {
 
 impl LiveKeys {
     /// Applies one change, and returns its main revision.
-    fn change(&mut self, key: &[u8], value: &[u8]) -> Result<i64> {
+    fn apply_change(&mut self, key: &[u8], value: &[u8]) -> Result<i64> {
         let row = |what: String| Error::Row { bucket: etcd::KEY.to_owned(), what };
-        let revision = Revision::read(key)
+        let revision = Revision::parse(key)
             .ok_or_else(|| row(format!("cannot parse revision key: \"{}\"", key.escape_ascii())))?;
         let record = KeyValue::decode(value).map_err(|error| {
             row(format!("cannot unmarshal value, key: \"{}\" err: {error}", key.escape_ascii()))

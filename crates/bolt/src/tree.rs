@@ -9,7 +9,7 @@
 
 use std::io::{self, Write};
 
-use crate::layout::{BRANCH, ELEMENT, HEADER, Header, LEAF};
+use crate::layout::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF};
 
 /// The page size of written files. It is that of nearly all machines, and etcd can read any page size.
 pub(crate) const PAGE_SIZE: usize = 4096;
@@ -20,7 +20,7 @@ const CHILDREN_MIN: usize = 2;
 /// values of half a page or more would take up to twice their size.
 const LEAF_PAGES_MAX: usize = 4;
 /// A leaf accepts another element if more than 1/n of it would stay empty.
-const EMPTY_PART: usize = 8;
+const SLACK_DIVISOR: usize = 8;
 
 /// Where pages go.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ struct Element {
 
 impl Node {
     const fn new(leaf: bool) -> Self {
-        Self { leaf, elements: Vec::new(), data: Vec::new(), length: HEADER }
+        Self { leaf, elements: Vec::new(), data: Vec::new(), length: HEADER_BYTES }
     }
 
     const fn length(&self) -> usize {
@@ -88,44 +88,44 @@ impl Node {
 
     /// Whether a branch has space for one more child.
     const fn has_space(&self, key: usize) -> bool {
-        self.length + ELEMENT + key <= PAGE_SIZE
+        self.length + ELEMENT_BYTES + key <= PAGE_SIZE
     }
 
     /// Whether a leaf takes one more element.
-    const fn takes(&self, key: usize, value: usize) -> bool {
+    const fn accepts(&self, key: usize, value: usize) -> bool {
         let pages = self.length.div_ceil(PAGE_SIZE);
         let empty = pages * PAGE_SIZE - self.length;
-        let wasteful = pages < LEAF_PAGES_MAX && empty * EMPTY_PART > pages * PAGE_SIZE;
-        ELEMENT + key + value <= empty || wasteful
+        let wasteful = pages < LEAF_PAGES_MAX && empty * SLACK_DIVISOR > pages * PAGE_SIZE;
+        ELEMENT_BYTES + key + value <= empty || wasteful
     }
 
     fn push(&mut self, element: Element, key: &[u8], value: &[u8]) {
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
-        self.length += ELEMENT + element.key + element.value;
+        self.length += ELEMENT_BYTES + element.key + element.value;
         self.elements.push(element);
     }
 
     /// Takes the last element of a branch out again.
     fn pop(&mut self) -> Option<(Element, Vec<u8>)> {
         let last = self.elements.pop()?;
-        self.length -= ELEMENT + last.key;
+        self.length -= ELEMENT_BYTES + last.key;
         Some((last, self.data.split_off(self.data.len() - last.key)))
     }
 
     fn clear(&mut self) {
         self.elements.clear();
         self.data.clear();
-        self.length = HEADER;
+        self.length = HEADER_BYTES;
     }
 
     fn encode(&self, id: u64, overflow: u32, out: &mut Vec<u8>) {
         let flags = if self.leaf { LEAF } else { BRANCH };
         let count = self.elements.len();
         Header { id, flags, count: count as u16, overflow }.write(out);
-        let mut data_at = HEADER + count * ELEMENT;
+        let mut data_at = HEADER_BYTES + count * ELEMENT_BYTES;
         for (place, element) in self.elements.iter().enumerate() {
-            let position = (data_at - (HEADER + place * ELEMENT)) as u32;
+            let position = (data_at - (HEADER_BYTES + place * ELEMENT_BYTES)) as u32;
             let numbers = if self.leaf {
                 [element.flags, position, element.key as u32, element.value as u32]
             } else {
@@ -162,7 +162,7 @@ impl Tree {
         pages: &mut PageWriter<W>,
     ) -> io::Result<()> {
         let leaf = &self.levels[0];
-        if !leaf.elements.is_empty() && !leaf.takes(key.len(), value.len()) {
+        if !leaf.elements.is_empty() && !leaf.accepts(key.len(), value.len()) {
             self.spill_leaf(pages)?;
         }
         let element = Element { flags, key: key.len(), value: value.len(), child: 0 };

@@ -13,7 +13,7 @@
 use std::io::{self, Sink, Write};
 
 use crate::error::{Error, Result};
-use crate::layout::{BUCKET, IS_BUCKET, KEY_BYTES_MAX, Meta, NO_FREELIST};
+use crate::layout::{BUCKET_HEADER_BYTES, IS_BUCKET, KEY_BYTES_MAX, Meta, NO_FREELIST};
 use crate::tree::{PAGE_SIZE, PageWriter, Tree};
 
 /// The transaction id in the first meta page. The second one has the previous id.
@@ -34,7 +34,7 @@ impl Layout {
         self.pages * PAGE_SIZE as u64
     }
 
-    fn metas(&self) -> Vec<u8> {
+    fn meta_pages(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(2 * PAGE_SIZE);
         for id in 0..2 {
             let meta = Meta {
@@ -57,14 +57,14 @@ pub struct Builder<W> {
     pages: PageWriter<W>,
     /// The bucket of buckets.
     root: Tree,
-    bucket: Option<Open>,
+    bucket: Option<OpenBucket>,
     /// What the file is to become.
     expected: Option<Layout>,
 }
 
 /// The bucket that is being filled.
 #[derive(Debug)]
-struct Open {
+struct OpenBucket {
     name: Vec<u8>,
     tree: Tree,
     last_key: Vec<u8>,
@@ -83,7 +83,7 @@ impl<W: Write> Builder<W> {
     /// # Errors
     /// [`Error::Io`] of `out`.
     pub fn write(layout: Layout, mut out: W) -> Result<Self> {
-        out.write_all(&layout.metas())?;
+        out.write_all(&layout.meta_pages())?;
         Ok(Self::new(out, Some(layout)))
     }
 
@@ -100,7 +100,7 @@ impl<W: Write> Builder<W> {
         let last = self.bucket.as_ref().map(|bucket| &*bucket.name);
         check_key(name, last.unwrap_or_default())?;
         self.close_bucket()?;
-        let open = Open { name: name.to_vec(), tree: Tree::new(), last_key: Vec::new() };
+        let open = OpenBucket { name: name.to_vec(), tree: Tree::new(), last_key: Vec::new() };
         self.bucket = Some(open);
         Ok(())
     }
@@ -137,16 +137,16 @@ impl<W: Write> Builder<W> {
     }
 
     fn close_bucket(&mut self) -> Result<()> {
-        let Some(Open { name, tree, .. }) = self.bucket.take() else { return Ok(()) };
-        let mut value = Vec::with_capacity(BUCKET);
+        let Some(OpenBucket { name, tree, .. }) = self.bucket.take() else { return Ok(()) };
+        let mut value = Vec::with_capacity(BUCKET_HEADER_BYTES);
         match tree.inline() {
             Some(page) => {
-                value.resize(BUCKET, 0);
+                value.resize(BUCKET_HEADER_BYTES, 0);
                 value.extend_from_slice(&page);
             }
             None => {
                 value.extend_from_slice(&tree.finish(&mut self.pages)?.to_le_bytes());
-                value.resize(BUCKET, 0);
+                value.resize(BUCKET_HEADER_BYTES, 0);
             }
         }
         self.root.put(IS_BUCKET, &name, &value, &mut self.pages)?;

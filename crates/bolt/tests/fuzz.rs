@@ -38,8 +38,8 @@ fn fuzzed_keys_of_records_read_back() {
     let seeds =
         [&b"\0\0\0\0\0\0\0\x07_\0\0\0\0\0\0\0\x01"[..], b"\0\0\0\0\0\0\0\x07_\0\0\0\0\0\0\0\x01t"];
     Target::new(env!("CARGO_MANIFEST_DIR"), "keys").seeds(seeds).bytes_max(32).run(|input| {
-        let Some(revision) = Revision::read(input) else { return 0 };
-        assert_eq!(revision.bytes(&mut [0; Revision::BYTES_MAX]), input);
+        let Some(revision) = Revision::parse(input) else { return 0 };
+        assert_eq!(revision.encode(&mut [0; Revision::BYTES_MAX]), input);
         1 + u64::from(revision.tombstone)
     });
 }

@@ -55,20 +55,20 @@ impl Mount {
     }
 
     /// Above `memory.high`, the kernel stalls the process. So that is a limit too.
-    fn limit_in(&self, folder: &Path) -> Option<u64> {
+    fn limit_in(&self, directory: &Path) -> Option<u64> {
         let files: &[&str] = match self.is_version_2 {
             true => &["memory.max", "memory.high"],
             false => &["memory.limit_in_bytes"],
         };
-        let read = |file| read_to_string(folder.join(file)).ok()?.trim().parse::<u64>().ok();
-        let limits = files.iter().filter_map(read).chain(inherited_limit(folder));
+        let read = |file| read_to_string(directory.join(file)).ok()?.trim().parse::<u64>().ok();
+        let limits = files.iter().filter_map(read).chain(inherited_limit(directory));
         limits.filter(|bytes| *bytes < NO_LIMIT).min()
     }
 }
 
 /// The lowest limit of a group of version 1 and of all groups above it.
-fn inherited_limit(folder: &Path) -> Option<u64> {
-    let stat = read_to_string(folder.join("memory.stat")).ok()?;
+fn inherited_limit(directory: &Path) -> Option<u64> {
+    let stat = read_to_string(directory.join("memory.stat")).ok()?;
     stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok())
 }
 

@@ -4,7 +4,7 @@
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
 //! CPU quota, GOMAXPROCS ──> Limits::cores
 //! ```
-//! The server reads the limits with [`adopt`]. Tools and simulations do not, so they behave the same on each machine.
+//! The server reads the limits with [`init_limits`]. Tools and simulations do not, so they behave the same on each machine.
 //! Each member gets its own [`Budgets`] at its start, so it never waits for another member in its process.
 //!
 //! This crate enforces nothing. Each user of a budget says what happens when it is used up.
@@ -24,7 +24,7 @@ const MIB: usize = 1 << 20;
 /// Limits below this value are treated as this value, because the largest requests have to fit.
 const LIMIT_MIN: usize = 64 * MIB;
 
-static ADOPTED: OnceLock<Limits> = OnceLock::new();
+static PROCESS_LIMITS: OnceLock<Limits> = OnceLock::new();
 
 /// A limit, and where it comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct Budgets {
     /// Requests that arrive or wait for their response.
     pub requests: usize,
     /// Answers and events that are made or wait for their clients.
-    pub answers: usize,
+    pub responses: usize,
     /// Records that are not in the store's file yet.
     pub unstored: usize,
     /// The cache of the store's file. None: as configured.
@@ -71,41 +71,42 @@ pub struct Budgets {
 
 impl Default for Budgets {
     fn default() -> Self {
-        Self::within(None)
+        Self::for_limit(None)
     }
 }
 
 impl Budgets {
-    /// The part of `answers` for reads that are sent piece by piece.
-    pub const fn read_answers(&self) -> usize {
-        self.answers / 9 * 5
+    /// The part of `responses` for reads that are sent piece by piece.
+    pub const fn read_responses(&self) -> usize {
+        self.responses / 9 * 5
     }
 
-    /// The part of `answers` for write responses that are sent in chunks.
-    pub const fn write_answers(&self) -> usize {
-        self.answers / 9 * 2
+    /// The part of `responses` for write responses that are sent in chunks.
+    pub const fn write_responses(&self) -> usize {
+        self.responses / 9 * 2
     }
 
-    /// The part of `answers` for those that are sent in one piece.
+    /// The part of `responses` for those that are sent in one piece.
     pub const fn unsent(&self) -> usize {
-        self.answers / 9
+        self.responses / 9
     }
 
-    /// The part of `answers` for events.
+    /// The part of `responses` for events.
     pub const fn events(&self) -> usize {
-        self.answers / 9
+        self.responses / 9
     }
 
     /// The budgets within `limit` bytes. Without a limit, each one has its maximum.
-    pub fn within(limit: Option<usize>) -> Self {
-        let thirty_seconds = |count: usize| limit.map(|limit| limit.max(LIMIT_MIN) / 32 * count);
-        let part = |count, most: usize| thirty_seconds(count).unwrap_or(usize::MAX).min(most * MIB);
+    pub fn for_limit(limit: Option<usize>) -> Self {
+        let share_of_limit = |count: usize| limit.map(|limit| limit.max(LIMIT_MIN) / 32 * count);
+        let part =
+            |count, max_mib: usize| share_of_limit(count).unwrap_or(usize::MAX).min(max_mib * MIB);
         Self {
             limit,
             requests: part(10, 512),
-            answers: part(9, 504),
+            responses: part(9, 504),
             unstored: part(2, 64),
-            cache: thirty_seconds(1),
+            cache: share_of_limit(1),
             log: part(3, 64),
             log_for_snapshot: part(8, 2048),
             peer_messages: part(4, 256),
@@ -118,7 +119,7 @@ impl Limits {
     /// Reads the files below `root` and the variables. `usable` cores already respect the cgroup's quota.
     fn read(root: &Path, usable: usize, variable: impl Fn(&str) -> Option<String>) -> Self {
         let mut ignored = Vec::new();
-        let mut of_variable = |source, parse: fn(&str) -> Option<Option<usize>>| {
+        let mut from_env = |source, parse: fn(&str) -> Option<Option<usize>>| {
             let text = variable(source).filter(|text| !text.is_empty())?;
             let Some(value) = parse(&text) else {
                 ignored.push((source, text));
@@ -129,26 +130,27 @@ impl Limits {
         let lowest = |limits: [Option<Limit>; 2]| {
             limits.into_iter().flatten().min_by_key(|limit| limit.value)
         };
-        let of_cgroup = cgroup::memory_limit(root).map(|value| Limit { value, source: "cgroup" });
-        let memory = lowest([of_cgroup, of_variable("GOMEMLIMIT", go_variables::memory_limit)]);
+        let cgroup_limit =
+            cgroup::memory_limit(root).map(|value| Limit { value, source: "cgroup" });
+        let memory = lowest([cgroup_limit, from_env("GOMEMLIMIT", go_variables::memory_limit)]);
         let usable = Limit { value: usable, source: "system" };
-        let cores = lowest([Some(usable), of_variable("GOMAXPROCS", go_variables::cores)]);
+        let cores = lowest([Some(usable), from_env("GOMAXPROCS", go_variables::cores)]);
         Self { memory, cores: cores.unwrap_or(usable), ignored }
     }
 }
 
 /// Reads the limits of this process, unless that was done before. From now on [`cores`] follows them.
-pub fn adopt() -> &'static Limits {
+pub fn init_limits() -> &'static Limits {
     let read = || {
         let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
         Limits::read(Path::new("/"), usable_cores(), variable)
     };
-    ADOPTED.get_or_init(read)
+    PROCESS_LIMITS.get_or_init(read)
 }
 
 /// The number of cores that this process should keep busy at most.
 pub fn cores() -> usize {
-    ADOPTED.get().map_or_else(usable_cores, |limits| limits.cores.value)
+    PROCESS_LIMITS.get().map_or_else(usable_cores, |limits| limits.cores.value)
 }
 
 /// The standard library reads the affinity, and the CPU quota of both versions of cgroups.
@@ -187,7 +189,7 @@ mod tests {
 
     #[test]
     fn budgets_shrink_with_the_limit_and_do_not_grow_beyond_their_maximum() {
-        let requests = |limit| Budgets::within(limit).requests / MIB;
+        let requests = |limit| Budgets::for_limit(limit).requests / MIB;
         assert_eq!(requests(Some(256 * MIB)), 80);
         assert_eq!(requests(Some(1)), 20);
         assert_eq!([requests(Some(usize::MAX)), requests(None)], [512, 512]);

@@ -58,7 +58,7 @@ pub enum ArgumentError {
     #[error("accepts {wanted} arg(s), received {given}")]
     Count { wanted: usize, given: usize },
     #[error("invalid argument {word:?} for {who:?}")]
-    Word { word: String, who: String },
+    InvalidPositional { word: String, who: String },
     #[error("required flag(s) {0:?} not set")]
     Required(&'static str),
 }
@@ -68,7 +68,7 @@ pub enum ArgumentError {
 pub struct ParsedArguments {
     values: BTreeMap<&'static str, String>,
     /// Arguments that are neither flags nor their values.
-    pub words: Vec<String>,
+    pub positionals: Vec<String>,
 }
 
 impl ParsedArguments {
@@ -81,13 +81,13 @@ impl ParsedArguments {
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
             if word == "--" {
-                given.words.extend(rest.by_ref().cloned());
+                given.positionals.extend(rest.by_ref().cloned());
             } else if let Some(flag) = word.strip_prefix("--") {
-                given.long(flag, &mut rest, flags)?;
+                given.parse_long(flag, &mut rest, flags)?;
             } else if word.len() > 1 && word.starts_with('-') {
-                given.short(&word[1..], &mut rest, flags)?;
+                given.parse_short(&word[1..], &mut rest, flags)?;
             } else {
-                given.words.push(word.clone());
+                given.positionals.push(word.clone());
             }
         }
         Ok(given)
@@ -109,7 +109,7 @@ impl ParsedArguments {
         self.values.get(name).is_some_and(|value| value == "true")
     }
 
-    fn long<'a>(
+    fn parse_long<'a>(
         &mut self,
         word: &str,
         rest: &mut impl Iterator<Item = &'a String>,
@@ -132,7 +132,7 @@ impl ParsedArguments {
         self.set(flag, value)
     }
 
-    fn short<'a>(
+    fn parse_short<'a>(
         &mut self,
         letters: &str,
         rest: &mut impl Iterator<Item = &'a String>,
@@ -168,12 +168,12 @@ impl ParsedArguments {
                 Some(given) => format!("{given},{value}"),
                 None => value.clone(),
             }),
-            Kind::Number => number(&value, 64).map(|number| number.to_string()),
-            Kind::Number32 => number(&value, 32).map(|number| number.to_string()),
+            Kind::Number => parse_number(&value, 64).map(|number| number.to_string()),
+            Kind::Number32 => parse_number(&value, 32).map(|number| number.to_string()),
             Kind::Signed => parse_signed(&value)
                 .map(|number| number.to_string())
-                .map_err(|error| error.in_strconv("ParseInt", &value).to_string()),
-            Kind::Switch => switch(&value).map(|on| on.to_string()),
+                .map_err(|error| error.strconv_error("ParseInt", &value).to_string()),
+            Kind::Switch => parse_switch(&value).map(|on| on.to_string()),
             Kind::Duration => {
                 GoDuration::parse(&value).map(|_| value.clone()).map_err(|error| error.to_string())
             }
@@ -192,12 +192,12 @@ impl ParsedArguments {
 
 /// The prefix of the help text of a flag that etched adds to a command of etcd. The usage text of such a command stays
 /// etcd's, so only the manual page and the completion list the flag.
-const ADDED: &str = "Only in etched:";
+const ETCHED_ONLY_PREFIX: &str = "Only in etched:";
 
 /// A line for each flag, in the order of their names. `command` is the name that `--help` mentions.
-pub fn list(flags: &[Flag], command: Option<&str>) -> String {
+pub fn format_flags(flags: &[Flag], command: Option<&str>) -> String {
     let mut lines: Vec<_> =
-        flags.iter().filter(|flag| !flag.help.starts_with(ADDED)).map(line).collect();
+        flags.iter().filter(|flag| !flag.help.starts_with(ETCHED_ONLY_PREFIX)).map(line).collect();
     if let Some(command) = command {
         lines.push(("help", "  -h, --help".to_owned(), format!("help for {command}")));
     }
@@ -226,12 +226,12 @@ fn line(flag: &Flag) -> (&'static str, String, String) {
     (flag.name, format!("  {short}--{}{kind}", flag.name), about)
 }
 
-fn number(text: &str, bits: u32) -> Result<u64, String> {
-    parse_unsigned(text, bits).map_err(|error| error.in_strconv("ParseUint", text).to_string())
+fn parse_number(text: &str, bits: u32) -> Result<u64, String> {
+    parse_unsigned(text, bits).map_err(|error| error.strconv_error("ParseUint", text).to_string())
 }
 
-fn switch(text: &str) -> Result<bool, String> {
-    parse_bool(text).map_err(|error| error.in_strconv("ParseBool", text).to_string())
+fn parse_switch(text: &str) -> Result<bool, String> {
+    parse_bool(text).map_err(|error| error.strconv_error("ParseBool", text).to_string())
 }
 
 #[cfg(test)]
@@ -253,11 +253,14 @@ mod tests {
     fn flags_stand_anywhere_and_in_every_form() {
         for line in ["a --name b", "--name=b a", "-n b a", "-nb a", "a -n=b"] {
             let given = parse(line).unwrap();
-            assert_eq!((given.text(&NAME), given.words.as_slice()), ("b", &["a".to_owned()][..]));
+            assert_eq!(
+                (given.text(&NAME), given.positionals.as_slice()),
+                ("b", &["a".to_owned()][..])
+            );
         }
         let given = parse("--on -- --name").unwrap();
         assert!(given.is_on("on") && given.text(&NAME) == "x");
-        assert_eq!(given.words, ["--name"]);
+        assert_eq!(given.positionals, ["--name"]);
         assert!(!parse("--on=false").unwrap().is_on("on"));
     }
 

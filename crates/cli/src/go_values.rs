@@ -27,7 +27,7 @@ pub enum NumberError {
 
 impl NumberError {
     /// What Go's `flag` package says.
-    pub fn in_flag(self) -> ValueError {
+    pub fn flag_error(self) -> ValueError {
         ValueError(match self {
             Self::Syntax => "parse error".into(),
             Self::Range => "value out of range".into(),
@@ -35,7 +35,7 @@ impl NumberError {
     }
 
     /// What Go's `strconv` package says.
-    pub fn in_strconv(self, function: &str, text: &str) -> ValueError {
+    pub fn strconv_error(self, function: &str, text: &str) -> ValueError {
         let reason = match self {
             Self::Syntax => "invalid syntax",
             Self::Range => "value out of range",
@@ -65,29 +65,29 @@ pub fn quote(text: &str) -> String {
 
 /// What went wrong with a file, in the words of Go: `no such file or directory`.
 pub fn io_reason(error: &std::io::Error) -> String {
-    with_gos_reasons(&error.to_string()).into_owned()
+    with_go_error_texts(&error.to_string()).into_owned()
 }
 
 /// Replaces Rust's texts for OS errors by Go's, which operators search for: `Address already in use (os error 98)` becomes
 /// `address already in use`.
-pub fn with_gos_reasons(text: &str) -> Cow<'_, str> {
+pub fn with_go_error_texts(text: &str) -> Cow<'_, str> {
     const NUMBER: &str = " (os error ";
     let (mut done, mut rest) = (String::new(), text);
-    while let Some((before, behind)) = rest.split_once(NUMBER) {
-        let reason = behind.split_once(')').and_then(|(number, behind)| {
+    while let Some((before, suffix)) = rest.split_once(NUMBER) {
+        let reason = suffix.split_once(')').and_then(|(number, suffix)| {
             let rusts = std::io::Error::from_raw_os_error(number.parse().ok()?).to_string();
             let (words, _) = rusts.split_once(NUMBER)?;
-            Some((before.strip_suffix(words)?, words.to_owned(), behind))
+            Some((before.strip_suffix(words)?, words.to_owned(), suffix))
         });
         match reason {
-            Some((before, words, behind)) => {
+            Some((before, words, suffix)) => {
                 let (first, others) = words.split_at(1);
                 done.extend([before, &first.to_ascii_lowercase(), others]);
-                rest = behind;
+                rest = suffix;
             }
             None => {
                 done.extend([before, NUMBER]);
-                rest = behind;
+                rest = suffix;
             }
         }
     }
@@ -191,7 +191,7 @@ impl GoDuration {
     }
 
     /// Converts to a `Duration`. A negative value becomes zero.
-    pub fn saturating(self) -> Duration {
+    pub fn to_duration(self) -> Duration {
         Duration::from_nanos(u64::try_from(self.0).unwrap_or(0))
     }
 }
@@ -275,7 +275,7 @@ mod tests {
             ("é (os error 13) (os error x) (os error", "é (os error 13) (os error x) (os error"),
             ("nothing", "nothing"),
         ] {
-            assert_eq!(with_gos_reasons(text), gos);
+            assert_eq!(with_go_error_texts(text), gos);
         }
     }
 

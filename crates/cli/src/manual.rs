@@ -9,7 +9,7 @@ impl Page {
     pub fn new(command: &str, about: &str) -> Self {
         let (title, version) = (escaped(&command.to_uppercase()), env!("CARGO_PKG_VERSION"));
         let head = format!(".TH {title} 1 \"\" \"etched {version}\" \"\"\n");
-        Self(head).section("NAME").text(&format!("{command} - {about}"))
+        Self(head).section("NAME").paragraph(&format!("{command} - {about}"))
     }
 
     /// Begins a section; its title is in capitals.
@@ -20,19 +20,19 @@ impl Page {
 
     /// Begins a part of a section.
     #[must_use]
-    pub fn part(self, title: &str) -> Self {
+    pub fn subsection(self, title: &str) -> Self {
         self.line(&format!(".SS \"{}\"", escaped(title)))
     }
 
     /// Adds a paragraph.
     #[must_use]
-    pub fn text(self, text: &str) -> Self {
+    pub fn paragraph(self, text: &str) -> Self {
         self.line(".PP").line(&escaped(text))
     }
 
     /// Adds lines that are printed as they are.
     #[must_use]
-    pub fn lines(self, lines: &str) -> Self {
+    pub fn preformatted(self, lines: &str) -> Self {
         let all = lines.lines().map(escaped).collect::<Vec<_>>().join("\n");
         self.line(".PP\n.nf").line(&all).line(".fi")
     }

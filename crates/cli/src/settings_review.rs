@@ -17,7 +17,7 @@ pub struct Review {
     /// Warnings of the server, and what could not be checked.
     pub notes: Vec<String>,
     /// The settings in the file that only etched knows.
-    pub own: Vec<String>,
+    pub etched_only: Vec<String>,
     /// None if the settings are refused.
     pub member: Option<MemberSettings>,
 }
@@ -58,7 +58,7 @@ pub struct Reviewer {
     /// Reviews the settings in a file, or the defaults. Fails if the file does not show all settings.
     pub review: fn(Option<&Path>, Option<&Directory>) -> Result<Review, String>,
     /// Names all settings that only etched knows.
-    pub own_settings: fn() -> Vec<String>,
+    pub etched_only_settings: fn() -> Vec<String>,
 }
 
 /// Set once by the program.

@@ -5,12 +5,12 @@ pub fn nearest<'n>(wrong: &str, names: impl IntoIterator<Item = &'n str>) -> Opt
     let wrong = wrong.to_ascii_lowercase().replace('_', "-");
     let limit = (wrong.len() / 4).min(3);
     let near = names.into_iter().filter(|name| name.len().abs_diff(wrong.len()) <= limit);
-    let near = near.map(|name| (edits(wrong.as_bytes(), name.as_bytes()), name));
+    let near = near.map(|name| (edit_distance(wrong.as_bytes(), name.as_bytes()), name));
     near.filter(|(edits, _)| *edits <= limit).min().map(|(_, name)| name)
 }
 
 /// The number of bytes that must be inserted, removed or replaced to make one text of the other.
-fn edits(from: &[u8], to: &[u8]) -> usize {
+fn edit_distance(from: &[u8], to: &[u8]) -> usize {
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (done, old) in from.iter().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], done + 1);

@@ -195,7 +195,7 @@ fn split(text: &str) -> Result<Parts, String> {
         None => ("", rest),
     };
     let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-    let authority = read_host(&scheme, host)?;
+    let authority = parse_host(&scheme, host)?;
     check_escapes(path, |_| true)?;
     Ok(Parts { scheme, after_scheme, authority, path: path.to_owned() })
 }
@@ -214,9 +214,9 @@ fn split_scheme(text: &str) -> Result<(String, &str), String> {
 }
 
 /// Host and port, with an address's zone as programs write it: `[fe80::1%eth0]:2379` for `[fe80::1%25eth0]:2379`.
-fn read_host(scheme: &str, host: &str) -> Result<String, String> {
+fn parse_host(scheme: &str, host: &str) -> Result<String, String> {
     match host.rfind('[') {
-        Some(0) => return read_address(host),
+        Some(0) => return parse_ip_literal(host),
         Some(_) => return Err("invalid IP-literal".into()),
         None => {}
     }
@@ -227,7 +227,7 @@ fn read_host(scheme: &str, host: &str) -> Result<String, String> {
 }
 
 /// An address in brackets, which only IPv6 has.
-fn read_address(host: &str) -> Result<String, String> {
+fn parse_ip_literal(host: &str) -> Result<String, String> {
     let end = host.rfind(']').ok_or("missing ']' in host")?;
     let (address, port) = (&host[1..end], &host[end + 1..]);
     check_port(port)?;

@@ -7,7 +7,7 @@ use etched_tls::TlsInfo;
 
 /// The endpoints of a cluster, and the credentials for it.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct ClientConfig {
     /// Addresses of members. One is enough.
     pub endpoints: Vec<String>,
     /// Certificate, key and CA of the client.
@@ -31,7 +31,7 @@ pub struct Timeouts {
     /// Pause between two pings. etcd disconnects clients that ping more often than every 5 s.
     pub keepalive: Duration,
     /// For the response to a ping. It is long because a copy writes its file on the same thread.
-    pub keepalive_answer: Duration,
+    pub keepalive_timeout: Duration,
 }
 
 impl Default for Timeouts {
@@ -40,12 +40,12 @@ impl Default for Timeouts {
             dial: Duration::from_secs(5),
             command: None,
             keepalive: Duration::from_secs(10),
-            keepalive_answer: Duration::from_secs(30),
+            keepalive_timeout: Duration::from_secs(30),
         }
     }
 }
 
-impl Access {
+impl ClientConfig {
     /// Whether an endpoint without a scheme uses TLS. It does if any TLS option is set, or another endpoint uses TLS.
     pub(crate) fn is_secure(&self) -> bool {
         let has_tls = |endpoint: &String| {
@@ -59,7 +59,7 @@ impl Access {
     }
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for ClientConfig {
     /// Leaves out the password.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Access").field("endpoints", &self.endpoints).finish_non_exhaustive()
@@ -74,13 +74,16 @@ mod tests {
     fn each_setting_of_tls_turns_it_on() {
         let ca = TlsInfo { trusted_ca_file: Some("ca".into()), ..TlsInfo::default() };
         let cert = TlsInfo { cert_file: Some("cert".into()), ..TlsInfo::default() };
-        assert!(!Access::default().is_secure());
+        assert!(!ClientConfig::default().is_secure());
         for access in [
-            Access { tls: ca, ..Access::default() },
-            Access { tls: cert, ..Access::default() },
-            Access { skip_verify: true, ..Access::default() },
-            Access { needs_tls: true, ..Access::default() },
-            Access { endpoints: vec!["https://a:1".into(), "b:1".into()], ..Access::default() },
+            ClientConfig { tls: ca, ..ClientConfig::default() },
+            ClientConfig { tls: cert, ..ClientConfig::default() },
+            ClientConfig { skip_verify: true, ..ClientConfig::default() },
+            ClientConfig { needs_tls: true, ..ClientConfig::default() },
+            ClientConfig {
+                endpoints: vec!["https://a:1".into(), "b:1".into()],
+                ..ClientConfig::default()
+            },
         ] {
             assert!(access.is_secure());
         }

@@ -23,7 +23,7 @@ use tonic::codegen::Service;
 
 use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, NO_ANSWER};
+use crate::error::{Error, NO_RESPONSE};
 
 /// Time for the response to a short request, unless the user has chosen another one.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +82,7 @@ impl Channel {
         let connecting = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(timeouts.keepalive)
-            .keep_alive_timeout(timeouts.keepalive_answer)
+            .keep_alive_timeout(timeouts.keepalive_timeout)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .handshake(TokioIo::new(socket));
@@ -108,13 +108,13 @@ impl Channel {
     ///
     /// # Errors
     /// That of the request, or the code Unavailable after the time limit.
-    pub async fn in_time<T>(
+    pub async fn with_deadline<T>(
         &self,
         request: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, Status> {
         match timeout(self.command_timeout, request).await {
-            Ok(answer) => answer.map(tonic::Response::into_inner),
-            Err(_) => Err(Status::unavailable(NO_ANSWER)),
+            Ok(response) => response.map(tonic::Response::into_inner),
+            Err(_) => Err(Status::unavailable(NO_RESPONSE)),
         }
     }
 
@@ -126,14 +126,14 @@ impl Channel {
     /// Logs in. Without authentication there is no token, and that is no error.
     pub(crate) async fn log_in(&mut self, (name, password): (String, String)) -> Result<(), Error> {
         let request = pb::AuthenticateRequest { name, password };
-        let token = match self.in_time(self.auth().authenticate(request)).await {
-            Ok(answer) => answer.token,
+        let token = match self.with_deadline(self.auth().authenticate(request)).await {
+            Ok(response) => response.token,
             Err(status) if status.message() == AUTH_NOT_ENABLED => return Ok(()),
             Err(status) => {
                 return Err(match status.into() {
                     Error::Refused(reason) => Error::Login(reason),
                     // etcd has no code for a user who was added without a password.
-                    Error::Lost(reason) if reason.contains("authentication failed") => {
+                    Error::Unavailable(reason) if reason.contains("authentication failed") => {
                         Error::Login(reason)
                     }
                     error => error,
@@ -141,7 +141,7 @@ impl Channel {
             }
         };
         let token = HeaderValue::from_str(&token);
-        self.token = Some(token.map_err(|error| Error::Lost(error.to_string()))?);
+        self.token = Some(token.map_err(|error| Error::Unavailable(error.to_string()))?);
         Ok(())
     }
 
@@ -149,8 +149,10 @@ impl Channel {
     /// [`Error`].
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         // The only linearizable request whose response has the auth revision as well.
-        let told = self.in_time(self.auth().auth_status(pb::AuthStatusRequest {})).await?;
-        let pb::AuthStatusResponse { header, enabled: auth_enabled, auth_revision } = told;
+        let status_response =
+            self.with_deadline(self.auth().auth_status(pb::AuthStatusRequest {})).await?;
+        let pb::AuthStatusResponse { header, enabled: auth_enabled, auth_revision } =
+            status_response;
         let pb::ResponseHeader { cluster_id, revision, raft_term, .. } = header.unwrap_or_default();
         Ok(ClusterStatus { cluster_id, revision, raft_term, auth_enabled, auth_revision })
     }

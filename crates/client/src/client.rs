@@ -9,10 +9,10 @@ use rustls::AlertDescription;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::access::{Access, Timeouts};
+use crate::access::{ClientConfig, Timeouts};
 use crate::channel::{Channel, ClusterStatus};
 use crate::endpoint::Endpoint;
-use crate::error::{Error, NO_ANSWER};
+use crate::error::{Error, NO_RESPONSE};
 
 /// The first bytes of a client of HTTP/2, with an empty frame of settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -37,8 +37,8 @@ pub struct Client {
 impl Client {
     /// # Errors
     /// The files of TLS cannot be used.
-    pub fn new(access: &Access) -> Result<Self, etched_tls::Error> {
-        let read = |text: &String| Arc::new(Endpoint::read(text, access.is_secure()));
+    pub fn new(access: &ClientConfig) -> Result<Self, etched_tls::Error> {
+        let read = |text: &String| Arc::new(Endpoint::parse(text, access.is_secure()));
         Ok(Self {
             endpoints: access.endpoints.iter().map(read).collect(),
             current: AtomicUsize::new(0),
@@ -70,7 +70,8 @@ impl Client {
     /// There are no endpoints.
     pub fn current(&self) -> Result<&Arc<Endpoint>, Error> {
         let at = self.current.load(Ordering::Relaxed).checked_rem(self.endpoints.len());
-        at.map(|at| &self.endpoints[at]).ok_or(Error::Lost("there are no endpoints".to_owned()))
+        at.map(|at| &self.endpoints[at])
+            .ok_or(Error::Unavailable("there are no endpoints".to_owned()))
     }
 
     /// Tries the next endpoint first from now on.
@@ -91,7 +92,7 @@ impl Client {
     /// # Errors
     /// As [`connect`](Self::connect).
     pub async fn connect_to_any(&self) -> Result<Channel, Error> {
-        Ok(self.connect_with(Self::answers).await?.0)
+        Ok(self.connect_with(Self::check_responsive).await?.0)
     }
 
     /// As [`connect_to_any`](Self::connect_to_any), but with the token of an earlier channel: a new login needs a quorum.
@@ -99,15 +100,15 @@ impl Client {
     /// # Errors
     /// As [`connect`](Self::connect).
     pub async fn reconnect_to_any(&self, login: &Channel) -> Result<Channel, Error> {
-        let mut lost = Error::Lost(NO_ANSWER.to_owned());
+        let mut lost = Error::Unavailable(NO_RESPONSE.to_owned());
         for _ in 0..self.endpoints.len() {
             let endpoint = self.current()?;
             let attempt = async {
-                let channel = self.dial_as(login, endpoint).await?;
-                Self::answers(channel.clone()).await.map(|()| channel)
+                let channel = self.dial_with_token(login, endpoint).await?;
+                Self::check_responsive(channel.clone()).await.map(|()| channel)
             };
             match attempt.await {
-                Err(error) => lost = Error::Lost(format!("{}: {error}", endpoint.authority)),
+                Err(error) => lost = Error::Unavailable(format!("{}: {error}", endpoint.authority)),
                 connected => return connected,
             }
             self.fail_over();
@@ -115,16 +116,17 @@ impl Client {
         Err(lost)
     }
 
-    async fn answers(channel: Channel) -> Result<(), Error> {
-        let told = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
+    async fn check_responsive(channel: Channel) -> Result<(), Error> {
+        let result =
+            channel.with_deadline(channel.maintenance().status(pb::StatusRequest {})).await;
         // A refusal is a response too.
-        match told.map_err(Error::from) {
-            Err(error @ Error::Lost(_)) => Err(error),
+        match result.map_err(Error::from) {
+            Err(error @ Error::Unavailable(_)) => Err(error),
             _ => Ok(()),
         }
     }
 
-    async fn connect_with<T, F>(&self, ask: impl Fn(Channel) -> F) -> Result<(Channel, T), Error>
+    async fn connect_with<T, F>(&self, check: impl Fn(Channel) -> F) -> Result<(Channel, T), Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -133,18 +135,18 @@ impl Client {
             let endpoint = self.current()?;
             let attempt = async {
                 let channel = self.open(endpoint).await?;
-                Ok((channel.clone(), ask(channel).await?))
+                Ok((channel.clone(), check(channel).await?))
             };
             let reason = match attempt.await {
-                Err(Error::Lost(reason)) => reason,
+                Err(Error::Unavailable(reason)) => reason,
                 done => return done,
             };
             self.fail_over();
             if !matches!(worst, Some(Error::Tls { .. })) {
                 let at = |reason| format!("{}: {reason}", endpoint.authority);
-                worst = Some(match self.tls_mistake(endpoint, &reason).await {
+                worst = Some(match self.diagnose_tls(endpoint, &reason).await {
                     Some((reason, hint)) => Error::Tls { reason: at(reason), hint },
-                    None => Error::Lost(at(reason)),
+                    None => Error::Unavailable(at(reason)),
                 });
             }
         }
@@ -176,8 +178,12 @@ impl Client {
     /// Behind a load balancer, the same endpoint may lead to another member.
     ///
     /// # Errors
-    /// [`Error::Lost`].
-    pub async fn dial_as(&self, login: &Channel, to: &Arc<Endpoint>) -> Result<Channel, Error> {
+    /// [`Error::Unavailable`].
+    pub async fn dial_with_token(
+        &self,
+        login: &Channel,
+        to: &Arc<Endpoint>,
+    ) -> Result<Channel, Error> {
         let mut channel = self.dial(to).await?;
         channel.adopt_login(login);
         Ok(channel)
@@ -186,23 +192,23 @@ impl Client {
     /// Connects to this endpoint without a login.
     ///
     /// # Errors
-    /// [`Error::Lost`].
+    /// [`Error::Unavailable`].
     pub async fn dial(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
         let opening = Channel::open(Arc::clone(endpoint), &self.tls, self.timeouts);
         let opened = timeout(self.timeouts.dial, opening).await;
-        let opened = opened.map_err(|_| Error::Lost(NO_ANSWER.to_owned()))?;
-        opened.map_err(|error| Error::Lost(error.to_string()))
+        let opened = opened.map_err(|_| Error::Unavailable(NO_RESPONSE.to_owned()))?;
+        opened.map_err(|error| Error::Unavailable(error.to_string()))
     }
 
     /// Looks with one more connection whether TLS is why an endpoint has failed. The error of a request does not tell:
     /// TLS 1.3 refuses a client after its handshake. This connection always begins with TLS, and carries no secret.
-    pub async fn tls_mistake(
+    pub async fn diagnose_tls(
         &self,
         endpoint: &Endpoint,
         lost: &str,
     ) -> Option<(String, &'static str)> {
         // A mistake in TLS closes the connection. A member without a quorum answers, or is silent.
-        if lost == NO_ANSWER || lost.starts_with("etcdserver:") || lost.contains("deadline") {
+        if lost == NO_RESPONSE || lost.starts_with("etcdserver:") || lost.contains("deadline") {
             return None;
         }
         let attempt = async {
@@ -247,13 +253,13 @@ mod tests {
     async fn a_token_that_came_with_tls_is_not_sent_without_it() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoints = vec![format!("http://{}", listener.local_addr().unwrap())];
-        let access = Access { endpoints, skip_verify: true, ..Access::default() };
+        let access = ClientConfig { endpoints, skip_verify: true, ..ClientConfig::default() };
         let client = Client::new(&access).unwrap();
         let plain = client.current().unwrap();
         let mut login = client.dial(plain).await.unwrap();
         login.token = Some(HeaderValue::from_static("token"));
-        assert!(client.dial_as(&login, plain).await.unwrap().token.is_some());
+        assert!(client.dial_with_token(&login, plain).await.unwrap().token.is_some());
         login.endpoint = Arc::new(plain.with_tls());
-        assert!(client.dial_as(&login, plain).await.unwrap().token.is_none());
+        assert!(client.dial_with_token(&login, plain).await.unwrap().token.is_none());
     }
 }

@@ -15,10 +15,10 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 /// Time between two TCP keepalive probes on a silent connection. The kernel of the server answers them.
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The connection ends if the server does not acknowledge sent data within this time; as in gRPC's clients.
 #[cfg(target_os = "linux")]
-const SILENCE_MILLIS_MAX: u32 = 20_000;
+const TCP_USER_TIMEOUT_MS: u32 = 20_000;
 
 /// A connection, whatever its transport.
 pub trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -41,9 +41,9 @@ enum Address {
 
 impl Endpoint {
     /// Reads an endpoint. `secure` decides whether one without a scheme uses TLS.
-    pub fn read(text: &str, secure: bool) -> Self {
+    pub fn parse(text: &str, secure: bool) -> Self {
         let text = text.trim();
-        let (scheme, rest) = split(text);
+        let (scheme, rest) = split_scheme(text);
         let unix = |rest: &str, secure| Self {
             address: Address::Unix(rest.to_owned()),
             secure,
@@ -61,12 +61,12 @@ impl Endpoint {
         }
     }
 
-    /// Refuses a text that [`read`](Self::read) would take for something else, such as a mistyped scheme.
+    /// Refuses a text that [`parse`](Self::parse) would take for something else, such as a mistyped scheme.
     ///
     /// # Errors
     /// The reason.
     pub fn check(text: &str) -> Result<(), &'static str> {
-        let (scheme, rest) = split(text.trim());
+        let (scheme, rest) = split_scheme(text.trim());
         let authority = rest.split('/').next().unwrap_or_default();
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         match &*scheme {
@@ -105,14 +105,14 @@ impl Endpoint {
             Address::Tcp(address) => {
                 let stream = etched_transport::connect_tcp(address).await?;
                 stream.set_nodelay(true)?;
-                probe(&stream)?;
-                self.secured(tls, stream).await
+                set_keepalive(&stream)?;
+                self.wrap_tls(tls, stream).await
             }
-            Address::Unix(path) => self.secured(tls, UnixStream::connect(path).await?).await,
+            Address::Unix(path) => self.wrap_tls(tls, UnixStream::connect(path).await?).await,
         }
     }
 
-    async fn secured(
+    async fn wrap_tls(
         &self,
         tls: &etched_tls::Client,
         stream: impl AsyncStream + 'static,
@@ -124,8 +124,11 @@ impl Endpoint {
         config.alpn_protocols = vec![b"h2".to_vec()];
         let name = ServerName::try_from(self.host().to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-        let expiry =
-            stream.get_ref().1.peer_certificates().and_then(|chain| Expiry::of(chain.first()?));
+        let expiry = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .and_then(|chain| Expiry::from_der(chain.first()?));
         Ok((Box::new(stream), expiry))
     }
 }
@@ -141,7 +144,7 @@ impl fmt::Display for Endpoint {
 }
 
 /// The scheme in lower case, which may be empty, and the rest.
-fn split(text: &str) -> (String, &str) {
+fn split_scheme(text: &str) -> (String, &str) {
     let short = || {
         text.split_once(':').filter(|(scheme, rest)| {
             matches!(*scheme, "unix" | "unixs") && rest.parse::<u16>().is_err()
@@ -152,12 +155,12 @@ fn split(text: &str) -> (String, &str) {
 }
 
 /// Makes the system end the connection if the server disappears without closing it.
-fn probe(stream: &TcpStream) -> io::Result<()> {
-    set_tcp_keepidle(stream, PROBE_INTERVAL)?;
-    set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
+    set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
+    set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     // Other systems have no such option. There, the pings of HTTP/2 end the connection.
     #[cfg(target_os = "linux")]
-    rustix::net::sockopt::set_tcp_user_timeout(stream, SILENCE_MILLIS_MAX)?;
+    rustix::net::sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT_MS)?;
     Ok(set_socket_keepalive(stream, true)?)
 }
 
@@ -173,23 +176,23 @@ mod tests {
     #[test]
     fn a_scheme_decides_about_tls_and_without_one_the_settings_do() {
         for secure in [false, true] {
-            assert_eq!(Endpoint::read("http://a:1/path", secure), tcp("a:1", false));
-            assert_eq!(Endpoint::read("https://[::1]:1", secure), tcp("[::1]:1", true));
-            assert_eq!(Endpoint::read(" a:1 ", secure), tcp("a:1", secure));
-            let unix = Endpoint::read("unix:///run/etcd", secure);
+            assert_eq!(Endpoint::parse("http://a:1/path", secure), tcp("a:1", false));
+            assert_eq!(Endpoint::parse("https://[::1]:1", secure), tcp("[::1]:1", true));
+            assert_eq!(Endpoint::parse(" a:1 ", secure), tcp("a:1", secure));
+            let unix = Endpoint::parse("unix:///run/etcd", secure);
             assert_eq!(
                 (unix.address, unix.secure),
                 (Address::Unix("/run/etcd".to_owned()), secure)
             );
         }
-        assert!(Endpoint::read("unixs:///run/etcd", false).secure);
+        assert!(Endpoint::parse("unixs:///run/etcd", false).secure);
         assert_eq!(tcp("[::1]:1", true).host(), "::1");
         assert_eq!(tcp("a.b:1", true).host(), "a.b");
     }
 
     #[test]
     fn a_mistyped_endpoint_is_refused_and_not_used_without_tls() {
-        assert_eq!(Endpoint::read("HTTPS://a:1", false), tcp("a:1", true));
+        assert_eq!(Endpoint::parse("HTTPS://a:1", false), tcp("a:1", true));
         for right in ["a:1", "https://[::1]:1/", "unix:///run/etcd", "unixs:etcd.sock"] {
             assert_eq!(Endpoint::check(right), Ok(()), "{right}");
         }

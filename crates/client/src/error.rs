@@ -3,9 +3,9 @@
 use tonic::{Code, Status};
 
 /// The error text for a timeout.
-pub(crate) const NO_ANSWER: &str = "no answer";
+pub(crate) const NO_RESPONSE: &str = "no answer";
 /// etcd's responses to a token that a new login replaces.
-const LOGGED_OUT: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
+const INVALID_TOKEN: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
 /// The end of etcd's response to a client without a user.
 const NO_USER: &str = "user name is empty";
 /// The end of its response to a user who lacks a permission.
@@ -18,7 +18,7 @@ const TOO_LARGE: [&str; 2] =
 pub enum Error {
     /// The connection or the member was lost. Another attempt may succeed.
     #[error("{0}")]
-    Lost(String),
+    Unavailable(String),
     /// The settings of TLS do not fit the server. `hint` names the flags.
     #[error("{reason}; {hint}")]
     Tls { reason: String, hint: &'static str },
@@ -27,10 +27,10 @@ pub enum Error {
     Login(String),
     /// The request needs a login, or a new one.
     #[error("{0}")]
-    LoggedOut(String),
+    Unauthenticated(String),
     /// The user lacks a permission.
     #[error("{0}")]
-    Denied(String),
+    PermissionDenied(String),
     /// Each member would refuse this request.
     #[error("{0}")]
     Refused(String),
@@ -38,17 +38,17 @@ pub enum Error {
 
 impl Error {
     /// Why a watch was canceled. etcd sends only a text, which may begin with a code.
-    pub fn of_canceled_watch(reason: &str) -> Self {
-        let told = reason.rsplit("desc = ").next().unwrap_or(reason);
-        match Self::from(Status::unknown(told)) {
-            Self::Lost(_) => Self::Lost(format!("the watch was canceled: {reason}")),
+    pub fn from_cancel_reason(reason: &str) -> Self {
+        let description = reason.rsplit("desc = ").next().unwrap_or(reason);
+        match Self::from(Status::unknown(description)) {
+            Self::Unavailable(_) => Self::Unavailable(format!("the watch was canceled: {reason}")),
             error => error,
         }
     }
 
     /// Whether the cluster has users, and the request had none.
     pub fn needs_user(&self) -> bool {
-        matches!(self, Self::LoggedOut(message) if message.ends_with(NO_USER))
+        matches!(self, Self::Unauthenticated(message) if message.ends_with(NO_USER))
     }
 }
 
@@ -57,16 +57,18 @@ impl From<Status> for Error {
         let message = status.message().to_owned();
         // Some requests of etcd answer with the right text, but with the code Unknown.
         match status.code() {
-            Code::PermissionDenied => Self::Denied(message),
-            _ if message.ends_with(DENIED) => Self::Denied(message),
-            Code::Unauthenticated => Self::LoggedOut(message),
-            _ if LOGGED_OUT.iter().any(|text| message.ends_with(text)) => Self::LoggedOut(message),
+            Code::PermissionDenied => Self::PermissionDenied(message),
+            _ if message.ends_with(DENIED) => Self::PermissionDenied(message),
+            Code::Unauthenticated => Self::Unauthenticated(message),
+            _ if INVALID_TOKEN.iter().any(|text| message.ends_with(text)) => {
+                Self::Unauthenticated(message)
+            }
             Code::InvalidArgument
             | Code::NotFound
             | Code::FailedPrecondition
             | Code::OutOfRange
             | Code::Unimplemented => Self::Refused(message),
-            _ => Self::Lost(message),
+            _ => Self::Unavailable(message),
         }
     }
 }
@@ -74,9 +76,9 @@ impl From<Status> for Error {
 /// Whether a smaller request or answer would be accepted. A request that is refused so has no effect.
 pub fn is_too_large(status: &Status) -> bool {
     // The texts of gRPC's library in Go, and of tonic.
-    let of_grpc = ["message larger than max", "message length too large"];
+    let grpc_messages = ["message larger than max", "message length too large"];
     TOO_LARGE.contains(&status.message())
-        || of_grpc.iter().any(|text| status.message().contains(text))
+        || grpc_messages.iter().any(|text| status.message().contains(text))
 }
 
 #[cfg(test)]
@@ -86,10 +88,13 @@ mod tests {
     #[test]
     fn a_watch_that_is_canceled_for_a_missing_permission_is_not_tried_again() {
         let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-        let expected = Error::Denied("etcdserver: permission denied".to_owned());
-        assert_eq!(Error::of_canceled_watch(denied), expected);
+        let expected = Error::PermissionDenied("etcdserver: permission denied".to_owned());
+        assert_eq!(Error::from_cancel_reason(denied), expected);
         let no_user = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty";
-        assert!(Error::of_canceled_watch(no_user).needs_user());
-        assert!(matches!(Error::of_canceled_watch("etcdserver: no leader"), Error::Lost(_)));
+        assert!(Error::from_cancel_reason(no_user).needs_user());
+        assert!(matches!(
+            Error::from_cancel_reason("etcdserver: no leader"),
+            Error::Unavailable(_)
+        ));
     }
 }

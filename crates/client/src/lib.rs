@@ -1,7 +1,7 @@
 //! The one client of other etcd clusters: endpoints, TLS, login, failover and the classes of errors.
 //!
 //! ```text
-//! Access ──> Client ──connect──> Channel ──> tonic's generated clients
+//! ClientConfig ──> Client ──connect──> Channel ──> tonic's generated clients
 //! ```
 //! A [`Channel`] is one connection to one member, and never reconnects. So a caller knows which answers come from the
 //! same member. The crate knows neither the store nor raft.
@@ -16,7 +16,7 @@ pub mod endpoint;
 mod error;
 pub mod metrics_page;
 
-pub use access::{Access, Timeouts};
+pub use access::{ClientConfig, Timeouts};
 pub use channel::{Channel, ClusterStatus};
 pub use client::Client;
 pub use error::{Error, is_too_large};

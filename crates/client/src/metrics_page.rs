@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::endpoint::Endpoint;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of the response. etcd's has some 200 KiB.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
@@ -21,11 +21,11 @@ const PAGE_BYTES_MAX: usize = 8 << 20;
 /// # Errors
 /// The connection fails, or the member does not serve metrics here.
 pub async fn metrics_page(endpoint: &Endpoint, tls: &etched_tls::Client) -> io::Result<String> {
-    let answer = timeout(ANSWER_TIMEOUT, get(endpoint, tls)).await??;
-    if !answer.status().is_success() {
-        return Err(io::Error::other(format!("/metrics answers with {}", answer.status())));
+    let response = timeout(RESPONSE_TIMEOUT, get(endpoint, tls)).await??;
+    if !response.status().is_success() {
+        return Err(io::Error::other(format!("/metrics answers with {}", response.status())));
     }
-    let body = timeout(ANSWER_TIMEOUT, Limited::new(answer, PAGE_BYTES_MAX).collect()).await?;
+    let body = timeout(RESPONSE_TIMEOUT, Limited::new(response, PAGE_BYTES_MAX).collect()).await?;
     let body = body.map_err(io::Error::other)?.to_bytes();
     String::from_utf8(body.into()).map_err(io::Error::other)
 }

@@ -96,7 +96,7 @@ pub fn validate(
     let known = members.get(&id);
     match change.kind {
         ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => {
-            let Context { member, is_promote } = read(change)?;
+            let Context { member, is_promote } = parse_context(change)?;
             if is_promote {
                 match known {
                     None => return Err(MembershipError::IdNotFound.into()),
@@ -105,42 +105,44 @@ pub fn validate(
                     }
                     Some(_) => {}
                 }
-                return same_id(id, &member).map(|()| Change::Promote(id));
+                return check_same_id(id, &member).map(|()| Change::Promote(id));
             }
             if known.is_some() {
                 return Err(MembershipError::IdExists.into());
             }
-            urls_are_free(&member.peer_urls, members.values())?;
+            check_urls_unused(&member.peer_urls, members.values())?;
             // As in etcd, a voter whose JSON says learner does not count as a learner here.
             let learns = change.kind == ConfChangeKind::AddLearnerNode && member.is_learner;
             let learners = members.values().filter(|member| member.is_learner).count();
             if learns && learners >= learners_max {
                 return Err(MembershipError::TooManyLearners.into());
             }
-            same_id(id, &member).map(|()| Change::Add(member))
+            check_same_id(id, &member).map(|()| Change::Add(member))
         }
         ConfChangeKind::RemoveNode if known.is_none() => Err(MembershipError::IdNotFound.into()),
         ConfChangeKind::RemoveNode => Ok(Change::Remove(id)),
         ConfChangeKind::UpdateNode if known.is_none() => Err(MembershipError::IdNotFound.into()),
         ConfChangeKind::UpdateNode => {
-            let member: Member = read(change)?;
-            urls_are_free(&member.peer_urls, members.values().filter(|other| other.id != id))?;
-            same_id(id, &member).map(|()| Change::PeerUrls(id, member.peer_urls))
+            let member: Member = parse_context(change)?;
+            check_urls_unused(&member.peer_urls, members.values().filter(|other| other.id != id))?;
+            check_same_id(id, &member).map(|()| Change::PeerUrls(id, member.peer_urls))
         }
     }
 }
 
 /// The context of a change that promotes a learner.
-pub fn promotion(id: u64) -> Bytes {
+pub fn promotion_context(id: u64) -> Bytes {
     format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#).into()
 }
 
-fn read<T: serde::de::DeserializeOwned>(change: &ConfChange) -> Result<T, ConfChangeError> {
+fn parse_context<T: serde::de::DeserializeOwned>(
+    change: &ConfChange,
+) -> Result<T, ConfChangeError> {
     serde_json::from_slice(&change.context)
         .map_err(|error| ConfChangeError::Malformed(format!("its member does not read: {error}")))
 }
 
-fn same_id(id: u64, member: &Member) -> Result<(), ConfChangeError> {
+fn check_same_id(id: u64, member: &Member) -> Result<(), ConfChangeError> {
     if member.id == id {
         return Ok(());
     }
@@ -148,7 +150,7 @@ fn same_id(id: u64, member: &Member) -> Result<(), ConfChangeError> {
     Err(ConfChangeError::Malformed(reason))
 }
 
-fn urls_are_free<'m>(
+fn check_urls_unused<'m>(
     urls: &[String],
     mut others: impl Iterator<Item = &'m Member>,
 ) -> Result<(), MembershipError> {
@@ -165,11 +167,11 @@ pub fn decode(entry: &Entry) -> Result<ConfChange, etched_consensus::Error> {
         EntryKind::ConfChangeV2 => Err("it changes several members at once".to_owned()),
         EntryKind::Normal | EntryKind::ConfChange => ConfChange::decode(entry.data.clone()),
     };
-    change.map_err(|reason| bad(entry, reason))
+    change.map_err(|reason| malformed_error(entry, reason))
 }
 
 /// The error for an entry that stops the server.
-pub fn bad(entry: &Entry, reason: String) -> etched_consensus::Error {
+pub fn malformed_error(entry: &Entry, reason: String) -> etched_consensus::Error {
     etched_consensus::Error::BadConfChange { index: entry.index, reason }
 }
 
@@ -305,15 +307,15 @@ mod tests {
             entry(12, change(AddNode, 1, r#"{"id":1,"peerURLs":["http://1"]}"#)),
         ];
         let mut behind = cluster();
-        behind.follow(&entries, 1).expect("changes that read");
+        behind.apply_conf_changes(&entries, 1).expect("changes that read");
         let urls: Vec<_> = behind.members.values().map(|member| &member.peer_urls[0]).collect();
         assert_eq!(urls, ["http://5"]);
         assert_eq!(behind.removed, BTreeSet::from([1, 3]));
         entries.push(entry(13, change(AddNode, 4, "")));
-        let error = behind.follow(&entries[6..], 1).expect_err("no member");
+        let error = behind.apply_conf_changes(&entries[6..], 1).expect_err("no member");
         assert!(error.to_string().contains("entry 13"), "{error}");
         entries[6].kind = EntryKind::ConfChangeV2;
-        let error = behind.follow(&entries[6..], 1).expect_err("several at once");
+        let error = behind.apply_conf_changes(&entries[6..], 1).expect_err("several at once");
         assert!(error.to_string().contains("entry 13"), "{error}");
     }
 }

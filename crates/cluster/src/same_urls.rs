@@ -17,21 +17,27 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// The first difference, in etcd's words.
 pub fn compare(ours: &[String], theirs: &[String]) -> Result<(), String> {
-    compare_by(Instant::now() + TIMEOUT, ours, theirs)
+    compare_with_deadline(Instant::now() + TIMEOUT, ours, theirs)
 }
 
 /// The first of `lists` with the same addresses as `theirs`. Looks up names only if no list has equal texts.
 pub fn position(lists: &[&[String]], theirs: &[String]) -> Option<usize> {
     let deadline = Instant::now() + TIMEOUT;
-    let alike = lists.iter().position(|ours| spelled(ours) == spelled(theirs));
-    alike.or_else(|| lists.iter().position(|ours| compare_by(deadline, ours, theirs).is_ok()))
+    let alike = lists.iter().position(|ours| normalize_all(ours) == normalize_all(theirs));
+    alike.or_else(|| {
+        lists.iter().position(|ours| compare_with_deadline(deadline, ours, theirs).is_ok())
+    })
 }
 
-fn compare_by(deadline: Instant, ours: &[String], theirs: &[String]) -> Result<(), String> {
+fn compare_with_deadline(
+    deadline: Instant,
+    ours: &[String],
+    theirs: &[String],
+) -> Result<(), String> {
     if ours.len() != theirs.len() {
         return Err(format!("len({}) != len({})", quoted(ours), quoted(theirs)));
     }
-    if spelled(ours) == spelled(theirs) {
+    if normalize_all(ours) == normalize_all(theirs) {
         return Ok(());
     }
     let resolved = |urls: &[String]| {
@@ -39,18 +45,18 @@ fn compare_by(deadline: Instant, ours: &[String], theirs: &[String]) -> Result<(
         resolved.map(sorted)
     };
     let (ours, theirs) = (resolved(ours)?, resolved(theirs)?);
-    match ours.iter().zip(&theirs).find(|(one, other)| normal(one) != normal(other)) {
+    match ours.iter().zip(&theirs).find(|(one, other)| normalize(one) != normalize(other)) {
         Some((one, other)) => Err(format!("resolved urls: {one:?} != {other:?}")),
         None => Ok(()),
     }
 }
 
-fn spelled(urls: &[String]) -> Vec<String> {
-    sorted(urls.iter().map(|url| normal(url)).collect())
+fn normalize_all(urls: &[String]) -> Vec<String> {
+    sorted(urls.iter().map(|url| normalize(url)).collect())
 }
 
 fn sorted(mut urls: Vec<String>) -> Vec<String> {
-    urls.sort_by_cached_key(|url| normal(url));
+    urls.sort_by_cached_key(|url| normalize(url));
     urls
 }
 
@@ -61,7 +67,7 @@ fn quoted(texts: &[String]) -> String {
 }
 
 /// Scheme, host and port; None for a unix socket.
-fn parts(url: &str) -> Option<(&str, &str, &str)> {
+fn split_url(url: &str) -> Option<(&str, &str, &str)> {
     let (scheme, rest) = url.split_once("://").filter(|(scheme, _)| scheme.starts_with("http"))?;
     let (host, port) = rest.rsplit_once(':')?;
     Some((scheme, host.trim_matches(['[', ']']), port))
@@ -69,8 +75,8 @@ fn parts(url: &str) -> Option<(&str, &str, &str)> {
 
 /// Normalizes a URL, so that equal addresses have equal texts. Also replaces `localhost` by its address, which etcd has
 /// to look up.
-fn normal(url: &str) -> String {
-    let Some((scheme, host, port)) = parts(url) else { return url.to_owned() };
+fn normalize(url: &str) -> String {
+    let Some((scheme, host, port)) = split_url(url) else { return url.to_owned() };
     let host = host.to_ascii_lowercase();
     match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
         Ok(IpAddr::V6(address)) => format!("{scheme}://[{address}]:{port}"),
@@ -82,7 +88,7 @@ fn normal(url: &str) -> String {
 
 /// Replaces the host in a URL by its address. Tries again until the name has one.
 fn resolve(url: &str, deadline: Instant) -> Result<String, String> {
-    let Some((scheme, name, port)) = parts(url) else { return Ok(url.to_owned()) };
+    let Some((scheme, name, port)) = split_url(url) else { return Ok(url.to_owned()) };
     if name == "localhost" || name.parse::<IpAddr>().is_ok() {
         return Ok(url.to_owned());
     }

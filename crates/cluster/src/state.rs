@@ -120,7 +120,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`etched_consensus::Error::BadConfChange`].
-    pub fn follow<'e>(
+    pub fn apply_conf_changes<'e>(
         &mut self,
         entries: impl IntoIterator<Item = &'e Entry>,
         learners_max: usize,
@@ -130,7 +130,7 @@ impl Cluster {
                 Ok(change) => drop(self.change_members(change)),
                 Err(ConfChangeError::Refused(_)) => {}
                 Err(ConfChangeError::Malformed(reason)) => {
-                    return Err(conf_change::bad(entry, reason));
+                    return Err(conf_change::malformed_error(entry, reason));
                 }
             }
         }
@@ -223,7 +223,7 @@ impl Cluster {
     }
 
     /// Active alarms of one type; 0 means all types.
-    pub fn alarms_of(&self, kind: i32) -> Vec<pb::AlarmMember> {
+    pub fn alarms_by_type(&self, kind: i32) -> Vec<pb::AlarmMember> {
         self.alarms
             .iter()
             .filter(|(_, alarm)| kind == 0 || *alarm == kind)
@@ -327,8 +327,8 @@ mod tests {
         let mut cluster = Cluster::default();
         assert_eq!(cluster.activate(1, 1).len(), 1);
         assert!(cluster.activate(1, 1).is_empty());
-        assert_eq!(cluster.alarms_of(0), [pb::AlarmMember { member_id: 1, alarm: 1 }]);
-        assert!(cluster.alarms_of(2).is_empty());
+        assert_eq!(cluster.alarms_by_type(0), [pb::AlarmMember { member_id: 1, alarm: 1 }]);
+        assert!(cluster.alarms_by_type(2).is_empty());
         assert!(cluster.deactivate(1, 1).is_some());
         assert!(cluster.deactivate(1, 1).is_none());
     }

@@ -13,15 +13,15 @@ use crate::member::Member;
 use crate::state::Cluster;
 
 /// The v2 store as JSON.
-pub fn of(cluster: &Cluster) -> Bytes {
+pub fn encode(cluster: &Cluster) -> Bytes {
     let members = cluster.members.values().map(member).collect();
     let removed = cluster.removed.iter().map(|id| file(format!("/0/removed_members/{id:x}"), ""));
     let mut known =
-        vec![folder("/0/members", members), folder("/0/removed_members", removed.collect())];
+        vec![directory("/0/members", members), directory("/0/removed_members", removed.collect())];
     if !cluster.version.is_empty() {
         known.push(file("/0/version", &cluster.version));
     }
-    let root = folder("/", vec![folder("/0", known), folder("/1", Vec::new())]);
+    let root = directory("/", vec![directory("/0", known), directory("/1", Vec::new())]);
     let (_, root) = root;
     json!({ "Root": root, "CurrentIndex": 0, "CurrentVersion": 2 }).to_string().into()
 }
@@ -44,8 +44,8 @@ struct StoredNode {
 }
 
 /// Whether a path has data of clients: a key, a user or a role.
-pub fn is_of_clients(path: &str) -> bool {
-    ["/1/", "/2/users/", "/2/roles/"].iter().any(|folder| path.starts_with(folder))
+pub fn is_client_data(path: &str) -> bool {
+    ["/1/", "/2/users/", "/2/roles/"].iter().any(|directory| path.starts_with(directory))
 }
 
 /// Reads the JSON of a v2 store. None if it is something else.
@@ -74,7 +74,7 @@ pub fn read(json: &[u8]) -> Option<V2Store> {
             (None, ["", "0", "removed_members", hex]) => {
                 store.cluster.removed.insert(id(hex)?);
             }
-            _ => store.keys.extend(is_of_clients(&path).then(|| path.clone())),
+            _ => store.keys.extend(is_client_data(&path).then(|| path.clone())),
         }
     }
     Some(store)
@@ -85,19 +85,19 @@ type Node = (String, Value);
 
 fn member(member: &Member) -> Node {
     let path = format!("/0/members/{:x}", member.id);
-    let mut of_raft = json!({ "peerURLs": member.peer_urls });
+    let mut raft_attributes = json!({ "peerURLs": member.peer_urls });
     if member.is_learner {
-        of_raft["isLearner"] = true.into();
+        raft_attributes["isLearner"] = true.into();
     }
-    let mut files = vec![file(format!("{path}/raftAttributes"), &of_raft.to_string())];
+    let mut files = vec![file(format!("{path}/raftAttributes"), &raft_attributes.to_string())];
     if !member.client_urls.is_empty() {
         let own = json!({ "name": member.name, "clientURLs": member.client_urls });
         files.push(file(format!("{path}/attributes"), &own.to_string()));
     }
-    folder(path, files)
+    directory(path, files)
 }
 
-fn folder(path: impl Into<String>, children: Vec<Node>) -> Node {
+fn directory(path: impl Into<String>, children: Vec<Node>) -> Node {
     node(path.into(), "", Value::Object(Map::from_iter(children)))
 }
 
@@ -133,7 +133,7 @@ mod tests {
         cluster.members.extend([(voter.id, voter), (learner.id, learner)]);
         cluster.removed.insert(0x3c);
         cluster.version = "3.7.0".into();
-        let store: Value = serde_json::from_slice(&of(&cluster)).unwrap();
+        let store: Value = serde_json::from_slice(&encode(&cluster)).unwrap();
         let value = |path: &str| {
             let node =
                 path.split('/').skip(1).fold(&store["Root"], |node, name| &node["Children"][name]);
@@ -143,11 +143,15 @@ mod tests {
         assert_eq!(value("/0/members/1a/raftAttributes"), r#"{"peerURLs":["http://127.0.0.1:1"]}"#);
         let own: Value = serde_json::from_str(&value("/0/members/1a/attributes")).unwrap();
         assert_eq!(own, json!({ "name": "m", "clientURLs": ["http://127.0.0.1:2"] }));
-        let of_raft: Value = serde_json::from_str(&value("/0/members/2b/raftAttributes")).unwrap();
-        assert_eq!(of_raft, json!({ "peerURLs": ["http://127.0.0.1:3"], "isLearner": true }));
+        let raft_attributes: Value =
+            serde_json::from_str(&value("/0/members/2b/raftAttributes")).unwrap();
+        assert_eq!(
+            raft_attributes,
+            json!({ "peerURLs": ["http://127.0.0.1:3"], "isLearner": true })
+        );
         assert_eq!(value("/0/removed_members/3c"), "");
         assert_eq!(value("/0/version"), "3.7.0");
-        let again = read(&of(&cluster)).unwrap();
+        let again = read(&encode(&cluster)).unwrap();
         assert_eq!(again.cluster.members, cluster.members);
         assert_eq!((again.cluster.removed, again.keys.len()), (cluster.removed, 0));
     }

@@ -13,7 +13,7 @@ pub const API_VERSION: &str = "3.7";
 pub const OWN: Version = Version { major: 3, minor: 7, patch: 0 };
 
 /// The oldest etcd that can be in one cluster with this server.
-pub const OLDEST_MEMBER: Version = Version::of_minor(5);
+pub const OLDEST_MEMBER: Version = Version::from_minor(5);
 
 /// The lowest version of a cluster. A new cluster has it until the versions of all members are known.
 const MIN_CLUSTER: Version = Version { major: 3, minor: 0, patch: 0 };
@@ -28,7 +28,7 @@ pub struct Version {
 
 impl Version {
     /// The first release of this minor version of etcd 3.
-    pub const fn of_minor(minor: i64) -> Self {
+    pub const fn from_minor(minor: i64) -> Self {
         Self { major: 3, minor, patch: 0 }
     }
 
@@ -110,14 +110,14 @@ pub fn decide(
 }
 
 /// The version that a server claims for itself to keep `cluster` at its version. None if there is nothing to hold.
-pub fn held(cluster: Version) -> Option<Version> {
+pub fn held_version(cluster: Version) -> Option<Version> {
     // A new cluster has the lowest version only until all members have answered.
     (MIN_CLUSTER < cluster && cluster < OWN).then(|| cluster.max(OLDEST_MEMBER))
 }
 
 /// The versions of clusters that this server can join. With `downgrade`, the versions of clusters that it can join
 /// during a downgrade to its own version.
-pub fn joinable(downgrade: bool) -> RangeInclusive<Version> {
+pub fn joinable_versions(downgrade: bool) -> RangeInclusive<Version> {
     let above = Version { minor: OWN.minor + 1, ..OWN };
     if downgrade { above..=above } else { MIN_CLUSTER..=OWN }
 }
@@ -126,7 +126,7 @@ pub fn joinable(downgrade: bool) -> RangeInclusive<Version> {
 ///
 /// # Errors
 /// [`ClusterIsNewer`].
-pub fn part_of(cluster: Version) -> Result<(), ClusterIsNewer> {
+pub fn check_compatible(cluster: Version) -> Result<(), ClusterIsNewer> {
     if cluster <= OWN {
         return Ok(());
     }
@@ -150,10 +150,10 @@ pub struct ClusterIsNewer {
 ///
 /// # Errors
 /// This server cannot be a member of such a cluster. etcd panics then.
-pub fn accept(text: &str) -> Result<Version, String> {
+pub fn parse_compatible(text: &str) -> Result<Version, String> {
     let version =
         Version::parse(text).ok_or_else(|| format!("cluster version {text:?} is none"))?;
-    part_of(version).map_err(|error| error.to_string())?;
+    check_compatible(version).map_err(|error| error.to_string())?;
     Ok(version)
 }
 
@@ -173,18 +173,18 @@ mod tests {
 
     #[test]
     fn only_the_version_of_an_older_etcd_is_held() {
-        let found =
-            [0, 4, 5, 6, 7].map(|minor| held(Version::of_minor(minor)).map(|held| held.minor));
+        let found = [0, 4, 5, 6, 7]
+            .map(|minor| held_version(Version::from_minor(minor)).map(|held| held.minor));
         assert_eq!(found, [None, Some(5), Some(5), Some(6), None]);
     }
 
     #[test]
     fn a_server_is_no_part_of_a_newer_cluster() {
         for older in ["3.7.0", "3.7.0-rc.1", "3.6.9", "2.3.0"] {
-            assert!(part_of(version(older)).is_ok(), "{older}");
+            assert!(check_compatible(version(older)).is_ok(), "{older}");
         }
         for newer in ["3.7.2", "3.8.0", "4.0.0"] {
-            assert!(part_of(version(newer)).is_err(), "{newer}");
+            assert!(check_compatible(version(newer)).is_err(), "{newer}");
         }
     }
 

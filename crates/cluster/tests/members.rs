@@ -6,7 +6,7 @@ use etched_cluster::initial::{Discovery, InitialMember};
 use etched_cluster::member::Member;
 use etched_cluster::same_urls::position;
 use etched_cluster::state::Cluster;
-use etched_cluster::version::{OWN, Version, joinable};
+use etched_cluster::version::{OWN, Version, joinable_versions};
 
 fn urls(url: &str) -> Vec<String> {
     vec![url.to_owned()]
@@ -49,10 +49,12 @@ fn versions_are_compared_as_numbers() {
 
 #[test]
 fn during_a_downgrade_only_a_cluster_of_the_next_version_can_be_joined() {
-    let (first, last) = joinable(true).into_inner();
+    let (first, last) = joinable_versions(true).into_inner();
     assert_eq!((first.previous_minor(), last.previous_minor()), (OWN, OWN));
     let older = Version::parse("3.5.0").expect("a version");
-    assert!(joinable(false).contains(&older) && !joinable(false).contains(&first));
+    assert!(
+        joinable_versions(false).contains(&older) && !joinable_versions(false).contains(&first)
+    );
 }
 
 #[test]

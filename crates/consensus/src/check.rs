@@ -69,7 +69,7 @@ pub enum InvalidMessage {
     },
     /// A follower acknowledges an index after the end of the leader's log.
     #[error("an answer for index {index}, but the log ends at {last}")]
-    AnswerBeyondLog {
+    ResponseBeyondLog {
         /// The acknowledged index.
         index: u64,
         /// Last index of the log.
@@ -77,7 +77,7 @@ pub enum InvalidMessage {
     },
     /// A vote that this member has not requested.
     #[error("a vote that nobody asked for")]
-    Unasked,
+    UnsolicitedVote,
     /// The metadata of the snapshot is missing or invalid.
     #[error("the snapshot has no usable metadata: {0}")]
     Snapshot(&'static str),
@@ -123,18 +123,18 @@ pub(crate) fn check(message: &Message, view: &NodeView) -> Result<MessageType, I
                 last: view.last,
             });
         }
-        MessageType::MsgAppResp => check_answer(message, view)?,
+        MessageType::MsgAppResp => check_append_response(message, view)?,
         MessageType::MsgSnap => check_snapshot(message, view)?,
         MessageType::MsgReadIndex => {
-            one_context(message)?;
+            check_read_context(message)?;
             require_leader(view)?;
         }
-        MessageType::MsgReadIndexResp => one_context(message)?,
+        MessageType::MsgReadIndexResp => check_read_context(message)?,
         // A follower would forward it, and raft-rs panics on that because the message already has a term.
         MessageType::MsgTransferLeader => require_leader(view)?,
         // Vote requests are sent only after everything is on disk, so no genuine vote can arrive earlier.
         MessageType::MsgVoteResp if view.role == Role::Candidate && view.is_unsynced => {
-            return Err(InvalidMessage::Unasked);
+            return Err(InvalidMessage::UnsolicitedVote);
         }
         _ => {}
     }
@@ -256,15 +256,15 @@ fn check_entry(entry: &Entry) -> Result<(), InvalidMessage> {
 }
 
 /// Checks an append response. Only a leader processes it, and only in its current term.
-fn check_answer(message: &Message, view: &NodeView) -> Result<(), InvalidMessage> {
+fn check_append_response(message: &Message, view: &NodeView) -> Result<(), InvalidMessage> {
     let counts = view.role == Role::Leader && message.term() == view.term;
     if counts && !message.reject() && message.index() > view.last {
-        return Err(InvalidMessage::AnswerBeyondLog { index: message.index(), last: view.last });
+        return Err(InvalidMessage::ResponseBeyondLog { index: message.index(), last: view.last });
     }
     Ok(())
 }
 
-fn one_context(message: &Message) -> Result<(), InvalidMessage> {
+fn check_read_context(message: &Message) -> Result<(), InvalidMessage> {
     match message.entries.as_slice() {
         [entry]
             if entry.data().len() <= CONTEXT_BYTES_MAX && entry.r#type.unwrap_or_default() == 0 =>
@@ -303,12 +303,12 @@ fn check_snapshot(message: &Message, view: &NodeView) -> Result<(), InvalidMessa
 
 /// Checks for a configuration that etcd can have: at least one voter, no duplicate ids, and no joint consensus.
 fn check_members(state: &ConfState) -> Result<(), InvalidMessage> {
-    let half_done =
+    let is_joint =
         !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() || state.auto_leave();
     let mut all: Vec<u64> = state.voters.iter().chain(&state.learners).copied().collect();
     all.sort_unstable();
     let twice = all.windows(2).any(|pair| pair[0] == pair[1]);
-    if half_done || twice || all.first() == Some(&0) || state.voters.is_empty() {
+    if is_joint || twice || all.first() == Some(&0) || state.voters.is_empty() {
         return Err(InvalidMessage::Snapshot("its members cannot be"));
     }
     Ok(())

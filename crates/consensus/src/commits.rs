@@ -27,7 +27,7 @@ pub(crate) struct Commits {
     /// Index of the last entry that was added, or that the store has in another way.
     last: u64,
     /// Index of the last membership change that had to wait.
-    change: u64,
+    last_conf_change: u64,
     /// In index order. The first one is a membership change above `saved`.
     waiting: VecDeque<Entry>,
     /// Ticks since the last append.
@@ -55,7 +55,7 @@ impl Commits {
                 continue;
             }
             if entry.kind != EntryKind::Normal {
-                self.change = entry.index;
+                self.last_conf_change = entry.index;
             }
             self.waiting.push_back(entry);
         }
@@ -73,13 +73,13 @@ impl Commits {
     }
 
     /// Whether a membership change waits and no append covers it yet.
-    pub(crate) fn lacks_append(&self) -> bool {
-        self.change > self.returned
+    pub(crate) fn needs_append(&self) -> bool {
+        self.last_conf_change > self.returned
     }
 
     /// Whether `commit` should be written although there are no entries to write.
     pub(crate) fn is_due(&self, commit: u64) -> bool {
-        self.lacks_append() || self.idle_ticks > 1 && commit > self.returned
+        self.needs_append() || self.idle_ticks > 1 && commit > self.returned
     }
 
     /// Called once for each heartbeat interval.
@@ -105,6 +105,6 @@ impl Commits {
         assert!(index >= self.last, "snapshot {index} is older than committed entry {}", self.last);
         self.last = index;
         self.waiting.clear();
-        self.change = 0;
+        self.last_conf_change = 0;
     }
 }

@@ -3,7 +3,7 @@
 //! raft-rs reads entries from its storage before they are on disk, so the write-ahead log alone cannot serve it.
 //! Applied entries are kept only for slow followers, up to
 //! [`Config::catch_up_entries`](crate::Config::catch_up_entries) and [`KEEP_BYTES_MAX`]; a lone member keeps none. A
-//! leader can keep more for a follower that is away ([`Log::lacked_by`]). A follower that is further behind needs a
+//! leader can keep more for a follower that is away ([`Log::backlog_after`]). A follower that is further behind needs a
 //! snapshot. raft-rs requests it from [`Log`], which first answers that it is not available yet. After the caller has
 //! made the snapshot, raft-rs finds it here.
 
@@ -16,7 +16,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 /// Bytes of applied entries that are kept for slow followers.
 pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;
 /// The most entries that a leader keeps for a follower that is away. Each takes memory in addition to its bytes.
-const LACKED_MAX: u64 = 1_000_000;
+const BACKLOG_ENTRIES_MAX: u64 = 1_000_000;
 /// The entry buffer is not shrunk while its capacity is at most this.
 const CAPACITY_MIN: usize = 1 << 16;
 
@@ -29,19 +29,19 @@ pub(crate) struct RetainedEntries {
     pub(crate) bytes_max: usize,
 }
 
-/// Invariant: `entries` is gapless and starts at `first`; `before` is the term at `first - 1`.
+/// Invariant: `entries` is gapless and starts at `first`; `prev_term` is the term at `first - 1`.
 #[derive(Debug)]
 pub(crate) struct Log {
     first: u64,
-    before: u64,
+    prev_term: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
     /// [`KEEP_BYTES_MAX`] or less.
     pub(crate) keep_bytes_max: usize,
     /// Entries for a follower that gets a snapshot never take more.
     pub(crate) retained_bytes_max: usize,
-    /// See [`Node::keep_lacked_entries`](crate::Node::keep_lacked_entries).
-    pub(crate) lacked_bytes_max: usize,
+    /// See [`Node::set_backlog_bytes_max`](crate::Node::set_backlog_bytes_max).
+    pub(crate) backlog_bytes_max: usize,
     /// The initial state. raft-rs reads these two fields only at the start.
     hard_state: HardState,
     conf_state: ConfState,
@@ -62,12 +62,12 @@ impl Log {
     pub(crate) fn new(index: u64, term: u64, hard_state: HardState, conf_state: ConfState) -> Self {
         Self {
             first: index + 1,
-            before: term,
+            prev_term: term,
             entries: VecDeque::new(),
             bytes: 0,
             keep_bytes_max: KEEP_BYTES_MAX,
             retained_bytes_max: usize::MAX,
-            lacked_bytes_max: 0,
+            backlog_bytes_max: 0,
             hard_state,
             conf_state,
             snapshots: RefCell::default(),
@@ -77,7 +77,7 @@ impl Log {
     /// A snapshot replaces the whole log.
     pub(crate) fn restart_after(&mut self, index: u64, term: u64) {
         self.first = index + 1;
-        self.before = term;
+        self.prev_term = term;
         self.entries.clear();
         self.bytes = 0;
     }
@@ -132,11 +132,11 @@ impl Log {
 
     /// The entries to keep for a follower that has the log up to `matched`. None if some of those that it lacks are gone,
     /// because then it needs a snapshot anyway.
-    pub(crate) fn lacked_by(&self, matched: u64) -> Option<RetainedEntries> {
+    pub(crate) fn backlog_after(&self, matched: u64) -> Option<RetainedEntries> {
         let is_whole =
-            matched + 1 >= self.first && self.last().saturating_sub(matched) <= LACKED_MAX;
-        (is_whole && self.bytes <= self.lacked_bytes_max)
-            .then_some(RetainedEntries { above: matched, bytes_max: self.lacked_bytes_max })
+            matched + 1 >= self.first && self.last().saturating_sub(matched) <= BACKLOG_ENTRIES_MAX;
+        (is_whole && self.bytes <= self.backlog_bytes_max)
+            .then_some(RetainedEntries { above: matched, bytes_max: self.backlog_bytes_max })
     }
 
     /// Removes entries up to `applied`, except the newest `keep` ones and those that `held` retains, up to their limits
@@ -158,7 +158,7 @@ impl Log {
             }
             let Some(entry) = self.entries.pop_front() else { return };
             self.bytes -= bytes(&entry);
-            self.before = entry.term;
+            self.prev_term = entry.term;
             self.first = entry.index + 1;
         }
     }
@@ -197,7 +197,7 @@ impl raft::Storage for Log {
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         if index + 1 == self.first {
-            return Ok(self.before);
+            return Ok(self.prev_term);
         }
         if index < self.first {
             return Err(StorageError::Compacted.into());
@@ -315,10 +315,10 @@ mod tests {
     #[test]
     fn entries_are_kept_for_a_follower_only_while_they_are_all_there_and_within_the_limit() {
         let mut log = log();
-        let above = |log: &Log, matched| log.lacked_by(matched).map(|held| held.above);
-        log.lacked_bytes_max = 50;
+        let above = |log: &Log, matched| log.backlog_after(matched).map(|held| held.above);
+        log.backlog_bytes_max = 50;
         assert_eq!((above(&log, 3), above(&log, 4)), (None, Some(4)));
-        log.trim(9, 0, log.lacked_by(6));
+        log.trim(9, 0, log.backlog_after(6));
         assert_eq!(log.first_index(), Ok(7));
         log.append((10..=12).map(|index| entry(index, 2)));
         assert_eq!(above(&log, 6), None);

@@ -14,7 +14,8 @@ use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Seria
 const ID_DIGITS_MIN: usize = 15;
 
 /// Lines of raft-rs that are left out, because [`configuration`] and [`started`] log the same.
-const SAID_HERE: [&str; 3] = ["switched to configuration", "newRaft", "RawNode created with id"];
+const SUPPRESSED_LINES: [&str; 3] =
+    ["switched to configuration", "newRaft", "RawNode created with id"];
 
 /// Names of message types in raft-rs and in etcd. If one name begins with another, the longer one comes first.
 const MESSAGES: [(&str, &str); 10] = [
@@ -103,15 +104,15 @@ fn members(state: &ConfState) -> String {
 /// The lines of etcd's raft for one line of raft-rs.
 fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
     let text = record.msg().to_string();
-    if SAID_HERE.iter().any(|said| text.starts_with(said)) {
+    if SUPPRESSED_LINES.iter().any(|said| text.starts_with(said)) {
         return Vec::new();
     }
-    let fields = Fields::of(record);
+    let fields = Fields::from_record(record);
     let own = format!("{id:x}");
     let (term, kind) = (fields.get("term"), fields.get("msg type"));
     let mut lines = match &*text {
         "starting a new election" => vec![format!("is starting a new election at term {term}")],
-        "broadcasting vote request" => requests(&fields),
+        "broadcasting vote request" => vote_request_lines(&fields),
         "received votes response" => {
             let is_for = if fields.get("vote") == "true" { "" } else { " rejection" };
             let (from, kind) = (fields.get("from"), fields.get("type"));
@@ -134,12 +135,12 @@ fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
         }
         _ => vec![text.strip_prefix(&format!("{id} ")).unwrap_or(&text).to_owned()],
     };
-    lines.extend(own_vote(&text, &own, term));
-    lines.iter().map(|line| format!("{own} {}", in_etcds_words(line))).collect()
+    lines.extend(own_vote_lines(&text, &own, term));
+    lines.iter().map(|line| format!("{own} {}", to_etcd_wording(line))).collect()
 }
 
 /// The line for the vote of a candidate for itself, which raft-rs does not log.
-fn own_vote(text: &str, own: &str, term: &str) -> Vec<String> {
+fn own_vote_lines(text: &str, own: &str, term: &str) -> Vec<String> {
     let response = match text {
         _ if text.starts_with("became pre-candidate") => "MsgPreVoteResp",
         _ if text.starts_with("became candidate") => "MsgVoteResp",
@@ -152,7 +153,7 @@ fn own_vote(text: &str, own: &str, term: &str) -> Vec<String> {
 }
 
 /// One line for each member that gets a vote request.
-fn requests(fields: &Fields) -> Vec<String> {
+fn vote_request_lines(fields: &Fields) -> Vec<String> {
     let asked = fields.get("to");
     let ids = asked.trim_matches(['[', ']']).split(", ").filter(|id| !id.is_empty());
     let (term, kind) = (fields.get("term"), fields.get("type"));
@@ -164,7 +165,7 @@ fn requests(fields: &Fields) -> Vec<String> {
 }
 
 /// Replaces ids of members by hexadecimal ones, and names of message types by etcd's.
-fn in_etcds_words(text: &str) -> String {
+fn to_etcd_wording(text: &str) -> String {
     let (mut out, mut rest) = (String::with_capacity(text.len()), text);
     while let Some(at) = rest.find(|character: char| character.is_ascii_digit()) {
         let (before, from) = rest.split_at(at);
@@ -189,7 +190,7 @@ fn in_etcds_words(text: &str) -> String {
 struct Fields(Vec<(Key, String)>);
 
 impl Fields {
-    fn of(record: &Record<'_>) -> Self {
+    fn from_record(record: &Record<'_>) -> Self {
         let mut fields = Self::default();
         // The function returns no errors.
         let _ = record.kv().serialize(record, &mut fields);

@@ -142,31 +142,31 @@ pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
 
 /// A follower's statement that it could lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Offer {
+pub(crate) struct LeadershipOffer {
     /// The leader's timestamp from the heartbeat that requested this offer.
-    pub(crate) asked: Duration,
+    pub(crate) requested_at: Duration,
     /// How late the follower's ticks are on average.
     pub(crate) lateness: Duration,
 }
 
 /// The leader's time, if this heartbeat asks for offers.
-pub(crate) fn question(heartbeat: &eraftpb::Message) -> Option<Duration> {
+pub(crate) fn offer_request(heartbeat: &eraftpb::Message) -> Option<Duration> {
     (heartbeat.index != 0).then(|| Duration::from_millis(heartbeat.index))
 }
 
-pub(crate) const fn set_question(heartbeat: &mut eraftpb::Message, now: Duration) {
+pub(crate) const fn set_offer_request(heartbeat: &mut eraftpb::Message, now: Duration) {
     heartbeat.index = now.as_millis() as u64;
 }
 
 /// The offer in a response to a heartbeat.
-pub(crate) fn offer(answer: &eraftpb::Message) -> Option<Offer> {
-    let lateness = Duration::from_millis(answer.reject_hint >> 1);
-    Some(Offer { asked: question(answer)?, lateness })
+pub(crate) fn offer(response: &eraftpb::Message) -> Option<LeadershipOffer> {
+    let lateness = Duration::from_millis(response.reject_hint >> 1);
+    Some(LeadershipOffer { requested_at: offer_request(response)?, lateness })
 }
 
-pub(crate) const fn set_offer(answer: &mut eraftpb::Message, offer: Offer) {
-    set_question(answer, offer.asked);
-    answer.reject_hint |= (offer.lateness.as_millis() as u64) << 1;
+pub(crate) const fn set_offer(response: &mut eraftpb::Message, offer: LeadershipOffer) {
+    set_offer_request(response, offer.requested_at);
+    response.reject_hint |= (offer.lateness.as_millis() as u64) << 1;
 }
 
 /// The field for the term of a vote's commit index.

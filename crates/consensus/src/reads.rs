@@ -32,17 +32,17 @@ pub(crate) struct ReadContexts {
     boot: u64,
     counter: u64,
     /// The original contexts of the reads of peers, by our ids.
-    of_peers: HashMap<u64, Bytes>,
+    peer_contexts: HashMap<u64, Bytes>,
     /// Reads that wait until this leader has committed an entry in its term.
     postponed: Vec<eraftpb::Message>,
-    /// The term that `of_peers` and `postponed` belong to; 0 if this member is not the leader.
+    /// The term that `peer_contexts` and `postponed` belong to; 0 if this member is not the leader.
     term: u64,
 }
 
 impl ReadContexts {
     pub(crate) fn new(member: u64, boot: u64) -> Self {
-        let (of_peers, postponed) = (HashMap::new(), Vec::new());
-        Self { member, boot, counter: 0, of_peers, postponed, term: 0 }
+        let (peer_contexts, postponed) = (HashMap::new(), Vec::new());
+        Self { member, boot, counter: 0, peer_contexts, postponed, term: 0 }
     }
 
     /// Makes a request for a read, with a new id.
@@ -64,13 +64,13 @@ impl ReadContexts {
         &mut self,
         mut message: eraftpb::Message,
     ) -> Option<eraftpb::Message> {
-        if self.of_peers.len() >= PEER_READS_MAX {
+        if self.peer_contexts.len() >= PEER_READS_MAX {
             return None;
         }
         let theirs = message.mut_entries().first_mut().map(eraftpb::Entry::take_data)?;
         let (id, mut ours) = self.new_request();
         ours.from = message.from;
-        self.of_peers.insert(id, theirs);
+        self.peer_contexts.insert(id, theirs);
         Some(ours)
     }
 
@@ -79,7 +79,7 @@ impl ReadContexts {
         if self.postponed.len() < POSTPONED_MAX {
             self.postponed.push(message);
         } else if let Some(id) = message.entries.first().and_then(|entry| self.id(&entry.data)) {
-            self.of_peers.remove(&id);
+            self.peer_contexts.remove(&id);
         }
     }
 
@@ -91,7 +91,7 @@ impl ReadContexts {
     pub(crate) fn set_leader_term(&mut self, term: u64) {
         if self.term != term {
             self.term = term;
-            self.of_peers.clear();
+            self.peer_contexts.clear();
             self.postponed.clear();
         }
     }
@@ -99,13 +99,13 @@ impl ReadContexts {
     /// Restores the peer's context in a response to it.
     pub(crate) fn restore_context(&mut self, message: &mut eraftpb::Message) {
         let Some(entry) = message.mut_entries().first_mut() else { return };
-        if let Some(theirs) = self.id(&entry.data).and_then(|id| self.of_peers.remove(&id)) {
+        if let Some(theirs) = self.id(&entry.data).and_then(|id| self.peer_contexts.remove(&id)) {
             entry.data = theirs;
         }
     }
 
     /// The result of a read of this member. None if the context is from before its start.
-    pub(crate) fn result_of(&self, state: &raft::ReadState) -> Option<ReadState> {
+    pub(crate) fn to_read_state(&self, state: &raft::ReadState) -> Option<ReadState> {
         self.id(&state.request_ctx).map(|id| ReadState { id, index: state.index })
     }
 
@@ -135,7 +135,7 @@ mod tests {
         context(&mut reads);
         let own = context(&mut reads);
         let id =
-            |request_ctx| Some(reads.result_of(&raft::ReadState { index: 9, request_ctx })?.id);
+            |request_ctx| Some(reads.to_read_state(&raft::ReadState { index: 9, request_ctx })?.id);
         assert_eq!(id(own.clone()), Some(2));
         assert_eq!(id([own, vec![0]].concat()), None);
         assert_eq!(id(context(&mut ReadContexts::new(1, 6))), None, "before a restart");

@@ -18,7 +18,7 @@ use raft::Ready;
 use raft::eraftpb::{self, MessageType};
 
 use crate::convert::{entry_from_raft, hard_state_from_raft, mark_from_raft};
-use crate::node::{Node, Output, SoftState, Unsynced, acknowledgement, role};
+use crate::node::{Node, Output, SoftState, UnsyncedAppend, acknowledgement, role};
 use crate::writer::{Append, Writer};
 use crate::{Error, message};
 
@@ -26,15 +26,15 @@ impl Node {
     /// Returns the results of the input so far. The caller must write the appends in the order of the calls. While it
     /// writes, the node accepts ticks, messages and proposals.
     pub fn advance(&mut self) -> Output {
-        let mut output = self.begin();
-        self.send_after_answers();
+        let mut output = self.begin_output();
+        self.resume_replication();
         if self.raw.has_ready() {
             let mut ready = self.raw.ready();
-            self.take(&mut ready, &mut output);
+            self.take_ready(&mut ready, &mut output);
             let number = ready.number();
             self.last_ready = number;
             let mut at_once = ready.take_messages();
-            drop_overtaken(&mut at_once);
+            drop_redundant_appends(&mut at_once);
             let later = ready.take_persisted_messages();
             output.append = self.take_append(&mut ready);
             self.raw.advance_append_async(ready);
@@ -45,12 +45,12 @@ impl Node {
             self.send_or_hold(at_once.into_iter().chain(later), &mut output);
         }
         if output.append.is_none() && self.commits.is_due(self.hard_state.commit) {
-            output.append = Some(self.hand_out(None, Vec::new(), false, false));
+            output.append = Some(self.issue_append(None, Vec::new(), false, false));
         }
         output.snapshots_wanted = self.raw.mut_store().take_snapshot_requests();
         // Closes full windows. There were no responses since the last call, so no window opens.
         self.flow.adjust(self.raw.raft.raft_log.last_index(), self.raw.raft.mut_prs());
-        self.settle();
+        self.after_step();
         output
     }
 
@@ -70,7 +70,7 @@ impl Node {
         if !self.unsynced.iter().any(|append| append.replaces) {
             self.raw.on_persist_ready(ready);
         }
-        self.settle();
+        self.after_step();
     }
 
     /// Whether to call [`Self::advance_inline`] instead of [`Self::advance`]: this member is alone, so there is no
@@ -89,10 +89,10 @@ impl Node {
     /// If the member is not alone, see [`Self::syncs_inline`].
     pub fn advance_inline<D: Disk>(&mut self, writer: &mut Writer<D>) -> Result<Output, Error> {
         assert!(self.syncs_inline(), "only a lone member waits for its disk");
-        let mut output = self.begin();
+        let mut output = self.begin_output();
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
-            self.take(&mut ready, &mut output);
+            self.take_ready(&mut ready, &mut output);
             let mut messages = ready.take_messages();
             messages.extend(ready.take_persisted_messages());
             if let Some(append) = self.take_append(&mut ready) {
@@ -111,17 +111,17 @@ impl Node {
             }
             self.take_committed(&mut output, &light.take_committed_entries());
         }
-        if self.commits.lacks_append() {
+        if self.commits.needs_append() {
             writer.save(self.hard_state, &[])?;
             self.commits.append_returned(self.hard_state.commit);
             self.commits.append_saved(self.hard_state.commit);
             self.commits.release(&mut output.committed);
         }
-        self.settle();
+        self.after_step();
         Ok(output)
     }
 
-    fn begin(&mut self) -> Output {
+    fn begin_output(&mut self) -> Output {
         if self.is_leader() && self.committed_in_term() {
             for message in self.reads.take_postponed() {
                 // raft-rs returns no error here. A message that cannot be sent is lost.
@@ -134,17 +134,17 @@ impl Node {
         let snapshot = self.installed.take_if(|mark| mark.index <= persisted);
         let mut output = Output { snapshot, ..Output::default() };
         let waits_for = self.unsynced.front().map_or(u64::MAX, |first| first.number);
-        while let Some((number, _)) = self.held.front()
+        while let Some((number, _)) = self.held_messages.front()
             && *number < waits_for
         {
-            let (_, message) = self.held.pop_front().expect("it was just there");
+            let (_, message) = self.held_messages.pop_front().expect("it was just there");
             self.send(message, &mut output);
         }
         self.commits.release(&mut output.committed);
         output
     }
 
-    fn take(&mut self, ready: &mut Ready, output: &mut Output) {
+    fn take_ready(&mut self, ready: &mut Ready, output: &mut Output) {
         if let Some(soft) = ready.ss() {
             output.soft_state =
                 Some(SoftState { leader: soft.leader_id, role: role(soft.raft_state) });
@@ -161,7 +161,7 @@ impl Node {
         }
         self.take_committed(output, &ready.take_committed_entries());
         for state in ready.take_read_states() {
-            output.read_states.extend(self.reads.result_of(&state));
+            output.read_states.extend(self.reads.to_read_state(&state));
         }
     }
 
@@ -184,13 +184,13 @@ impl Node {
             return None;
         }
         let vote = (self.hard_state.term, self.hard_state.vote);
-        let blocks_messages = snapshot.is_some() || vote != self.handed;
-        self.handed = vote;
-        Some(self.hand_out(snapshot, entries, blocks_messages, replaces))
+        let blocks_messages = snapshot.is_some() || vote != self.appended_term_vote;
+        self.appended_term_vote = vote;
+        Some(self.issue_append(snapshot, entries, blocks_messages, replaces))
     }
 
     /// Makes the next append.
-    fn hand_out(
+    fn issue_append(
         &mut self,
         snapshot: Option<SnapshotMark>,
         entries: Vec<Entry>,
@@ -200,7 +200,7 @@ impl Node {
         self.appends += 1;
         let (number, hard_state) = (self.appends, self.hard_state);
         self.commits.append_returned(hard_state.commit);
-        self.unsynced.push_back(Unsynced {
+        self.unsynced.push_back(UnsyncedAppend {
             number,
             ready: self.last_ready,
             commit: hard_state.commit,
@@ -253,12 +253,13 @@ impl Node {
     /// only one of them is kept: a leader repeats its requests to a follower whose disk hangs, and the responses would
     /// pile up.
     fn hold(&mut self, number: u64, message: eraftpb::Message) {
-        let mut same = self.held.iter_mut().rev().take_while(|(other, _)| *other == number);
-        match same.find(|(_, held)| is_repeated(held, &message)) {
+        let mut same =
+            self.held_messages.iter_mut().rev().take_while(|(other, _)| *other == number);
+        match same.find(|(_, held)| is_superseded_by(held, &message)) {
             // This answers an old append, and a later response already acknowledges more.
             Some((_, held)) if !message.reject && message.index < held.index => {}
             Some((_, held)) => *held = message,
-            None => self.held.push_back((number, message)),
+            None => self.held_messages.push_back((number, message)),
         }
     }
 
@@ -273,15 +274,15 @@ impl Node {
             }
             _ => {}
         }
-        self.tell_fitness(&mut message);
-        self.flow.sent(&message);
+        self.write_fitness_fields(&mut message);
+        self.flow.on_sent(&message);
         output.messages.push(message::to_wire(message));
     }
 }
 
 /// Removes appends without entries if an append with entries follows for the same follower. The later one has the
 /// commit index too.
-fn drop_overtaken(messages: &mut Vec<eraftpb::Message>) {
+fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
     let mut followed: Vec<(u64, u64)> = Vec::new();
     for at in (0..messages.len()).rev() {
         let message = &messages[at];
@@ -299,7 +300,7 @@ fn drop_overtaken(messages: &mut Vec<eraftpb::Message>) {
 
 /// Whether the newer of two messages replaces the older one, if its index is not lower. A response to a heartbeat that
 /// acknowledges a read also acknowledges all earlier reads, so a response without a read must not replace it.
-fn is_repeated(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
+fn is_superseded_by(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
     let about = |message: &eraftpb::Message| {
         let has_read = !message.context.is_empty();
         (message.get_msg_type(), message.to, message.term, message.reject, has_read)
@@ -329,7 +330,7 @@ mod tests {
             ..eraftpb::Message::default()
         };
         let mut messages = all.iter().zip(0..).map(message).collect();
-        drop_overtaken(&mut messages);
+        drop_redundant_appends(&mut messages);
         messages.iter().map(|message| message.commit).collect()
     }
 

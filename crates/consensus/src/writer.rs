@@ -30,7 +30,7 @@ impl Append {
     ///
     /// # Errors
     /// `next` has a snapshot.
-    pub fn join(&mut self, next: Self) -> Result<(), Box<Self>> {
+    pub fn merge(&mut self, next: Self) -> Result<(), Box<Self>> {
         if next.snapshot.is_some() {
             return Err(Box::new(next));
         }
@@ -69,10 +69,10 @@ pub struct Writer<D: Disk> {
 }
 
 /// The maximum bytes of log that are retained for slow followers, however few entries that is.
-const KEPT_BYTES: u64 = 64 << 20;
+const RETAINED_BYTES_MAX: u64 = 64 << 20;
 /// The retained log is also limited to the free space divided by this. A follower that is further behind gets a
 /// snapshot.
-const KEPT_PART: u64 = 4;
+const RETAINED_SPACE_DIVISOR: u64 = 4;
 
 impl<D: Disk> Writer<D> {
     /// The writer of a log whose last hard state is `saved`.
@@ -110,7 +110,7 @@ impl<D: Disk> Writer<D> {
                 joined = Some(append);
                 continue;
             };
-            if let Err(next) = last.join(append) {
+            if let Err(next) = last.merge(append) {
                 self.write(last)?;
                 joined = Some(*next);
             }
@@ -165,7 +165,7 @@ impl<D: Disk> Writer<D> {
             self.checkpoints.push((mark.index, self.wal.appended_bytes()));
         }
         let bytes = self.wal.appended_bytes();
-        let enough = KEPT_BYTES.min(self.wal.free_bytes() / KEPT_PART);
+        let enough = RETAINED_BYTES_MAX.min(self.wal.free_bytes() / RETAINED_SPACE_DIVISOR);
         let is_far = |(_, before): &&(u64, u64)| kept == 0 || bytes - before >= enough;
         let far = self.checkpoints.iter().rev().find(is_far).map_or(0, |(index, _)| *index);
         let needed = far.max(mark.index.saturating_sub(kept));
@@ -178,7 +178,7 @@ impl<D: Disk> Writer<D> {
     ///
     /// # Errors
     /// [`Error::Wal`].
-    pub fn release_kept(&mut self) -> Result<(), Error> {
+    pub fn release_retained(&mut self) -> Result<(), Error> {
         if let Some(&(index, _)) = self.checkpoints.last() {
             self.wal.release_to(index)?;
         }
@@ -203,8 +203,8 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Bytes left in the current segment, if the disk had no space for the next one.
-    pub fn last_bytes(&self) -> Option<u64> {
-        self.wal.last_bytes()
+    pub fn remaining_bytes_if_full(&self) -> Option<u64> {
+        self.wal.bytes_until_full()
     }
 
     /// Replaces the contents of `times` by the durations of all writes and syncs since the last call.

@@ -6,7 +6,7 @@ mod support;
 
 use etched_consensus::{ConfChange, ConfChangeKind, Config, DISK_STALL_MAX, InvalidMessage, Role};
 use etched_proto::raftpb::{self, MessageType};
-use support::{ELECTION_TICKS, Group, Member, config, of_type};
+use support::{ELECTION_TICKS, Group, Member, config, filter_by_type};
 
 #[test]
 fn a_leader_sends_before_its_own_sync_and_applies_after_it() {
@@ -34,7 +34,7 @@ fn batches_form_while_the_disk_works_and_one_answer_covers_them() {
     assert_eq!(group.at(1).appends.len(), 3);
     let mut joined = group.at(1).appends[0].clone();
     for next in &group.at(1).appends[1..] {
-        joined.join(next.clone()).unwrap();
+        joined.merge(next.clone()).unwrap();
     }
     assert_eq!(joined.entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [2, 3, 4]);
     group.at(1).persist();
@@ -74,13 +74,13 @@ fn heartbeats_are_answered_while_entries_wait_for_the_disk() {
     assert_eq!(group.at(2).appends.len(), 1);
     group.tick(1);
     let beats = group.at(1).drain();
-    for beat in of_type(&beats, MessageType::MsgHeartbeat) {
+    for beat in filter_by_type(&beats, MessageType::MsgHeartbeat) {
         if beat.to() == 2 {
             group.at(2).node.step(beat).unwrap();
         }
     }
-    let answers = group.at(2).drain();
-    assert_eq!(of_type(&answers, MessageType::MsgHeartbeatResp).len(), 1);
+    let responses = group.at(2).drain();
+    assert_eq!(filter_by_type(&responses, MessageType::MsgHeartbeatResp).len(), 1);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
     }
     assert_eq!(group.at(2).drain(), [], "a term that a crash could take back");
     group.at(2).persist();
-    assert_eq!(of_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp).len(), 1);
+    assert_eq!(filter_by_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp).len(), 1);
 }
 
 /// Each response to a heartbeat brings it one more append, which it is not to answer before its disk does.
@@ -115,11 +115,11 @@ fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_i
         group.tick(1);
     }
     group.at(2).persist();
-    let answers = of_type(&group.at(2).drain(), MessageType::MsgAppResp);
-    let indexes: Vec<u64> = answers.iter().map(raftpb::Message::index).collect();
+    let responses = filter_by_type(&group.at(2).drain(), MessageType::MsgAppResp);
+    let indexes: Vec<u64> = responses.iter().map(raftpb::Message::index).collect();
     assert_eq!(indexes, [2, 3], "one for each append that the disk was given");
-    for answer in answers {
-        group.at(1).node.step(answer).unwrap();
+    for response in responses {
+        group.at(1).node.step(response).unwrap();
     }
     assert_eq!(group.at(1).node.peers()[1].matched, 3);
 }
@@ -142,8 +142,8 @@ fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_ackn
         assert_eq!(group.at(2).drain(), []);
     }
     group.at(2).persist();
-    let answers = of_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp);
-    let contexts: Vec<&[u8]> = answers.iter().map(raftpb::Message::context).collect();
+    let responses = filter_by_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp);
+    let contexts: Vec<&[u8]> = responses.iter().map(raftpb::Message::context).collect();
     assert_eq!(contexts, [b"".as_slice(), b"two"]);
 }
 
@@ -174,11 +174,11 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
     assert!(group.at(1).node.propose_conf_change(&remove).unwrap());
     // One more entry, behind the removal, that comes late and that follower 2 does not get onto its disk.
     group.propose(1, "late");
-    let sent = of_type(&group.at(1).drain(), MessageType::MsgApp);
+    let sent = filter_by_type(&group.at(1).drain(), MessageType::MsgApp);
     assert_eq!(sent.len(), 2);
     group.at(2).node.step(sent[0].clone()).unwrap();
-    for answer in group.at(2).drain() {
-        group.at(1).node.step(answer).unwrap();
+    for response in group.at(2).drain() {
+        group.at(1).node.step(response).unwrap();
     }
     for commit in group.at(1).drain() {
         group.at(2).node.step(commit).unwrap();
@@ -205,11 +205,11 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
 fn a_member_whose_disk_hangs_raises_its_term_once() {
     let mut group = Group::new(&[1, 2, 3]);
     let without_pre_vote = Config { pre_vote: false, ..config(1) };
-    group.members.insert(1, Member::of(&without_pre_vote, &[1, 2, 3], &[]));
+    group.members.insert(1, Member::from_config(&without_pre_vote, &[1, 2, 3], &[]));
     group.at(1).disk_works = false;
     for _ in 0..20 * ELECTION_TICKS {
         group.tick(1);
-        assert_eq!(of_type(&group.at(1).drain(), MessageType::MsgVote), []);
+        assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgVote), []);
     }
     assert_eq!(group.at(1).node.term(), 1);
     assert_eq!(group.at(1).appends.len(), 1);
@@ -314,7 +314,7 @@ fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_f
         assert!(group.at(1).node.is_leader(), "{beats}");
         group.tick(1);
         let sent = group.at(1).drain();
-        assert_eq!(of_type(&sent, MessageType::MsgHeartbeat), []);
+        assert_eq!(filter_by_type(&sent, MessageType::MsgHeartbeat), []);
     }
     let last = group.at(1).soft_states.last().unwrap();
     assert_eq!((last.role, last.leader), (Role::Follower, 0));
@@ -328,7 +328,7 @@ fn a_member_without_ticks_knows_how_long_its_disk_has_been_waited_for() {
     member.node.campaign().unwrap();
     member.drain();
     member.node.set_time(3 * DISK_STALL_MAX);
-    assert_eq!(member.node.disk_waits(), 2 * DISK_STALL_MAX);
+    assert_eq!(member.node.disk_wait_time(), 2 * DISK_STALL_MAX);
 }
 
 #[test]
@@ -358,8 +358,8 @@ fn a_late_append_does_not_lower_the_answer_that_waits_for_the_disk() {
     }
     assert_eq!(group.at(2).drain(), []);
     group.at(2).persist();
-    let answers = group.at(2).drain();
-    assert_eq!(answers.iter().map(raftpb::Message::index).collect::<Vec<_>>(), [3]);
+    let responses = group.at(2).drain();
+    assert_eq!(responses.iter().map(raftpb::Message::index).collect::<Vec<_>>(), [3]);
 }
 
 #[test]
@@ -405,7 +405,7 @@ fn the_time_that_a_member_waits_for_its_disk_counts_towards_its_next_election() 
     }
     group.at(1).persist();
     group.tick(1);
-    assert_eq!(of_type(&group.at(1).drain(), MessageType::MsgPreVote).len(), 2);
+    assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgPreVote).len(), 2);
 }
 
 #[test]
@@ -414,10 +414,10 @@ fn a_term_that_is_not_even_given_to_the_disk_makes_no_leader() {
     sole.node.step(to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
     sole.node.campaign().unwrap();
     assert!(!sole.node.is_leader());
-    let mut candidate = Member::of(&Config { pre_vote: false, ..config(1) }, &[1, 2], &[]);
+    let mut candidate = Member::from_config(&Config { pre_vote: false, ..config(1) }, &[1, 2], &[]);
     candidate.node.campaign().unwrap();
     let vote = to_1(MessageType::MsgVoteResp, 2, 1);
-    assert_eq!(candidate.node.step(vote), Err(InvalidMessage::Unasked));
+    assert_eq!(candidate.node.step(vote), Err(InvalidMessage::UnsolicitedVote));
 }
 
 #[test]

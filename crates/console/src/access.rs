@@ -17,20 +17,20 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 
 /// The only route without a token: it gives one.
-pub(crate) const SESSION: &str = "/api/session";
+pub(crate) const SESSION_PATH: &str = "/api/session";
 /// Names by which a browser on this machine reaches a port of the loopback interface. Every other name may belong to
 /// somebody who lets it lead here (DNS rebinding).
-const HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
+const LOOPBACK_HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 
 /// Nothing comes from elsewhere, no script is in the text of the page, and no other page can contain this one.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const NOT_FROM_HERE: &str = "The console answers only its own page, at http://127.0.0.1 or http://localhost. \
+const FOREIGN_ORIGIN_MESSAGE: &str = "The console answers only its own page, at http://127.0.0.1 or http://localhost. \
                              On another machine, forward its port with ssh, and open it there as localhost.\n";
 
 const HEADERS: [(HeaderName, &str); 8] = [
-    (header::CONTENT_SECURITY_POLICY, POLICY),
+    (header::CONTENT_SECURITY_POLICY, CSP),
     (header::X_FRAME_OPTIONS, "DENY"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
@@ -41,39 +41,39 @@ const HEADERS: [(HeaderName, &str); 8] = [
 ];
 
 /// The secrets of one console.
-pub(crate) struct Access {
+pub(crate) struct SessionAuth {
     /// The secret of the address that has not been used yet.
-    unused: Mutex<String>,
+    one_time_secret: Mutex<String>,
     token: String,
 }
 
-impl Access {
+impl SessionAuth {
     /// # Errors
     /// The operating system gives no random numbers.
     pub(crate) fn new() -> Result<Self, getrandom::Error> {
-        Ok(Self { unused: Mutex::new(secret()?), token: secret()? })
+        Ok(Self { one_time_secret: Mutex::new(secret()?), token: secret()? })
     }
 
     /// The secret for the next address.
-    pub(crate) fn unused(&self) -> String {
-        self.unused.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn one_time_secret(&self) -> String {
+        self.one_time_secret.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Gives the token for the secret of an address, which works only once.
     pub(crate) fn exchange(&self, given: &str) -> Option<String> {
-        let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
-        if !is_equal(given, &unused) {
+        let mut unused = self.one_time_secret.lock().unwrap_or_else(PoisonError::into_inner);
+        if !constant_time_eq(given, &unused) {
             return None;
         }
         *unused = secret().ok()?;
         Some(self.token.clone())
     }
 
-    fn is_open(&self, headers: &HeaderMap) -> bool {
+    fn is_authorized(&self, headers: &HeaderMap) -> bool {
         let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         given
             .and_then(|given| given.strip_prefix("Bearer "))
-            .is_some_and(|given| is_equal(given, &self.token))
+            .is_some_and(|given| constant_time_eq(given, &self.token))
     }
 }
 
@@ -84,13 +84,13 @@ fn secret() -> Result<String, getrandom::Error> {
 }
 
 /// Compares in a time that does not depend on where the texts differ.
-fn is_equal(given: &str, secret: &str) -> bool {
+fn constant_time_eq(given: &str, secret: &str) -> bool {
     let differences = given.bytes().zip(secret.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
     given.len() == secret.len() && differences == 0
 }
 
 /// Whether the request was sent to a name of this machine, and by no page of another origin.
-fn is_from_here(headers: &HeaderMap) -> bool {
+fn is_local_origin(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));
     let Some(host) = text(header::HOST) else { return false };
     // Behind a tunnel the port is another one.
@@ -100,21 +100,22 @@ fn is_from_here(headers: &HeaderMap) -> bool {
     let is_own_origin =
         |origin: &str| origin.strip_prefix("http://").is_some_and(|origin| origin == host);
     let site = text(HeaderName::from_static("sec-fetch-site"));
-    HOSTS.contains(&name)
+    LOOPBACK_HOSTS.contains(&name)
         && text(header::ORIGIN).is_none_or(is_own_origin)
         && site.is_none_or(|site| matches!(site, "same-origin" | "none"))
 }
 
 /// Refuses requests that do not come from the page, and adds the headers that protect it.
 pub(crate) async fn guard(
-    State(access): State<Arc<Access>>,
+    State(access): State<Arc<SessionAuth>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let needs_token = request.uri().path().starts_with("/api/") && request.uri().path() != SESSION;
-    let refusal = if !is_from_here(request.headers()) {
-        Some((StatusCode::FORBIDDEN, NOT_FROM_HERE))
-    } else if needs_token && !access.is_open(request.headers()) {
+    let needs_token =
+        request.uri().path().starts_with("/api/") && request.uri().path() != SESSION_PATH;
+    let refusal = if !is_local_origin(request.headers()) {
+        Some((StatusCode::FORBIDDEN, FOREIGN_ORIGIN_MESSAGE))
+    } else if needs_token && !access.is_authorized(request.headers()) {
         Some((StatusCode::UNAUTHORIZED, "open the address that the console has printed\n"))
     } else {
         None
@@ -142,20 +143,20 @@ mod tests {
 
     #[test]
     fn the_secret_of_an_address_works_once() {
-        let access = Access::new().unwrap();
-        let secret = access.unused();
+        let access = SessionAuth::new().unwrap();
+        let secret = access.one_time_secret();
         assert_eq!(access.exchange("wrong"), None);
         let token = access.exchange(&secret).unwrap();
         assert_eq!(access.exchange(&secret), None);
-        assert_eq!(access.exchange(&access.unused()), Some(token.clone()));
+        assert_eq!(access.exchange(&access.one_time_secret()), Some(token.clone()));
         let open = |value: String| {
             let mut headers = HeaderMap::new();
             headers.insert(header::AUTHORIZATION, value.parse().unwrap());
-            access.is_open(&headers)
+            access.is_authorized(&headers)
         };
         assert!(open(format!("Bearer {token}")));
         assert!(!open(format!("Bearer {secret}")) && !open("Bearer ".to_owned()));
-        assert!(!access.is_open(&HeaderMap::new()));
+        assert!(!access.is_authorized(&HeaderMap::new()));
     }
 
     #[test]
@@ -169,9 +170,9 @@ mod tests {
             ("127.0.0.1.example:8000", false),
             ("127.0.0.1:8000.example", false),
         ] {
-            assert_eq!(is_from_here(&headers(&[("host", host)])), is_ours, "{host}");
+            assert_eq!(is_local_origin(&headers(&[("host", host)])), is_ours, "{host}");
         }
-        assert!(!is_from_here(&HeaderMap::new()));
+        assert!(!is_local_origin(&HeaderMap::new()));
         for (name, value, is_ours) in [
             ("origin", "http://localhost:8000", true),
             ("origin", "http://localhost:8001", false),
@@ -182,7 +183,7 @@ mod tests {
             ("sec-fetch-site", "cross-site", false),
         ] {
             let request = headers(&[("host", "localhost:8000"), (name, value)]);
-            assert_eq!(is_from_here(&request), is_ours, "{name}: {value}");
+            assert_eq!(is_local_origin(&request), is_ours, "{name}: {value}");
         }
     }
 }

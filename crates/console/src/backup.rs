@@ -1,8 +1,8 @@
 //! The revisions that the cluster has compacted, read from its backup.
 //!
 //! ```text
-//! place ──> View ──┬──> Past: all keys at one revision ──┬──> tables in temporary files ──> answers
-//!                  └──> Changes: all changes of one key ─┘
+//! place ──> View ──┬──> RevisionTable: all keys at one revision ──┬──> tables in temporary files ──> responses
+//!                  └──> KeyChanges: all changes of one key ──────┘
 //! ```
 //! A view reads a whole snapshot. So one is read at a time, on a thread of its own, and the last few results are kept.
 //! They stay true, because a revision never changes.
@@ -15,7 +15,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use etched_backup::{Encryption, Error, Keys, Millis, Repository, Timeline, View, block_on};
+use etched_backup::{Encryption, Error, KeyRange, Millis, Repository, Timeline, View, block_on};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use prost::Message;
@@ -24,11 +24,11 @@ use crate::sorter::Sorter;
 use crate::table::{Table, TableWriter};
 
 /// Revisions whose keys are kept. Each needs as much disk as its keys and values. The oldest one is dropped.
-const PASTS_MAX: usize = 2;
+const CACHED_REVISIONS_MAX: usize = 2;
 /// Keys whose changes are kept. The oldest one is dropped.
-const CHANGES_MAX: usize = 16;
+const CACHED_KEYS_MAX: usize = 16;
 /// Bytes after which a response ends, and says that there are more keys.
-const ANSWER_BYTES: usize = 4 << 20;
+const RESPONSE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
@@ -36,7 +36,7 @@ pub(crate) enum BackupError {
     OtherCluster(String, u64),
     #[error("this revision was removed by a compaction, and the backup does not have it")]
     NoRevision,
-    #[error("cannot use the temporary files in {folder}: {0}", folder = temp_dir().display())]
+    #[error("cannot use the temporary files in {directory}: {0}", directory = temp_dir().display())]
     Io(#[from] io::Error),
     #[error(transparent)]
     Repository(Error),
@@ -53,23 +53,23 @@ impl From<Error> for BackupError {
 }
 
 pub(crate) struct Backup {
-    place: String,
+    location: String,
     encryption: Encryption,
     cluster: u64,
     /// Held while the backup is read. A request that is cancelled while it waits for the lock reads nothing.
-    reading: Arc<tokio::sync::Mutex<()>>,
-    pasts: Cache<Past>,
-    changes: Cache<Changes>,
+    read_lock: Arc<tokio::sync::Mutex<()>>,
+    revisions: Cache<RevisionTable>,
+    changes: Cache<KeyChanges>,
 }
 
 /// All keys at a revision. The rows are [`KeyValue`]s.
-struct Past {
+struct RevisionTable {
     revision: i64,
     table: Table,
 }
 
 /// What the backup knows about a key in the revisions from `first` to `last`.
-pub(crate) struct Changes {
+pub(crate) struct KeyChanges {
     key: Bytes,
     pub(crate) first: i64,
     pub(crate) last: i64,
@@ -93,14 +93,21 @@ impl Backup {
     /// # Errors
     /// [`BackupError`] if the place has no backup of this cluster.
     pub(crate) async fn open(
-        place: String,
+        location: String,
         encryption: Encryption,
         cluster: u64,
     ) -> Result<Self, BackupError> {
-        let (backup, timeline) = list(&place, &encryption, cluster).await?;
+        let (backup, timeline) = list(&location, &encryption, cluster).await?;
         backup.check_identity(&timeline).await?;
-        let (pasts, changes) = (Cache::new(PASTS_MAX), Cache::new(CHANGES_MAX));
-        Ok(Self { place, encryption, cluster, reading: Arc::default(), pasts, changes })
+        let (pasts, changes) = (Cache::new(CACHED_REVISIONS_MAX), Cache::new(CACHED_KEYS_MAX));
+        Ok(Self {
+            location,
+            encryption,
+            cluster,
+            read_lock: Arc::default(),
+            revisions: pasts,
+            changes,
+        })
     }
 
     /// Answers as the cluster did before its compaction, but without a header.
@@ -112,8 +119,8 @@ impl Backup {
         request: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, BackupError> {
         let revision = request.revision;
-        let is_wanted = |past: &Past| past.revision == revision;
-        if request.range_end.is_empty() && self.pasts.find(is_wanted).is_none() {
+        let is_wanted = |past: &RevisionTable| past.revision == revision;
+        if request.range_end.is_empty() && self.revisions.find(is_wanted).is_none() {
             let changes = self.changes(&request.key, revision).await?;
             if changes.last < revision {
                 return Err(BackupError::NoRevision);
@@ -122,9 +129,10 @@ impl Backup {
             let count = i64::from(!kvs.is_empty());
             return Ok(pb::RangeResponse { kvs, count, ..Default::default() });
         }
-        let read =
-            async move |backup: &_, timeline: &_| Past::read(backup, timeline, revision).await;
-        Ok(self.find_or_read(&self.pasts, is_wanted, read).await?.range(request)?)
+        let read = async move |backup: &_, timeline: &_| {
+            RevisionTable::read(backup, timeline, revision).await
+        };
+        Ok(self.find_or_read(&self.revisions, is_wanted, read).await?.range(request)?)
     }
 
     /// The changes of a key up to a revision. If the backup does not have this revision, they end at the one before the
@@ -132,31 +140,36 @@ impl Backup {
     ///
     /// # Errors
     /// [`BackupError::NoRevision`] if the backup begins later; those of reading.
-    pub(crate) async fn changes(&self, key: &Bytes, at: i64) -> Result<Arc<Changes>, BackupError> {
-        let is_wanted = |kept: &Changes| kept.key == key && (kept.first..=kept.last).contains(&at);
+    pub(crate) async fn changes(
+        &self,
+        key: &Bytes,
+        at: i64,
+    ) -> Result<Arc<KeyChanges>, BackupError> {
+        let is_wanted =
+            |cached: &KeyChanges| cached.key == key && (cached.first..=cached.last).contains(&at);
         let key = key.clone();
         let read =
-            async move |backup: &_, timeline: &_| Changes::read(backup, timeline, key, at).await;
+            async move |backup: &_, timeline: &_| KeyChanges::read(backup, timeline, key, at).await;
         self.find_or_read(&self.changes, is_wanted, read).await
     }
 
     async fn find_or_read<T: Send + Sync + 'static>(
         &self,
-        kept: &Cache<T>,
+        cached: &Cache<T>,
         is_wanted: impl Fn(&T) -> bool,
         read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
     ) -> Result<Arc<T>, BackupError> {
-        if let Some(found) = kept.find(&is_wanted) {
+        if let Some(found) = cached.find(&is_wanted) {
             return Ok(found);
         }
-        let reading = Arc::clone(&self.reading).lock_owned().await;
-        if let Some(found) = kept.find(&is_wanted) {
+        let reading = Arc::clone(&self.read_lock).lock_owned().await;
+        if let Some(found) = cached.find(&is_wanted) {
             return Ok(found);
         }
-        let kept = kept.clone();
+        let cached = cached.clone();
         self.read(async move |backup: &_, timeline: &_| {
             let _reading = reading;
-            Ok(kept.add(read(backup, timeline).await?))
+            Ok(cached.insert(read(backup, timeline).await?))
         })
         .await
     }
@@ -169,11 +182,11 @@ impl Backup {
         &self,
         read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let (place, cluster, encryption) =
-            (self.place.clone(), self.cluster, self.encryption.clone());
+        let (location, cluster, encryption) =
+            (self.location.clone(), self.cluster, self.encryption.clone());
         let work = move || {
             block_on(async {
-                let (backup, timeline) = list(&place, &encryption, cluster).await?;
+                let (backup, timeline) = list(&location, &encryption, cluster).await?;
                 Ok(read(&backup, &timeline).await?)
             })?
         };
@@ -183,27 +196,28 @@ impl Backup {
 
 /// Lists the repository. Each read does this again, because a running backup adds and removes objects.
 async fn list(
-    place: &str,
+    location: &str,
     encryption: &Encryption,
     cluster: u64,
 ) -> Result<(etched_backup::Backup, Timeline), BackupError> {
-    let backup =
-        etched_backup::Backup::open(Repository::open(place, false)?.with(encryption.clone()))
-            .await?;
+    let backup = etched_backup::Backup::open(
+        Repository::open(location, false)?.with_encryption(encryption.clone()),
+    )
+    .await?;
     let timeline = backup.timelines.iter().rfind(|timeline| timeline.name.cluster == cluster);
     match timeline.cloned() {
         Some(timeline) => Ok((backup, timeline)),
-        None => Err(BackupError::OtherCluster(place.to_owned(), cluster)),
+        None => Err(BackupError::OtherCluster(location.to_owned(), cluster)),
     }
 }
 
-impl Past {
+impl RevisionTable {
     async fn read(
         backup: &etched_backup::Backup,
         timeline: &Timeline,
         revision: i64,
     ) -> Result<Self, Error> {
-        let view = View::at(backup, timeline, revision, Keys::all(), &temp_dir()).await?;
+        let view = View::at(backup, timeline, revision, KeyRange::all(), &temp_dir()).await?;
         // The view can sort the keys too, but its index alone is as large as the memory that the console may use.
         let mut sorter = Sorter::new()?;
         view.history(&mut |change| {
@@ -236,7 +250,7 @@ impl Past {
             let kv: KeyValue = kv(row)?;
             bytes += kv.encoded_len();
             kvs.push(kv);
-            if bytes > ANSWER_BYTES {
+            if bytes > RESPONSE_BYTES {
                 break;
             }
         }
@@ -245,7 +259,7 @@ impl Past {
     }
 }
 
-impl Changes {
+impl KeyChanges {
     async fn read(
         backup: &etched_backup::Backup,
         timeline: &Timeline,
@@ -254,7 +268,7 @@ impl Changes {
     ) -> Result<Self, Error> {
         let span = timeline.spans().into_iter().rfind(|span| span.first <= at);
         let last = span.ok_or(Error::NoRevision(at))?.last.min(at);
-        let keys = Keys::one(&key);
+        let keys = KeyRange::single(&key);
         let view = View::with_oldest_history(backup, timeline, last, keys, &temp_dir()).await?;
         let mut table = TableWriter::new()?;
         view.history(&mut |change| {
@@ -283,18 +297,18 @@ fn decoded<M: Message + Default>(table: &Table, row: u64) -> io::Result<M> {
 /// The last results of one kind.
 struct Cache<T> {
     results: Arc<Mutex<VecDeque<Arc<T>>>>,
-    most: usize,
+    capacity: usize,
 }
 
 impl<T> Clone for Cache<T> {
     fn clone(&self) -> Self {
-        Self { results: Arc::clone(&self.results), most: self.most }
+        Self { results: Arc::clone(&self.results), capacity: self.capacity }
     }
 }
 
 impl<T> Cache<T> {
-    fn new(most: usize) -> Self {
-        Self { results: Arc::default(), most }
+    fn new(capacity: usize) -> Self {
+        Self { results: Arc::default(), capacity }
     }
 
     fn find(&self, is_wanted: impl Fn(&T) -> bool) -> Option<Arc<T>> {
@@ -302,11 +316,11 @@ impl<T> Cache<T> {
         results.iter().find(|result| is_wanted(result)).cloned()
     }
 
-    fn add(&self, result: T) -> Arc<T> {
+    fn insert(&self, result: T) -> Arc<T> {
         let result = Arc::new(result);
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         results.push_front(Arc::clone(&result));
-        results.truncate(self.most);
+        results.truncate(self.capacity);
         result
     }
 }

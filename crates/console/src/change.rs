@@ -49,7 +49,7 @@ enum Target {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Changed {
+pub(crate) struct ChangeResponse {
     revision: i64,
 }
 
@@ -83,12 +83,12 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
 /// What a change would do to the value that its transaction expects.
 ///
 /// # Errors
-/// [`StoreError::Changed`] or [`StoreError::Exists`] if the key has another value.
+/// [`StoreError::Conflict`] or [`StoreError::Exists`] if the key has another value.
 pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, StoreError> {
     let new = value(store, change).await?;
     let old = store.get(&change.key.0, 0).await?;
     if old.as_ref().map_or(0, |kv| kv.mod_revision) != change.seen {
-        return Err(if change.seen == 0 { StoreError::Exists } else { StoreError::Changed });
+        return Err(if change.seen == 0 { StoreError::Exists } else { StoreError::Conflict });
     }
     let old = old.map(|kv| kv.value);
     let typed = if let Target::Text(text) = &change.to { Some(text) } else { None };
@@ -107,8 +107,8 @@ pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, S
 }
 
 /// # Errors
-/// [`StoreError::Changed`] if somebody else was faster.
-pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, StoreError> {
+/// [`StoreError::Conflict`] if somebody else was faster.
+pub(crate) async fn change(store: &Store, change: &Change) -> Result<ChangeResponse, StoreError> {
     require_leader(store).await?;
     let key = &change.key.0;
     let value = value(store, change).await?;
@@ -126,28 +126,28 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, St
         }),
     };
     let transaction = pb::TxnRequest {
-        compare: vec![unchanged(key, change.seen)],
+        compare: vec![compare_mod_revision(key, change.seen)],
         success: vec![pb::RequestOp { request: Some(request.clone()) }],
         failure: Vec::new(),
     };
-    let answer = store
+    let response = store
         .write(|channel| {
             let transaction = transaction.clone();
             async move { channel.kv().txn(transaction).await }
         })
         .await;
-    let header = match (answer, request) {
+    let header = match (response, request) {
         (Err(StoreError::TooLarge), Request::RequestPut(put)) => {
-            put_alone(store, put, change.seen).await?
+            put_without_txn(store, put, change.seen).await?
         }
-        (Ok(answer), _) if !answer.succeeded => return Err(StoreError::Changed),
-        (answer, _) => answer?.header,
+        (Ok(response), _) if !response.succeeded => return Err(StoreError::Conflict),
+        (response, _) => response?.header,
     };
-    Ok(Changed { revision: header.map_or(0, |header| header.revision) })
+    Ok(ChangeResponse { revision: header.map_or(0, |header| header.revision) })
 }
 
 /// True while the last change of the key has the revision `seen`. With 0, true while the key is missing.
-pub(crate) fn unchanged(key: &Bytes, seen: i64) -> pb::Compare {
+pub(crate) fn compare_mod_revision(key: &Bytes, seen: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
@@ -160,16 +160,16 @@ pub(crate) fn unchanged(key: &Bytes, seen: i64) -> pb::Compare {
 /// Puts a value that leaves no space for a comparison in the same request.
 ///
 /// # Errors
-/// [`StoreError::Changed`] if the last change of the key is not that of `seen`.
-pub(crate) async fn put_alone(
+/// [`StoreError::Conflict`] if the last change of the key is not that of `seen`.
+pub(crate) async fn put_without_txn(
     store: &Store,
     mut put: pb::PutRequest,
     seen: i64,
 ) -> Result<Option<pb::ResponseHeader>, StoreError> {
     let request = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
-    let now = store.range_of_cluster(request).await?.kvs.pop().unwrap_or_default();
+    let now = store.range_from_cluster(request).await?.kvs.pop().unwrap_or_default();
     if now.mod_revision != seen {
-        return Err(StoreError::Changed);
+        return Err(StoreError::Conflict);
     }
     // The field needs two bytes of the request.
     put.ignore_lease = now.lease != 0;

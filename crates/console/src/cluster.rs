@@ -39,7 +39,7 @@ struct Member {
 }
 
 pub(crate) async fn members(store: &Arc<Store>) -> Members {
-    let (cluster, listed) = tokio::join!(store.observer.observe(), list_soon(store));
+    let (cluster, listed) = tokio::join!(store.observer.observe(), list_with_timeout(store));
     let read = listed.ok().and_then(|listed| listed.header).map(|header| header.member_id);
     let members = cluster.members.iter().map(|member| Member {
         id: format!("{:x}", member.listed.id),
@@ -56,25 +56,25 @@ pub(crate) async fn members(store: &Arc<Store>) -> Members {
 }
 
 /// Lists the members, or gives up soon. The search for an endpoint that answers goes on, for the next call.
-async fn list_soon(store: &Arc<Store>) -> Result<pb::MemberListResponse, StoreError> {
-    let mut has_turn = false;
+async fn list_with_timeout(store: &Arc<Store>) -> Result<pb::MemberListResponse, StoreError> {
+    let mut has_permit = false;
     let listing = async {
-        let turn = Arc::clone(&store.listing).lock_owned().await;
-        has_turn = true;
+        let permit = Arc::clone(&store.member_list_lock).lock_owned().await;
+        has_permit = true;
         let store = Arc::clone(store);
         let task = tokio::spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             list(&store).await
         });
-        task.await.unwrap_or(Err(StoreError::NoAnswer))
+        task.await.unwrap_or(Err(StoreError::NoResponse))
     };
     let listed = timeout(MEMBER_TIMEOUT, listing).await;
     listed.unwrap_or_else(|_| {
         // A single timeout may be due to a large response. Fail over only if an earlier call is still waiting too.
-        if !has_turn {
-            store.leave_member();
+        if !has_permit {
+            store.abort_reads();
         }
-        Err(StoreError::NoAnswer)
+        Err(StoreError::NoResponse)
     })
 }
 

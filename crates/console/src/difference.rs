@@ -15,7 +15,7 @@ const LINES_MAX: usize = 5_000;
 const LONG_LINE_BYTES: usize = 1_000;
 const CONTEXT_BYTES: usize = 40;
 /// After this time the rest of the texts is taken as different. Texts of 1 MiB can need more.
-const TIME_MAX: Duration = Duration::from_millis(500);
+const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize, PartialEq, Eq)]
 pub(crate) struct Line {
@@ -35,7 +35,7 @@ pub(crate) struct Difference {
 }
 
 pub(crate) fn difference(old: &str, new: &str) -> Difference {
-    let diff = TextDiff::configure().timeout(TIME_MAX).diff_lines(old, new);
+    let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old, new);
     let mut lines = Vec::new();
     let mut next = 0;
     let has_other_end =
@@ -113,10 +113,10 @@ fn shorten(lines: &mut [Line]) {
     for line in
         lines.iter_mut().filter(|line| line.mark == ' ' && line.text.len() > LONG_LINE_BYTES)
     {
-        leave_out(&mut line.text, 0, usize::MAX);
+        elide(&mut line.text, 0, usize::MAX);
     }
-    for place in 1..lines.len() {
-        let [old, new] = &mut lines[place - 1..=place] else { continue };
+    for index in 1..lines.len() {
+        let [old, new] = &mut lines[index - 1..=index] else { continue };
         let shorter = old.text.len().min(new.text.len());
         if (old.mark, new.mark) != ('-', '+') || shorter <= LONG_LINE_BYTES {
             continue;
@@ -124,13 +124,13 @@ fn shorten(lines: &mut [Line]) {
         let (a, b) = (old.text.bytes(), new.text.bytes());
         let start = a.clone().zip(b.clone()).take_while(|(a, b)| a == b).count();
         let end = a.rev().zip(b.rev()).take(shorter - start).take_while(|(a, b)| a == b).count();
-        leave_out(&mut old.text, start, end);
-        leave_out(&mut new.text, start, end);
+        elide(&mut old.text, start, end);
+        elide(&mut new.text, start, end);
     }
 }
 
 /// Puts an ellipsis in the place of most of the first `start` and the last `end` bytes.
-fn leave_out(text: &mut String, start: usize, end: usize) {
+fn elide(text: &mut String, start: usize, end: usize) {
     if end > CONTEXT_BYTES {
         let kept = text.ceil_char_boundary(text.len().saturating_sub(end) + CONTEXT_BYTES);
         text.replace_range(kept.., "…");
@@ -155,7 +155,7 @@ mod tests {
         assert!(difference(&old, &old).lines.is_empty());
     }
 
-    fn of_values(old: &[u8], new: &[u8]) -> Vec<String> {
+    fn diff_lines_of_values(old: &[u8], new: &[u8]) -> Vec<String> {
         let lines = difference_of_values(Some(old), Some(new), Extent::default()).lines.into_iter();
         let changed = lines.filter(|line| matches!(line.mark, '+' | '-'));
         changed.map(|line| format!("{}{}", line.mark, line.text)).collect()
@@ -163,12 +163,15 @@ mod tests {
 
     #[test]
     fn a_difference_that_the_usual_format_hides_is_shown_in_another_one() {
-        assert_eq!(of_values(br#"{"a":1}"#, br#"{"a": 1}"#), [r#"-{"a":1}"#, r#"+{"a": 1}"#]);
+        assert_eq!(
+            diff_lines_of_values(br#"{"a":1}"#, br#"{"a": 1}"#),
+            [r#"-{"a":1}"#, r#"+{"a": 1}"#]
+        );
         let managed = |name| format!(r#"{{"metadata":{{"managedFields":["{name}"]}}}}"#);
-        let lines = of_values(managed("a").as_bytes(), managed("b").as_bytes());
+        let lines = diff_lines_of_values(managed("a").as_bytes(), managed("b").as_bytes());
         assert_eq!(lines, [r#"-      "a""#, r#"+      "b""#]);
-        assert!(of_values(b"a", b"\0")[0].starts_with("-00000000  61"));
-        assert!(of_values(b"a", b"a").is_empty());
+        assert!(diff_lines_of_values(b"a", b"\0")[0].starts_with("-00000000  61"));
+        assert!(diff_lines_of_values(b"a", b"a").is_empty());
         assert!(difference_of_values(Some(b"a"), Some(b"a\n"), Extent::default()).has_other_end);
     }
 
@@ -177,9 +180,9 @@ mod tests {
         let (long, short) = ("é".repeat(1 << 18), "é".repeat(CONTEXT_BYTES / 2));
         let [old, new] = ["a", "bc"].map(|word| format!("{long}{word}{long}"));
         let expected = [format!("-…{short}a{short}…"), format!("+…{short}bc{short}…")];
-        assert_eq!(of_values(old.as_bytes(), new.as_bytes()), expected);
+        assert_eq!(diff_lines_of_values(old.as_bytes(), new.as_bytes()), expected);
         let [old, new] = [1, 2].map(|byte| [vec![0; 1 << 17], vec![byte]].concat());
-        assert!(of_values(&old, &new)[1].starts_with("+00020000  02"));
+        assert!(diff_lines_of_values(&old, &new)[1].starts_with("+00020000  02"));
     }
 
     #[test]

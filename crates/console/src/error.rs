@@ -24,7 +24,7 @@ pub(crate) enum StoreError {
     #[error("cannot reach the cluster: {0}")]
     Unreachable(String),
     #[error("the cluster has not answered in time")]
-    NoAnswer,
+    NoResponse,
     #[error("this needs a leader, and the cluster has none")]
     NoLeader,
     #[error("{0}")]
@@ -40,13 +40,13 @@ pub(crate) enum StoreError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     #[error("the key has changed since you looked at it; nothing was written")]
-    Changed,
+    Conflict,
     #[error("a key with this name exists; nothing was written")]
     Exists,
     #[error("this lease has ended")]
     NoLease,
     #[error("the connection was lost before the answer came; look whether the change was made")]
-    Unknown,
+    OutcomeUnknown,
     #[error("the request is too large for the cluster, or its answer for the console")]
     TooLarge,
     #[error("{0}")]
@@ -55,13 +55,13 @@ pub(crate) enum StoreError {
 
 impl StoreError {
     /// Maps a known error message of etcd to the console's error.
-    fn of_text(text: &str) -> Option<Self> {
+    fn from_message(text: &str) -> Option<Self> {
         Some(match text.strip_prefix("etcdserver: ").unwrap_or(text) {
             "mvcc: required revision has been compacted" => Self::Compacted,
             "no leader" => Self::NoLeader,
             "requested lease not found" => Self::NoLease,
-            "context deadline exceeded" | "no answer" => Self::NoAnswer,
-            text if text.starts_with("request timed out") => Self::NoAnswer,
+            "context deadline exceeded" | "no answer" => Self::NoResponse,
+            text if text.starts_with("request timed out") => Self::NoResponse,
             text => Self::Refused(REFUSALS.iter().find(|(own, _)| *own == text)?.1.to_owned()),
         })
     }
@@ -72,7 +72,7 @@ impl StoreError {
     }
 
     /// With a capital letter and a full stop.
-    pub(crate) fn sentence(&self) -> String {
+    pub(crate) fn to_sentence(&self) -> String {
         let mut text = self.to_string();
         if let Some(first) = text.get_mut(..1) {
             first.make_ascii_uppercase();
@@ -85,22 +85,22 @@ impl From<Error> for StoreError {
     fn from(error: Error) -> Self {
         match error {
             _ if error.needs_user() => Self::NoUser,
-            Error::Lost(_) | Error::Tls { .. } => Self::Unreachable(error.to_string()),
-            Error::Denied(_) => Self::Denied,
+            Error::Unavailable(_) | Error::Tls { .. } => Self::Unreachable(error.to_string()),
+            Error::PermissionDenied(_) => Self::Denied,
             Error::Login(_) => Self::Refused(error.to_string()),
-            Error::LoggedOut(text) | Error::Refused(text) => Self::refused(&text),
+            Error::Unauthenticated(text) | Error::Refused(text) => Self::refused(&text),
         }
     }
 }
 
 impl From<Status> for StoreError {
     fn from(status: Status) -> Self {
-        Self::of_text(status.message()).unwrap_or_else(|| match Error::from(status.clone()) {
+        Self::from_message(status.message()).unwrap_or_else(|| match Error::from(status.clone()) {
             _ if is_too_large(&status) => Self::TooLarge,
-            Error::Lost(_) if is_lost(&status) => {
+            Error::Unavailable(_) if is_connection_lost(&status) => {
                 Self::Unreachable("the connection was lost".to_owned())
             }
-            Error::Lost(text) => Self::refused(&text),
+            Error::Unavailable(text) => Self::refused(&text),
             error => error.into(),
         })
     }
@@ -109,23 +109,23 @@ impl From<Status> for StoreError {
 impl IntoResponse for StoreError {
     fn into_response(self) -> Response {
         let status = match &self {
-            Self::Unreachable(_) | Self::NoAnswer | Self::NoLeader | Self::Unknown => {
+            Self::Unreachable(_) | Self::NoResponse | Self::NoLeader | Self::OutcomeUnknown => {
                 StatusCode::BAD_GATEWAY
             }
             Self::Refused(_) | Self::TooLarge | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Denied => StatusCode::FORBIDDEN,
             Self::Compacted | Self::Backup(BackupError::NoRevision) => StatusCode::GONE,
             Self::Backup(_) => StatusCode::BAD_GATEWAY,
-            Self::Changed | Self::Exists | Self::NoLease => StatusCode::CONFLICT,
+            Self::Conflict | Self::Exists | Self::NoLease => StatusCode::CONFLICT,
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
         };
-        (status, Json(serde_json::json!({ "error": self.sentence() }))).into_response()
+        (status, Json(serde_json::json!({ "error": self.to_sentence() }))).into_response()
     }
 }
 
 /// Whether the connection or the member was lost. Transport errors have the code Unknown. A full disk or an alarm is also
 /// transient, but the page shows it as a refusal.
-pub(crate) fn is_lost(status: &Status) -> bool {
+pub(crate) fn is_connection_lost(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
-        && matches!(status.clone().into(), Error::Lost(_))
+        && matches!(status.clone().into(), Error::Unavailable(_))
 }

@@ -27,9 +27,9 @@ const REVISIONS_MAX: usize = 20;
 /// The number of revisions that one search probes for an earlier generation of a key.
 const PROBES: i64 = 1_000;
 /// Revisions in one request. etcd accepts 128 operations in a transaction.
-const PROBES_AT_ONCE: usize = 100;
+const PROBES_PER_TXN: usize = 100;
 /// The revision of a new store, which has no keys.
-const EMPTY: i64 = 1;
+const EMPTY_REVISION: i64 = 1;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Query {
@@ -73,7 +73,7 @@ enum Entry {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct History {
+pub(crate) struct KeyHistoryPage {
     entries: Vec<Entry>,
     /// Where the next page begins, if there is one.
     next: Option<Cursor>,
@@ -92,34 +92,40 @@ impl Entry {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn history(store: &Store, asked: &Query) -> Result<History, StoreError> {
+pub(crate) async fn history(store: &Store, query: &Query) -> Result<KeyHistoryPage, StoreError> {
     // With this request, the cluster also checks the rights of the user.
-    let now = store.range_of_cluster(probe(&asked.key.0, 0)).await?.header;
-    let at = match asked.from.revision {
+    let now = store.range_from_cluster(probe(&query.key.0, 0)).await?.header;
+    let at = match query.from.revision {
         ..=0 => now.map_or(0, |header| header.revision),
         at => at,
     };
     match &store.backup {
-        Some(backup) if asked.from.in_backup => Ok(in_backup(backup, &asked.key.0, at).await?),
-        _ => in_cluster(store, asked, at).await,
+        Some(backup) if query.from.in_backup => {
+            Ok(read_from_backup(backup, &query.key.0, at).await?)
+        }
+        _ => read_from_cluster(store, query, at).await,
     }
 }
 
-async fn in_cluster(store: &Store, asked: &Query, mut at: i64) -> Result<History, StoreError> {
-    let (key, mut history) = (&asked.key.0, History::default());
+async fn read_from_cluster(
+    store: &Store,
+    query: &Query,
+    mut at: i64,
+) -> Result<KeyHistoryPage, StoreError> {
+    let (key, mut history) = (&query.key.0, KeyHistoryPage::default());
     let mut oldest = oldest_revision(store, key, at).await?;
-    while at >= oldest && at > EMPTY {
+    while at >= oldest && at > EMPTY_REVISION {
         if history.entries.len() >= REVISIONS_MAX {
             history.next = Some(Cursor { revision: at, in_backup: false });
             return Ok(history);
         }
         let request = pb::RangeRequest { count_only: false, ..probe(key, at) };
-        if let Some(kv) = store.range_of_cluster(request).await?.kvs.pop() {
+        if let Some(kv) = store.range_from_cluster(request).await?.kvs.pop() {
             history.entries.push(Entry::put(&kv, kv.mod_revision.max(oldest), None));
             at = kv.mod_revision - 1;
             continue;
         }
-        let end = if asked.is_thorough { oldest.max(at - PROBES) } else { oldest };
+        let end = if query.is_thorough { oldest.max(at - PROBES) } else { oldest };
         let (deletion, is_sampled) = last_deletion(store, key, end, at).await?;
         history.is_sampled |= is_sampled;
         if let Some(revision) = deletion {
@@ -133,24 +139,30 @@ async fn in_cluster(store: &Store, asked: &Query, mut at: i64) -> Result<History
             (at, oldest) = (oldest, i64::MAX);
         }
     }
-    if at > EMPTY {
+    if at > EMPTY_REVISION {
         history.next = store.backup.as_ref().map(|_| Cursor { revision: at, in_backup: true });
         history.is_compacted = history.next.is_none();
     }
     Ok(history)
 }
 
-async fn in_backup(backup: &Backup, key: &Bytes, mut at: i64) -> Result<History, BackupError> {
-    let mut history = History::default();
+async fn read_from_backup(
+    backup: &Backup,
+    key: &Bytes,
+    mut at: i64,
+) -> Result<KeyHistoryPage, BackupError> {
+    let mut history = KeyHistoryPage::default();
     // Whether the key is missing in the revision after `at`, although no deletion was found.
     let mut is_missing = false;
-    while at > EMPTY {
+    while at > EMPTY_REVISION {
         if history.entries.len() >= REVISIONS_MAX && !is_missing {
             history.next = Some(Cursor { revision: at, in_backup: true });
             break;
         }
         let changes = match backup.changes(key, at).await {
-            Err(BackupError::NoRevision) => return Ok(History { is_compacted: true, ..history }),
+            Err(BackupError::NoRevision) => {
+                return Ok(KeyHistoryPage { is_compacted: true, ..history });
+            }
             changes => changes?,
         };
         if changes.last < at {
@@ -183,27 +195,27 @@ async fn last_deletion(
     from: i64,
 ) -> Result<(Option<i64>, bool), StoreError> {
     let mut missing = from;
-    let mut looked_at = 0;
-    for probes in probes(oldest, from).chunks(PROBES_AT_ONCE) {
-        let mut there = None;
+    let mut probed = 0;
+    for probes in probes(oldest, from).chunks(PROBES_PER_TXN) {
+        let mut present = None;
         for (at, exists) in probes.iter().zip(exists(store, key, probes).await?) {
             if exists {
-                there = Some(*at);
+                present = Some(*at);
                 break;
             }
-            (missing, looked_at) = (*at, looked_at + 1);
+            (missing, probed) = (*at, probed + 1);
         }
-        let Some(mut there) = there else { continue };
-        while missing - there > 1 {
-            let middle = there.midpoint(missing);
+        let Some(mut present) = present else { continue };
+        while missing - present > 1 {
+            let middle = present.midpoint(missing);
             match *exists(store, key, &[middle]).await? {
-                [true] => there = middle,
-                _ => (missing, looked_at) = (middle, looked_at + 1),
+                [true] => present = middle,
+                _ => (missing, probed) = (middle, probed + 1),
             }
         }
-        return Ok((Some(missing), looked_at < from - missing));
+        return Ok((Some(missing), probed < from - missing));
     }
-    Ok((None, looked_at < from - oldest))
+    Ok((None, probed < from - oldest))
 }
 
 /// Revisions from before `from` down to `oldest`: all of them if they are few, else the nearest and evenly spaced ones.
@@ -228,17 +240,17 @@ async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, Sto
         request: Some(pb::request_op::Request::RequestRange(probe(key, *revision))),
     });
     let request = pb::TxnRequest { success: operations.collect(), ..Default::default() };
-    let answer = store
+    let response = store
         .read(|channel| {
             let request = request.clone();
             async move { channel.kv().txn(request).await }
         })
         .await?;
-    let count = |answer: &pb::ResponseOp| match &answer.response {
+    let count = |response: &pb::ResponseOp| match &response.response {
         Some(pb::response_op::Response::ResponseRange(range)) => range.count,
         _ => 0,
     };
-    Ok(answer.responses.iter().map(|answer| count(answer) > 0).collect())
+    Ok(response.responses.iter().map(|response| count(response) > 0).collect())
 }
 
 /// Finds the oldest revision that is not compacted by binary search, because no response contains it. If `newest` is
@@ -247,10 +259,10 @@ async fn oldest_revision(store: &Store, key: &Bytes, newest: i64) -> Result<i64,
     let (mut compacted, mut readable) = (0, newest.saturating_add(1));
     while readable - compacted > 1 {
         let middle = i64::midpoint(compacted, readable);
-        match store.range_of_cluster(probe(key, middle)).await {
+        match store.range_from_cluster(probe(key, middle)).await {
             Err(StoreError::Compacted) => compacted = middle,
-            answer => {
-                answer?;
+            response => {
+                response?;
                 readable = middle;
             }
         }

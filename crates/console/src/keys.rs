@@ -68,7 +68,7 @@ pub(crate) struct Level {
 
 impl Level {
     /// The newest keys below a prefix.
-    pub(crate) fn below(prefix: Key, separator: Key, from: Option<Key>) -> Self {
+    pub(crate) fn new(prefix: Key, separator: Key, from: Option<Key>) -> Self {
         Self { prefix, separator, revision: 0, from, is_short: false }
     }
 
@@ -129,10 +129,10 @@ pub(crate) fn prefix_start(prefix: &Bytes) -> Bytes {
 }
 
 /// The directory of a key on the level below `prefix_length` bytes, if it is in one.
-fn folder_of(key: &Bytes, prefix_length: usize, separator: &[u8]) -> Option<Bytes> {
+fn directory_of(key: &Bytes, prefix_length: usize, separator: &[u8]) -> Option<Bytes> {
     let rest = key.get(prefix_length..).filter(|_| !separator.is_empty())?;
-    let place = rest.windows(separator.len()).position(|window| window == separator)?;
-    Some(key.slice(..prefix_length + place + separator.len()))
+    let offset = rest.windows(separator.len()).position(|window| window == separator)?;
+    Some(key.slice(..prefix_length + offset + separator.len()))
 }
 
 /// A page of a level. A directory that is alone on its level is opened.
@@ -163,13 +163,13 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
 async fn page(
     store: &Store,
     level: &Level,
-    mut answer: pb::RangeResponse,
+    mut response: pb::RangeResponse,
 ) -> Result<Page, StoreError> {
     let (prefix, began) = (&level.prefix.0, Instant::now());
     let (mut page, mut start, mut reads) = (Page::default(), Bytes::new(), 1);
     loop {
-        let (before, read) = (page.children.len(), answer.kvs.len());
-        for kv in answer.kvs.into_iter().map(|kv| kv.key) {
+        let (before, read) = (page.children.len(), response.kvs.len());
+        for kv in response.kvs.into_iter().map(|kv| kv.key) {
             if kv < start {
                 continue; // a key of the last directory
             }
@@ -177,16 +177,16 @@ async fn page(
                 page.next = Some(Key(start));
                 return Ok(page);
             }
-            let folder = folder_of(&kv, prefix.len(), &level.separator.0);
-            let child = Child { is_folder: folder.is_some(), key: Key(folder.unwrap_or(kv)) };
-            let behind = child.end();
+            let directory = directory_of(&kv, prefix.len(), &level.separator.0);
+            let child = Child { is_folder: directory.is_some(), key: Key(directory.unwrap_or(kv)) };
+            let next_key = child.end();
             page.children.push(child);
-            match behind {
-                Some(behind) => start = behind,
+            match next_key {
+                Some(next_key) => start = next_key,
                 None => return Ok(page),
             }
         }
-        if !answer.more {
+        if !response.more {
             return Ok(page);
         }
         // A short page must cover the screen, however long that takes.
@@ -198,7 +198,7 @@ async fn page(
         let found = page.children.len() - before;
         let limit =
             if found * 2 > read { READ_KEYS_MAX } else { (read as i64 / 4).max(READ_KEYS_MIN) };
-        answer = level.read(store, start.clone(), limit).await?;
+        response = level.read(store, start.clone(), limit).await?;
         reads += 1;
     }
 }
@@ -236,9 +236,9 @@ pub(crate) async fn revisions(store: &Store, watched: &Watched) -> Result<Revisi
     let key = prefix_start(&watched.key.0);
     let request =
         pb::RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };
-    let answer = store.range(request).await?;
-    let mod_revision = answer.kvs.first().map_or(0, |kv| kv.mod_revision);
-    Ok(Revisions { revision: answer.header.unwrap_or_default().revision, mod_revision })
+    let response = store.range(request).await?;
+    let mod_revision = response.kvs.first().map_or(0, |kv| kv.mod_revision);
+    Ok(Revisions { revision: response.header.unwrap_or_default().revision, mod_revision })
 }
 
 #[derive(Debug, Deserialize)]
@@ -285,12 +285,12 @@ mod tests {
 
     #[test]
     fn a_folder_ends_with_the_next_separator() {
-        let folder = |key: &'static [u8], length, separator: &str| {
-            folder_of(&Bytes::from_static(key), length, separator.as_bytes())
+        let directory = |key: &'static [u8], length, separator: &str| {
+            directory_of(&Bytes::from_static(key), length, separator.as_bytes())
         };
-        assert_eq!(folder(b"/a/b/c", 1, "/").unwrap(), "/a/");
-        assert_eq!(folder(b"/a", 1, "/"), None);
-        assert_eq!(folder(b"a::b::c", 0, "::").unwrap(), "a::");
-        assert_eq!(folder(b"a/b", 0, ""), None);
+        assert_eq!(directory(b"/a/b/c", 1, "/").unwrap(), "/a/");
+        assert_eq!(directory(b"/a", 1, "/"), None);
+        assert_eq!(directory(b"a::b::c", 0, "::").unwrap(), "a::");
+        assert_eq!(directory(b"a/b", 0, ""), None);
     }
 }

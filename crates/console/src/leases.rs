@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_backup::locks::{has_lock_word, name_of};
+use etched_backup::locks::{has_lock_word, lock_name};
 use etched_client::Channel;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
@@ -25,14 +25,14 @@ use crate::store::Store;
 use pb::range_request::{SortOrder, SortTarget};
 
 /// Leases that are looked at for one response, and the time for it.
-const ASKED_MAX: usize = 500;
-const TIME_MAX: Duration = Duration::from_secs(2);
+const QUERIED_MAX: usize = 500;
+const TIME_BUDGET: Duration = Duration::from_secs(2);
 /// Leases in one response, those that end first.
 const SHOWN_MAX: usize = 50;
 /// Keys of a lease in one response.
 const KEYS_MAX: usize = 500;
 /// Bytes of a response with the keys of a lease, or with a queue.
-const ANSWER_BYTES_MAX: usize = 8 << 20;
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Locks in one response, and clients of each.
 const LOCKS_MAX: usize = 50;
 const QUEUE_MAX: i64 = 50;
@@ -60,18 +60,18 @@ struct Lease {
 }
 
 /// None if the lease has ended.
-async fn look(
+async fn time_to_live(
     store: &Store,
     id: i64,
     keys: bool,
 ) -> Result<Option<(Lease, Vec<Bytes>)>, StoreError> {
-    let ask = |channel: Channel| async move {
-        let mut client = channel.lease().max_decoding_message_size(ANSWER_BYTES_MAX);
+    let call = |channel: Channel| async move {
+        let mut client = channel.lease().max_decoding_message_size(RESPONSE_BYTES_MAX);
         client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }).await
     };
-    let answer = store.read(ask).await?;
-    let (id, seconds, granted_seconds) = (format!("{id:016x}"), answer.ttl, answer.granted_ttl);
-    Ok((seconds >= 0).then_some((Lease { id, seconds, granted_seconds }, answer.keys)))
+    let response = store.read(call).await?;
+    let (id, seconds, granted_seconds) = (format!("{id:016x}"), response.ttl, response.granted_ttl);
+    Ok((seconds >= 0).then_some((Lease { id, seconds, granted_seconds }, response.keys)))
 }
 
 /// Whether a lease has not ended.
@@ -79,14 +79,14 @@ async fn look(
 /// # Errors
 /// [`StoreError`].
 pub(crate) async fn exists(store: &Store, id: i64) -> Result<bool, StoreError> {
-    Ok(look(store, id, false).await?.is_some())
+    Ok(time_to_live(store, id, false).await?.is_some())
 }
 
 async fn ids(store: &Store) -> Result<Vec<i64>, StoreError> {
-    let ask = |channel: Channel| async move {
+    let call = |channel: Channel| async move {
         channel.lease().lease_leases(pb::LeaseLeasesRequest {}).await
     };
-    Ok(store.read(ask).await?.leases.into_iter().map(|lease| lease.id).collect())
+    Ok(store.read(call).await?.leases.into_iter().map(|lease| lease.id).collect())
 }
 
 /// # Errors
@@ -95,8 +95,8 @@ pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
     require_leader(store).await?;
     let (ids, began) = (ids(store).await?, Instant::now());
     let mut leases = Leases { count: ids.len(), asked: 0, soonest: Vec::new() };
-    for id in ids.into_iter().take(ASKED_MAX).take_while(|_| began.elapsed() < TIME_MAX) {
-        leases.soonest.extend(look(store, id, false).await?.map(|(lease, _)| lease));
+    for id in ids.into_iter().take(QUERIED_MAX).take_while(|_| began.elapsed() < TIME_BUDGET) {
+        leases.soonest.extend(time_to_live(store, id, false).await?.map(|(lease, _)| lease));
         leases.asked += 1;
     }
     leases.soonest.sort_by(|a, b| (a.seconds, &a.id).cmp(&(b.seconds, &b.id)));
@@ -133,8 +133,8 @@ pub(crate) struct LeaseKeys {
 /// [`StoreError`].
 pub(crate) async fn lease(store: &Store, named: &Named) -> Result<Option<LeaseKeys>, StoreError> {
     require_leader(store).await?;
-    let (found, is_counted) = match look(store, named.id()?, true).await {
-        Err(StoreError::TooLarge) => (look(store, named.id()?, false).await?, false),
+    let (found, is_counted) = match time_to_live(store, named.id()?, true).await {
+        Err(StoreError::TooLarge) => (time_to_live(store, named.id()?, false).await?, false),
         found => (found?, true),
     };
     Ok(found.map(|(lease, mut keys)| {
@@ -149,8 +149,8 @@ pub(crate) async fn lease(store: &Store, named: &Named) -> Result<Option<LeaseKe
 pub(crate) async fn revoke(store: &Store, named: &Named) -> Result<(), StoreError> {
     require_leader(store).await?;
     let request = pb::LeaseRevokeRequest { id: named.id()? };
-    let ask = |channel: Channel| async move { channel.lease().lease_revoke(request).await };
-    store.write(ask).await.map(drop)
+    let call = |channel: Channel| async move { channel.lease().lease_revoke(request).await };
+    store.write(call).await.map(drop)
 }
 
 #[derive(Debug, Deserialize)]
@@ -189,16 +189,16 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
     require_leader(store).await?;
     let (names, mut is_cut) = match wanted.name {
         Some(Key(name)) => ([[PYTHON_PREFIX, &name].concat().into(), name].into(), false),
-        None => names(store).await?,
+        None => lock_names(store).await?,
     };
     let (mut locks, began) = (Vec::new(), Instant::now());
     let (mut denied, reads) = (0, 2 * names.len());
     for name in names {
-        if locks.len() >= LOCKS_MAX || began.elapsed() > 2 * TIME_MAX {
+        if locks.len() >= LOCKS_MAX || began.elapsed() > 2 * TIME_BUDGET {
             is_cut = true;
             break;
         }
-        for found in [single(store, name.clone()).await, lock(store, name).await] {
+        for found in [single_key_lock(store, name.clone()).await, queued_lock(store, name).await] {
             match found {
                 // A user may have the permission for only one kind.
                 Err(StoreError::Denied) => denied += 1,
@@ -213,16 +213,16 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
 }
 
 /// The names of the locks, and whether some leases were not looked at.
-async fn names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
+async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
     let (ids, began) = (ids(store).await?, Instant::now());
     let (mut names, mut asked) = (BTreeSet::new(), 0);
-    for id in ids.iter().take(ASKED_MAX).take_while(|_| began.elapsed() < TIME_MAX) {
-        let keys = match look(store, *id, true).await {
+    for id in ids.iter().take(QUERIED_MAX).take_while(|_| began.elapsed() < TIME_BUDGET) {
+        let keys = match time_to_live(store, *id, true).await {
             Err(StoreError::Denied | StoreError::TooLarge) => continue,
             found => found?.map(|(_, keys)| keys).unwrap_or_default(),
         };
         let name =
-            |key: &Bytes| name_of(key, *id).or_else(|| has_lock_word(key).then(|| key.clone()));
+            |key: &Bytes| lock_name(key, *id).or_else(|| has_lock_word(key).then(|| key.clone()));
         let found = keys.iter().filter_map(name).take(LOCKS_MAX + 1);
         // A copy, so that the name does not keep the whole response.
         names.extend(found.map(|name| Bytes::copy_from_slice(&name)));
@@ -232,22 +232,22 @@ async fn names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
 }
 
 /// The lock that consists of this key. None if the key is missing or has no lease.
-async fn single(store: &Store, key: Bytes) -> Result<Option<Lock>, StoreError> {
+async fn single_key_lock(store: &Store, key: Bytes) -> Result<Option<Lock>, StoreError> {
     let kv = if key.is_empty() { None } else { store.get(&key, 0).await? };
-    let Some(kv) = kv.filter(|kv| kv.lease != 0 && name_of(&key, kv.lease).is_none()) else {
+    let Some(kv) = kv.filter(|kv| kv.lease != 0 && lock_name(&key, kv.lease).is_none()) else {
         return Ok(None);
     };
     let holder = Waiter {
         key: Key(key.clone()),
         create_revision: kv.create_revision,
         value: Key(Bytes::new()),
-        lease: look(store, kv.lease, false).await?.map(|(lease, _)| lease),
+        lease: time_to_live(store, kv.lease, false).await?.map(|(lease, _)| lease),
     };
     Ok(Some(Lock { name: Key(key), count: 1, queue: vec![holder] }))
 }
 
 /// None if no client has or wants this lock.
-async fn lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreError> {
+async fn queued_lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreError> {
     let key: Bytes = [&name[..], b"/"].concat().into();
     let range_end = prefix_end(&key);
     let all = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
@@ -257,16 +257,16 @@ async fn lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreError> {
     }
     let (sort_target, sort_order) = (SortTarget::Create.into(), SortOrder::Ascend.into());
     let oldest = pb::RangeRequest { limit: QUEUE_MAX, sort_target, sort_order, ..all };
-    let answer = store.range_within(oldest, ANSWER_BYTES_MAX).await?;
-    let is_of_client = |kv: &KeyValue| name_of(&kv.key, kv.lease).is_some();
-    if !answer.kvs.iter().any(is_of_client) {
+    let response = store.range_with_limit(oldest, RESPONSE_BYTES_MAX).await?;
+    let is_of_client = |kv: &KeyValue| lock_name(&kv.key, kv.lease).is_some();
+    if !response.kvs.iter().any(is_of_client) {
         return Ok(None);
     }
     let mut queue = Vec::new();
-    for kv in &answer.kvs {
+    for kv in &response.kvs {
         // Any other key below the name blocks the lock too, but its value is no proclamation.
         let shown = if is_of_client(kv) { kv.value.len().min(VALUE_BYTES_MAX) } else { 0 };
-        let lease = if kv.lease == 0 { None } else { look(store, kv.lease, false).await? };
+        let lease = if kv.lease == 0 { None } else { time_to_live(store, kv.lease, false).await? };
         queue.push(Waiter {
             key: Key(Bytes::copy_from_slice(&kv.key)),
             create_revision: kv.create_revision,
@@ -274,5 +274,5 @@ async fn lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreError> {
             lease: lease.map(|(lease, _)| lease),
         });
     }
-    Ok(Some(Lock { name: Key(name), count: answer.count, queue }))
+    Ok(Some(Lock { name: Key(name), count: response.count, queue }))
 }

@@ -50,17 +50,17 @@ use tokio::net::TcpListener;
 
 pub use lines::{differing_lines, readable};
 
-use access::Access;
+use access::SessionAuth;
 use backup::Backup;
 use error::StoreError;
-use server::{Shared, router};
+use server::{AppState, router};
 use store::Store;
 
 /// The cluster to show, and the credentials for it.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The cluster.
-    pub access: etched_client::Access,
+    pub access: etched_client::ClientConfig,
     /// The place of a backup of the cluster, for revisions that are compacted.
     pub backup: Option<String>,
     /// The keys of that backup, if it is encrypted.
@@ -91,22 +91,22 @@ pub enum ConsoleError {
     Begin(io::Error),
 }
 
-/// Serves the page until the process ends. Calls `tell` with each address at which it can be opened; an address works
+/// Serves the page until the process ends. Calls `announce` with each address at which it can be opened; an address works
 /// once.
 ///
 /// # Errors
 /// [`ConsoleError`].
 pub fn run(
     settings: &Settings,
-    tell: impl Fn(&str) + Send + Sync + 'static,
+    announce: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<(), ConsoleError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(ConsoleError::Begin)?.block_on(serve(settings, tell))
+    runtime.map_err(ConsoleError::Begin)?.block_on(serve(settings, announce))
 }
 
 async fn serve(
     settings: &Settings,
-    tell: impl Fn(&str) + Send + Sync + 'static,
+    announce: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<(), ConsoleError> {
     let Settings { access, backup, encryption, may_write, port } = settings;
     let mut store = Store::new(etched_client::Client::new(access)?, common_name(&access.tls));
@@ -122,12 +122,12 @@ async fn serve(
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(|error| ConsoleError::Listen(address, error))?;
     let address = listener.local_addr().map_err(ConsoleError::Begin)?;
-    let access =
-        Access::new().map_err(|error| ConsoleError::Begin(io::Error::other(error.to_string())))?;
-    let tell = move |secret: &str| tell(&format!("http://{address}/#{secret}"));
-    tell(&access.unused());
-    let (access, store, tell) = (Arc::new(access), Arc::new(store), Arc::new(tell));
-    let shared = Shared { access, store, may_write: *may_write, tell };
+    let access = SessionAuth::new()
+        .map_err(|error| ConsoleError::Begin(io::Error::other(error.to_string())))?;
+    let announce = move |secret: &str| announce(&format!("http://{address}/#{secret}"));
+    announce(&access.one_time_secret());
+    let (access, store, announce) = (Arc::new(access), Arc::new(store), Arc::new(announce));
+    let shared = AppState { access, store, may_write: *may_write, announce };
     // Without this, the end of a response can wait 40 ms for an acknowledgement.
     let listener = listener.tap_io(|socket| _ = socket.set_nodelay(true));
     axum::serve(listener, router(shared)).await.map_err(ConsoleError::Begin)
@@ -137,6 +137,6 @@ async fn serve(
 fn common_name(tls: &TlsInfo) -> String {
     let path = tls.cert_file.as_deref();
     let certificate = path.and_then(|path| CertificateDer::from_pem_file(path).ok());
-    let names = certificate.and_then(|certificate| Identity::of(&certificate).ok());
+    let names = certificate.and_then(|certificate| Identity::from_der(&certificate).ok());
     names.map(|names| names.common_name).unwrap_or_default()
 }

@@ -60,7 +60,7 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
         ..Default::default()
     };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (channel, answers) = store
+    let (channel, responses) = store
         .read(|_| {
             // Keeps the stream of requests open: a server may end the watch of a client that has closed it.
             let requests = tokio_stream::once(request.clone()).chain(tokio_stream::pending());
@@ -71,44 +71,49 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
                 // A page that stops reading would block all other requests of a shared connection.
                 let channel = store.separate_channel().await;
                 let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-                let answers = channel.watch().watch(requests).await?;
-                Ok(answers.map(|answers| (channel, answers)))
+                let responses = channel.watch().watch(requests).await?;
+                Ok(responses.map(|responses| (channel, responses)))
             }
         })
         .await?;
     let is_new = watched.revision == 0;
-    Ok(Body::from_stream(answers.map(move |answer| {
+    Ok(Body::from_stream(responses.map(move |response| {
         // The connection lasts as long as the stream.
         let _channel = &channel;
-        Ok::<_, Infallible>(line(answer, is_new))
+        Ok::<_, Infallible>(line(response, is_new))
     })))
 }
 
 /// `is_new` is true for a watch that began with the next event.
-fn line(answer: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
-    let told = match answer {
+fn line(response: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
+    let changes = match response {
         Err(status) => {
-            Changes { end: Some(StoreError::from(status).sentence()), ..Changes::default() }
+            Changes { end: Some(StoreError::from(status).to_sentence()), ..Changes::default() }
         }
-        Ok(answer) => {
-            let end = answer.canceled.then(|| match answer.compact_revision {
-                0 => StoreError::from(Error::of_canceled_watch(&answer.cancel_reason)).sentence(),
+        Ok(response) => {
+            let end = response.canceled.then(|| match response.compact_revision {
+                0 => StoreError::from(Error::from_cancel_reason(&response.cancel_reason))
+                    .to_sentence(),
                 compacted => format!("The events before revision {compacted} were compacted."),
             });
             // The header is ahead of the events while the server sends old ones.
-            let last = answer.events.last().and_then(|event| event.kv.as_ref());
+            let last = response.events.last().and_then(|event| event.kv.as_ref());
             let revision = match last {
                 // The next fragment can have more events of this revision.
-                Some(kv) if answer.fragment => kv.mod_revision - 1,
+                Some(kv) if response.fragment => kv.mod_revision - 1,
                 Some(kv) => kv.mod_revision,
-                None if answer.compact_revision > 0 => answer.compact_revision - 1,
-                None if is_new => answer.header.map_or(0, |header| header.revision),
+                None if response.compact_revision > 0 => response.compact_revision - 1,
+                None if is_new => response.header.map_or(0, |header| header.revision),
                 None => 0,
             };
-            Changes { events: answer.events.into_iter().filter_map(event).collect(), revision, end }
+            Changes {
+                events: response.events.into_iter().filter_map(event).collect(),
+                revision,
+                end,
+            }
         }
     };
-    let mut line = serde_json::to_vec(&told).expect("all its parts have a form in JSON");
+    let mut line = serde_json::to_vec(&changes).expect("all its parts have a form in JSON");
     line.push(b'\n');
     line.into()
 }
@@ -133,12 +138,12 @@ mod tests {
 
     #[test]
     fn a_revision_is_told_only_with_its_last_fragment() {
-        for (fragment, told) in [(true, 6), (false, 7)] {
+        for (fragment, changes) in [(true, 6), (false, 7)] {
             let kv = Some(KeyValue { mod_revision: 7, ..KeyValue::default() });
             let events = vec![Event { kv, ..Event::default() }];
             let line = line(Ok(pb::WatchResponse { events, fragment, ..Default::default() }), true);
             let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
-            assert_eq!(line["revision"], told);
+            assert_eq!(line["revision"], changes);
         }
     }
 }

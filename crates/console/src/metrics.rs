@@ -47,13 +47,13 @@ impl Metrics {
             "etcd_debugging_mvcc_slow_watcher_total" => self.slow_watchers = value,
             _ => {
                 if let Some(name) = name.strip_prefix("etched_client_") {
-                    self.add_of_client(label("client"), name, value);
+                    self.add_client_sample(label("client"), name, value);
                 }
             }
         }
     }
 
-    fn add_of_client(&mut self, address: String, name: &str, value: f64) {
+    fn add_client_sample(&mut self, address: String, name: &str, value: f64) {
         if address.is_empty() {
             return;
         }

@@ -55,7 +55,7 @@ impl Page {
 }
 
 /// The first key after `key`.
-pub(crate) fn after(key: &[u8]) -> Bytes {
+pub(crate) fn next_key(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
@@ -63,32 +63,32 @@ impl Scan {
     /// # Errors
     /// [`StoreError`].
     pub(crate) async fn page(&self, store: &Store, with_values: bool) -> Result<Page, StoreError> {
-        let most = if with_values { VALUES_MAX } else { NAMES_MAX };
+        let limit_max = if with_values { VALUES_MAX } else { NAMES_MAX };
         let start = prefix_start(&self.prefix.0);
         let mut request = pb::RangeRequest {
             key: self.from.iter().map(|from| from.key.0.clone()).fold(start, Bytes::max),
             range_end: prefix_end(&self.prefix.0),
-            limit: self.from.as_ref().map_or(FIRST_KEYS, |from| from.limit.clamp(1, most)),
+            limit: self.from.as_ref().map_or(FIRST_KEYS, |from| from.limit.clamp(1, limit_max)),
             revision: self.revision,
             serializable: true,
             keys_only: !with_values,
             ..Default::default()
         };
-        let answer = loop {
+        let response = loop {
             // A single value may be as large as the cluster allows.
             let bytes_max = if request.limit == 1 { usize::MAX } else { PAGE_BYTES_MAX };
-            match store.range_within(request.clone(), bytes_max).await {
+            match store.range_with_limit(request.clone(), bytes_max).await {
                 Err(StoreError::TooLarge) if request.limit > 1 => {
                     request.limit = (request.limit / 8).max(1)
                 }
-                answer => break answer?,
+                response => break response?,
             }
         };
-        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        let fitting = (PAGE_BYTES * answer.kvs.len() / bytes.max(1)) as i64;
-        let limit = fitting.clamp(1, most.min(8 * request.limit));
-        let last = answer.kvs.last().filter(|_| answer.more);
-        let next = last.map(|last| Cursor { key: Key(after(&last.key)), limit });
-        Ok(Page { left: answer.count - answer.kvs.len() as i64, kvs: answer.kvs, next })
+        let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let fitting = (PAGE_BYTES * response.kvs.len() / bytes.max(1)) as i64;
+        let limit = fitting.clamp(1, limit_max.min(8 * request.limit));
+        let last = response.kvs.last().filter(|_| response.more);
+        let next = last.map(|last| Cursor { key: Key(next_key(&last.key)), limit });
+        Ok(Page { left: response.count - response.kvs.len() as i64, kvs: response.kvs, next })
     }
 }

@@ -12,12 +12,12 @@ use crate::keys::Key;
 use crate::scan::{Cursor, Scan};
 use crate::secret;
 use crate::store::Store;
-use crate::view::{is_secret, unzipped};
+use crate::view::{gunzip, is_secret};
 
 /// Matches in one response.
 const MATCHES_MAX: usize = 100;
 /// Bytes of a value that are shown before and after a match.
-const AROUND_BYTES: usize = 40;
+const CONTEXT_BYTES: usize = 40;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Search {
@@ -28,7 +28,7 @@ pub(crate) struct Search {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Found {
+pub(crate) struct SearchResponse {
     matches: Vec<Match>,
     /// The keys that were searched for this response, and those after them.
     searched: usize,
@@ -45,7 +45,7 @@ struct Match {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn search(store: &Store, search: &Search) -> Result<Found, StoreError> {
+pub(crate) async fn search(store: &Store, search: &Search) -> Result<SearchResponse, StoreError> {
     if search.text.0.is_empty() {
         return Err(StoreError::BadRequest("enter a text to search for"));
     }
@@ -67,7 +67,7 @@ pub(crate) async fn search(store: &Store, search: &Search) -> Result<Found, Stor
         }
     }
     page.truncate(searched);
-    Ok(Found { matches, searched, left: page.left, next: page.next })
+    Ok(SearchResponse { matches, searched, left: page.left, next: page.next })
 }
 
 /// The text with a byte in place of each `\xNN`.
@@ -84,14 +84,14 @@ fn unescaped(mut text: &[u8]) -> Vec<u8> {
 }
 
 fn excerpt(key: &[u8], value: &[u8], finder: &Finder<'_>) -> Option<String> {
-    let inner = unzipped(value);
+    let inner = gunzip(value);
     let value = inner.as_deref().unwrap_or(value);
     let start = finder.find(&value.to_ascii_lowercase())?;
     if is_secret(value, secret::is_key(key)) {
         return Some(String::new());
     }
-    let end = value.len().min(start + finder.needle().len() + AROUND_BYTES);
-    let text = String::from_utf8_lossy(&value[start.saturating_sub(AROUND_BYTES)..end]);
+    let end = value.len().min(start + finder.needle().len() + CONTEXT_BYTES);
+    let text = String::from_utf8_lossy(&value[start.saturating_sub(CONTEXT_BYTES)..end]);
     let is_gap = |char: char| char.is_control() || char.is_whitespace() || char == '\u{fffd}';
     Some(text.split(is_gap).filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
 }

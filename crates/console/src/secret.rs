@@ -7,7 +7,7 @@ use crate::tree::Tree;
 /// Stands for the data of a Secret.
 pub(crate) const MASK: &str = "••••••";
 /// All other fields are hidden, because damage may have changed the name of `data`.
-const SHOWN: [&str; 5] = ["apiVersion", "kind", "metadata", "type", "immutable"];
+const UNMASKED_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "type", "immutable"];
 
 /// Whether an API server would keep a Secret in this key. Its prefix is a setting.
 pub(crate) fn is_key(key: &[u8]) -> bool {
@@ -21,13 +21,13 @@ pub(crate) fn is_object(tree: &Tree<'_>) -> bool {
 }
 
 /// Whether a value is a Secret, also without its version, or a list with one.
-pub(crate) fn is_in(tree: &Tree<'_>) -> bool {
+pub(crate) fn contains_secret(tree: &Tree<'_>) -> bool {
     let has_data = tree.get("data").or(tree.get("stringData")).is_some();
     match (tree.get("kind").and_then(Tree::text), tree.get("items").unwrap_or(tree)) {
         // A reference to a Secret has the same kind.
         (Some("Secret"), _) => has_data || is_object(tree),
         (Some("SecretList"), _) => true,
-        (_, Tree::List(items)) => items.iter().any(is_in),
+        (_, Tree::List(items)) => items.iter().any(contains_secret),
         _ => false,
     }
 }
@@ -60,7 +60,8 @@ fn yaml_kind(line: &[u8]) -> Option<&[u8]> {
 /// Hides the data of a decoded Secret. `kubectl apply` keeps a copy of it in an annotation.
 pub(crate) fn mask(secret: &mut Tree<'_>) {
     if let Tree::Map(fields) = secret {
-        for (_, value) in fields.iter_mut().filter(|(name, _)| !SHOWN.contains(&&**name)) {
+        for (_, value) in fields.iter_mut().filter(|(name, _)| !UNMASKED_FIELDS.contains(&&**name))
+        {
             hide(value, |_| true);
         }
     }

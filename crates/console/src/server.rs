@@ -11,7 +11,7 @@ use axum::{Json, Router, middleware};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::access::{Access, SESSION, guard};
+use crate::access::{SESSION_PATH, SessionAuth, guard};
 use crate::error::StoreError;
 use crate::store::Store;
 use crate::{
@@ -66,24 +66,24 @@ const FILES: [(&str, &str, &str); 25] = [
 
 /// What all requests share.
 #[derive(Clone)]
-pub(crate) struct Shared {
-    pub(crate) access: Arc<Access>,
+pub(crate) struct AppState {
+    pub(crate) access: Arc<SessionAuth>,
     pub(crate) store: Arc<Store>,
     pub(crate) may_write: bool,
     /// Called after an address was used, with the secret of the next one.
-    pub(crate) tell: Arc<dyn Fn(&str) + Send + Sync>,
+    pub(crate) announce: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
-impl Shared {
+impl AppState {
     /// What the page says about the console.
     fn about(&self) -> Value {
-        let (endpoints, user) = (self.store.names(), self.store.user_name());
+        let (endpoints, user) = (self.store.endpoint_names(), self.store.user_name());
         let (may_write, has_backup) = (self.may_write, self.store.backup.is_some());
         json!({ "endpoints": endpoints, "user": user, "may_write": may_write, "has_backup": has_backup })
     }
 }
 
-pub(crate) fn router(shared: Shared) -> Router {
+pub(crate) fn router(shared: AppState) -> Router {
     let mut router = Router::new();
     for (path, content_type, content) in FILES {
         router = router.route(
@@ -92,52 +92,92 @@ pub(crate) fn router(shared: Shared) -> Router {
         );
     }
     router
-        .route(SESSION, post(session).layer(DefaultBodyLimit::max(SESSION_BYTES_MAX)))
-        .route("/api/keys", ask(|store, level| async move { keys::children(&store, &level).await }))
-        .route("/api/counts", ask(|store, asked| async move { keys::count(&store, &asked).await }))
-        .route("/api/value", ask(|store, asked| async move { value::show(&store, &asked).await }))
+        .route(SESSION_PATH, post(session).layer(DefaultBodyLimit::max(SESSION_BYTES_MAX)))
+        .route(
+            "/api/keys",
+            read_route(|store, level| async move { keys::children(&store, &level).await }),
+        )
+        .route(
+            "/api/counts",
+            read_route(|store, request| async move { keys::count(&store, &request).await }),
+        )
+        .route(
+            "/api/value",
+            read_route(|store, request| async move { value::show(&store, &request).await }),
+        )
         .route(
             "/api/history",
-            ask(|store, asked| async move { history::history(&store, &asked).await }),
+            read_route(|store, request| async move { history::history(&store, &request).await }),
         )
         .route(
             "/api/difference",
-            ask(|store, asked| async move { value::compare(&store, &asked).await }),
+            read_route(|store, request| async move { value::compare(&store, &request).await }),
         )
         .route(
             "/api/members",
-            ask(|store, Nothing {}| async move { Ok(cluster::members(&store).await) }),
+            read_route(|store, Nothing {}| async move { Ok(cluster::members(&store).await) }),
         )
         .route(
             "/api/revisions",
-            ask(|store, key| async move { keys::revisions(&store, &key).await }),
+            read_route(|store, key| async move { keys::revisions(&store, &key).await }),
         )
-        .route("/api/search", ask(|store, text| async move { search::search(&store, &text).await }))
-        .route("/api/moment", ask(|store, time| async move { times::moment(&store, time).await }))
-        .route("/api/times", ask(|store, asked| async move { times::times(&store, asked).await }))
-        .route("/api/lease", ask(|store, id| async move { leases::lease(&store, &id).await }))
-        .route("/api/locks", ask(|store, name| async move { leases::locks(&store, name).await }))
+        .route(
+            "/api/search",
+            read_route(|store, text| async move { search::search(&store, &text).await }),
+        )
+        .route(
+            "/api/moment",
+            read_route(|store, time| async move { times::moment(&store, time).await }),
+        )
+        .route(
+            "/api/times",
+            read_route(|store, request| async move { times::times(&store, request).await }),
+        )
+        .route(
+            "/api/lease",
+            read_route(|store, id| async move { leases::lease(&store, &id).await }),
+        )
+        .route(
+            "/api/locks",
+            read_route(|store, name| async move { leases::locks(&store, name).await }),
+        )
         .route(
             "/api/deleted",
-            ask(|store, asked| async move { undelete::undelete(&store, &asked, false).await }),
+            read_route(|store, request| async move {
+                undelete::undelete(&store, &request, false).await
+            }),
         )
-        .route("/api/usage", ask(|store, asked| async move { usage::usage(&store, asked).await }))
-        .route("/api/leases", ask(|store, Nothing {}| async move { leases::leases(&store).await }))
-        .route("/api/users", ask(|store, Nothing {}| async move { users::users(&store).await }))
+        .route(
+            "/api/usage",
+            read_route(|store, request| async move { usage::usage(&store, request).await }),
+        )
+        .route(
+            "/api/leases",
+            read_route(|store, Nothing {}| async move { leases::leases(&store).await }),
+        )
+        .route(
+            "/api/users",
+            read_route(|store, Nothing {}| async move { users::users(&store).await }),
+        )
         .route(
             "/api/preview",
-            ask(|store, asked| async move { change::preview(&store, &asked).await }),
+            read_route(|store, request| async move { change::preview(&store, &request).await }),
         )
         .route("/api/about", post(about))
         .route("/api/events", post(events))
         .route(
             "/api/change",
-            write(|store, asked| async move { change::change(&store, &asked).await }),
+            write_route(|store, request| async move { change::change(&store, &request).await }),
         )
-        .route("/api/revoke", write(|store, id| async move { leases::revoke(&store, &id).await }))
+        .route(
+            "/api/revoke",
+            write_route(|store, id| async move { leases::revoke(&store, &id).await }),
+        )
         .route(
             "/api/undelete",
-            write(|store, asked| async move { undelete::undelete(&store, &asked, true).await }),
+            write_route(|store, request| async move {
+                undelete::undelete(&store, &request, true).await
+            }),
         )
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .layer(middleware::from_fn_with_state(shared.access.clone(), guard))
@@ -149,31 +189,31 @@ pub(crate) fn router(shared: Shared) -> Router {
 struct Nothing {}
 
 /// A route that reads something from the store.
-fn ask<Q, A, F>(
-    answer: impl Fn(Arc<Store>, Q) -> F + Clone + Send + Sync + 'static,
-) -> axum::routing::MethodRouter<Shared>
+fn read_route<Q, A, F>(
+    handler: impl Fn(Arc<Store>, Q) -> F + Clone + Send + Sync + 'static,
+) -> axum::routing::MethodRouter<AppState>
 where
     Q: for<'de> Deserialize<'de> + Send + 'static,
     A: Serialize + 'static,
     F: Future<Output = Result<A, StoreError>> + Send,
 {
-    post(move |State(shared): State<Shared>, Json(asked): Json<Q>| {
-        let answer = answer(shared.store, asked);
-        async move { answer.await.map(Json) }
+    post(move |State(shared): State<AppState>, Json(request): Json<Q>| {
+        let handler = handler(shared.store, request);
+        async move { handler.await.map(Json) }
     })
 }
 
 /// A route that changes the store.
-fn write<Q, A, F>(
+fn write_route<Q, A, F>(
     change: impl Fn(Arc<Store>, Q) -> F + Clone + Send + Sync + 'static,
-) -> axum::routing::MethodRouter<Shared>
+) -> axum::routing::MethodRouter<AppState>
 where
     Q: for<'de> Deserialize<'de> + Send + 'static,
     A: Serialize + 'static,
     F: Future<Output = Result<A, StoreError>> + Send,
 {
-    post(move |State(shared): State<Shared>, Json(asked): Json<Q>| {
-        let change = shared.may_write.then(|| change(shared.store, asked));
+    post(move |State(shared): State<AppState>, Json(request): Json<Q>| {
+        let change = shared.may_write.then(|| change(shared.store, request));
         let refusal = StoreError::BadRequest("the console was started without --write");
         async move { change.ok_or(refusal)?.await.map(Json) }
     })
@@ -184,22 +224,22 @@ struct Opened {
     secret: String,
 }
 
-async fn session(State(shared): State<Shared>, Json(opened): Json<Opened>) -> Response {
+async fn session(State(shared): State<AppState>, Json(opened): Json<Opened>) -> Response {
     match shared.access.exchange(&opened.secret) {
         Some(token) => {
-            (shared.tell)(&shared.access.unused());
+            (shared.announce)(&shared.access.one_time_secret());
             Json(json!({ "token": token, "about": shared.about() })).into_response()
         }
         None => StatusCode::UNAUTHORIZED.into_response(),
     }
 }
 
-async fn about(State(shared): State<Shared>) -> Json<Value> {
+async fn about(State(shared): State<AppState>) -> Json<Value> {
     Json(shared.about())
 }
 
 async fn events(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     Json(watched): Json<live::Watched>,
 ) -> Result<Body, StoreError> {
     live::watch(&shared.store, &watched).await

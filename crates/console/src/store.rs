@@ -18,14 +18,14 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::backup::Backup;
-use crate::error::{StoreError, is_lost};
+use crate::error::{StoreError, is_connection_lost};
 
 /// Time for a response. etcd needs seconds to count many millions of keys.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a new login can help.
-fn is_logged_out(status: &Status) -> bool {
-    matches!(status.clone().into(), Error::LoggedOut(_))
+fn is_unauthenticated(status: &Status) -> bool {
+    matches!(status.clone().into(), Error::Unauthenticated(_))
 }
 
 pub(crate) struct Store {
@@ -39,7 +39,7 @@ pub(crate) struct Store {
     /// Without a quorum, the cluster allows no new login.
     login: std::sync::Mutex<Option<Channel>>,
     /// Held while the members are listed, to see whether the member of the connection hangs.
-    pub(crate) listing: Arc<Mutex<()>>,
+    pub(crate) member_list_lock: Arc<Mutex<()>>,
     pub(crate) backup: Option<Backup>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Store {
 struct Connection {
     channel: Option<Channel>,
     /// Counts the connections, so that one loss of a connection is handled once.
-    number: u64,
+    generation: u64,
 }
 
 impl Store {
@@ -62,7 +62,7 @@ impl Store {
             connection,
             member_hangs,
             login,
-            listing,
+            member_list_lock: listing,
             backup: None,
         }
     }
@@ -72,7 +72,7 @@ impl Store {
     }
 
     /// Makes the reads in progress give up their member.
-    pub(crate) fn leave_member(&self) {
+    pub(crate) fn abort_reads(&self) {
         self.member_hangs.notify_waiters();
     }
 
@@ -82,12 +82,12 @@ impl Store {
         self.client.user_name().or(of_certificate).map(str::to_owned)
     }
 
-    pub(crate) fn names(&self) -> Vec<&str> {
+    pub(crate) fn endpoint_names(&self) -> Vec<&str> {
         self.client.endpoints().iter().map(|endpoint| &*endpoint.authority).collect()
     }
 
-    fn answer_timeout(&self) -> Duration {
-        self.client.timeouts().command.unwrap_or(ANSWER_TIMEOUT)
+    fn response_timeout(&self) -> Duration {
+        self.client.timeouts().command.unwrap_or(RESPONSE_TIMEOUT)
     }
 
     /// The present connection, or a new one to the next endpoint that answers.
@@ -97,7 +97,7 @@ impl Store {
     pub(crate) async fn channel(&self) -> Result<(Channel, u64), StoreError> {
         let mut connection = self.connection.lock().await;
         if let Some(channel) = &connection.channel {
-            return Ok((channel.clone(), connection.number));
+            return Ok((channel.clone(), connection.generation));
         }
         let login = self.login().clone().filter(|login| login.token.is_some());
         let channel = match login {
@@ -106,9 +106,9 @@ impl Store {
         };
         *self.login() = Some(channel.clone());
         self.observer.set_login(channel.clone());
-        connection.number += 1;
+        connection.generation += 1;
         connection.channel = Some(channel.clone());
-        Ok((channel, connection.number))
+        Ok((channel, connection.generation))
     }
 
     /// Another connection to the present endpoint, with a login of its own.
@@ -119,7 +119,7 @@ impl Store {
     /// Drops a connection. With `try_next`, fails over to the next endpoint; otherwise discards the token.
     async fn drop_channel(&self, number: u64, try_next: bool) {
         let mut connection = self.connection.lock().await;
-        if connection.number != number || connection.channel.take().is_none() {
+        if connection.generation != number || connection.channel.take().is_none() {
             return;
         }
         if try_next {
@@ -133,7 +133,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub(crate) async fn read<T, F>(&self, ask: impl Fn(Channel) -> F) -> Result<T, StoreError>
+    pub(crate) async fn read<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
@@ -141,17 +141,17 @@ impl Store {
         loop {
             attempts -= 1;
             let (channel, number) = self.channel().await?;
-            let answer = tokio::select! {
-                answer = timeout(self.answer_timeout(), ask(channel)) => answer.ok(),
+            let response = tokio::select! {
+                response = timeout(self.response_timeout(), call(channel)) => response.ok(),
                 () = self.member_hangs.notified() => None,
             };
-            let status = match answer {
-                Some(Ok(answer)) => return Ok(answer.into_inner()),
+            let status = match response {
+                Some(Ok(response)) => return Ok(response.into_inner()),
                 Some(Err(status)) => status,
                 None => Status::unavailable("no answer"),
             };
-            if is_lost(&status) || is_logged_out(&status) {
-                self.drop_channel(number, is_lost(&status)).await;
+            if is_connection_lost(&status) || is_unauthenticated(&status) {
+                self.drop_channel(number, is_connection_lost(&status)).await;
                 if attempts > 0 {
                     continue;
                 }
@@ -163,26 +163,26 @@ impl Store {
     /// Sends a request that may change something. Only a login is repeated: the cluster has then refused the request.
     ///
     /// # Errors
-    /// [`StoreError`]; after [`StoreError::Unknown`] the request may have had its effect.
-    pub(crate) async fn write<T, F>(&self, ask: impl Fn(Channel) -> F) -> Result<T, StoreError>
+    /// [`StoreError`]; after [`StoreError::OutcomeUnknown`] the request may have had its effect.
+    pub(crate) async fn write<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let mut may_log_in = self.client.user_name().is_some();
         loop {
             let (channel, number) = self.channel().await?;
-            let Ok(answer) = timeout(self.answer_timeout(), ask(channel)).await else {
-                return Err(StoreError::Unknown);
+            let Ok(response) = timeout(self.response_timeout(), call(channel)).await else {
+                return Err(StoreError::OutcomeUnknown);
             };
-            match answer {
-                Ok(answer) => return Ok(answer.into_inner()),
-                Err(status) if is_logged_out(&status) && may_log_in => {
+            match response {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) if is_unauthenticated(&status) && may_log_in => {
                     self.drop_channel(number, false).await;
                     may_log_in = false;
                 }
-                Err(status) if is_lost(&status) => {
+                Err(status) if is_connection_lost(&status) => {
                     self.drop_channel(number, true).await;
-                    return Err(StoreError::Unknown);
+                    return Err(StoreError::OutcomeUnknown);
                 }
                 Err(status) => return Err(status.into()),
             }
@@ -198,31 +198,31 @@ impl Store {
         &self,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, StoreError> {
-        self.range_within(request, usize::MAX).await
+        self.range_with_limit(request, usize::MAX).await
     }
 
     /// As [`Self::range`], for a response of at most `bytes_max`.
     ///
     /// # Errors
     /// [`StoreError::TooLarge`] for a larger one.
-    pub(crate) async fn range_within(
+    pub(crate) async fn range_with_limit(
         &self,
         request: pb::RangeRequest,
         bytes_max: usize,
     ) -> Result<pb::RangeResponse, StoreError> {
-        let answer = self.read(|channel| {
+        let response = self.read(|channel| {
             let request = request.clone();
             async move { channel.kv().max_decoding_message_size(bytes_max).range(request).await }
         });
-        match (answer.await, &self.backup) {
+        match (response.await, &self.backup) {
             (Err(StoreError::Compacted), Some(backup)) => Ok(backup.range(&request).await?),
-            (answer, _) => answer,
+            (response, _) => response,
         }
     }
 
     /// # Errors
     /// [`StoreError`].
-    pub(crate) async fn range_of_cluster(
+    pub(crate) async fn range_from_cluster(
         &self,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, StoreError> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use etched_backup::{Error, Keys, Millis};
+use etched_backup::{Error, KeyRange, Millis};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::Backup;
@@ -18,7 +18,7 @@ pub(crate) struct Time {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Moment {
+pub(crate) struct RevisionAtTime {
     /// None if the backup begins later.
     revision: Option<i64>,
     /// When the backup begins, if that is later, or when it ends, if that is earlier.
@@ -36,18 +36,25 @@ fn backup(store: &Store) -> Result<&Backup, StoreError> {
 ///
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn moment(store: &Store, Time { time }: Time) -> Result<Moment, StoreError> {
+pub(crate) async fn moment(
+    store: &Store,
+    Time { time }: Time,
+) -> Result<RevisionAtTime, StoreError> {
     let find = async move |backup: &etched_backup::Backup, timeline: &etched_backup::Timeline| {
         // The page shows no other timeline.
-        let backup = backup.clone().only(&timeline.name.to_string())?;
-        let (found, edge) = match backup.at(time).await {
+        let backup = backup.clone().select_timeline(&timeline.name.to_string())?;
+        let (found, edge) = match backup.revision_at(time).await {
             Err(Error::BeforeBegin { begin }) => {
-                return Ok(Moment { edge: Some(begin), ..Moment::default() });
+                return Ok(RevisionAtTime { edge: Some(begin), ..RevisionAtTime::default() });
             }
-            Err(Error::AfterEnd { end }) => (backup.at(end).await?, Some(end)),
+            Err(Error::AfterEnd { end }) => (backup.revision_at(end).await?, Some(end)),
             found => (found?, None),
         };
-        Ok(Moment { revision: Some(found.revision), edge, unsure: found.pause.or(found.doubt) })
+        Ok(RevisionAtTime {
+            revision: Some(found.revision),
+            edge,
+            unsure: found.pause.or(found.clock_overlap),
+        })
     };
     Ok(backup(store)?.read(find).await?)
 }
@@ -63,9 +70,9 @@ pub(crate) struct Revisions {
 /// [`StoreError`].
 pub(crate) async fn times(
     store: &Store,
-    asked: Revisions,
+    request: Revisions,
 ) -> Result<BTreeMap<i64, Millis>, StoreError> {
-    let mut revisions = asked.revisions;
+    let mut revisions = request.revisions;
     if revisions.len() > REVISIONS_MAX {
         return Err(StoreError::BadRequest("these are too many revisions"));
     }
@@ -78,7 +85,7 @@ pub(crate) async fn times(
                 continue;
             }
             // One piece may have several of the revisions.
-            let changes = |last| backup.changes(timeline, first..=last, Keys::all());
+            let changes = |last| backup.changes(timeline, first..=last, KeyRange::all());
             let mut changes = match changes(newest) {
                 Err(Error::NoRevision(missing)) if missing <= first => continue,
                 Err(Error::NoRevision(missing)) => changes(missing - 1)?,

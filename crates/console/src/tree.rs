@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 /// Nested deeper than this, a value is shown as text. serde_json has the same limit.
 pub(crate) const DEPTH_MAX: usize = 127;
 /// Bytes after which the writing of a tree ends. Deep in a tree, the indents of short items need much more than the items.
-pub(crate) const WRITTEN_MAX: usize = 16 << 20;
+pub(crate) const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Tree<'a> {
@@ -114,15 +114,15 @@ impl<'a> Tree<'a> {
     /// Removes a field of a map, and says whether it was there.
     pub(crate) fn remove(&mut self, path: &[&str]) -> bool {
         let (Self::Map(fields), [name, below @ ..]) = (self, path) else { return false };
-        let Some(place) = fields.iter().position(|(other, _)| other == name) else { return false };
+        let Some(index) = fields.iter().position(|(other, _)| other == name) else { return false };
         if below.is_empty() {
-            fields.remove(place);
+            fields.remove(index);
             return true;
         }
-        fields[place].1.remove(below)
+        fields[index].1.remove(below)
     }
 
-    /// JSON with two spaces for each level. It can end after [`WRITTEN_MAX`] bytes, and so can the YAML.
+    /// JSON with two spaces for each level. It can end after [`OUTPUT_BYTES_MAX`] bytes, and so can the YAML.
     pub(crate) fn to_json(&self) -> String {
         let mut out = String::new();
         self.write_json(&mut out, 0);
@@ -136,11 +136,11 @@ impl<'a> Tree<'a> {
             Self::Text(text) => out.push_str(&quoted(text)),
             Self::List(items) => {
                 let items = items.iter().map(|item| (None, item));
-                write_between(out, depth, ('[', ']'), items);
+                write_delimited(out, depth, ('[', ']'), items);
             }
             Self::Map(fields) => {
                 let fields = fields.iter().map(|(name, value)| (Some(&**name), value));
-                write_between(out, depth, ('{', '}'), fields);
+                write_delimited(out, depth, ('{', '}'), fields);
             }
         }
     }
@@ -163,22 +163,22 @@ impl<'a> Tree<'a> {
             Self::Map(fields) if fields.is_empty() => _ = writeln!(out, "{space}{{}}"),
             Self::List(items) => {
                 begin_block(out, at_start);
-                for (place, item) in items.iter().enumerate() {
-                    if out.len() > WRITTEN_MAX {
+                for (index, item) in items.iter().enumerate() {
+                    if out.len() > OUTPUT_BYTES_MAX {
                         return;
                     }
-                    indent_by(out, if place == 0 && at_start { 0 } else { indent });
+                    indent_by(out, if index == 0 && at_start { 0 } else { indent });
                     out.push_str("- ");
                     item.write_yaml(out, indent + 2, true);
                 }
             }
             Self::Map(fields) => {
                 begin_block(out, at_start);
-                for (place, (name, value)) in fields.iter().enumerate() {
-                    if out.len() > WRITTEN_MAX {
+                for (index, (name, value)) in fields.iter().enumerate() {
+                    if out.len() > OUTPUT_BYTES_MAX {
                         return;
                     }
-                    indent_by(out, if place == 0 && at_start { 0 } else { indent });
+                    indent_by(out, if index == 0 && at_start { 0 } else { indent });
                     out.push_str(&if is_plain(name) { name.clone() } else { quoted(name).into() });
                     out.push(':');
                     // kubectl writes the items of a list below its name without a further indent.
@@ -200,7 +200,7 @@ fn indent_by(out: &mut String, spaces: usize) {
     out.extend(std::iter::repeat_n(' ', spaces));
 }
 
-fn write_between<'t, 'a: 't>(
+fn write_delimited<'t, 'a: 't>(
     out: &mut String,
     depth: usize,
     (open, close): (char, char),
@@ -208,11 +208,11 @@ fn write_between<'t, 'a: 't>(
 ) {
     out.push(open);
     let is_empty = items.len() == 0;
-    for (place, (name, value)) in items.enumerate() {
-        if out.len() > WRITTEN_MAX {
+    for (index, (name, value)) in items.enumerate() {
+        if out.len() > OUTPUT_BYTES_MAX {
             return;
         }
-        out.push_str(if place == 0 { "\n" } else { ",\n" });
+        out.push_str(if index == 0 { "\n" } else { ",\n" });
         indent_by(out, 2 * (depth + 1));
         if let Some(name) = name {
             _ = write!(out, "{}: ", quoted(name));

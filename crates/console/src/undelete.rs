@@ -13,12 +13,12 @@ use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
-use crate::change::{put_alone, unchanged};
+use crate::change::{compare_mod_revision, put_without_txn};
 use crate::cluster::require_leader;
 use crate::error::StoreError;
 use crate::keys::{Key, prefix_start};
 use crate::leases;
-use crate::scan::{Cursor, Scan, after};
+use crate::scan::{Cursor, Scan, next_key};
 use crate::store::Store;
 
 /// Puts in one transaction, and their bytes. A larger value has a transaction of its own.
@@ -67,11 +67,11 @@ pub(crate) async fn undelete(
         ..Default::default()
     };
     let shown = match *shown {
-        ..=0 => store.range_of_cluster(now).await?.header.unwrap_or_default().revision,
+        ..=0 => store.range_from_cluster(now).await?.header.unwrap_or_default().revision,
         shown => shown,
     };
     let page = scan.page(store, true).await?;
-    let present = present(store, &page.kvs, shown).await?;
+    let present = existing_keys(store, &page.kvs, shown).await?;
     let mut done = Undeleted { shown, left: page.left, next: page.next, ..Undeleted::default() };
     let (mut missing, mut leases) = (Vec::new(), BTreeMap::from([(0, true)]));
     for kv in page.kvs {
@@ -95,7 +95,7 @@ pub(crate) async fn undelete(
 }
 
 /// Those of these keys that exist at a revision.
-async fn present(
+async fn existing_keys(
     store: &Store,
     kvs: &[KeyValue],
     revision: i64,
@@ -104,21 +104,21 @@ async fn present(
     while let (Some(first), Some(last)) = (rest.first(), rest.last()) {
         let request = pb::RangeRequest {
             key: first.key.clone(),
-            range_end: after(&last.key),
+            range_end: next_key(&last.key),
             limit: NAMES_MAX,
             revision,
             keys_only: true,
             ..Default::default()
         };
-        let answer = store.range_of_cluster(request).await.map_err(|error| match error {
+        let response = store.range_from_cluster(request).await.map_err(|error| match error {
             StoreError::Compacted => {
                 StoreError::BadRequest("the preview is too old: open it again")
             }
             error => error,
         })?;
-        let end = answer.kvs.last().filter(|_| answer.more);
+        let end = response.kvs.last().filter(|_| response.more);
         let read = end.map_or(rest.len(), |end| rest.partition_point(|kv| kv.key <= end.key));
-        let is_there = |key: &Bytes| answer.kvs.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
+        let is_there = |key: &Bytes| response.kvs.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
         found.extend(rest[..read].iter().map(|kv| kv.key.clone()).filter(is_there));
         rest = &rest[read..];
     }
@@ -130,23 +130,24 @@ async fn create_all(
     mut kvs: &[KeyValue],
     done: &mut Undeleted,
 ) -> Result<(), StoreError> {
-    let mut most = PUTS_MAX;
+    let mut batch_size = PUTS_MAX;
     while !kvs.is_empty() {
         let mut bytes = 0;
         let fits = |kv: &&KeyValue| {
             bytes += 2 * kv.key.len() + kv.value.len();
             bytes <= BYTES_MAX
         };
-        let (some, rest) = kvs.split_at(kvs.iter().take(most).take_while(fits).count().max(1));
-        match create(store, some).await {
-            Ok(()) => done.keys.extend(some.iter().map(|kv| Key(kv.key.clone()))),
-            Err(StoreError::Changed | StoreError::TooLarge | StoreError::NoLease)
-                if some.len() > 1 =>
+        let (batch, rest) =
+            kvs.split_at(kvs.iter().take(batch_size).take_while(fits).count().max(1));
+        match create(store, batch).await {
+            Ok(()) => done.keys.extend(batch.iter().map(|kv| Key(kv.key.clone()))),
+            Err(StoreError::Conflict | StoreError::TooLarge | StoreError::NoLease)
+                if batch.len() > 1 =>
             {
-                most = some.len() / 2;
+                batch_size = batch.len() / 2;
                 continue;
             }
-            Err(StoreError::Changed) => done.existing += 1,
+            Err(StoreError::Conflict) => done.existing += 1,
             Err(StoreError::NoLease) => done.without_lease += 1,
             Err(error) => return Err(error),
         }
@@ -166,7 +167,7 @@ async fn create(store: &Store, kvs: &[KeyValue]) -> Result<(), StoreError> {
     let operation =
         |kv| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(kv))) };
     let transaction = pb::TxnRequest {
-        compare: kvs.iter().map(|kv| unchanged(&kv.key, 0)).collect(),
+        compare: kvs.iter().map(|kv| compare_mod_revision(&kv.key, 0)).collect(),
         success: kvs.iter().map(operation).collect(),
         failure: Vec::new(),
     };
@@ -175,7 +176,7 @@ async fn create(store: &Store, kvs: &[KeyValue]) -> Result<(), StoreError> {
         async move { channel.kv().txn(transaction).await }
     });
     match (write.await, kvs) {
-        (Err(StoreError::TooLarge), [only]) => put_alone(store, put(only), 0).await.map(drop),
-        (answer, _) => answer?.succeeded.then_some(()).ok_or(StoreError::Changed),
+        (Err(StoreError::TooLarge), [only]) => put_without_txn(store, put(only), 0).await.map(drop),
+        (response, _) => response?.succeeded.then_some(()).ok_or(StoreError::Conflict),
     }
 }

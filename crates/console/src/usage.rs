@@ -72,11 +72,11 @@ async fn list(
     prefix: &Key,
     separator: &Key,
 ) -> Result<(Vec<Child>, bool), StoreError> {
-    let mut page = children(store, &Level::below(prefix.clone(), separator.clone(), None)).await?;
+    let mut page = children(store, &Level::new(prefix.clone(), separator.clone(), None)).await?;
     let prefix = page.opened.last().unwrap_or(prefix).clone();
     let mut found = page.children;
     while page.next.is_some() && found.len() <= PREFIXES_MAX {
-        page = children(store, &Level::below(prefix.clone(), separator.clone(), page.next)).await?;
+        page = children(store, &Level::new(prefix.clone(), separator.clone(), page.next)).await?;
         found.append(&mut page.children);
     }
     let is_cut = found.len() > PREFIXES_MAX;
@@ -94,10 +94,16 @@ async fn measure(store: &Store, Child { key, is_folder }: Child) -> Result<Prefi
         ..Default::default()
     };
     // The count is of all keys, also of those behind the limit.
-    let answer = store.range(request).await?;
+    let response = store.range(request).await?;
     let size = |kv: &etched_proto::mvccpb::KeyValue| kv.key.len() + kv.value.len();
-    let sampled = i64::try_from(answer.kvs.iter().map(size).sum::<usize>()).unwrap_or(i64::MAX);
-    let samples = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX).max(1);
-    let bytes = sampled.saturating_mul(answer.count) / samples;
-    Ok(Prefix { key, is_folder, keys: answer.count, bytes, is_estimate: answer.count > samples })
+    let sampled = i64::try_from(response.kvs.iter().map(size).sum::<usize>()).unwrap_or(i64::MAX);
+    let samples = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX).max(1);
+    let bytes = sampled.saturating_mul(response.count) / samples;
+    Ok(Prefix {
+        key,
+        is_folder,
+        keys: response.count,
+        bytes,
+        is_estimate: response.count > samples,
+    })
 }

@@ -22,7 +22,7 @@ pub(crate) struct Wanted {
 
 /// A key with its value.
 #[derive(Debug, Serialize)]
-pub(crate) struct Rendering {
+pub(crate) struct ValueResponse {
     create_revision: i64,
     mod_revision: i64,
     version: i64,
@@ -41,9 +41,12 @@ fn lease(kv: &KeyValue) -> String {
 ///
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn show(store: &Store, wanted: &Wanted) -> Result<Option<Rendering>, StoreError> {
+pub(crate) async fn show(
+    store: &Store,
+    wanted: &Wanted,
+) -> Result<Option<ValueResponse>, StoreError> {
     let kv = store.get(&wanted.key.0, wanted.revision).await?;
-    Ok(kv.map(|kv| Rendering {
+    Ok(kv.map(|kv| ValueResponse {
         create_revision: kv.create_revision,
         mod_revision: kv.mod_revision,
         version: kv.version,

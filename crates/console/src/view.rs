@@ -6,7 +6,7 @@ use std::io::Read as _;
 use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
 
-use crate::tree::{Tree, WRITTEN_MAX};
+use crate::tree::{OUTPUT_BYTES_MAX, Tree};
 use crate::{kubernetes, secret, syntax};
 
 /// Bytes of a value in hexadecimal. One more line of 16 bytes takes 78 characters.
@@ -82,20 +82,20 @@ pub(crate) struct Change {
 }
 
 enum Content<'a> {
-    Tree { tree: Tree<'a>, words: &'static str, is_text: bool },
+    Tree { tree: Tree<'a>, description: &'static str, is_text: bool },
     Text,
     Bytes(&'static str),
 }
 
 impl<'a> Content<'a> {
-    fn of(value: &'a [u8]) -> Self {
+    fn detect(value: &'a [u8]) -> Self {
         if let Some(object) = kubernetes::decode(value) {
-            let words = if object.is_known {
+            let description = if object.is_known {
                 "Kubernetes object"
             } else {
                 "Kubernetes object of an unknown type: fields have numbers"
             };
-            return Self::Tree { tree: object.tree, words, is_text: false };
+            return Self::Tree { tree: object.tree, description, is_text: false };
         }
         if value.starts_with(ENCRYPTED) {
             return Self::Bytes("encrypted by the Kubernetes API server");
@@ -107,7 +107,7 @@ impl<'a> Content<'a> {
             && text.bytes().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count()
                 <= JSON_ITEMS_MAX;
         match structured.then(|| Tree::from_json(text)).flatten() {
-            Some(tree) => Self::Tree { tree, words: "JSON", is_text: true },
+            Some(tree) => Self::Tree { tree, description: "JSON", is_text: true },
             None => Self::Text,
         }
     }
@@ -116,7 +116,7 @@ impl<'a> Content<'a> {
 impl Content<'_> {
     fn is_secret(&self, value: &[u8], has_secret_key: bool) -> bool {
         match self {
-            Self::Tree { tree, .. } => has_secret_key || secret::is_in(tree),
+            Self::Tree { tree, .. } => has_secret_key || secret::contains_secret(tree),
             _ if value.is_empty() || value.starts_with(ENCRYPTED) => false,
             _ => has_secret_key || secret::has_kind(value),
         }
@@ -125,13 +125,13 @@ impl Content<'_> {
 
 /// Whether a value is a Secret of Kubernetes.
 pub(crate) fn is_secret(stored: &[u8], has_secret_key: bool) -> bool {
-    let inner = unzipped(stored);
+    let inner = gunzip(stored);
     let value = inner.as_deref().unwrap_or(stored);
-    Content::of(value).is_secret(value, has_secret_key)
+    Content::detect(value).is_secret(value, has_secret_key)
 }
 
 /// The content of a value that is compressed with gzip.
-pub(crate) fn unzipped(value: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn gunzip(value: &[u8]) -> Option<Vec<u8>> {
     let mut inner = Vec::new();
     let mut reader =
         MultiGzDecoder::new(value.starts_with(GZIP).then_some(value)?).take(UNZIPPED_BYTES_MAX);
@@ -141,12 +141,12 @@ pub(crate) fn unzipped(value: &[u8]) -> Option<Vec<u8>> {
 
 /// Shows a value. `format` is used if the value has it.
 pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> View {
-    let inner = unzipped(stored);
+    let inner = gunzip(stored);
     let (mut value, is_gzip) = (inner.as_deref().unwrap_or(stored), inner.is_some());
-    let mut content = Content::of(value);
+    let mut content = Content::detect(value);
     let is_secret = content.is_secret(value, extent.has_secret_key);
     let is_masked = is_secret && extent.masked;
-    let (words, formats) = match &mut content {
+    let (description, formats) = match &mut content {
         Content::Tree { tree, .. } if is_masked && secret::is_object(tree) => {
             secret::mask(tree);
             ("Kubernetes object", vec![Format::Yaml, Format::Json])
@@ -158,13 +158,15 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
         Content::Tree { is_text: true, .. } if value.starts_with(RESOURCE) => {
             ("Kubernetes object", vec![Format::Yaml, Format::Json, Format::Text, Format::Hex])
         }
-        Content::Tree { words, is_text: true, .. } => {
-            (*words, vec![Format::Json, Format::Yaml, Format::Text, Format::Hex])
+        Content::Tree { description, is_text: true, .. } => {
+            (*description, vec![Format::Json, Format::Yaml, Format::Text, Format::Hex])
         }
-        Content::Tree { words, .. } => (*words, vec![Format::Yaml, Format::Json, Format::Hex]),
+        Content::Tree { description, .. } => {
+            (*description, vec![Format::Yaml, Format::Json, Format::Hex])
+        }
         Content::Text if value.is_empty() => ("empty", vec![Format::Text]),
         Content::Text => ("text", vec![Format::Text, Format::Hex]),
-        Content::Bytes(words) => (*words, vec![Format::Hex]),
+        Content::Bytes(description) => (*description, vec![Format::Hex]),
     };
     let format = format.filter(|format| formats.contains(format)).unwrap_or(formats[0]);
     let mut has_managed = false;
@@ -183,7 +185,7 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
         }
         _ => (String::from_utf8_lossy(value).into_owned(), false),
     };
-    let limit = if extent.whole { WRITTEN_MAX } else { TEXT_BYTES_MAX };
+    let limit = if extent.whole { OUTPUT_BYTES_MAX } else { TEXT_BYTES_MAX };
     if text.len() > limit && format != Format::Hex {
         text.truncate(text.floor_char_boundary(limit));
         is_cut = true;
@@ -196,7 +198,7 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
         (format, _) => Some(format),
     };
     View {
-        content: words,
+        content: description,
         formats,
         format,
         text,
@@ -211,7 +213,7 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
 
 /// The newest entry among the managers of an object's fields.
 pub(crate) fn last_change(value: &[u8]) -> Option<Change> {
-    let Content::Tree { tree, .. } = Content::of(value) else { return None };
+    let Content::Tree { tree, .. } = Content::detect(value) else { return None };
     let Tree::List(managers) = tree.get("metadata")?.get("managedFields")? else { return None };
     let changes = managers.iter().filter_map(|entry| {
         let text = |name| entry.get(name).and_then(Tree::text).map(str::to_owned);
@@ -225,9 +227,9 @@ fn hex(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(16) * 78);
     for (line, chunk) in bytes.chunks(16).enumerate() {
         _ = write!(out, "{:08x} ", line * 16);
-        for place in 0..16 {
-            let gap = if place == 8 { " " } else { "" };
-            _ = match chunk.get(place) {
+        for column in 0..16 {
+            let gap = if column == 8 { " " } else { "" };
+            _ = match chunk.get(column) {
                 Some(byte) => write!(out, "{gap} {byte:02x}"),
                 None => write!(out, "{gap}   "),
             };
@@ -275,7 +277,7 @@ mod tests {
         for format in [Format::Json, Format::Yaml] {
             let whole = Extent { whole: true, ..Extent::default() };
             let shown = view(value.as_bytes(), Some(format), whole);
-            assert!(shown.is_cut && shown.text.len() == WRITTEN_MAX);
+            assert!(shown.is_cut && shown.text.len() == OUTPUT_BYTES_MAX);
         }
     }
 

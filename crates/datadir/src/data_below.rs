@@ -15,7 +15,7 @@ use crate::paths::Paths;
 ///
 /// # Errors
 /// [`StartError::DataBelow`].
-pub fn refuse<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
+pub fn check<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
     if disk.list(&Paths::below(data_dir, None).member).is_ok() {
         return Ok(());
     }
@@ -35,10 +35,10 @@ mod tests {
     use super::*;
 
     /// A disk with a store in `/data/default`, and with these directories.
-    fn disk(folders: &[&str]) -> SimDisk {
+    fn disk(directories: &[&str]) -> SimDisk {
         let disk = SimDisk::new();
-        for folder in folders.iter().chain(&["/data/default/member/snap"]) {
-            disk.create_dir(Path::new(folder)).expect("a working disk");
+        for directory in directories.iter().chain(&["/data/default/member/snap"]) {
+            disk.create_dir(Path::new(directory)).expect("a working disk");
         }
         disk.put(Path::new("/data/default/member/snap/db"), b"").expect("the folder is there");
         disk
@@ -46,15 +46,15 @@ mod tests {
 
     #[test]
     fn a_store_in_a_folder_of_an_empty_data_directory_is_named() {
-        let refused = refuse(&disk(&["/data/backups"]), Path::new("/data")).expect_err("data");
+        let refused = check(&disk(&["/data/backups"]), Path::new("/data")).expect_err("data");
         assert!(refused.to_string().contains("--data-dir=/data/default"), "{refused}");
     }
 
     #[test]
     fn stores_elsewhere_do_not_matter() {
         for dir in ["/data/default", "/data/new", "/other"] {
-            refuse(&disk(&[]), Path::new(dir)).expect(dir);
+            check(&disk(&[]), Path::new(dir)).expect(dir);
         }
-        refuse(&disk(&["/data/member"]), Path::new("/data")).expect("it has a member of its own");
+        check(&disk(&["/data/member"]), Path::new("/data")).expect("it has a member of its own");
     }
 }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use etched_wal::disk::{Disk as _, RealDisk};
 
-use crate::export::{ExportError, SourceDirectory, failed};
+use crate::export::{ExportError, SourceDirectory, io_error};
 use crate::owners::Ownership;
 use crate::paths::Paths;
 use crate::progress::Progress;
@@ -55,7 +55,7 @@ impl Exchange {
     }
 
     /// The directories that keep the files of etched.
-    pub(crate) fn kept(&self) -> [PathBuf; 3] {
+    pub(crate) fn backup_dirs(&self) -> [PathBuf; 3] {
         let Paths { member, wal, .. } = &self.own;
         [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
     }
@@ -72,10 +72,10 @@ impl Exchange {
             // The first error is the one to report.
             let _ = self.remove_staged();
         })?;
-        for dir in self.kept().into_iter().chain([self.data_dir.join(MOVING_OUT)]) {
-            RealDisk.remove_dir(&dir).map_err(failed("remove", &dir))?;
-            RealDisk.create_new_dir(&dir).map_err(failed("mkdir", &dir))?;
-            ownership.apply(&dir).map_err(failed("chown", &dir))?;
+        for dir in self.backup_dirs().into_iter().chain([self.data_dir.join(MOVING_OUT)]) {
+            RealDisk.remove_dir(&dir).map_err(io_error("remove", &dir))?;
+            RealDisk.create_new_dir(&dir).map_err(io_error("mkdir", &dir))?;
+            ownership.apply(&dir).map_err(io_error("chown", &dir))?;
         }
         Ok(())
     }
@@ -83,9 +83,9 @@ impl Exchange {
     /// Does the steps that remain.
     pub(crate) fn finish(&self) -> Result<(), ExportError> {
         let [first, second] = [MOVING_OUT, MOVING_IN].map(|marker| self.data_dir.join(marker));
-        if first.try_exists().map_err(failed("stat", &first))? {
+        if first.try_exists().map_err(io_error("stat", &first))? {
             self.move_out()?;
-            RealDisk.rename(&first, &second).map_err(failed("rename", &first))?;
+            RealDisk.rename(&first, &second).map_err(io_error("rename", &first))?;
         }
         sync(&self.data_dir)?;
         let staged_snap = self.staged.member.join("snap");
@@ -93,31 +93,31 @@ impl Exchange {
         move_files(&staged_snap, &self.snap, |name| name != "db")?;
         move_files(&staged_snap, &self.snap, |_| true)?;
         self.remove_staged()?;
-        RealDisk.remove_dir(&second).map_err(failed("remove", &second))?;
+        RealDisk.remove_dir(&second).map_err(io_error("remove", &second))?;
         sync(&self.data_dir)
     }
 
     /// A linked directory can have files of other programs, which stay.
     fn move_out(&self) -> Result<(), ExportError> {
-        let [member, wal, snap] = self.kept();
+        let [member, wal, snap] = self.backup_dirs();
         move_files(&self.own.member, &member, |_| true)?;
         move_files(&self.own.wal, &wal, |name| {
             name.contains(".wal") || name.starts_with("lost-entries") || name == "0.tmp"
         })?;
         move_files(&self.snap, &snap, |name| name.starts_with("db.") || name.contains(".snap"))?;
         let (store, kept) = (&self.own.store, snap.join("db"));
-        if kept.try_exists().map_err(failed("stat", &kept))? {
-            RealDisk.remove(&kept).map_err(failed("remove", &kept))?;
+        if kept.try_exists().map_err(io_error("stat", &kept))? {
+            RealDisk.remove(&kept).map_err(io_error("remove", &kept))?;
         }
         let linked = RealDisk.link(store, &kept).or_else(|_| std::fs::copy(store, &kept).map(drop));
-        linked.map_err(failed("link", &kept))?;
+        linked.map_err(io_error("link", &kept))?;
         sync(&snap)
     }
 
     fn remove_staged(&self) -> Result<(), ExportError> {
         [&self.staged.member, &self.staged.wal]
             .into_iter()
-            .try_for_each(|dir| RealDisk.remove_dir(dir).map_err(failed("remove", dir)))
+            .try_for_each(|dir| RealDisk.remove_dir(dir).map_err(io_error("remove", dir)))
     }
 }
 
@@ -130,18 +130,18 @@ fn is_bind_mount(dir: &Path) -> bool {
 }
 
 fn move_files(from: &Path, to: &Path, is_wanted: fn(&str) -> bool) -> Result<(), ExportError> {
-    if !from.try_exists().map_err(failed("stat", from))? {
+    if !from.try_exists().map_err(io_error("stat", from))? {
         return Ok(());
     }
-    for name in RealDisk.list(from).map_err(failed("open", from))? {
+    for name in RealDisk.list(from).map_err(io_error("open", from))? {
         let path = from.join(&name);
         if is_wanted(&name) && !path.is_dir() {
-            RealDisk.rename(&path, &to.join(name)).map_err(failed("rename", &path))?;
+            RealDisk.rename(&path, &to.join(name)).map_err(io_error("rename", &path))?;
         }
     }
     sync(to).and_then(|()| sync(from))
 }
 
 fn sync(dir: &Path) -> Result<(), ExportError> {
-    RealDisk.sync_dir(dir).map_err(failed("sync", dir))
+    RealDisk.sync_dir(dir).map_err(io_error("sync", dir))
 }

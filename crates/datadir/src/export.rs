@@ -22,8 +22,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etched_apply::raft_request::{Field, encode_message};
-use etched_apply::v2_request::OldRequest;
+use etched_apply::raft_request::{RequestKind, encode_message};
+use etched_apply::v2_request::V2Request;
 use etched_bolt::Database;
 use etched_cluster::state::Cluster;
 use etched_proto::etcdserverpb::AlarmRequest;
@@ -153,7 +153,7 @@ pub enum ExportError {
     },
 }
 
-pub(crate) fn failed(
+pub(crate) fn io_error(
     action: &'static str,
     path: &Path,
 ) -> impl FnOnce(io::Error) -> ExportError + use<> {
@@ -179,19 +179,19 @@ pub fn export_for(
     plan: &Export,
     progress: &Progress,
 ) -> Result<(Exported, bool), ExportError> {
-    refuse_overlap(plan)?;
+    check_no_overlap(plan)?;
     let mut source = SourceDirectory::open(plan, release)?;
-    let needs_all = source.lower();
-    refuse_full(&plan.out_dir)?;
+    let needs_all = source.lower_versions();
+    check_empty(&plan.out_dir)?;
     let ownership = Ownership::new(&Paths::below(&plan.data_dir, None), Some(&plan.out_dir))
-        .map_err(failed("stat", &plan.data_dir))?;
+        .map_err(io_error("stat", &plan.data_dir))?;
     create_owned(&plan.out_dir, &ownership)?;
     // Locked until the end. So an unfinished directory belongs to an export that was killed, or to this one.
-    let held = restore::lock_folder(&plan.out_dir)?;
-    refuse_full(&plan.out_dir)?;
+    let lock = restore::lock_directory(&plan.out_dir)?;
+    check_empty(&plan.out_dir)?;
     let unfinished = Paths::inside(plan.out_dir.join(Restore::UNFINISHED), None);
     let dir = &unfinished.member;
-    RealDisk.remove_dir(dir).map_err(failed("remove", dir))?;
+    RealDisk.remove_dir(dir).map_err(io_error("remove", dir))?;
     let made = source.write(&unfinished, &ownership, progress).and_then(|made| {
         publish(&unfinished, &plan.out_dir)?;
         Ok(made)
@@ -200,7 +200,7 @@ pub fn export_for(
         // The first error is the one to report.
         let _ = RealDisk.remove_dir(dir);
     }
-    drop(held);
+    drop(lock);
     Ok((made?, needs_all))
 }
 
@@ -213,10 +213,10 @@ pub fn restore_for(
     plan: &Restore,
     progress: &Progress,
 ) -> Result<(), ExportError> {
-    RealDisk.create_dir(&plan.data_dir).map_err(failed("mkdir", &plan.data_dir))?;
-    let held = restore::lock_folder(&plan.data_dir)?;
+    RealDisk.create_dir(&plan.data_dir).map_err(io_error("mkdir", &plan.data_dir))?;
+    let lock = restore::lock_directory(&plan.data_dir)?;
     let work = plan.data_dir.join(Restore::UNFINISHED);
-    RealDisk.remove_dir(&work).map_err(failed("remove", &work))?;
+    RealDisk.remove_dir(&work).map_err(io_error("remove", &work))?;
     let own = Export { data_dir: work.join("etched"), wal_dir: None, out_dir: work.join("etcd") };
     let inner = Restore { data_dir: own.data_dir.clone(), wal_dir: None, ..plan.clone() };
     let made = restore::restore(&inner, &mut |done, total| progress.set(done, total))
@@ -225,13 +225,13 @@ pub fn restore_for(
         .and_then(|_| publish(&Paths::below(&own.out_dir, None), &plan.data_dir));
     // After an error, that one is reported. After a success, a leftover does no harm.
     let _ = RealDisk.remove_dir(&work);
-    drop(held);
+    drop(lock);
     made
 }
 
 /// Refuses source and target directories that contain each other: leftovers are removed from the target.
-fn refuse_overlap(plan: &Export) -> Result<(), ExportError> {
-    let place = |dir: &Path| paths::resolved(dir).map_err(failed("open", dir));
+fn check_no_overlap(plan: &Export) -> Result<(), ExportError> {
+    let place = |dir: &Path| paths::resolved(dir).map_err(io_error("open", dir));
     let out = place(&plan.out_dir)?;
     for dir in [Some(&plan.data_dir), plan.wal_dir.as_ref()].into_iter().flatten() {
         let read = place(dir)?;
@@ -245,17 +245,17 @@ fn refuse_overlap(plan: &Export) -> Result<(), ExportError> {
 
 /// Makes a directory and its missing parents. Those that exist keep their owners.
 fn create_owned(dir: &Path, ownership: &Ownership) -> Result<(), ExportError> {
-    let place = paths::resolved(dir).map_err(failed("open", dir))?;
+    let place = paths::resolved(dir).map_err(io_error("open", dir))?;
     let first_new = place.ancestors().take_while(|dir| dir.symlink_metadata().is_err()).last();
-    RealDisk.create_dir(dir).map_err(failed("mkdir", dir))?;
-    first_new.map_or(Ok(()), |new| ownership.apply(new).map_err(failed("chown", new)))
+    RealDisk.create_dir(dir).map_err(io_error("mkdir", dir))?;
+    first_new.map_or(Ok(()), |new| ownership.apply(new).map_err(io_error("chown", new)))
 }
 
 /// Refuses a directory with other contents than an unfinished export, and the `lost+found` of a new volume.
-fn refuse_full(dir: &Path) -> Result<(), ExportError> {
+fn check_empty(dir: &Path) -> Result<(), ExportError> {
     let names = match RealDisk.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        names => names.map_err(failed("open", dir))?,
+        names => names.map_err(io_error("open", dir))?,
     };
     if names.iter().all(|name| name == Restore::UNFINISHED || name == "lost+found") {
         return Ok(());
@@ -266,11 +266,11 @@ fn refuse_full(dir: &Path) -> Result<(), ExportError> {
 /// Gives the complete directory its final name.
 fn publish(unfinished: &Paths, out_dir: &Path) -> Result<(), ExportError> {
     let (from, to) = (&unfinished.member, Paths::below(out_dir, None).member);
-    RealDisk.sync_dir(from).map_err(failed("sync", from))?;
-    RealDisk.rename(from, &to).map_err(failed("rename", from))?;
+    RealDisk.sync_dir(from).map_err(io_error("sync", from))?;
+    RealDisk.rename(from, &to).map_err(io_error("rename", from))?;
     RealDisk.sync_dir(out_dir).map_err(|error| {
         let _ = RealDisk.remove_dir(&to);
-        failed("sync", out_dir)(error)
+        io_error("sync", out_dir)(error)
     })
 }
 
@@ -295,7 +295,7 @@ impl SourceDirectory {
             return Err(ExportError::NoLog { dir: paths.wal });
         }
         let store = found.applied.index;
-        two_logs::refuse(&RealDisk, &paths, store)?;
+        two_logs::check(&RealDisk, &paths, store)?;
         let marks = etched_wal::valid_snapshots(&RealDisk, &paths.wal)?;
         let newest = marks.iter().map(|mark| mark.index).max().unwrap_or_default();
         if newest > store {
@@ -321,18 +321,19 @@ impl SourceDirectory {
     }
 
     /// Lowers the versions in the entries. Returns whether the release gets a lower version than other members have.
-    pub(crate) fn lower(&mut self) -> bool {
+    pub(crate) fn lower_versions(&mut self) -> bool {
         let mut is_lower = self.release.is_below(&self.cluster.version);
         for entry in &mut self.log.entries {
-            if let Some(data) = self.release.lowered(entry) {
+            if let Some(data) = self.release.lower_entry(entry) {
                 (entry.data, is_lower) = (data, true);
-            } else if OldRequest::of(entry).is_some_and(|old| old.is_write_of_client()) {
+            } else if V2Request::from_entry(entry).is_some_and(|old| old.is_client_write()) {
                 // This member has no v2 data, and etcd 3.6 would panic. A request for the alarms changes nothing.
-                entry.data = encode_message(0, Field::Alarm, &AlarmRequest::default());
+                entry.data = encode_message(0, RequestKind::Alarm, &AlarmRequest::default());
             }
         }
         let mut cluster = self.cluster.clone();
-        let followed = cluster.follow(self.behind(), takeover::LEARNERS_UNKNOWN);
+        let followed =
+            cluster.apply_conf_changes(self.unapplied_entries(), takeover::LEARNERS_UNKNOWN);
         is_lower && (followed.is_err() || cluster.members.len() > 1)
     }
 
@@ -345,13 +346,14 @@ impl SourceDirectory {
     ) -> Result<Exported, ExportError> {
         let snap = to.store.parent().expect("the store lies in a folder");
         for dir in [&*to.member, snap] {
-            RealDisk.create_new_dir(dir).map_err(failed("mkdir", dir))?;
+            RealDisk.create_new_dir(dir).map_err(io_error("mkdir", dir))?;
         }
         self.write_database(&to.store, progress)?;
-        snap_file::write(&RealDisk, to, &self.view, self.release).map_err(failed("write", snap))?;
-        RealDisk.sync_dir(snap).map_err(failed("sync", snap))?;
+        snap_file::write(&RealDisk, to, &self.view, self.release)
+            .map_err(io_error("write", snap))?;
+        RealDisk.sync_dir(snap).map_err(io_error("sync", snap))?;
         self.write_log(&to.wal)?;
-        let file = RealDisk.open(&to.store, OpenMode::Read).map_err(failed("open", &to.store))?;
+        let file = RealDisk.open(&to.store, OpenMode::Read).map_err(io_error("open", &to.store))?;
         let Examined { found, .. } = Database::open(DiskSource(file))
             .map_err(error::TakeOverError::from)
             .and_then(|database| {
@@ -359,7 +361,7 @@ impl SourceDirectory {
             })
             .map_err(|reason| ExportError::Unfit(Box::new(reason)))?;
         for dir in [&to.wal, &to.member] {
-            ownership.apply(dir).map_err(failed("chown", dir))?;
+            ownership.apply(dir).map_err(io_error("chown", dir))?;
         }
         Ok(Exported {
             member_id: found.member_id,
@@ -372,7 +374,7 @@ impl SourceDirectory {
     }
 
     fn write_database(&self, path: &Path, progress: &Progress) -> Result<(), ExportError> {
-        let file = RealDisk.open(path, OpenMode::CreateNew).map_err(failed("create", path))?;
+        let file = RealDisk.open(path, OpenMode::CreateNew).map_err(io_error("create", path))?;
         let mut written = Ok(());
         let (result, file) = (&mut written, &file);
         let made = snapshot::database_for(self.release, &self.view, &|| true, |size| {
@@ -390,9 +392,9 @@ impl SourceDirectory {
             }
         });
         // The error of the disk comes first, because it names the file.
-        written.map_err(failed("write", path))?;
+        written.map_err(io_error("write", path))?;
         made.map_err(|error| ExportError::Database(error.to_string()))?;
-        file.sync_data().map_err(failed("sync", path))
+        file.sync_data().map_err(io_error("sync", path))
     }
 
     /// Writes a log that begins at the store's index, with all later entries.
@@ -405,7 +407,7 @@ impl SourceDirectory {
         if index > 0 {
             wal.save_snapshot(&SnapshotMark { index, term, conf_state: found.conf_state.clone() })?;
         }
-        for batch in batches(self.behind()) {
+        for batch in batches(self.unapplied_entries()) {
             wal.save(None, batch, true)?;
         }
         // Written after the entries, because its commit index may cover them. Everything in the store is committed,
@@ -417,7 +419,7 @@ impl SourceDirectory {
     }
 
     /// The entries after the store's index.
-    fn behind(&self) -> &[Entry] {
+    fn unapplied_entries(&self) -> &[Entry] {
         let known = self.found.applied.index - self.mark.index;
         self.log.entries.get(known as usize..).unwrap_or_default()
     }

@@ -6,33 +6,33 @@ use etched_storage::{Error, View};
 use crate::buckets::{self, Sink};
 
 /// Rows of the bucket `meta` that etcd leaves out, because they differ between members.
-const LEFT_OUT: [&str; 3] =
+const IGNORED_KEYS: [&str; 3] =
     [etcd::meta::CONSISTENT_INDEX, etcd::meta::TERM, etcd::meta::STORAGE_VERSION];
 
 /// Short pieces are joined up to this length, because the checksum of a long one is three times as fast.
-const JOINED_BYTES: usize = 8 << 10;
+const BUF_BYTES: usize = 8 << 10;
 
 /// CRC-32C over names, keys and values.
 #[derive(Default)]
 struct Crc {
     sum: u32,
     /// Bytes that are not in `sum` yet.
-    joined: Vec<u8>,
+    buf: Vec<u8>,
     in_meta: bool,
 }
 
 impl Crc {
     fn append(&mut self, bytes: &[u8]) {
-        if self.joined.len() + bytes.len() <= JOINED_BYTES {
-            self.joined.extend_from_slice(bytes);
+        if self.buf.len() + bytes.len() <= BUF_BYTES {
+            self.buf.extend_from_slice(bytes);
         } else {
             self.sum = crc32c::crc32c_append(self.total(), bytes);
-            self.joined.clear();
+            self.buf.clear();
         }
     }
 
     fn total(&self) -> u32 {
-        crc32c::crc32c_append(self.sum, &self.joined)
+        crc32c::crc32c_append(self.sum, &self.buf)
     }
 }
 
@@ -46,7 +46,7 @@ impl Sink for Crc {
     }
 
     fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        if self.in_meta && LEFT_OUT.iter().any(|name| name.as_bytes() == key) {
+        if self.in_meta && IGNORED_KEYS.iter().any(|name| name.as_bytes() == key) {
             return Ok(());
         }
         self.append(key);

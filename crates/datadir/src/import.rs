@@ -4,7 +4,7 @@
 //! Database ──every bucket──> Import ──commits of 2 MiB──> thread ──> Storage, at no index yet
 //! ```
 //! Copies all buckets, without the position in the old log and, for a new cluster, without its members.
-//! [`Import::said`] has that position. One commit is filled and encoded while earlier ones are written. The caller makes the
+//! [`Import::source_applied`] has that position. One commit is filled and encoded while earlier ones are written. The caller makes the
 //! last, durable commit. Without a store, only the database is checked.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -17,7 +17,7 @@ use etched_cluster::version::{self, OWN, Version};
 use etched_mvcc::{IndexLoader, Record, RecordsError};
 use etched_storage::{Applied, Commit, Durability, EncodedCommit, Options, Storage, Table};
 
-use crate::known_versions::known;
+use crate::known_versions::supported_version;
 
 /// A commit has this many bytes of records and rows, a quarter of redb's write buffer with [`options`]. If the buffer
 /// were full in the middle of a commit, redb would write some pages twice.
@@ -82,10 +82,10 @@ pub enum Members {
     /// The members of the database.
     Kept,
     /// Other members. The present and the removed members of the database are left out.
-    Others,
+    Replaced,
 }
 
-/// Fills the empty `storage` with everything that `give` passes to the [`Import`]. All commits are written when this
+/// Fills the empty `storage` with everything that `feed` passes to the [`Import`]. All commits are written when this
 /// returns. `indexing`, if present, also gets each record; it is set to None if it becomes too large.
 ///
 /// # Errors
@@ -95,36 +95,36 @@ pub fn fill(
     members: Members,
     indexing: &mut Option<IndexLoader>,
     progress: &mut dyn FnMut(u64),
-    give: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
+    feed: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
     std::thread::scope(|scope| {
-        let mut filling = Import {
+        let mut importer = Import {
             scope,
             storage,
-            filler: None,
+            writer: None,
             members,
-            lowers_version: members == Members::Others,
+            lowers_version: members == Members::Replaced,
             commit: Commit::default(),
             bytes: 0,
-            read: 0,
-            latest: 0,
-            said: Applied::default(),
+            bytes_read: 0,
+            last_revision: 0,
+            source_applied: Applied::default(),
             indexing,
             indexing_bytes_max: INDEXING_BYTES_MAX,
             progress,
         };
-        give(&mut filling)?;
-        filling.written()
+        feed(&mut importer)?;
+        importer.join_writer()
     })
 }
 
 /// The thread that writes the commits. One more may wait for it, so that it need not keep step with the reader.
-struct Filler<'scope> {
+struct CommitWriter<'scope> {
     commits: SyncSender<(EncodedCommit, Durability)>,
     thread: ScopedJoinHandle<'scope, etched_storage::Result<()>>,
 }
 
-impl<'scope> Filler<'scope> {
+impl<'scope> CommitWriter<'scope> {
     /// None if the system cannot start a thread. The thread ends at its first error.
     fn start(scope: &'scope Scope<'scope, '_>, storage: &'scope Storage) -> Option<Self> {
         let (commits, waiting) = sync_channel(1);
@@ -142,7 +142,7 @@ impl<'scope> Filler<'scope> {
 pub struct Import<'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
     storage: Option<&'scope Storage>,
-    filler: Option<Filler<'scope>>,
+    writer: Option<CommitWriter<'scope>>,
     members: Members,
     /// Whether to replace a cluster version above this server's by this server's. Without a downgrade, that is correct
     /// only if no other member has the higher version: in a new cluster, or in a cluster of one member.
@@ -152,11 +152,11 @@ pub struct Import<'scope, 'env> {
     /// Bytes of its records and rows.
     bytes: usize,
     /// Bytes of all records and rows so far.
-    read: u64,
+    bytes_read: u64,
     /// Main revision of the last record.
-    pub latest: i64,
+    pub last_revision: i64,
     /// The position in the log that the database names in its rows.
-    pub said: Applied,
+    pub source_applied: Applied,
     indexing: &'scope mut Option<IndexLoader>,
     /// Above this size, the index is dropped.
     pub indexing_bytes_max: usize,
@@ -169,13 +169,16 @@ impl Import<'_, '_> {
     ///
     /// # Errors
     /// [`ImportError`].
-    pub fn take<S: Source>(&mut self, database: &Database<S>) -> Result<(), ImportError> {
+    pub fn import_database<S: Source>(
+        &mut self,
+        database: &Database<S>,
+    ) -> Result<(), ImportError> {
         let mut buckets = database.root().entries()?;
         while let Some(entry) = buckets.next()? {
             let name = String::from_utf8_lossy(entry.key).into_owned();
             let bucket = buckets.bucket()?;
             let bucket = bucket.ok_or_else(|| ImportError::Unknown(format!("key {name:?}")))?;
-            self.begin(&name)?;
+            self.begin_bucket(&name)?;
             self.bucket(&name, &bucket)?;
         }
         Ok(())
@@ -185,7 +188,7 @@ impl Import<'_, '_> {
     ///
     /// # Errors
     /// [`ImportError::Unknown`].
-    pub fn begin(&self, bucket: &str) -> Result<(), ImportError> {
+    pub fn begin_bucket(&self, bucket: &str) -> Result<(), ImportError> {
         match bucket == etcd::KEY || Table::ALL.into_iter().any(|table| table.name() == bucket) {
             true => Ok(()),
             false => Err(ImportError::Unknown(format!("bucket {bucket:?}"))),
@@ -211,10 +214,10 @@ impl Import<'_, '_> {
     pub fn pair(&mut self, bucket: &str, key: &[u8], value: Bytes) -> Result<(), ImportError> {
         match bucket {
             etcd::KEY => self.record(key, value),
-            etcd::MEMBERS | etcd::MEMBERS_REMOVED if self.members == Members::Others => Ok(()),
+            etcd::MEMBERS | etcd::MEMBERS_REMOVED if self.members == Members::Replaced => Ok(()),
             etcd::META => self.meta(key, value),
             etcd::CLUSTER if self.lowers_version && key == etcd::CLUSTER_VERSION.as_bytes() => {
-                self.row(Table::Cluster, key, lowered(value))
+                self.row(Table::Cluster, key, clamp_version(value))
             }
             _ => {
                 let table = Table::ALL.into_iter().find(|table| table.name() == bucket);
@@ -227,11 +230,11 @@ impl Import<'_, '_> {
     fn row(&mut self, table: Table, key: &[u8], value: Bytes) -> Result<(), ImportError> {
         let bytes = key.len() + value.len();
         self.commit.rows.push((table, Bytes::copy_from_slice(key), Some(value)));
-        self.added(bytes)
+        self.commit_if_full(bytes)
     }
 
     /// Counts an added row, and writes the commit when it is large enough.
-    fn added(&mut self, bytes: usize) -> Result<(), ImportError> {
+    fn commit_if_full(&mut self, bytes: usize) -> Result<(), ImportError> {
         self.bytes += bytes;
         let rows = self.commit.records.len() + self.commit.rows.len();
         if self.bytes >= COMMIT_BYTES || rows >= COMMIT_ROWS {
@@ -251,11 +254,11 @@ impl Import<'_, '_> {
                 self.row(Table::Meta, key, value)
             }
             etcd::meta::CONSISTENT_INDEX => {
-                self.said.index = number();
+                self.source_applied.index = number();
                 Ok(())
             }
             etcd::meta::TERM => {
-                self.said.term = number();
+                self.source_applied.term = number();
                 Ok(())
             }
             etcd::meta::CONF_STATE | etcd::meta::STORAGE_VERSION => Ok(()),
@@ -268,13 +271,13 @@ impl Import<'_, '_> {
             bucket: etcd::KEY.to_owned(),
             what: format!("{what} \"{}\"", key.escape_ascii()),
         };
-        let revision = Revision::read(key).ok_or_else(|| wrong("cannot parse revision key:"))?;
+        let revision = Revision::parse(key).ok_or_else(|| wrong("cannot parse revision key:"))?;
         let at = etched_mvcc::Revision { main: revision.main, sub: revision.sub };
         let bytes = key.len() + value.len();
         let record = Record { tombstone: revision.tombstone, bytes: value };
         self.push(at, record).map_err(|error| wrong(&format!("{error}, key:")))?;
-        self.latest = revision.main;
-        self.added(bytes)
+        self.last_revision = revision.main;
+        self.commit_if_full(bytes)
     }
 
     fn push(&mut self, at: etched_mvcc::Revision, record: Record) -> Result<(), RecordsError> {
@@ -292,14 +295,14 @@ impl Import<'_, '_> {
     /// # Errors
     /// [`ImportError::Revision`].
     pub fn bump(&mut self, by: u64) -> Result<(), ImportError> {
-        let wrong = ImportError::Revision { latest: self.latest, bump: by };
-        let main = self.latest.checked_add_unsigned(by);
+        let wrong = ImportError::Revision { latest: self.last_revision, bump: by };
+        let main = self.last_revision.checked_add_unsigned(by);
         let Some(main) = main.filter(|main| *main <= REVISION_MAX) else { return Err(wrong) };
         let record = Record { tombstone: false, bytes: Bytes::new() };
         let pushed = self.push(etched_mvcc::Revision::start_of(main), record);
         pushed.map_err(|_| wrong)?;
         let (mut buffer, tombstone) = ([0; Revision::BYTES_MAX], false);
-        let compacted = Revision { main, sub: 0, tombstone }.bytes(&mut buffer).to_vec();
+        let compacted = Revision { main, sub: 0, tombstone }.encode(&mut buffer).to_vec();
         self.row(Table::Meta, etcd::meta::SCHEDULED_COMPACT_REV.as_bytes(), compacted.into())
     }
 
@@ -311,31 +314,31 @@ impl Import<'_, '_> {
         let commit = std::mem::take(&mut self.commit);
         if let Some(storage) = self.storage {
             let commit = EncodedCommit::new(commit);
-            self.filler = self.filler.take().or_else(|| Filler::start(self.scope, storage));
-            match &self.filler {
+            self.writer = self.writer.take().or_else(|| CommitWriter::start(self.scope, storage));
+            match &self.writer {
                 Some(filler) => {
-                    filler.commits.send((commit, durability)).or_else(|_| self.written())?
+                    filler.commits.send((commit, durability)).or_else(|_| self.join_writer())?
                 }
                 None => storage.commit_encoded(&commit, durability)?,
             }
         }
-        self.read += std::mem::take(&mut self.bytes) as u64;
-        (self.progress)(self.read);
+        self.bytes_read += std::mem::take(&mut self.bytes) as u64;
+        (self.progress)(self.bytes_read);
         Ok(())
     }
 
-    fn written(&mut self) -> Result<(), ImportError> {
-        let Some(Filler { commits, thread }) = self.filler.take() else { return Ok(()) };
+    fn join_writer(&mut self) -> Result<(), ImportError> {
+        let Some(CommitWriter { commits, thread }) = self.writer.take() else { return Ok(()) };
         drop(commits);
         Ok(thread.join().expect("writing does not panic")?)
     }
 }
 
 /// The lower one of this version and this server's. An unknown version stays, and then no member starts with it.
-fn lowered(version: Bytes) -> Bytes {
+fn clamp_version(version: Bytes) -> Bytes {
     let text = String::from_utf8_lossy(&version);
-    let is_newer = |version: Version| version::part_of(version).is_err();
-    if known(&text).is_none() || !Version::parse(&text).is_some_and(is_newer) {
+    let is_newer = |version: Version| version::check_compatible(version).is_err();
+    if supported_version(&text).is_none() || !Version::parse(&text).is_some_and(is_newer) {
         return version;
     }
     tracing::info!(from = %text, to = %OWN, "lowered the cluster version to that of this server");
@@ -348,31 +351,32 @@ mod tests {
 
     #[test]
     fn a_cluster_version_is_lowered_only_when_it_is_above_this_servers() {
-        assert_eq!(lowered("3.8.0".into()), "3.7.0");
+        assert_eq!(clamp_version("3.8.0".into()), "3.7.0");
         for stays in ["3.7.0", "3.6.0", "3.9.0", "none"] {
-            assert_eq!(lowered(stays.into()), stays);
+            assert_eq!(clamp_version(stays.into()), stays);
         }
     }
 
     #[test]
     fn a_commit_is_bounded_by_its_bytes_and_by_its_rows() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let options = Options::default();
-        let (storage, _) = Storage::open(&folder.path().join("db"), options).expect("a new file");
-        let filled = fill(Some(&storage), Members::Others, &mut None, &mut |_| (), |filling| {
+        let (storage, _) =
+            Storage::open(&directory.path().join("db"), options).expect("a new file");
+        let filled = fill(Some(&storage), Members::Replaced, &mut None, &mut |_| (), |importer| {
             for number in 0..COMMIT_ROWS as u64 + 10 {
-                filling.row(Table::Lease, &number.to_be_bytes(), Bytes::new())?;
-                assert!(filling.commit.rows.len() < COMMIT_ROWS);
+                importer.row(Table::Lease, &number.to_be_bytes(), Bytes::new())?;
+                assert!(importer.commit.rows.len() < COMMIT_ROWS);
             }
-            assert_eq!(filling.commit.rows.len(), 10);
-            filling.row(Table::Alarm, b"large", vec![0; COMMIT_BYTES].into())?;
-            assert_eq!(filling.commit.rows.len(), 0);
+            assert_eq!(importer.commit.rows.len(), 10);
+            importer.row(Table::Alarm, b"large", vec![0; COMMIT_BYTES].into())?;
+            assert_eq!(importer.commit.rows.len(), 0);
             Ok(())
         });
         filled.expect("there is room");
         let counts = *storage.view().counts();
-        assert_eq!(counts.of(Table::Lease), COMMIT_ROWS as u64 + 10);
-        assert_eq!(counts.of(Table::Alarm), 1);
+        assert_eq!(counts.rows_in(Table::Lease), COMMIT_ROWS as u64 + 10);
+        assert_eq!(counts.rows_in(Table::Alarm), 1);
     }
 
     #[test]
@@ -381,19 +385,19 @@ mod tests {
         for (records, most, stays) in
             [(3, usual, true), (1000, usual, false), (1000, 1 << 20, true)]
         {
-            let folder = tempfile::tempdir().expect("a folder");
-            let opened = Storage::open(&folder.path().join("db"), options());
+            let directory = tempfile::tempdir().expect("a folder");
+            let opened = Storage::open(&directory.path().join("db"), options());
             let (storage, _) = opened.expect("a new file");
             let mut indexing = Some(IndexLoader::default());
             let filled =
-                fill(Some(&storage), Members::Others, &mut indexing, &mut |_| (), |filling| {
-                    filling.indexing_bytes_max = most;
+                fill(Some(&storage), Members::Replaced, &mut indexing, &mut |_| (), |importer| {
+                    importer.indexing_bytes_max = most;
                     for main in 2..2 + records as i64 {
                         let at = etched_mvcc::Revision::start_of(main);
                         let record = Record { tombstone: false, bytes: Bytes::new() };
-                        filling.push(at, record).expect("a record");
+                        importer.push(at, record).expect("a record");
                     }
-                    filling.commit(Durability::Checkpoint)
+                    importer.commit(Durability::Checkpoint)
                 });
             filled.expect("there is room");
             assert_eq!(indexing.map(|it| it.records()), stays.then_some(records));

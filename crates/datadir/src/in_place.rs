@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::exchange::Exchange;
-use crate::export::{Export, ExportError, SourceDirectory, failed};
+use crate::export::{Export, ExportError, SourceDirectory, io_error};
 use crate::offline::Offline;
 use crate::owners::Ownership;
 use crate::paths::Paths;
 use crate::progress::Progress;
 use crate::release::Release;
-use crate::restore::{Restore, lock_folder};
+use crate::restore::{Restore, lock_directory};
 
 const LEAVING: &str = "member.leaving";
 /// The directory in the data directory that keeps the files of etched.
@@ -26,7 +26,7 @@ const KEPT: &str = "member.etched";
 
 /// What has happened to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum InPlace {
+pub enum InPlaceOutcome {
     /// These directories keep the files of etched.
     Converted(Vec<PathBuf>),
     /// Nothing, because it has no data of etched.
@@ -44,35 +44,36 @@ pub fn convert(
     data_dir: &Path,
     all_stopped: bool,
     progress: &Progress,
-) -> Result<InPlace, ExportError> {
-    let exists = |path: &Path| path.try_exists().map_err(failed("stat", path));
+) -> Result<InPlaceOutcome, ExportError> {
+    let exists = |path: &Path| path.try_exists().map_err(io_error("stat", path));
     let rename = |from: &Path, to: &Path| {
-        RealDisk.rename(from, to).map_err(failed("rename", from))?;
-        RealDisk.sync_dir(data_dir).map_err(failed("sync", data_dir))
+        RealDisk.rename(from, to).map_err(io_error("rename", from))?;
+        RealDisk.sync_dir(data_dir).map_err(io_error("sync", data_dir))
     };
     if !exists(data_dir)? {
-        return Ok(InPlace::NotNeeded);
+        return Ok(InPlaceOutcome::NotNeeded);
     }
-    let _held = lock_folder(data_dir)?;
+    let _lock = lock_directory(data_dir)?;
     let exchange = Exchange::new(data_dir);
-    let finish_exchange = || exchange.finish().map(|()| InPlace::Converted(exchange.kept().into()));
+    let finish_exchange =
+        || exchange.finish().map(|()| InPlaceOutcome::Converted(exchange.backup_dirs().into()));
     if exchange.is_unfinished() {
         return finish_exchange();
     }
     let (own, new) = (Paths::below(data_dir, None), data_dir.join(Restore::UNFINISHED));
     let (leaving, kept) = (data_dir.join(LEAVING), data_dir.join(KEPT));
-    let is_etched =
-        exists(&own.store)? && Offline::is_store(&own.store).map_err(failed("open", &own.store))?;
+    let is_etched = exists(&own.store)?
+        && Offline::is_store(&own.store).map_err(io_error("open", &own.store))?;
     if is_etched {
         let plan = Export { data_dir: data_dir.into(), wal_dir: None, out_dir: data_dir.into() };
         let mut source = SourceDirectory::open(&plan, release)?;
-        if source.lower() && !all_stopped {
-            return Ok(InPlace::NeedsAllStopped);
+        if source.lower_versions() && !all_stopped {
+            return Ok(InPlaceOutcome::NeedsAllStopped);
         }
         for dir in [&leaving, &new] {
-            RealDisk.remove_dir(dir).map_err(failed("remove", dir))?;
+            RealDisk.remove_dir(dir).map_err(io_error("remove", dir))?;
         }
-        let ownership = Ownership::new(&own, None).map_err(failed("stat", &own.store))?;
+        let ownership = Ownership::new(&own, None).map_err(io_error("stat", &own.store))?;
         if exchange.is_needed() {
             exchange.prepare(&source, &ownership, progress)?;
             return finish_exchange();
@@ -83,16 +84,16 @@ pub fn convert(
             return Err(error);
         }
         for dir in [&new, data_dir] {
-            RealDisk.sync_dir(dir).map_err(failed("sync", dir))?;
+            RealDisk.sync_dir(dir).map_err(io_error("sync", dir))?;
         }
         rename(&own.member, &leaving)?;
     } else if !exists(&leaving)? {
-        return Ok(InPlace::NotNeeded);
+        return Ok(InPlaceOutcome::NotNeeded);
     }
     // This fails if an etcd was started too early, and has made an empty member.
     if exists(&new)? || !exists(&own.member)? {
         rename(&new, &own.member)?;
     }
-    RealDisk.remove_dir(&kept).map_err(failed("remove", &kept))?;
-    rename(&leaving, &kept).map(|()| InPlace::Converted(vec![kept]))
+    RealDisk.remove_dir(&kept).map_err(io_error("remove", &kept))?;
+    rename(&leaving, &kept).map(|()| InPlaceOutcome::Converted(vec![kept]))
 }

@@ -4,7 +4,7 @@
 const MINORS: std::ops::RangeInclusive<u64> = 5..=8;
 
 /// The major and minor version, if it is supported.
-pub fn known(version: &str) -> Option<String> {
+pub fn supported_version(version: &str) -> Option<String> {
     let mut parts = version.split('.');
     let minor = parts.next().filter(|major| *major == "3").and(parts.next())?;
     MINORS.contains(&minor.parse().ok()?).then(|| format!("3.{minor}"))
@@ -19,10 +19,10 @@ mod tests {
         for (version, name) in
             [("3.5.0", "3.5"), ("3.6", "3.6"), ("3.7.0", "3.7"), ("3.8.0", "3.8")]
         {
-            assert_eq!(known(version).as_deref(), Some(name));
+            assert_eq!(supported_version(version).as_deref(), Some(name));
         }
         for version in ["3.4.0", "3.9.0", "4.6.0", "", "3", "3.x"] {
-            assert_eq!(known(version), None, "{version}");
+            assert_eq!(supported_version(version), None, "{version}");
         }
     }
 }

@@ -21,14 +21,15 @@ pub type OpenStore<'o> =
     dyn Fn(&Path, etched_storage::Options) -> etched_storage::Result<OpenedFile> + 'o;
 
 /// The options for leases of a store that no member serves.
-pub const UNSERVED: etched_lease::Options = etched_lease::Options { min_ttl: 1, checkpoints: None };
+pub const OFFLINE_LEASE_OPTIONS: etched_lease::Options =
+    etched_lease::Options { min_ttl: 1, checkpoints: None };
 
 /// The contents of a store's file in memory.
 pub struct LoadedStore {
     pub store: Store,
     pub attachments: Vec<Attachment>,
     /// Revision of a compaction that has not finished.
-    pub unswept: Option<i64>,
+    pub pending_compaction: Option<i64>,
     pub cluster: Cluster,
     /// Version of the cluster, if it has one.
     pub version: Option<Version>,
@@ -38,7 +39,7 @@ pub struct LoadedStore {
 
 impl LoadedStore {
     /// Reads the whole file. With an `indexing`, the records need not be read. `leases` are the options of the member
-    /// that serves the store, or [`UNSERVED`].
+    /// that serves the store, or [`OFFLINE_LEASE_OPTIONS`].
     ///
     /// # Errors
     /// No member can start from this file.
@@ -106,7 +107,15 @@ impl LoadedStore {
         let users = etched_auth_store::Store::restore(auth, names, roles)?;
         let version = check_version(&cluster)?;
         let lessor = Lessor::restore(leases, rows(Table::Lease)?)?;
-        Ok(Self { store, attachments, unswept, cluster, version, lessor, users })
+        Ok(Self {
+            store,
+            attachments,
+            pending_compaction: unswept,
+            cluster,
+            version,
+            lessor,
+            users,
+        })
     }
 
     /// Revision of the last write.
@@ -138,7 +147,7 @@ pub fn compact_state(storage: &Storage) -> Result<CompactState, StartError> {
 pub(crate) fn compact_rows(rows: &[(Bytes, Bytes)]) -> Result<CompactState, StartError> {
     let mut state = CompactState::default();
     for (key, value) in rows {
-        let revision = || revision_of(key, value);
+        let revision = || parse_compact_revision(key, value);
         match key.as_ref() {
             b"scheduledCompactRev" => state.scheduled = Some(revision()?),
             b"finishedCompactRev" => state.finished = Some(revision()?),
@@ -149,8 +158,8 @@ pub(crate) fn compact_rows(rows: &[(Bytes, Bytes)]) -> Result<CompactState, Star
 }
 
 /// Reads the revision of a compaction. As in etcd, its sub revision is 0.
-fn revision_of(key: &Bytes, value: &Bytes) -> Result<i64, StartError> {
-    let revision = etcd::Revision::read(value);
+fn parse_compact_revision(key: &Bytes, value: &Bytes) -> Result<i64, StartError> {
+    let revision = etcd::Revision::parse(value);
     let allowed = 0..=Revision::MAIN_MAX;
     let revision = revision.filter(|at| allowed.contains(&at.main) && at.sub == 0 && !at.tombstone);
     revision
@@ -171,6 +180,6 @@ fn check_version(cluster: &Cluster) -> Result<Option<Version>, StartError> {
         );
     }
     let version = Version::parse(&cluster.version);
-    version.map_or(Ok(()), version::part_of)?;
+    version.map_or(Ok(()), version::check_compatible)?;
     Ok(version)
 }

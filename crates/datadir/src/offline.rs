@@ -26,7 +26,7 @@ pub struct Offline {
 }
 
 /// Time between two attempts to open a file in use.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Offline {
     /// Computes the response of HashKV at `revision` (0 is the last one) from the store's file at `file`. Reads all
@@ -90,7 +90,7 @@ impl Offline {
                 Err(StorageError::InUse { .. })
                     if deadline.is_none_or(|at| Instant::now() < at) =>
                 {
-                    std::thread::sleep(RETRY);
+                    std::thread::sleep(RETRY_INTERVAL);
                 }
                 opened => return Ok(opened?),
             }

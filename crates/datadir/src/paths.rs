@@ -46,10 +46,10 @@ impl Paths {
 /// Resolves a path with its symbolic links. The end of the path need not exist.
 pub fn resolved(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
-    let there = absolute.ancestors().find_map(|dir| Some((dir, dir.canonicalize().ok()?)));
-    let (there, mut place) = there.ok_or(io::ErrorKind::NotFound)?;
+    let existing = absolute.ancestors().find_map(|dir| Some((dir, dir.canonicalize().ok()?)));
+    let (existing, mut place) = existing.ok_or(io::ErrorKind::NotFound)?;
     // The rest does not exist, so it contains no links.
-    for component in absolute.strip_prefix(there).into_iter().flat_map(Path::components) {
+    for component in absolute.strip_prefix(existing).into_iter().flat_map(Path::components) {
         match component {
             Component::ParentDir => drop(place.pop()),
             component => place.push(component),

@@ -28,7 +28,7 @@ impl PreparedIndex {
         open: &OpenStore<'_>,
     ) -> Option<(OpenedFile, IndexLoader)> {
         let Self { indexing, sums, applied } = self;
-        let opened = open(path, Options { sums: Some(sums), ..options.clone() }).ok()?;
+        let opened = open(path, Options { checksums: Some(sums), ..options.clone() }).ok()?;
         let holds = (opened.1.applied.index, opened.1.counts.records);
         (holds == (applied, indexing.records())).then_some((opened, indexing))
     }

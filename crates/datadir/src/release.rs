@@ -8,7 +8,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use etched_apply::entry::with_decoded;
-use etched_apply::raft_request::{Field, Request, encode_message};
+use etched_apply::raft_request::{Request, RequestKind, encode_message};
 use etched_bolt::etcd;
 use etched_cluster::state::{Cluster, has_storage_version};
 use etched_cluster::version::{OWN, Version};
@@ -25,7 +25,7 @@ impl Release {
     /// The release that this server behaves like.
     pub const OWN: Self = Self(OWN);
     /// The oldest one. It can begin a new cluster with our data, but cannot apply our log.
-    pub const OLDEST: Self = Self(Version::of_minor(4));
+    pub const OLDEST: Self = Self(Version::from_minor(4));
 
     /// Reads `etcd`, or a name such as `etcd-3.5`.
     pub fn parse(name: &str) -> Option<Self> {
@@ -42,7 +42,7 @@ impl Release {
     }
 
     /// The cluster as this release gets it.
-    pub(crate) fn cluster(self, mut cluster: Cluster) -> Cluster {
+    pub(crate) fn lower_cluster(self, mut cluster: Cluster) -> Cluster {
         if self.is_below(&cluster.version) {
             cluster.version = self.0.to_string();
         }
@@ -50,7 +50,7 @@ impl Release {
     }
 
     /// The data that this release needs in place of those of `entry`. None if it can apply the entry.
-    pub(crate) fn lowered(self, entry: &Entry) -> Option<Bytes> {
+    pub(crate) fn lower_entry(self, entry: &Entry) -> Option<Bytes> {
         if entry.kind != EntryKind::Normal || self == Self::OWN {
             return None;
         }
@@ -58,11 +58,11 @@ impl Release {
             Ok(decoded.and_then(|decoded| match decoded.request? {
                 Request::ClusterVersionSet(set) if self.is_below(&set.ver) => {
                     let set = ClusterVersionSetRequest { ver: self.0.to_string() };
-                    Some(encode_message(decoded.id, Field::ClusterVersionSet, &set))
+                    Some(encode_message(decoded.id, RequestKind::ClusterVersionSet, &set))
                 }
                 Request::DowngradeInfoSet(set) if self.is_below(&set.ver) => {
                     let cancel = DowngradeInfoSetRequest::default();
-                    Some(encode_message(decoded.id, Field::DowngradeInfoSet, &cancel))
+                    Some(encode_message(decoded.id, RequestKind::DowngradeInfoSet, &cancel))
                 }
                 _ => None,
             }))
@@ -78,19 +78,19 @@ impl fmt::Display for Release {
 }
 
 /// Passes buckets on, with the versions of a release.
-pub(crate) struct Lowering<'s, S> {
+pub(crate) struct VersionLoweringSink<'s, S> {
     release: Release,
     sink: &'s mut S,
     bucket: &'static str,
 }
 
-impl<'s, S> Lowering<'s, S> {
+impl<'s, S> VersionLoweringSink<'s, S> {
     pub(crate) const fn new(release: Release, sink: &'s mut S) -> Self {
         Self { release, sink, bucket: "" }
     }
 }
 
-impl<S: Sink> Sink for Lowering<'_, S> {
+impl<S: Sink> Sink for VersionLoweringSink<'_, S> {
     type Error = S::Error;
 
     fn bucket(&mut self, name: &'static str) -> Result<(), S::Error> {

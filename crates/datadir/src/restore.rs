@@ -38,7 +38,7 @@ use crate::buckets::contents::{EtchedStoreCopy, RestoreSource};
 use crate::buckets::hashed;
 use crate::error::{RestoreError, StartError};
 use crate::import::{self, ImportError, Members};
-use crate::load::{LoadedStore, OpenStore, UNSERVED};
+use crate::load::{LoadedStore, OFFLINE_LEASE_OPTIONS, OpenStore};
 use crate::paths::{Paths, resolved};
 
 /// The term of a restored member is this much higher than that of the snapshot, which covers the elections since then.
@@ -87,7 +87,7 @@ impl Restore {
         let wal = resolved(dir).map_err(io("open", dir))?;
         let member = Paths::below(&data, None);
         let is_default = wal == member.wal;
-        let is_inside = |folder: &Path| wal.starts_with(folder);
+        let is_inside = |directory: &Path| wal.starts_with(directory);
         if !is_default
             && (is_inside(&member.member)
                 || is_inside(&data.join(Self::UNFINISHED))
@@ -137,23 +137,23 @@ pub fn restore_contents(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), RestoreError> {
     let log = etched_wal::Options::default();
-    let place = RestoreDisk { disk: RealDisk, open_store: &Storage::open, log };
+    let restore_disk = RestoreDisk { disk: RealDisk, open_store: &Storage::open, log };
     RealDisk.create_dir(&plan.data_dir).map_err(io("mkdir", &plan.data_dir))?;
     // Locked until the end. So an unfinished directory belongs to a restore that was killed, or to this one.
-    let held = lock_folder(&plan.data_dir)?;
-    let restored = place.restore(plan, contents, progress);
-    drop(held);
+    let lock = lock_directory(&plan.data_dir)?;
+    let restored = restore_disk.restore(plan, contents, progress);
+    drop(lock);
     restored
 }
 
 /// Locks a directory. The lock ends with the returned file, even if the process is killed.
-pub fn lock_folder(dir: &Path) -> Result<File, RestoreError> {
-    let folder = File::open(dir).map_err(io("open", dir))?;
-    match folder.try_lock() {
-        Ok(()) => Ok(folder),
+pub fn lock_directory(dir: &Path) -> Result<File, RestoreError> {
+    let directory = File::open(dir).map_err(io("open", dir))?;
+    match directory.try_lock() {
+        Ok(()) => Ok(directory),
         // NFS cannot lock directories. There the lock of the store's file has to suffice.
         Err(TryLockError::Error(error)) if Errno::from_io_error(&error) == Some(Errno::BADF) => {
-            Ok(folder)
+            Ok(directory)
         }
         Err(TryLockError::Error(error)) => Err(io("lock", dir)(error)),
         Err(TryLockError::WouldBlock) => Err(RestoreError::AtWork { dir: dir.to_owned() }),
@@ -164,13 +164,13 @@ pub fn lock_folder(dir: &Path) -> Result<File, RestoreError> {
 ///
 /// # Errors
 /// [`StartError::RestoreUnfinished`], [`StartError::Io`].
-pub fn refuse_unfinished<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
+pub fn check_no_unfinished<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
     let is_there = |dir: &Path| {
         let failed = |source| {
             let action = format!("access data directory: open {}", dir.display());
             StartError::Io { action, source }
         };
-        is_there(disk, dir).map_err(failed)
+        dir_exists(disk, dir).map_err(failed)
     };
     // Checked first, so that the error names the data directory if that is not readable.
     is_there(data_dir)?;
@@ -182,7 +182,7 @@ pub fn refuse_unfinished<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), Start
     Ok(())
 }
 
-fn is_there<D: Disk>(disk: &D, dir: &Path) -> io::Result<bool> {
+fn dir_exists<D: Disk>(disk: &D, dir: &Path) -> io::Result<bool> {
     match disk.list(dir) {
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -215,10 +215,10 @@ impl<D: Disk> RestoreDisk<'_, D> {
     ) -> Result<(), RestoreError> {
         contents.check()?;
         let unfinished = plan.unfinished();
-        let was_unfinished = is_there(&self.disk, &unfinished.member).unwrap_or_default();
+        let was_unfinished = dir_exists(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
         let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
-            self.publish(plan, &unfinished, &members_of(plan), term, || Ok(()))?;
+            self.publish(plan, &unfinished, &initial_members(plan), term, || Ok(()))?;
             // Open until now: where directories cannot be locked, this is how another restore notices this one.
             drop(store);
             Ok(())
@@ -239,10 +239,10 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let Self { disk, open_store, .. } = self;
         let (member, dir) = (plan.paths().member, &unfinished.member);
         disk.create_dir(&plan.data_dir).map_err(io("mkdir", &plan.data_dir))?;
-        if is_there(disk, &member).map_err(io("open", &member))? {
+        if dir_exists(disk, &member).map_err(io("open", &member))? {
             return Err(io("mkdir", &member)(io::ErrorKind::AlreadyExists.into()));
         }
-        if is_there(disk, dir).map_err(io("open", dir))? {
+        if dir_exists(disk, dir).map_err(io("open", dir))? {
             let options = Options { create: false, ..Options::default() };
             // Needed where directories cannot be locked. After any other error the directory is not in use.
             if let Err(error @ etched_storage::Error::InUse { .. }) =
@@ -269,22 +269,22 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let (storage, _) = opened.map_err(ImportError::from)?;
         let (storage, size) = (Arc::new(storage), contents.size());
         let mut read = |bytes: u64| progress(bytes.min(size), size);
-        let members = members_of(plan);
+        let members = initial_members(plan);
         let (mut indexing, mut term) = (Some(IndexLoader::default()), 0);
-        import::fill(Some(&storage), Members::Others, &mut indexing, &mut read, |filling| {
+        import::fill(Some(&storage), Members::Replaced, &mut indexing, &mut read, |importer| {
             // The check at the end needs this memory anyway.
-            filling.indexing_bytes_max = usize::MAX;
-            contents.import_into(filling)?;
-            term = filling.said.term;
+            importer.indexing_bytes_max = usize::MAX;
+            contents.import_into(importer)?;
+            term = importer.source_applied.term;
             if let Some(bump) = plan.bump_revision {
-                filling.bump(bump)?;
+                importer.bump(bump)?;
             }
-            filling.commit.rows.extend(members.values().map(Member::row));
-            let (applied, conf_state) = end_of(&members);
-            (filling.commit.applied, filling.commit.conf_state) = (applied, Some(conf_state));
-            filling.commit(Durability::Checkpoint)
+            importer.commit.rows.extend(members.values().map(Member::row));
+            let (applied, conf_state) = initial_raft_state(&members);
+            (importer.commit.applied, importer.commit.conf_state) = (applied, Some(conf_state));
+            importer.commit(Durability::Checkpoint)
         })?;
-        let opened = LoadedStore::read(UNSERVED, &storage, indexing)
+        let opened = LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing)
             .map_err(|error| RestoreError::Unstartable(Box::new(error)))?;
         if opened.current_revision() > import::REVISION_MAX {
             return Err(RestoreError::TooHigh(opened.current_revision()));
@@ -305,23 +305,23 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let (disk, from, to) = (&self.disk, &unfinished.member, plan.paths().member);
         let log_dir = &unfinished.wal;
         // If the directory exists, it may be a volume. After an error, only the log in it may be removed.
-        let has_log_dir = is_there(disk, log_dir).map_err(io("open", log_dir))?;
+        let has_log_dir = dir_exists(disk, log_dir).map_err(io("open", log_dir))?;
         let wal = self.create_log(plan, log_dir, members)?;
-        let mut named = write_log(wal, members, old_term)
+        let mut result = write_log(wal, members, old_term)
             .and_then(|()| last())
             .and_then(|()| disk.rename(from, &to).map_err(io("rename", from)));
-        if named.is_ok() {
-            named = disk.sync_dir(&plan.data_dir).map_err(io("sync", &plan.data_dir));
-            if named.is_err() {
+        if result.is_ok() {
+            result = disk.sync_dir(&plan.data_dir).map_err(io("sync", &plan.data_dir));
+            if result.is_err() {
                 let _ = disk.remove_dir(&to);
             }
         }
-        if named.is_err() && has_log_dir {
+        if result.is_err() && has_log_dir {
             let _ = etched_wal::remove(disk, log_dir);
-        } else if named.is_err() && plan.wal_dir.is_some() {
+        } else if result.is_err() && plan.wal_dir.is_some() {
             let _ = disk.remove_dir(log_dir);
         }
-        named
+        result
     }
 
     fn create_log(
@@ -338,7 +338,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
 }
 
 /// The new cluster's members, by id.
-pub fn members_of(plan: &Restore) -> BTreeMap<u64, Member> {
+pub fn initial_members(plan: &Restore) -> BTreeMap<u64, Member> {
     let members = plan.members.iter().map(|(name, peer_urls)| {
         let id = id::member_id(peer_urls, &plan.token);
         let (name, peer_urls) = (name.clone(), peer_urls.clone());
@@ -348,7 +348,7 @@ pub fn members_of(plan: &Restore) -> BTreeMap<u64, Member> {
 }
 
 /// The position at the end of the log of such a cluster, and the members there.
-pub fn end_of(members: &BTreeMap<u64, Member>) -> (Applied, ConfState) {
+pub fn initial_raft_state(members: &BTreeMap<u64, Member>) -> (Applied, ConfState) {
     let applied = Applied { index: members.len() as u64, term: 1 };
     let voters = members.keys().copied().collect();
     (applied, ConfState { voters, ..ConfState::default() })
@@ -365,7 +365,7 @@ fn write_log<D: Disk>(
         let change = ConfChange { id: 0, kind, node_id, context: member.json() };
         Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode() }
     });
-    let (Applied { index, term }, conf_state) = end_of(members);
+    let (Applied { index, term }, conf_state) = initial_raft_state(members);
     let vote = members.keys().next().copied().unwrap_or_default();
     // The entries keep the term that etcdutl gives them. To its members, this one looks as if it had lost some elections.
     let hard_state =

@@ -24,22 +24,22 @@ const PART_BYTES: usize = 64 << 10;
 const KEY_BYTES_MAX: usize = 32 << 10;
 /// The longest value in etcd.
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
-const HEAD_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 
-/// Passes the rows of `view` to `send`, part by part. Stops when `goes_on` returns false.
+/// Passes the rows of `view` to `send`, part by part. Stops when `should_continue` returns false.
 ///
 /// # Errors
 /// [`Error`], also that of `send`.
 pub fn write(
     view: &View,
-    goes_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
     send: impl FnMut(Vec<u8>) -> io::Result<()>,
 ) -> Result<(), Error> {
-    let mut writer = Writer { part: Vec::with_capacity(PART_BYTES), crc: 0, goes_on, send };
+    let mut writer = Writer { part: Vec::with_capacity(PART_BYTES), crc: 0, should_continue, send };
     buckets::write_to(view, &mut writer)?;
     writer.item(b"", b"");
-    writer.hand_over()?;
+    writer.send_part()?;
     let crc = writer.crc.to_le_bytes().to_vec();
     Ok((writer.send)(crc).map_err(etched_bolt::Error::Io)?)
 }
@@ -47,7 +47,7 @@ pub fn write(
 struct Writer<'w, F> {
     part: Vec<u8>,
     crc: u32,
-    goes_on: &'w dyn Fn() -> bool,
+    should_continue: &'w dyn Fn() -> bool,
     send: F,
 }
 
@@ -61,8 +61,8 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Writer<'_, F> {
         self.part.extend_from_slice(value);
     }
 
-    fn hand_over(&mut self) -> Result<(), Error> {
-        if !(self.goes_on)() {
+    fn send_part(&mut self) -> Result<(), Error> {
+        if !(self.should_continue)() {
             return Err(Error::Stopping);
         }
         self.crc = crc32c::crc32c_append(self.crc, &self.part);
@@ -80,9 +80,9 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Sink for Writer<'_, F> {
     }
 
     fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let more = HEAD_BYTES + key.len() + value.len();
+        let more = HEADER_BYTES + key.len() + value.len();
         if !self.part.is_empty() && self.part.len() + more > PART_BYTES {
-            self.hand_over()?;
+            self.send_part()?;
         }
         self.item(key, value);
         Ok(())
@@ -95,36 +95,36 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Sink for Writer<'_, F> {
 /// [`ImportError`], also if the rows end early or have a wrong checksum.
 pub fn read(
     next: &mut dyn FnMut() -> io::Result<Option<Bytes>>,
-    filling: &mut Import<'_, '_>,
+    importer: &mut Import<'_, '_>,
 ) -> Result<(), ImportError> {
     let mut reader = Reader { next, piece: Bytes::new(), crc: 0 };
     let mut bucket = String::new();
     loop {
-        let head = reader.take(HEAD_BYTES)?;
+        let head = reader.take(HEADER_BYTES)?;
         let length = |at: usize| {
             let bytes = head[at..][..4].try_into().expect("four bytes");
             u32::from_le_bytes(bytes) as usize
         };
         let (key, value) = (length(0), length(4));
         if key > KEY_BYTES_MAX || value > VALUE_BYTES_MAX {
-            return Err(wrong("a row has a length that none has"));
+            return Err(invalid_data("a row has a length that none has"));
         }
         match (key, value) {
             (0, 0) => return reader.end(),
             (0, name) => {
                 let name = reader.take(name.min(KEY_BYTES_MAX))?;
                 bucket = String::from_utf8_lossy(&name).into_owned();
-                filling.begin(&bucket)?;
+                importer.begin_bucket(&bucket)?;
             }
             (key, value) => {
                 let key = reader.take(key)?;
-                filling.pair(&bucket, &key, reader.take(value)?)?;
+                importer.pair(&bucket, &key, reader.take(value)?)?;
             }
         }
     }
 }
 
-fn wrong(what: &'static str) -> ImportError {
+fn invalid_data(what: &'static str) -> ImportError {
     etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into()
 }
 
@@ -150,7 +150,7 @@ impl Reader<'_> {
         let mut gathered = Vec::from(std::mem::take(&mut self.piece));
         while gathered.len() < length {
             let piece = (self.next)().map_err(etched_bolt::Error::Io)?;
-            self.piece = piece.ok_or_else(|| wrong("the rows end early"))?;
+            self.piece = piece.ok_or_else(|| invalid_data("the rows end early"))?;
             let missing = self.piece.len().min(length - gathered.len());
             gathered.extend_from_slice(&self.piece.split_to(missing));
         }
@@ -161,7 +161,7 @@ impl Reader<'_> {
     fn end(&mut self) -> Result<(), ImportError> {
         let crc = self.crc.to_le_bytes();
         if *self.take(CRC_BYTES)? != crc {
-            return Err(wrong("the rows are not those that were sent"));
+            return Err(invalid_data("the rows are not those that were sent"));
         }
         while self.piece.is_empty() {
             match (self.next)().map_err(etched_bolt::Error::Io)? {
@@ -169,6 +169,6 @@ impl Reader<'_> {
                 None => return Ok(()),
             }
         }
-        Err(wrong("something comes after the rows"))
+        Err(invalid_data("something comes after the rows"))
     }
 }

@@ -62,7 +62,7 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
         return Ok(());
     }
     let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?));
-    let cluster = &mut release.cluster(cluster.map_err(io::Error::other)?);
+    let cluster = &mut release.lower_cluster(cluster.map_err(io::Error::other)?);
     // etched 0.1.1 stored the stale rows of a snapshot of etcd 3.5.
     if let Some(roles) = view.conf_state() {
         cluster.set_roles(roles);
@@ -71,7 +71,7 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
         &SnapshotMark { index: at.index, term: at.term, conf_state: view.conf_state().cloned() };
     let (index, term, conf_state) = (Some(mark.index), Some(mark.term), mark.conf_state.clone());
     let metadata = Some(raftpb::SnapshotMetadata { conf_state, index, term });
-    let data = raftpb::Snapshot { data: Some(v2store::of(cluster)), metadata }.encode_to_vec();
+    let data = raftpb::Snapshot { data: Some(v2store::encode(cluster)), metadata }.encode_to_vec();
     let whole = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
     let file = disk.open(&path(paths, mark), OpenMode::CreateNew)?;
     file.write_at(0, &whole.encode_to_vec())?;

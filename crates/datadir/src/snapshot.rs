@@ -8,14 +8,14 @@
 
 use std::io;
 
-use etched_bolt::snapshot::{HASH_BYTES, Hashed};
+use etched_bolt::snapshot::{HASH_BYTES, HashingWriter};
 use etched_bolt::{Builder, Layout};
 use etched_cluster::state::BadRow;
 use etched_mvcc::{Reader, RecordSize};
 use etched_storage::View;
 
 use crate::buckets::{self, Sink};
-use crate::release::{Lowering, Release};
+use crate::release::{Release, VersionLoweringSink};
 
 /// Bytes of a part, as in etcd. A client writes each part to its file, and Linux syncs aligned writes a third faster.
 const PART_BYTES: usize = 32 << 10;
@@ -54,7 +54,7 @@ pub struct Part {
 /// # Errors
 /// [`Error`], also that of `send`.
 pub fn write(view: &View, send: impl FnMut(Part) -> io::Result<()>) -> Result<u64, Error> {
-    let (layout, _) = filled(view, Release::OWN, &|| true, Builder::measure())?;
+    let (layout, _) = build_database(view, Release::OWN, &|| true, Builder::measure())?;
     write_measured(view, layout, send)
 }
 
@@ -74,8 +74,9 @@ pub fn write_with_index(
     let Some(sizes) = last.and_then(|last| reader.record_sizes(last, count)) else {
         return write(view, send);
     };
-    let mut measuring = DatabaseWriter { builder: Builder::measure(), goes_on: &|| true, pairs: 0 };
-    buckets::write_blanks_to(view, &sizes, &mut measuring)?;
+    let mut measuring =
+        DatabaseWriter { builder: Builder::measure(), should_continue: &|| true, pairs: 0 };
+    buckets::write_placeholders_to(view, &sizes, &mut measuring)?;
     drop(sizes);
     write_measured(view, measuring.builder.finish()?.0, send)
 }
@@ -86,26 +87,30 @@ fn write_measured(
     layout: Layout,
     mut send: impl FnMut(Part) -> io::Result<()>,
 ) -> Result<u64, Error> {
-    let parts = Parts { remaining: layout.size(), bytes: Vec::new(), send: &mut send };
-    let (_, hashed) =
-        filled(view, Release::OWN, &|| true, Builder::write(layout, Hashed::new(parts))?)?;
+    let parts = PartWriter { remaining: layout.size(), bytes: Vec::new(), send: &mut send };
+    let (_, hashed) = build_database(
+        view,
+        Release::OWN,
+        &|| true,
+        Builder::write(layout, HashingWriter::new(parts))?,
+    )?;
     let (mut parts, hash): (_, [u8; HASH_BYTES]) = hashed.finish();
-    parts.hand_over().map_err(etched_bolt::Error::Io)?;
+    parts.send_part().map_err(etched_bolt::Error::Io)?;
     send(Part { remaining: 0, bytes: hash.to_vec() }).map_err(etched_bolt::Error::Io)?;
     Ok(layout.size())
 }
 
 /// As [`write()`], without a hash. `begin` gets the size of the database and returns the function that receives the
-/// parts. Stops when `goes_on` returns false.
+/// parts. Stops when `should_continue` returns false.
 ///
 /// # Errors
 /// As [`write()`].
 pub fn database<F: FnMut(Vec<u8>) -> io::Result<()>>(
     view: &View,
-    goes_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
     begin: impl FnOnce(u64) -> F,
 ) -> Result<(), Error> {
-    database_for(Release::OWN, view, goes_on, begin)
+    database_for(Release::OWN, view, should_continue, begin)
 }
 
 /// As [`database`], for this release of etcd.
@@ -115,31 +120,32 @@ pub fn database<F: FnMut(Vec<u8>) -> io::Result<()>>(
 pub fn database_for<F: FnMut(Vec<u8>) -> io::Result<()>>(
     release: Release,
     view: &View,
-    goes_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
     begin: impl FnOnce(u64) -> F,
 ) -> Result<(), Error> {
-    let (layout, _) = filled(view, release, goes_on, Builder::measure())?;
+    let (layout, _) = build_database(view, release, should_continue, Builder::measure())?;
     let mut send = begin(layout.size());
     let mut part = |part: Part| send(part.bytes);
-    let parts = Parts { remaining: layout.size(), bytes: Vec::new(), send: &mut part };
-    let (_, mut parts) = filled(view, release, goes_on, Builder::write(layout, parts)?)?;
-    Ok(parts.hand_over().map_err(etched_bolt::Error::Io)?)
+    let parts = PartWriter { remaining: layout.size(), bytes: Vec::new(), send: &mut part };
+    let (_, mut parts) =
+        build_database(view, release, should_continue, Builder::write(layout, parts)?)?;
+    Ok(parts.send_part().map_err(etched_bolt::Error::Io)?)
 }
 
-fn filled<W: io::Write>(
+fn build_database<W: io::Write>(
     view: &View,
     release: Release,
-    goes_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
     builder: Builder<W>,
 ) -> Result<(Layout, W), Error> {
-    let mut filling = DatabaseWriter { builder, goes_on, pairs: 0 };
-    buckets::write_to(view, &mut Lowering::new(release, &mut filling))?;
-    Ok(filling.builder.finish()?)
+    let mut writer = DatabaseWriter { builder, should_continue, pairs: 0 };
+    buckets::write_to(view, &mut VersionLoweringSink::new(release, &mut writer))?;
+    Ok(writer.builder.finish()?)
 }
 
 struct DatabaseWriter<'f, W> {
     builder: Builder<W>,
-    goes_on: &'f dyn Fn() -> bool,
+    should_continue: &'f dyn Fn() -> bool,
     pairs: u64,
 }
 
@@ -152,7 +158,7 @@ impl<W: io::Write> Sink for DatabaseWriter<'_, W> {
 
     fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.pairs += 1;
-        if self.pairs.is_multiple_of(CANCEL_CHECK_PAIRS) && !(self.goes_on)() {
+        if self.pairs.is_multiple_of(CANCEL_CHECK_PAIRS) && !(self.should_continue)() {
             return Err(Error::Stopping);
         }
         Ok(self.builder.put(key, value)?)
@@ -160,15 +166,15 @@ impl<W: io::Write> Sink for DatabaseWriter<'_, W> {
 }
 
 /// Splits the written bytes into parts.
-struct Parts<'s, F> {
+struct PartWriter<'s, F> {
     /// Bytes of the database that were not sent yet.
     remaining: u64,
     bytes: Vec<u8>,
     send: &'s mut F,
 }
 
-impl<F: FnMut(Part) -> io::Result<()>> Parts<'_, F> {
-    fn hand_over(&mut self) -> io::Result<()> {
+impl<F: FnMut(Part) -> io::Result<()>> PartWriter<'_, F> {
+    fn send_part(&mut self) -> io::Result<()> {
         if self.bytes.is_empty() {
             return Ok(());
         }
@@ -178,7 +184,7 @@ impl<F: FnMut(Part) -> io::Result<()>> Parts<'_, F> {
     }
 }
 
-impl<F: FnMut(Part) -> io::Result<()>> io::Write for Parts<'_, F> {
+impl<F: FnMut(Part) -> io::Result<()>> io::Write for PartWriter<'_, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(PART_BYTES - self.bytes.len());
         if (self.bytes.len() + taken) as u64 > self.remaining {
@@ -189,7 +195,7 @@ impl<F: FnMut(Part) -> io::Result<()>> io::Write for Parts<'_, F> {
         }
         self.bytes.extend_from_slice(&bytes[..taken]);
         if self.bytes.len() == PART_BYTES {
-            self.hand_over()?;
+            self.send_part()?;
         }
         Ok(taken)
     }

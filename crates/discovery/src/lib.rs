@@ -30,7 +30,7 @@ const PREFIX: &str = "/_etcd/registry";
 /// Time between two requests for the members. etcd watches them instead.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed request doubles at most this often, as in etcd.
-const DOUBLINGS_MAX: u32 = 8;
+const BACKOFF_EXPONENT_MAX: u32 = 8;
 
 /// The reason why a member cannot join, in etcd's words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -100,7 +100,7 @@ struct RegistryKeys {
 
 impl RegistryKeys {
     fn new(token: &str, member_id: u64) -> Self {
-        let keys = cleaned(&format!("{PREFIX}/{token}"));
+        let keys = clean_path(&format!("{PREFIX}/{token}"));
         let members = format!("{keys}/members");
         let own = format!("{members}/{member_id:x}");
         Self { size: format!("{keys}/_config/size"), members, own }
@@ -108,7 +108,7 @@ impl RegistryKeys {
 }
 
 /// Shortens a path like Go's `path` package. etcd does so with a token.
-fn cleaned(path: &str) -> String {
+fn clean_path(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {
         match part {
@@ -207,7 +207,7 @@ impl<S: DiscoveryService> Registration<S> {
         }
         while members.0.len() < size {
             sleep(POLL_INTERVAL).await;
-            members.add(self.get_until_told("cluster status check", true).await);
+            members.add(self.get_with_retry("cluster status check", true).await);
         }
         tracing::info!(
             "clusterSize" = size,
@@ -219,13 +219,13 @@ impl<S: DiscoveryService> Registration<S> {
 
     /// The registered members and the size of the cluster. Fails if the cluster is full without this member.
     async fn check(&mut self) -> Result<(Members, usize), JoinError> {
-        let size = self.get_until_told("cluster status check", false).await;
+        let size = self.get_with_retry("cluster status check", false).await;
         let size = size.first().ok_or(JoinError::SizeNotFound)?;
         let size: isize = size.value.parse().map_err(|_| JoinError::BadSizeKey)?;
         let size = usize::try_from(size).ok().filter(|size| *size > 0);
         let size = size.ok_or(JoinError::BadSizeKey)?;
         let mut members = Members::default();
-        members.add(self.get_until_told("cluster status check", true).await);
+        members.add(self.get_with_retry("cluster status check", true).await);
         if members.is_full(&self.keys.own, size) {
             return Err(JoinError::FullCluster);
         }
@@ -233,7 +233,7 @@ impl<S: DiscoveryService> Registration<S> {
     }
 
     /// Reads the members or the size, and tries again until the service answers.
-    async fn get_until_told(&mut self, step: &'static str, members: bool) -> Vec<KeyValue> {
+    async fn get_with_retry(&mut self, step: &'static str, members: bool) -> Vec<KeyValue> {
         let key = if members { &self.keys.members } else { &self.keys.size }.clone();
         loop {
             match self.service.get(&key, members).await {
@@ -251,7 +251,7 @@ impl<S: DiscoveryService> Registration<S> {
 
     async fn back_off(&mut self, reason: &'static str) {
         self.retries += 1;
-        let pause = Duration::from_secs(1 << self.retries.min(DOUBLINGS_MAX));
+        let pause = Duration::from_secs(1 << self.retries.min(BACKOFF_EXPONENT_MAX));
         tracing::warn!(reason, backoff = ?pause, "retry connecting to discovery service");
         sleep(pause).await;
     }

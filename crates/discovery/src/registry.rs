@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use etched_client::{Access, Channel, Client, Error, Timeouts};
+use etched_client::{Channel, Client, ClientConfig, Error, Timeouts};
 use etched_cluster::initial::Discovery;
 use etched_datadir::error::StartError;
 use etched_proto::etcdserverpb as pb;
@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 use super::service::{DiscoveryService, KeyValue, ServiceError};
 
 /// The reason when an endpoint takes too long.
-const TOO_LATE: &str = "context deadline exceeded";
+const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 
 /// A client of the discovery service.
 pub struct Registry {
@@ -31,7 +31,7 @@ impl Registry {
     /// [`StartError::Tls`].
     pub fn new(config: &Discovery) -> Result<Self, StartError> {
         let (dial, request_timeout) = (config.dial_timeout, config.request_timeout);
-        let access = Access {
+        let access = ClientConfig {
             endpoints: config.endpoints.clone(),
             tls: TlsInfo {
                 cert_file: config.cert_file.clone(),
@@ -48,25 +48,29 @@ impl Registry {
     }
 
     /// Tries one endpoint after the other, until one gives a response that does not depend on the endpoint.
-    async fn ask<A>(
+    async fn call_with_failover<A>(
         &mut self,
         ask: impl AsyncFn(Channel) -> Result<Response<A>, Status>,
     ) -> Result<A, ServiceError> {
         let mut last = "there are no endpoints".to_owned();
         let deadline = Instant::now() + self.request_timeout;
-        for others in (1..=self.client.endpoints().len()).rev() {
+        for remaining_endpoints in (1..=self.client.endpoints().len()).rev() {
             let left = deadline.saturating_duration_since(Instant::now());
-            let share = left / u32::try_from(others).unwrap_or(u32::MAX);
-            let answer = timeout(share, async { Ok(ask(self.connect().await?).await?) }).await;
-            last = match answer.unwrap_or_else(|_| Err(Error::Lost(TOO_LATE.to_owned()))) {
-                Ok(answer) => return Ok(answer.into_inner()),
-                Err(Error::Lost(reason) | Error::Tls { reason, .. }) => reason,
-                Err(Error::LoggedOut(reason)) => {
+            let share = left / u32::try_from(remaining_endpoints).unwrap_or(u32::MAX);
+            let response = timeout(share, async { Ok(ask(self.connect().await?).await?) }).await;
+            last = match response
+                .unwrap_or_else(|_| Err(Error::Unavailable(DEADLINE_EXCEEDED.to_owned())))
+            {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(Error::Unavailable(reason) | Error::Tls { reason, .. }) => reason,
+                Err(Error::Unauthenticated(reason)) => {
                     self.token = None;
                     return Err(ServiceError(reason));
                 }
                 // The server has other flags than those that the text of a failed login names.
-                Err(Error::Login(reason) | Error::Denied(reason) | Error::Refused(reason)) => {
+                Err(
+                    Error::Login(reason) | Error::PermissionDenied(reason) | Error::Refused(reason),
+                ) => {
                     return Err(ServiceError(reason));
                 }
             };
@@ -103,9 +107,11 @@ impl DiscoveryService for Registry {
             range_end: end.unwrap_or_default().into(),
             ..Default::default()
         };
-        let told = self.ask(async |channel| channel.kv().range(request.clone()).await).await?;
+        let range_response = self
+            .call_with_failover(async |channel| channel.kv().range(request.clone()).await)
+            .await?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let pairs = told.kvs.iter().map(|pair| KeyValue {
+        let pairs = range_response.kvs.iter().map(|pair| KeyValue {
             key: text(&pair.key),
             value: text(&pair.value),
             create_revision: pair.create_revision,
@@ -116,7 +122,9 @@ impl DiscoveryService for Registry {
     async fn put(&mut self, key: &str, value: &str) -> Result<(), ServiceError> {
         let (key, value) = (key.to_owned().into(), value.to_owned().into());
         let request = pb::PutRequest { key, value, ..Default::default() };
-        self.ask(async |channel| channel.kv().put(request.clone()).await).await.map(drop)
+        self.call_with_failover(async |channel| channel.kv().put(request.clone()).await)
+            .await
+            .map(drop)
     }
 }
 
@@ -167,11 +175,11 @@ mod tests {
         let asked = Arc::clone(&count);
         let service = service_fn(move |_| {
             asked.fetch_add(1, Ordering::SeqCst);
-            let answer = Response::builder()
+            let response = Response::builder()
                 .header("grpc-status", status)
                 .header("grpc-message", reason)
                 .body(Full::new(Bytes::from_static(&[0; 5])));
-            async { Ok::<_, Infallible>(answer.expect("a response")) }
+            async { Ok::<_, Infallible>(response.expect("a response")) }
         });
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -184,7 +192,7 @@ mod tests {
 
     fn registry(endpoints: &[&str]) -> Registry {
         let endpoints = endpoints.iter().map(|text| (*text).to_owned()).collect();
-        let client = Client::new(&Access { endpoints, ..Access::default() });
+        let client = Client::new(&ClientConfig { endpoints, ..ClientConfig::default() });
         Registry { client: client.expect("nothing to read"), request_timeout: WITHIN, token: None }
     }
 

@@ -19,7 +19,7 @@ use etched_cli::urls::{Url, join};
 /// The line by which scripts, too, know that etcd and etched are ready.
 const READY: &str = "ready to serve client requests";
 /// More lines follow that one. The banner waits for a pause of this length in the log,
-const PAUSE: Duration = Duration::from_millis(200);
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// but at most this long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -30,15 +30,15 @@ pub(crate) fn when_ready(log: Dispatch, text: String) -> Dispatch {
     std::thread::spawn(move || {
         if logged.recv().is_ok() {
             let began = Instant::now();
-            while logged.recv_timeout(PAUSE).is_ok() && began.elapsed() < WAIT_MAX {}
+            while logged.recv_timeout(QUIET_PERIOD).is_ok() && began.elapsed() < WAIT_MAX {}
             print_err(&text);
         }
     });
-    Dispatch::new(Greeter { log, is_ready: AtomicBool::new(false), lines })
+    Dispatch::new(BannerSubscriber { log, is_ready: AtomicBool::new(false), lines })
 }
 
 /// Passes events on to the log. From [`READY`] on, it signals each one.
-struct Greeter {
+struct BannerSubscriber {
     log: Dispatch,
     is_ready: AtomicBool,
     lines: SyncSender<()>,
@@ -48,7 +48,7 @@ fn may_be_ready(metadata: &Metadata<'_>) -> bool {
     metadata.is_event() && *metadata.level() == Level::INFO && metadata.fields().len() == 1
 }
 
-impl Subscriber for Greeter {
+impl Subscriber for BannerSubscriber {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         if may_be_ready(metadata) {
             Interest::always()
@@ -114,13 +114,13 @@ pub fn text(settings: &Settings) -> String {
         line("UNSAFE", "never waits for the disk: a power failure loses data");
     }
     if let Some(url) = urls.listen_client.first() {
-        line("try", &try_it(url));
+        line("try", &example_command(url));
     }
     text.push_str("  end       Ctrl-C\n\n");
     text
 }
 
-fn try_it(url: &Url) -> String {
+fn example_command(url: &Url) -> String {
     match url.as_str() {
         "http://localhost:2379" | "http://127.0.0.1:2379" => "etcdctl put greeting hello".into(),
         other => format!("etcdctl --endpoints={other} put greeting hello"),

@@ -16,7 +16,7 @@ use tracing::{error, info, warn};
 use crate::arguments::{self, ArgumentError, hints};
 use crate::environment::{self, Environment, EnvironmentError};
 use crate::logging::{Level, LogSubscriber, Options, Output};
-use crate::settings::{Logging, Refused, Settings, logging};
+use crate::settings::{Logging, Settings, SettingsError, logging};
 use crate::terminal::{default_format, print_err, print_out};
 use crate::values::Values;
 use crate::{
@@ -37,7 +37,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = proxies::run(&arguments) {
         return code;
     }
-    match plan(&arguments, &environment::of_process()) {
+    match plan(&arguments, &environment::from_process()) {
         Plan::Print { out, err } => {
             print_err(&err);
             print_out(&out);
@@ -50,7 +50,7 @@ pub fn main() -> ExitCode {
                 print_err(&format!("{error}\n"));
                 return ExitCode::FAILURE;
             }
-            if settings.logging.format.is_none() && terminal::has_reader() {
+            if settings.logging.format.is_none() && terminal::is_interactive() {
                 log = banner::when_ready(log, banner::text(&settings));
             }
             dispatcher::set_global_default(log).expect("nothing else sets the subscriber");
@@ -99,12 +99,12 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
     let bootstrap = bootstrap_log();
     dispatcher::with_default(&bootstrap, || {
         if let Some(word) = words.first() {
-            return refuse(arguments, Failure::LeftOver(word.clone()));
+            return refuse(arguments, Failure::UnexpectedArgument(word.clone()));
         }
         if values.bool("version") {
             return Plan::Print { out: help::version(), err: String::new() };
         }
-        match gather(values, environment).and_then(translated) {
+        match merge_sources(values, environment).and_then(translate_old_settings) {
             Ok(values) => plan_start(arguments, &values, environment),
             Err(error @ Failure::Environment(EnvironmentError::Shadowed { .. })) => {
                 let Failure::Environment(EnvironmentError::Shadowed { variable }) = &error else {
@@ -121,18 +121,18 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
 /// Why no server starts.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    LeftOver(String),
+    UnexpectedArgument(String),
     OldSetting(String),
     IgnoredHold,
     Environment(EnvironmentError),
     ConfigFile(config_file::ConfigFileError),
-    Settings(Refused),
+    Settings(SettingsError),
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LeftOver(word) => write!(out, "{} is not a valid flag", quote(word)),
+            Self::UnexpectedArgument(word) => write!(out, "{} is not a valid flag", quote(word)),
             Self::IgnoredHold => out.write_str("--feature-gates has no effect with a config file: put HoldClusterVersion=true in its key feature-gates"),
             Self::OldSetting(reason) => reason.fmt(out),
             Self::Environment(error) => error.fmt(out),
@@ -145,7 +145,7 @@ impl fmt::Display for Failure {
 impl Failure {
     fn hint(&self) -> Option<String> {
         match self {
-            Self::LeftOver(word) => hints::for_word(word),
+            Self::UnexpectedArgument(word) => hints::for_positional(word),
             Self::Environment(EnvironmentError::InvalidValue { variable, value, .. }) => {
                 hints::for_value(flags::all().find(|flag| flag.variable() == *variable)?, value)
             }
@@ -155,7 +155,10 @@ impl Failure {
 }
 
 /// Adds the environment to what the arguments said, or takes the config file instead of both.
-pub(crate) fn gather(mut values: Values, environment: &Environment) -> Result<Values, Failure> {
+pub(crate) fn merge_sources(
+    mut values: Values,
+    environment: &Environment,
+) -> Result<Values, Failure> {
     let path = match values.text("config-file") {
         "" => environment::config_file(environment),
         path => Some(path),
@@ -179,8 +182,8 @@ pub(crate) fn gather(mut values: Values, environment: &Environment) -> Result<Va
     Ok(values)
 }
 
-fn translated(mut values: Values) -> Result<Values, Failure> {
-    let data = old_settings::Data::of(&values);
+fn translate_old_settings(mut values: Values) -> Result<Values, Failure> {
+    let data = old_settings::ExistingData::detect(&values);
     old_settings::translate(&mut values, data, try_setting).map_err(Failure::OldSetting)?;
     Ok(values)
 }
@@ -242,12 +245,12 @@ fn refuse(arguments: &[String], failure: Failure) -> Plan {
     info!(args = ?arguments::without_secrets(arguments), "Running: ");
     warn!(error = %failure, hint = failure.hint(), "failed to verify flags");
     match failure {
-        Failure::Settings(Refused::AdvertiseClientMissing) => {
+        Failure::Settings(SettingsError::AdvertiseClientMissing) => {
             warn!(error = %failure, "advertise client URLs are not set");
             Plan::Refuse(1)
         }
         // etcd panics.
-        Failure::Settings(Refused::LogLevel(_)) => Plan::Refuse(2),
+        Failure::Settings(SettingsError::LogLevel(_)) => Plan::Refuse(2),
         _ => Plan::Refuse(1),
     }
 }
@@ -263,14 +266,14 @@ fn bootstrap_log() -> Dispatch {
     Dispatch::new(LogSubscriber::open(&options).expect("stderr is always open"))
 }
 
-fn open_log(logging: &Logging) -> Result<Dispatch, Refused> {
+fn open_log(logging: &Logging) -> Result<Dispatch, SettingsError> {
     let options = Options {
         level: logging.level,
         format: logging.format.unwrap_or_else(default_format),
         outputs: logging.outputs.clone(),
         rotation: logging.rotation,
     };
-    LogSubscriber::open(&options).map(Dispatch::new).map_err(Refused::LogOutput)
+    LogSubscriber::open(&options).map(Dispatch::new).map_err(SettingsError::LogOutput)
 }
 
 fn usage_error(error: &ArgumentError) -> ExitCode {

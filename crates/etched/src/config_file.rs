@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::flags::old::{self, OldSetting, Successor};
 use crate::flags::{self, Flag, Kind};
-use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_urls, set_of};
+use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_set, parse_urls};
 use crate::yaml::Node;
 use etched_cli::go_values::{GoDuration, ValueError, io_reason};
 use etched_cli::spelling::nearest;
@@ -108,7 +108,7 @@ pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
     for flag in flags::all() {
         let Some(key) = flag.yaml else { continue };
         let Some(node) = find(&root, key)? else { continue };
-        if let Some(value) = value_of(flag, key, node)? {
+        if let Some(value) = parse_value(flag, key, node)? {
             values.put(flag, value, ValueOrigin::File);
         }
     }
@@ -129,7 +129,7 @@ fn take_old_keys(root: &mut Node, values: &mut Values) {
         ) {
             text.push_str("ns");
         }
-        values.add_old(OldSetting { written: key.clone(), successor, text });
+        values.add_old(OldSetting { name: key.clone(), successor, text });
         false
     });
 }
@@ -195,7 +195,7 @@ fn find<'a>(root: &'a Node, key: &'a str) -> Result<Option<&'a Node>, ConfigFile
 }
 
 /// The value that a node means for a flag; none when it leaves the default.
-fn value_of(flag: &Flag, key: &str, node: &Node) -> Result<Option<Value>, ConfigFileError> {
+fn parse_value(flag: &Flag, key: &str, node: &Node) -> Result<Option<Value>, ConfigFileError> {
     let invalid = |reason| ConfigFileError::InvalidValue { key: key.into(), reason };
     Ok(Some(match flag.kind {
         Kind::Text | Kind::V2Deprecation => Value::Text(text(key, node)?.to_owned()),
@@ -230,7 +230,7 @@ fn value_of(flag: &Flag, key: &str, node: &Node) -> Result<Option<Value>, Config
         }
         Kind::TextSet if flag.name == "host-whitelist" => match text(key, node)? {
             "" => return Ok(None),
-            names => Value::Texts(set_of(names)),
+            names => Value::Texts(parse_set(names)),
         },
         Kind::TextSet | Kind::TextList => Value::Texts(list(key, node)?),
         Kind::Ignored => return Ok(None),

@@ -24,7 +24,7 @@ const ROOT_PASSWORD: &str = "ETCD_ROOT_PASSWORD";
 const ROOT_PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 
 /// How a variable with a default begins, where etcd's variable begins with `ETCD_`.
-const DEFAULT: &str = "ETCHED_DEFAULT_";
+const DEFAULT_PREFIX: &str = "ETCHED_DEFAULT_";
 
 /// Gates in addition to those of `--feature-gates`. A manifest sets it, and leaves the flag to its users. etcd and older
 /// releases ignore it, but would refuse an unknown gate in the flag.
@@ -69,7 +69,7 @@ impl fmt::Display for EnvironmentError {
 impl std::error::Error for EnvironmentError {}
 
 /// The environment of this process. Invalid UTF-8 is replaced.
-pub fn of_process() -> Environment {
+pub fn from_process() -> Environment {
     let text = |value: std::ffi::OsString| value.to_string_lossy().into_owned();
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
 }
@@ -150,7 +150,7 @@ pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), Envir
         let Some(flag) = name.strip_prefix("ETCD_") else { continue };
         match old::successor(&flag.to_ascii_lowercase().replace('_', "-")) {
             Some(_) if text.is_empty() => {}
-            Some(successor) => values.add_old(OldSetting { written: name, successor, text }),
+            Some(successor) => values.add_old(OldSetting { name, successor, text }),
             None => warn!("environment-variable" = name, "unrecognized environment variable"),
         }
     }
@@ -172,7 +172,8 @@ fn use_base_gates(environment: &Environment, values: &mut Values) -> Result<(), 
         value: list.clone(),
         reason,
     };
-    let missing = values.gates().missing_of(&FeatureGates::default().with(list).map_err(invalid)?);
+    let missing =
+        values.gates().inherited_from(&FeatureGates::default().with(list).map_err(invalid)?);
     let flag = flags::find("feature-gates").expect("a flag of the table");
     use_variable(flag, BASE_GATES.to_owned(), missing, values)
 }
@@ -184,7 +185,7 @@ fn use_default(
     environment: &Environment,
     values: &mut Values,
 ) -> Result<(), EnvironmentError> {
-    let name = variable.replacen("ETCD_", DEFAULT, 1);
+    let name = variable.replacen("ETCD_", DEFAULT_PREFIX, 1);
     match environment.get(&name) {
         Some(value) if !value.is_empty() && !values.is_set(flag.name) => {
             use_variable(flag, name, value.clone(), values)

@@ -48,8 +48,8 @@ impl FeatureGates {
             let (name, value) = (name.trim(), value.trim());
             let on = parse_bool(value).map_err(|error| invalid_switch(name, value, error))?;
             match name {
-                "AllAlpha" => self.switch_all(false, on),
-                "AllBeta" => self.switch_all(true, on),
+                "AllAlpha" => self.set_stage(false, on),
+                "AllBeta" => self.set_stage(true, on),
                 _ => {
                     let at = GATES.iter().position(|gate| gate.name() == name);
                     let unknown = || ValueError(format!("unrecognized feature gate: {name}"));
@@ -64,7 +64,7 @@ impl FeatureGates {
     }
 
     /// The list of the gates that `base` names and this one does not.
-    pub fn missing_of(&self, base: &Self) -> String {
+    pub fn inherited_from(&self, base: &Self) -> String {
         let missing = (0..GATES.len()).filter(|at| base.named[*at] && !self.named[*at]);
         missing
             .map(|at| format!("{}={}", GATES[at].name(), base.on[at]))
@@ -85,7 +85,7 @@ impl FeatureGates {
         stages.into_iter().chain(gates)
     }
 
-    fn switch_all(&mut self, beta: bool, on: bool) {
+    fn set_stage(&mut self, beta: bool, on: bool) {
         self.stages[usize::from(beta)] = on;
         for (gate, state) in GATES.iter().zip(&mut self.on) {
             if gate.is_of_etcd() && gate.is_beta() == beta {
@@ -105,7 +105,7 @@ impl fmt::Display for FeatureGates {
 }
 
 fn invalid_switch(name: &str, value: &str, error: NumberError) -> ValueError {
-    let error = error.in_strconv("ParseBool", value);
+    let error = error.strconv_error("ParseBool", value);
     ValueError(format!("invalid value of {name}={value}, err: {error}"))
 }
 

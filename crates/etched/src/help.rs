@@ -99,7 +99,7 @@ fn describe(flag: &Flag) -> String {
         ("version" | "config-file", _) => String::new(),
         (_, default) => format!(" '{default}'"),
     };
-    let note = match flag.scope {
+    let note = match flag.support {
         FlagSupport::Effective => String::new(),
         FlagSupport::NoEffect(reason) => format!(" No effect here: {reason}."),
     };

@@ -9,28 +9,28 @@ use crate::help;
 pub fn etched() -> String {
     let page = Page::new("etched", "a key-value server with the API of etcd")
         .section("SYNOPSIS")
-        .lines(
+        .preformatted(
             "etched [flags]\netched --config-file FILE\netched gateway start [flags]\netched grpc-proxy start [flags]",
         )
         .section("DESCRIPTION")
-        .text(
+        .paragraph(
             "Without flags, etched serves clients on http://localhost:2379 and keeps its data in the folder \
              default.etcd of the working directory. Flags, variables and the config file are those of etcd.",
         )
         .section("OPTIONS")
-        .text(
+        .paragraph(
             "Each flag can also be set by a variable: --data-dir by ETCD_DATA_DIR. The server does not start if a \
              setting has both. With --config-file, all other flags and variables are ignored. In that file, the \
              settings of TLS are in the sections client-transport-security and peer-transport-security.",
         );
     let page = GROUPS.iter().fold(page, |page, (group, flags)| {
         let Some(title) = help::title(*group) else { return page };
-        flags.iter().fold(page.part(title), |page, flag| {
+        flags.iter().fold(page.subsection(title), |page, flag| {
             let default = match flag.default {
                 "" | "false" => String::new(),
                 default => format!(" Default: {default}."),
             };
-            let note = match flag.scope {
+            let note = match flag.support {
                 FlagSupport::Effective => String::new(),
                 FlagSupport::NoEffect(reason) => format!(" No effect here: {reason}."),
             };
@@ -48,7 +48,7 @@ pub fn etched() -> String {
         )
         .entry("2", "An argument cannot be read.")
         .section("SEE ALSO")
-        .text("etchedutl(1)")
+        .paragraph("etchedutl(1)")
         .into_text()
 }
 

@@ -19,7 +19,7 @@ use crate::feature_gates::FeatureGates;
 use crate::flags::old::{OldSetting, Successor};
 use crate::flags::{self, Flag};
 use crate::settings::{Settings, logging};
-use crate::values::{ValueOrigin, Values, default_of};
+use crate::values::{ValueOrigin, Values, default_value};
 
 /// Values that only an older etcd accepts for a flag of today, and why they have no effect.
 const OLD_VALUES: [(&str, &str, &str); 3] = [
@@ -30,15 +30,15 @@ const OLD_VALUES: [(&str, &str, &str); 3] = [
 
 /// Whose data the member starts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Data {
+pub(crate) enum ExistingData {
     None,
     Etcd,
     Etched,
 }
 
-impl Data {
+impl ExistingData {
     /// Looks into the data directory that the values name.
-    pub(crate) fn of(values: &Values) -> Self {
+    pub(crate) fn detect(values: &Values) -> Self {
         let data_dir = match values.text("data-dir") {
             "" => PathBuf::from(format!("{}.etcd", values.text("name"))),
             given => Path::new(given).to_owned(),
@@ -52,16 +52,20 @@ impl Data {
 }
 
 /// Tries whether the machine allows the flag of this name with these values.
-pub(crate) type Trial = fn(&str, &Values) -> Result<(), String>;
+pub(crate) type SettingCheck = fn(&str, &Values) -> Result<(), String>;
 
 /// Replaces the old settings among `values` by those of today.
 ///
 /// # Errors
 /// The first refused setting, and the reason.
-pub(crate) fn translate(values: &mut Values, data: Data, trial: Trial) -> Result<(), String> {
+pub(crate) fn translate(
+    values: &mut Values,
+    data: ExistingData,
+    trial: SettingCheck,
+) -> Result<(), String> {
     for (name, old, why) in OLD_VALUES {
         if values.text(name) == old {
-            values.put(flag(name), default_of(flag(name)), ValueOrigin::Default);
+            values.put(flag(name), default_value(flag(name)), ValueOrigin::Default);
             warn!("{name}={old} is a setting of an older etcd; it has no effect: {why}");
         }
     }
@@ -69,21 +73,22 @@ pub(crate) fn translate(values: &mut Values, data: Data, trial: Trial) -> Result
     let mode = flag("auto-compaction-mode");
     if values.text(mode.name).is_empty()
         && matches!(values.text("auto-compaction-retention"), "" | "0")
-        && data != Data::None
+        && data != ExistingData::None
     {
-        values.put(mode, default_of(mode), ValueOrigin::Default);
+        values.put(mode, default_value(mode), ValueOrigin::Default);
         warn!("an empty {} is a setting of an older etcd; nothing is compacted", mode.name);
     }
     for old in values.take_old() {
-        let effect = if old.is_flag() || (data == Data::None && replaces_bootstrap(&old, values)) {
-            apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.written))?
-        } else {
-            // The checks log warnings that the start will log again.
-            let quiet = Dispatch::new(NoSubscriber::new());
-            dispatcher::with_default(&quiet, || apply_if_it_starts(&old, values, data, trial))
-                .unwrap_or_else(|reason| format!("it has no effect: {reason}"))
-        };
-        warn!("{} is a setting of an older etcd; {effect}", old.written);
+        let effect =
+            if old.is_flag() || (data == ExistingData::None && replaces_bootstrap(&old, values)) {
+                apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.name))?
+            } else {
+                // The checks log warnings that the start will log again.
+                let quiet = Dispatch::new(NoSubscriber::new());
+                dispatcher::with_default(&quiet, || apply_if_it_starts(&old, values, data, trial))
+                    .unwrap_or_else(|reason| format!("it has no effect: {reason}"))
+            };
+        warn!("{} is a setting of an older etcd; {effect}", old.name);
     }
     Ok(())
 }
@@ -105,37 +110,37 @@ fn replaces_bootstrap(old: &OldSetting, values: &Values) -> bool {
 fn apply_if_it_starts(
     old: &OldSetting,
     values: &mut Values,
-    data: Data,
-    trial: Trial,
+    data: ExistingData,
+    trial: SettingCheck,
 ) -> Result<String, String> {
     let mut changed = values.clone();
     let effect = apply(old, &mut changed, data)?;
-    if let Some(reason) = refusal(&changed)
-        && refusal(values).as_ref() != Some(&reason)
+    if let Some(reason) = validation_error(&changed)
+        && validation_error(values).as_ref() != Some(&reason)
     {
         return Err(reason);
     }
-    if let Successor::Flag(now) = old.successor
-        && !values.is_set(now.name)
+    if let Successor::Flag(new_flag) = old.successor
+        && !values.is_set(new_flag.name)
     {
         // Such a member could not join a cluster that has a learner.
-        if now.name == "max-learners" && changed.signed(now.name) < 1 {
+        if new_flag.name == "max-learners" && changed.signed(new_flag.name) < 1 {
             return Err("it would allow no learner".to_owned());
         }
-        trial(now.name, &changed)?;
+        trial(new_flag.name, &changed)?;
     }
     *values = changed;
     Ok(effect)
 }
 
 /// Whether an older etcd would serve the v2 API with these values.
-pub(crate) fn asks_for_v2(mut values: Values) -> bool {
+pub(crate) fn enables_v2(mut values: Values) -> bool {
     let is_on =
         |old: &OldSetting| old.successor == Successor::V2Api && parse_bool(&old.text) == Ok(true);
     values.take_old().iter().any(is_on)
 }
 
-fn refusal(values: &Values) -> Option<String> {
+fn validation_error(values: &Values) -> Option<String> {
     let settings = logging(values).and_then(|logging| Settings::new(values, logging));
     settings.err().map(|refused| refused.to_string())
 }
@@ -145,24 +150,28 @@ fn flag(name: &str) -> &'static Flag {
 }
 
 /// Sets the successor, and describes the effect.
-fn apply(old: &OldSetting, values: &mut Values, data: Data) -> Result<String, String> {
+fn apply(old: &OldSetting, values: &mut Values, data: ExistingData) -> Result<String, String> {
     let text = old.text.as_str();
     let is_on = || parse_bool(text).map_err(|_| format!("invalid boolean value {}", quote(text)));
     let no_effect = |why: &str| Ok(format!("it has no effect: {why}"));
-    let (now, text) = match old.successor {
-        Successor::Flag(now) => (now, text),
+    let (new_flag, text) = match old.successor {
+        Successor::Flag(new_flag) => (new_flag, text),
         Successor::LogOutput if old.is_flag() => (flag("log-outputs"), text),
         Successor::LogOutput => return no_effect("--log-outputs chooses the outputs"),
         Successor::Debug if old.is_flag() && is_on()? => (flag("log-level"), "debug"),
         Successor::Debug => return no_effect("--log-level chooses the level"),
         Successor::Gate(gate) => {
             let wanted = FeatureGates::default().with(&format!("{gate}={}", is_on()?));
-            return match values.gates().missing_of(&wanted.expect("a gate of the table")).as_str() {
+            return match values
+                .gates()
+                .inherited_from(&wanted.expect("a gate of the table"))
+                .as_str()
+            {
                 "" => no_effect(&format!("the feature gate {gate} is set too")),
                 switch => set(values, flag("feature-gates"), switch),
             };
         }
-        Successor::Nothing(why) => return no_effect(why),
+        Successor::NoEffect(why) => return no_effect(why),
         Successor::V2Api | Successor::V2Proxy
             if matches!(text, "" | "off") || is_on() == Ok(false) =>
         {
@@ -174,7 +183,7 @@ fn apply(old: &OldSetting, values: &mut Values, data: Data) -> Result<String, St
                     .into(),
             );
         }
-        Successor::V2Discovery if text.is_empty() || data != Data::None => {
+        Successor::V2Discovery if text.is_empty() || data != ExistingData::None => {
             return no_effect("there is no v2 discovery, and a member with data needs none");
         }
         Successor::V2Discovery => {
@@ -185,14 +194,14 @@ fn apply(old: &OldSetting, values: &mut Values, data: Data) -> Result<String, St
             );
         }
     };
-    if values.is_set(now.name) {
-        return no_effect(&format!("{} is set too", now.name));
+    if values.is_set(new_flag.name) {
+        return no_effect(&format!("{} is set too", new_flag.name));
     }
-    set(values, now, text)
+    set(values, new_flag, text)
 }
 
-fn set(values: &mut Values, now: &Flag, text: &str) -> Result<String, String> {
-    let set = values.set(now, text, ValueOrigin::Given);
+fn set(values: &mut Values, new_flag: &Flag, text: &str) -> Result<String, String> {
+    let set = values.set(new_flag, text, ValueOrigin::Given);
     set.map_err(|reason| format!("invalid value {}: {reason}", quote(text)))?;
-    Ok(format!("it counts as --{}={text}", now.name))
+    Ok(format!("it counts as --{}={text}", new_flag.name))
 }

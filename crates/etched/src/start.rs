@@ -39,7 +39,7 @@ pub fn start(mut settings: Settings) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let builder = audit.into_iter().fold(Builder::new(config), Builder::audit);
-    let secret = crate::environment::join_secret(&crate::environment::of_process());
+    let secret = crate::environment::join_secret(&crate::environment::from_process());
     match secret.into_iter().fold(builder, Builder::join_secret).run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {

@@ -18,7 +18,7 @@ use etched_cli::urls::Url;
 use etched_server::{AutoCompaction, Gate};
 
 /// Flags whose value stands in a field of another name.
-const OTHERWISE_NAMED: [(&str, &str); 3] = [
+const RENAMED_FIELDS: [(&str, &str); 3] = [
     ("corrupt-check-time", "corrupt-check-time-interval"),
     ("compact-hash-check-time", "compact-check-time-interval"),
     ("downgrade-check-time", "downgrade-check-interval"),
@@ -27,11 +27,11 @@ const OTHERWISE_NAMED: [(&str, &str); 3] = [
 /// Writes the line; `initialized` is whether the member has a log already.
 pub(crate) fn report(settings: &Settings, values: &Values, initialized: bool) {
     let mut fields = Fields::default();
-    fields.of_program();
-    fields.of_member(settings, values, initialized);
-    fields.of_cluster(settings, values, initialized);
-    fields.of_checks(settings, values);
-    fields.others(values);
+    fields.add_build_info();
+    fields.add_member(settings, values, initialized);
+    fields.add_cluster(settings, values, initialized);
+    fields.add_checks(settings, values);
+    fields.add_remaining_flags(values);
     info!(fields = fields.text, "starting an etcd server");
 }
 
@@ -56,7 +56,7 @@ impl Fields {
     /// A flag under its own name, or that of etcd's line.
     fn flags<const N: usize>(&mut self, values: &Values, names: [&'static str; N]) {
         for name in names {
-            let otherwise = OTHERWISE_NAMED.iter().find(|(flag, _)| *flag == name);
+            let otherwise = RENAMED_FIELDS.iter().find(|(flag, _)| *flag == name);
             self.value(otherwise.map_or(name, |(_, field)| field), values.value(name));
             self.names.insert(name);
         }
@@ -81,7 +81,7 @@ impl Fields {
         }
     }
 
-    fn of_program(&mut self) {
+    fn add_build_info(&mut self) {
         let (os, arch) = platform();
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         self.add("etcd-version", ETCD_VERSION);
@@ -94,7 +94,7 @@ impl Fields {
         self.add("max-cpu-available", cores);
     }
 
-    fn of_member(&mut self, settings: &Settings, values: &Values, initialized: bool) {
+    fn add_member(&mut self, settings: &Settings, values: &Values, initialized: bool) {
         let Settings { config, urls, .. } = settings;
         let text = |path: &Path| path.display().to_string();
         let wal_dir = config.wal_dir.as_deref().map(text).unwrap_or_default();
@@ -105,8 +105,8 @@ impl Fields {
         self.add("wal-dir-dedicated", &wal_dir);
         self.add("member-dir", text(&config.data_dir.join("member")));
         self.flags(values, ["force-new-cluster"]);
-        self.add("heartbeat-interval", in_gos_words(config.heartbeat_interval));
-        self.add("election-timeout", in_gos_words(config.election_timeout));
+        self.add("heartbeat-interval", format_go_duration(config.heartbeat_interval));
+        self.add("election-timeout", format_go_duration(config.election_timeout));
         self.flags(
             values,
             [
@@ -127,7 +127,7 @@ impl Fields {
         self.flags(values, ["cors", "host-whitelist"]);
     }
 
-    fn of_cluster(&mut self, settings: &Settings, values: &Values, initialized: bool) {
+    fn add_cluster(&mut self, settings: &Settings, values: &Values, initialized: bool) {
         // A member that has a log finds its cluster there.
         let only_new = |text: &str| if initialized { String::new() } else { text.to_owned() };
         let quota = settings.config.quota_bytes;
@@ -144,11 +144,11 @@ impl Fields {
         );
     }
 
-    fn of_checks(&mut self, settings: &Settings, values: &Values) {
+    fn add_checks(&mut self, settings: &Settings, values: &Values) {
         let gates = values.gates();
         let keep = match settings.config.auto_compaction {
             AutoCompaction::Off => "0s".to_owned(),
-            AutoCompaction::Periodic(period) => in_gos_words(period),
+            AutoCompaction::Periodic(period) => format_go_duration(period),
             AutoCompaction::Revision(keep) => keep.to_string(),
         };
         self.add("initial-corrupt-check", gates.is_on(Gate::InitialCorruptCheck));
@@ -183,7 +183,7 @@ impl Fields {
     }
 
     /// Adds the flags that etcd does not log.
-    fn others(&mut self, values: &Values) {
+    fn add_remaining_flags(&mut self, values: &Values) {
         for flag in flags::all() {
             let is_setting = !matches!(flag.group, Group::General | Group::Ignored);
             if is_setting && !flag.is_secret() && !self.names.contains(flag.name) {
@@ -197,6 +197,6 @@ fn texts(urls: &[Url]) -> Vec<&str> {
     urls.iter().map(Url::as_str).collect()
 }
 
-fn in_gos_words(duration: std::time::Duration) -> String {
+fn format_go_duration(duration: std::time::Duration) -> String {
     GoDuration(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)).to_string()
 }

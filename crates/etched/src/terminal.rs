@@ -12,16 +12,16 @@ use etched_server::has_window;
 use crate::logging::Format;
 
 /// Whether a person at a terminal reads stderr.
-pub(crate) fn has_reader() -> bool {
+pub(crate) fn is_interactive() -> bool {
     let variable = |name| env::var(name).unwrap_or_default();
     stderr().is_terminal()
         && has_window(stderr())
-        && is_for_people(&variable("TERM"), &variable("CI"))
+        && is_interactive_env(&variable("TERM"), &variable("CI"))
 }
 
 /// The default log format: text on an interactive terminal, and JSON otherwise.
 pub(crate) fn default_format() -> Format {
-    if has_reader() { Format::Console } else { Format::Json }
+    if is_interactive() { Format::Console } else { Format::Json }
 }
 
 /// Prints to stderr; a closed one is no reason to fail.
@@ -35,7 +35,7 @@ pub(crate) fn print_out(text: &str) {
 }
 
 /// Whether `TERM` and `CI` indicate an interactive session. `NO_COLOR` is ignored, because the log has no colours.
-fn is_for_people(term: &str, ci: &str) -> bool {
+fn is_interactive_env(term: &str, ci: &str) -> bool {
     !matches!(term, "" | "dumb") && matches!(ci, "" | "0" | "false")
 }
 
@@ -52,7 +52,7 @@ mod tests {
             ("dumb", "", false),
             ("", "", false),
         ] {
-            assert_eq!(is_for_people(term, ci), expected, "TERM={term} CI={ci}");
+            assert_eq!(is_interactive_env(term, ci), expected, "TERM={term} CI={ci}");
         }
     }
 }

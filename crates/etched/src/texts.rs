@@ -8,7 +8,7 @@ use crate::flags::{self, Group, Kind};
 use crate::terminal::{print_err, print_out};
 use crate::{manual, proxies};
 use etched_cli::cobra::{self, Flag};
-use etched_cli::completion::{CompletionContext, SHELLS, Tool, Value};
+use etched_cli::completion::{CompletionContext, SHELLS, Tool, ValueHint};
 
 /// The commands other than the server, for `--help`.
 pub(crate) const COMMANDS: &str = "
@@ -49,36 +49,36 @@ pub fn run(arguments: &[String]) -> Option<ExitCode> {
 fn tool() -> Tool {
     let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
     let server = CompletionContext {
-        at: String::new(),
+        command_path: String::new(),
         words: vec![("completion", "print a script that completes arguments in a shell")],
         flags: shown.map(as_cobra).collect(),
-        file: false,
+        takes_file: false,
     };
     let shells = CompletionContext {
-        at: "completion".to_owned(),
+        command_path: "completion".to_owned(),
         words: SHELLS.map(|shell| (shell, "")).to_vec(),
         flags: Vec::new(),
-        file: false,
+        takes_file: false,
     };
     let mut places = vec![server, shells];
     for (name, about, start) in proxies::commands() {
         places[0].words.push((name, about));
         let words = vec![("start", about)];
         places.push(CompletionContext {
-            at: name.to_owned(),
+            command_path: name.to_owned(),
             words,
             flags: Vec::new(),
-            file: false,
+            takes_file: false,
         });
         let at = format!("{name} start");
         places.push(CompletionContext {
-            at,
+            command_path: at,
             words: Vec::new(),
             flags: start.to_vec(),
-            file: false,
+            takes_file: false,
         });
     }
-    Tool { name: "etched", places, value }
+    Tool { name: "etched", contexts: places, value_hint: value }
 }
 
 /// A flag of the server, as the other commands have theirs.
@@ -87,17 +87,17 @@ fn as_cobra(flag: &flags::Flag) -> Flag {
     Flag { name: flag.name, short: None, kind, default: flag.default, help: flag.help }
 }
 
-fn value(flag: &Flag) -> Value {
+fn value(flag: &Flag) -> ValueHint {
     if let Some(flags::Flag { kind: Kind::Choice(words), .. }) = flags::find(flag.name) {
-        return Value::Words(words);
+        return ValueHint::Choices(words);
     }
     match flag.name {
-        _ if flag.kind == cobra::Kind::Switch => Value::Nothing,
-        name if name.ends_with("-dir") => Value::Folder,
+        _ if flag.kind == cobra::Kind::Switch => ValueHint::Nothing,
+        name if name.ends_with("-dir") => ValueHint::Directory,
         "cert" | "key" | "cacert" | "discovery-cert" | "discovery-key" | "discovery-cacert" => {
-            Value::File
+            ValueHint::File
         }
-        name if name.ends_with("-file") => Value::File,
-        _ => Value::Free,
+        name if name.ends_with("-file") => ValueHint::File,
+        _ => ValueHint::Any,
     }
 }

@@ -63,7 +63,7 @@ pub struct Values {
 
 impl Default for Values {
     fn default() -> Self {
-        let entry = |flag: &'static Flag| (flag, default_of(flag), ValueOrigin::Default);
+        let entry = |flag: &'static Flag| (flag, default_value(flag), ValueOrigin::Default);
         Self { entries: flags::all().map(entry).collect(), old: Vec::new() }
     }
 }
@@ -88,7 +88,7 @@ impl Values {
 
     /// Notes a setting of an older etcd. If it is given twice, the last one counts.
     pub(crate) fn add_old(&mut self, setting: OldSetting) {
-        self.old.retain(|earlier| earlier.written != setting.written);
+        self.old.retain(|earlier| earlier.name != setting.name);
         self.old.push(setting);
     }
 
@@ -108,7 +108,7 @@ impl Values {
 
     /// Flags whose value is not their default.
     pub fn changed(&self) -> impl Iterator<Item = (&'static Flag, &Value)> {
-        let changed = self.entries.iter().filter(|(flag, value, _)| *value != default_of(flag));
+        let changed = self.entries.iter().filter(|(flag, value, _)| *value != default_value(flag));
         changed.map(|(flag, value, _)| (*flag, value))
     }
 
@@ -185,15 +185,15 @@ impl Kind {
     fn parse(self, text: &str, current: &Value) -> Result<Value, ValueError> {
         Ok(match self {
             Self::Text => Value::Text(text.to_owned()),
-            Self::Bool => Value::Bool(parse_bool(text).map_err(|error| error.in_flag())?),
+            Self::Bool => Value::Bool(parse_bool(text).map_err(|error| error.flag_error())?),
             Self::Unsigned => {
-                Value::Unsigned(parse_unsigned(text, 64).map_err(|error| error.in_flag())?)
+                Value::Unsigned(parse_unsigned(text, 64).map_err(|error| error.flag_error())?)
             }
             Self::Unsigned32 => {
                 let number = parse_unsigned(text, 32);
-                Value::Unsigned(number.map_err(|error| error.in_strconv("ParseUint", text))?)
+                Value::Unsigned(number.map_err(|error| error.strconv_error("ParseUint", text))?)
             }
-            Self::Signed => Value::Signed(parse_signed(text).map_err(|error| error.in_flag())?),
+            Self::Signed => Value::Signed(parse_signed(text).map_err(|error| error.flag_error())?),
             Self::Duration => {
                 let parsed = GoDuration::parse(text);
                 Value::Duration(parsed.map_err(|_| ValueError("parse error".into()))?)
@@ -202,7 +202,7 @@ impl Kind {
             Self::Urls if text.is_empty() => current.clone(),
             Self::Urls => Value::Urls(parse_urls(text)?),
             Self::Origins => Value::Origins(parse_origins(text)?),
-            Self::TextSet => Value::Texts(set_of(text)),
+            Self::TextSet => Value::Texts(parse_set(text)),
             Self::TextList => Value::Texts(text.split(',').map(str::to_owned).collect()),
             Self::Choice(words) if words.contains(&text) => Value::Text(text.to_owned()),
             Self::Choice(_) => return Err(ValueError("invalid value".into())),
@@ -217,7 +217,7 @@ impl Kind {
 }
 
 /// The value of a flag that nobody set.
-pub(crate) fn default_of(flag: &Flag) -> Value {
+pub(crate) fn default_value(flag: &Flag) -> Value {
     match flag.kind {
         Kind::Urls if flag.default.is_empty() => Value::Urls(Vec::new()),
         Kind::TextSet | Kind::TextList if flag.default.is_empty() => Value::Texts(Vec::new()),
@@ -238,7 +238,7 @@ pub(crate) fn parse_origins(text: &str) -> Result<Allowed, ValueError> {
 }
 
 /// The different items of a comma-separated list, sorted.
-pub(crate) fn set_of(text: &str) -> Vec<String> {
+pub(crate) fn parse_set(text: &str) -> Vec<String> {
     let items: BTreeSet<&str> = text.split(',').collect();
     items.into_iter().map(str::to_owned).collect()
 }

@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
             if merges {
                 merge(&mut entries, value)?;
             } else {
-                entries.insert(key_of(key)?, value);
+                entries.insert(key_to_string(key)?, value);
             }
         }
     }
@@ -212,7 +212,7 @@ fn merge(entries: &mut BTreeMap<String, Node>, value: Node) -> Result<(), String
 }
 
 /// A key is text, whatever it looks like.
-fn key_of(node: Node) -> Result<String, String> {
+fn key_to_string(node: Node) -> Result<String, String> {
     match node {
         Node::Text(text) | Node::Number(text) => Ok(text),
         Node::Bool(value) => Ok(value.to_string()),

@@ -139,10 +139,10 @@ fn secrets_among_the_arguments_are_not_logged() {
 
 #[test]
 fn nothing_starts_from_a_restore_that_has_not_ended() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let unfinished = folder.path().join("member.restore");
+    let directory = tempfile::tempdir().expect("a temporary folder");
+    let unfinished = directory.path().join("member.restore");
     std::fs::create_dir(&unfinished).expect("a temporary folder");
-    let data_dir = folder.path().to_str().expect("UTF-8");
+    let data_dir = directory.path().to_str().expect("UTF-8");
     let output = run(
         &[
             "--data-dir",
@@ -158,5 +158,5 @@ fn nothing_starts_from_a_restore_that_has_not_ended() {
     let error = log.last().expect("a line")["error"].as_str().expect("a reason").to_owned();
     assert!(error.starts_with("a restore into this data directory has not ended"), "{error}");
     assert!(error.ends_with("member.restore") && unfinished.exists(), "{error}");
-    assert!(!folder.path().join("member").exists());
+    assert!(!directory.path().join("member").exists());
 }

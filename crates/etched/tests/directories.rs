@@ -10,46 +10,46 @@ use std::process::{Command, Output};
 const SNAPSHOT: &[u8] = include_bytes!("../../bolt/tests/fixtures/etcd-3.7.1.snapshot");
 const HASH: &str = "1178598391, 14, 6\n";
 
-fn run(folder: &Path, line: &str) -> Output {
+fn run(directory: &Path, line: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etchedutl"));
-    command.current_dir(folder).args(line.split_whitespace()).output().unwrap()
+    command.current_dir(directory).args(line.split_whitespace()).output().unwrap()
 }
 
 /// What a command prints that must succeed.
-fn said(folder: &Path, line: &str) -> String {
-    let output = run(folder, line);
+fn said(directory: &Path, line: &str) -> String {
+    let output = run(directory, line);
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// The error of one that must fail.
-fn refused(folder: &Path, line: &str) -> String {
-    let output = run(folder, line);
+fn refused(directory: &Path, line: &str) -> String {
+    let output = run(directory, line);
     assert_eq!(output.status.code(), Some(1), "{line}");
     let stderr = String::from_utf8(output.stderr).unwrap();
     stderr.lines().filter(|line| !line.starts_with("info\t")).map(str::to_owned).collect()
 }
 
-fn folder_with(name: &str, content: &[u8]) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join(name), content).unwrap();
-    let path = folder.path().to_owned();
-    (folder, path)
+fn directory_with(name: &str, content: &[u8]) -> (tempfile::TempDir, PathBuf) {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join(name), content).unwrap();
+    let path = directory.path().to_owned();
+    (directory, path)
 }
 
 #[test]
 fn a_restored_directory_has_the_hash_that_etcd_said() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    said(&folder, "snapshot restore snapshot --data-dir data");
-    assert_eq!(said(&folder, "hashkv data/member/snap/db"), HASH);
-    assert_eq!(said(&folder, "defrag --data-dir data"), "");
-    assert_eq!(said(&folder, "hashkv data/member/snap/db --rev 14"), HASH);
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    said(&directory, "snapshot restore snapshot --data-dir data");
+    assert_eq!(said(&directory, "hashkv data/member/snap/db"), HASH);
+    assert_eq!(said(&directory, "defrag --data-dir data"), "");
+    assert_eq!(said(&directory, "hashkv data/member/snap/db --rev 14"), HASH);
     assert_eq!(
-        refused(&folder, "hashkv data/member/snap/db --rev 15"),
+        refused(&directory, "hashkv data/member/snap/db --rev 15"),
         "Error: mvcc: required revision is a future revision"
     );
     assert_eq!(
-        refused(&folder, "snapshot restore snapshot --data-dir data"),
+        refused(&directory, "snapshot restore snapshot --data-dir data"),
         "Error: data-dir \"data\" not empty or could not be read"
     );
 }
@@ -59,87 +59,87 @@ fn snapshots_of_older_releases_are_restored_with_the_hash_that_etcd_said() {
     let of_3_5 = include_bytes!("../../bolt/tests/fixtures/etcd-3.5.35.snapshot");
     let of_3_6 = include_bytes!("../../bolt/tests/fixtures/etcd-3.6.16.snapshot");
     for (snapshot, hash) in [(&of_3_5[..], "1518002149, 10, 5\n"), (of_3_6, "264231349, 10, 5\n")] {
-        let (_kept, folder) = folder_with("snapshot", snapshot);
-        said(&folder, "snapshot restore snapshot --data-dir data");
-        assert_eq!(said(&folder, "hashkv data/member/snap/db"), hash);
+        let (_kept, directory) = directory_with("snapshot", snapshot);
+        said(&directory, "snapshot restore snapshot --data-dir data");
+        assert_eq!(said(&directory, "hashkv data/member/snap/db"), hash);
     }
 }
 
 #[test]
 fn an_empty_file_is_no_snapshot() {
-    let (_kept, folder) = folder_with("empty", b"");
+    let (_kept, directory) = directory_with("empty", b"");
     for more in ["", " --skip-hash-check"] {
         let line = format!("snapshot restore empty --data-dir data{more}");
-        assert_eq!(refused(&folder, &line), "Error: empty is no snapshot: it has 0 bytes");
-        assert!(!folder.join("data").exists());
+        assert_eq!(refused(&directory, &line), "Error: empty is no snapshot: it has 0 bytes");
+        assert!(!directory.join("data").exists());
     }
 }
 
 #[test]
 fn a_restore_takes_the_place_of_what_a_killed_one_left() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    let left = folder.join("data").join("member.restore").join("snap");
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    let left = directory.join("data").join("member.restore").join("snap");
     std::fs::create_dir_all(&left).unwrap();
     std::fs::write(left.join("db"), "half").unwrap();
-    said(&folder, "snapshot restore snapshot --data-dir data");
-    assert_eq!(said(&folder, "hashkv data/member/snap/db"), HASH);
-    assert!(!folder.join("data").join("member.restore").exists());
+    said(&directory, "snapshot restore snapshot --data-dir data");
+    assert_eq!(said(&directory, "hashkv data/member/snap/db"), HASH);
+    assert!(!directory.join("data").join("member.restore").exists());
 }
 
 #[test]
 fn a_restore_beside_one_that_is_at_work_is_refused_and_takes_nothing_from_it() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    let half = folder.join("data").join("member.restore").join("snap").join("db");
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    let half = directory.join("data").join("member.restore").join("snap").join("db");
     std::fs::create_dir_all(half.parent().unwrap()).unwrap();
     std::fs::write(&half, "half").unwrap();
-    let at_work = std::fs::File::open(folder.join("data")).unwrap();
+    let at_work = std::fs::File::open(directory.join("data")).unwrap();
     at_work.lock().unwrap();
     let line = "snapshot restore snapshot --data-dir data";
-    assert_eq!(refused(&folder, line), "Error: another restore into data is at work");
+    assert_eq!(refused(&directory, line), "Error: another restore into data is at work");
     assert_eq!(std::fs::read_to_string(&half).unwrap(), "half");
     drop(at_work);
-    said(&folder, line);
-    assert_eq!(said(&folder, "hashkv data/member/snap/db"), HASH);
+    said(&directory, line);
+    assert_eq!(said(&directory, "hashkv data/member/snap/db"), HASH);
 }
 
 #[test]
 fn of_restores_into_one_directory_at_once_one_succeeds_and_is_whole() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     let restores: Vec<_> = (0..4)
         .map(|_| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_etchedutl"));
             let line = "snapshot restore snapshot --data-dir data --wal-dir log/";
-            command.current_dir(&folder).args(line.split_whitespace()).spawn().unwrap()
+            command.current_dir(&directory).args(line.split_whitespace()).spawn().unwrap()
         })
         .collect();
     let succeeded = restores.into_iter().map(|mut restore| restore.wait().unwrap().success());
     assert_eq!(succeeded.filter(|succeeded| *succeeded).count(), 1);
-    assert_eq!(said(&folder, "hashkv data/member/snap/db"), HASH);
-    assert_eq!(std::fs::read_dir(folder.join("data")).unwrap().count(), 1);
-    assert_eq!(std::fs::read_dir(folder.join("log")).unwrap().count(), 1);
+    assert_eq!(said(&directory, "hashkv data/member/snap/db"), HASH);
+    assert_eq!(std::fs::read_dir(directory.join("data")).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(directory.join("log")).unwrap().count(), 1);
 }
 
 #[test]
 fn the_default_place_of_the_log_may_be_spelled_out_and_others_inside_are_refused() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    std::fs::create_dir(folder.join("real")).unwrap();
-    std::os::unix::fs::symlink("real", folder.join("link")).unwrap();
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    std::fs::create_dir(directory.join("real")).unwrap();
+    std::os::unix::fs::symlink("real", directory.join("link")).unwrap();
     for (data, log) in [
         ("data", "data/member/wal"),
         ("data", "./data//member/wal/"),
         ("data", "data/../data/member/wal/."),
         ("link/data", "real/data/member/wal"),
     ] {
-        said(&folder, &format!("snapshot restore snapshot --data-dir {data} --wal-dir {log}"));
-        assert_eq!(said(&folder, &format!("hashkv {data}/member/snap/db")), HASH, "{log}");
-        assert!(folder.join(data).join("member").join("wal").is_dir(), "{log}");
-        std::fs::remove_dir_all(folder.join(data)).unwrap();
+        said(&directory, &format!("snapshot restore snapshot --data-dir {data} --wal-dir {log}"));
+        assert_eq!(said(&directory, &format!("hashkv {data}/member/snap/db")), HASH, "{log}");
+        assert!(directory.join(data).join("member").join("wal").is_dir(), "{log}");
+        std::fs::remove_dir_all(directory.join(data)).unwrap();
     }
     for log in ["a/b/member", "a/b/member/snap", "a/b/member.restore/wal", "a/b", "a/b/"] {
         let line = format!("snapshot restore snapshot --data-dir a/b --wal-dir {log}");
-        let error = refused(&folder, &line);
+        let error = refused(&directory, &line);
         assert!(error.starts_with(&format!("Error: the log cannot lie in {log}: ")), "{error}");
-        assert!(!folder.join("a").exists(), "{log}");
+        assert!(!directory.join("a").exists(), "{log}");
     }
 }
 
@@ -150,19 +150,19 @@ fn a_restore_that_fails_leaves_nothing_and_the_next_one_works() {
     // The first page of the leaf of keys: its number is wrong now.
     let page = (0..=at / 4096).rev().find(|page| damaged[page * 4096 + 8] == 2).unwrap();
     damaged[page * 4096] ^= 0x40;
-    let (_kept, folder) = folder_with("damaged", &damaged);
+    let (_kept, directory) = directory_with("damaged", &damaged);
     let line = "snapshot restore damaged --data-dir data --wal-dir log";
-    assert!(refused(&folder, line).starts_with("Error: expected sha256 ["));
-    let error = refused(&folder, &format!("{line} --skip-hash-check"));
+    assert!(refused(&directory, line).starts_with("Error: expected sha256 ["));
+    let error = refused(&directory, &format!("{line} --skip-hash-check"));
     assert!(error.starts_with("Error: page ") && error.lines().count() == 1, "{error}");
-    assert_eq!(std::fs::read_dir(folder.join("data")).unwrap().count(), 0);
-    assert!(!folder.join("log").exists());
-    std::fs::write(folder.join("snapshot"), SNAPSHOT).unwrap();
-    std::fs::write(folder.join("file"), "").unwrap();
-    refused(&folder, "snapshot restore snapshot --data-dir data --wal-dir file/log");
-    assert_eq!(std::fs::read_dir(folder.join("data")).unwrap().count(), 0);
-    said(&folder, "snapshot restore snapshot --data-dir data --wal-dir log");
-    assert_eq!(said(&folder, "hashkv data/member/snap/db"), HASH);
+    assert_eq!(std::fs::read_dir(directory.join("data")).unwrap().count(), 0);
+    assert!(!directory.join("log").exists());
+    std::fs::write(directory.join("snapshot"), SNAPSHOT).unwrap();
+    std::fs::write(directory.join("file"), "").unwrap();
+    refused(&directory, "snapshot restore snapshot --data-dir data --wal-dir file/log");
+    assert_eq!(std::fs::read_dir(directory.join("data")).unwrap().count(), 0);
+    said(&directory, "snapshot restore snapshot --data-dir data --wal-dir log");
+    assert_eq!(said(&directory, "hashkv data/member/snap/db"), HASH);
 }
 
 #[test]
@@ -170,19 +170,19 @@ fn a_changed_value_that_only_the_hash_shows_is_not_restored() {
     let mut damaged = SNAPSHOT.to_vec();
     let at = damaged.windows(9).position(|bytes| bytes == [b'z'; 9]).unwrap();
     damaged[at] = b'y';
-    let (_kept, folder) = folder_with("damaged", &damaged);
+    let (_kept, directory) = directory_with("damaged", &damaged);
     let line = "snapshot restore damaged --data-dir data --wal-dir log";
-    assert!(refused(&folder, line).starts_with("Error: expected sha256 ["));
-    assert_eq!(std::fs::read_dir(folder.join("data")).unwrap().count(), 0);
-    assert!(!folder.join("log").exists());
-    said(&folder, &format!("{line} --skip-hash-check"));
+    assert!(refused(&directory, line).starts_with("Error: expected sha256 ["));
+    assert_eq!(std::fs::read_dir(directory.join("data")).unwrap().count(), 0);
+    assert!(!directory.join("log").exists());
+    said(&directory, &format!("{line} --skip-hash-check"));
 }
 
 /// Prints what a command shows on a terminal; needs `script`, of util-linux.
-fn on_terminal(folder: &Path, line: &str) -> Option<String> {
+fn on_terminal(directory: &Path, line: &str) -> Option<String> {
     let tool = env!("CARGO_BIN_EXE_etchedutl");
     let mut command = Command::new("script");
-    command.current_dir(folder).args(["-qfec", &format!("{tool} {line}"), "/dev/null"]);
+    command.current_dir(directory).args(["-qfec", &format!("{tool} {line}"), "/dev/null"]);
     let output = command.stdin(std::process::Stdio::null()).output().ok()?;
     assert!(output.status.success(), "{line}: {output:?}");
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -190,8 +190,8 @@ fn on_terminal(folder: &Path, line: &str) -> Option<String> {
 
 #[test]
 fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    let restored = run(&folder, "snapshot restore snapshot --data-dir data");
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    let restored = run(&directory, "snapshot restore snapshot --data-dir data");
     assert!(restored.status.success());
     for line in [
         "snapshot restore snapshot --data-dir again",
@@ -200,7 +200,7 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
         "migrate --to etcd --data-dir data --out-dir etcd",
         "migrate --check --data-dir etcd",
     ] {
-        let Some(shown) = on_terminal(&folder, line) else {
+        let Some(shown) = on_terminal(&directory, line) else {
             // The harness would hide what `println!` prints.
             let report = b"\n--- SKIP: long_work_shows_a_bar_on_a_terminal: [needs script]\n";
             std::io::stdout().write_all(report).unwrap();
@@ -210,10 +210,10 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
     }
     for output in [
         restored,
-        run(&folder, "hashkv data/member/snap/db"),
-        run(&folder, "defrag --data-dir data"),
-        run(&folder, "migrate --to etcd --data-dir data --out-dir out"),
-        run(&folder, "migrate --check --data-dir out"),
+        run(&directory, "hashkv data/member/snap/db"),
+        run(&directory, "defrag --data-dir data"),
+        run(&directory, "migrate --to etcd --data-dir data --out-dir out"),
+        run(&directory, "migrate --check --data-dir out"),
     ] {
         assert!(!String::from_utf8_lossy(&output.stderr).contains('%'));
     }
@@ -221,14 +221,14 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
 
 #[test]
 fn what_is_no_store_of_ours_is_named() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     assert_eq!(
-        refused(&folder, "hashkv missing"),
+        refused(&directory, "hashkv missing"),
         "Error: stat missing: no such file or directory"
     );
-    assert!(refused(&folder, "hashkv snapshot").contains("etcd"));
+    assert!(refused(&directory, "hashkv snapshot").contains("etcd"));
     assert_eq!(
-        refused(&folder, "defrag --data-dir none"),
+        refused(&directory, "defrag --data-dir none"),
         "Error: Failed to defragment etcd data[none] (stat none/member/snap/db: no such file or \
          directory)"
     );
@@ -236,32 +236,32 @@ fn what_is_no_store_of_ours_is_named() {
 
 #[test]
 fn a_directory_goes_back_to_etcd_with_the_same_hash_and_the_source_stays() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    said(&folder, "snapshot restore snapshot --data-dir data");
-    let store = folder.join("data/member/snap/db");
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    said(&directory, "snapshot restore snapshot --data-dir data");
+    let store = directory.join("data/member/snap/db");
     let before = std::fs::read(&store).unwrap();
-    std::fs::create_dir_all(folder.join("out/member.restore/snap")).unwrap();
+    std::fs::create_dir_all(directory.join("out/member.restore/snap")).unwrap();
     let line = "migrate --to etcd --data-dir data --out-dir out";
-    assert!(said(&folder, line).starts_with("wrote a data directory for etcd: out\nmember "));
+    assert!(said(&directory, line).starts_with("wrote a data directory for etcd: out\nmember "));
     assert!(before == std::fs::read(&store).unwrap(), "the source was changed");
-    assert_eq!(std::fs::read_dir(folder.join("out")).unwrap().count(), 1);
-    let found = said(&folder, "migrate --check --data-dir out");
+    assert_eq!(std::fs::read_dir(directory.join("out")).unwrap().count(), 1);
+    let found = said(&directory, "migrate --check --data-dir out");
     assert!(found.starts_with("a data directory of etcd, storage version 3.7\nmember "), "{found}");
     assert!(found.contains("; the conversion will take about 0.1 s and "), "{found}");
     let restore = "snapshot restore out/member/snap/db --skip-hash-check --data-dir again";
-    said(&folder, restore);
-    assert_eq!(said(&folder, "hashkv again/member/snap/db"), HASH);
+    said(&directory, restore);
+    assert_eq!(said(&directory, "hashkv again/member/snap/db"), HASH);
     assert_eq!(
-        refused(&folder, line),
+        refused(&directory, line),
         "Error: cannot migrate data to etcd: out-dir out is not empty"
     );
 }
 
 #[test]
 fn what_goes_back_must_not_lie_in_what_is_made() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    said(&folder, "snapshot restore snapshot --data-dir out/member.restore");
-    let store = folder.join("out/member.restore/member/snap/db");
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    said(&directory, "snapshot restore snapshot --data-dir out/member.restore");
+    let store = directory.join("out/member.restore/member/snap/db");
     for (data, out) in
         [("out/member.restore", "out"), ("out/member.restore", "out/member.restore/x")]
     {
@@ -269,27 +269,27 @@ fn what_goes_back_must_not_lie_in_what_is_made() {
         let refusal = format!(
             "Error: cannot migrate {data} to etcd: {data} and out-dir {out} must lie beside each other"
         );
-        assert_eq!(refused(&folder, &line), refusal);
+        assert_eq!(refused(&directory, &line), refusal);
         assert!(store.exists(), "the source was removed");
     }
 }
 
 #[test]
 fn what_cannot_go_back_is_said_in_one_line_and_leaves_nothing() {
-    let (_kept, folder) = folder_with("snapshot", SNAPSHOT);
-    said(&folder, "snapshot restore snapshot --data-dir data");
-    said(&folder, "migrate --to etcd --data-dir data --out-dir etcd");
-    let of_etcd = refused(&folder, "migrate --to etcd --data-dir etcd --out-dir out");
+    let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
+    said(&directory, "snapshot restore snapshot --data-dir data");
+    said(&directory, "migrate --to etcd --data-dir data --out-dir etcd");
+    let of_etcd = refused(&directory, "migrate --to etcd --data-dir etcd --out-dir out");
     assert!(of_etcd.contains("etcd already is a data directory of etcd;"), "{of_etcd}");
     assert_eq!(
-        said(&folder, "migrate --to etcd --data-dir etcd --in-place").trim_end(),
+        said(&directory, "migrate --to etcd --data-dir etcd --in-place").trim_end(),
         "etcd already is a data directory of etcd; nothing has changed"
     );
-    std::fs::rename(folder.join("data/member/wal"), folder.join("wal")).unwrap();
+    std::fs::rename(directory.join("data/member/wal"), directory.join("wal")).unwrap();
     let line = "migrate --to etcd --data-dir data --out-dir out";
     let no_log =
         "Error: cannot migrate data to etcd: the write-ahead log in data/member/wal is missing";
-    assert_eq!(refused(&folder, line), no_log);
-    assert!(!folder.join("out").exists());
-    said(&folder, &format!("{line} --wal-dir wal"));
+    assert_eq!(refused(&directory, line), no_log);
+    assert!(!directory.join("out").exists());
+    said(&directory, &format!("{line} --wal-dir wal"));
 }

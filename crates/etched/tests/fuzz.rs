@@ -10,7 +10,7 @@ use etched_cli::go_values::{GoDuration, parse_signed, parse_unsigned};
 use etched_cli::urls::Url;
 use etched_fuzz::{Target, outcome, shape};
 
-const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
+const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The settings that the values mean, as far as they mean any.
 fn settled(values: &Values) -> u64 {
@@ -41,7 +41,7 @@ fn fuzzed_config_files_are_settings_or_an_error() {
         "{\"name\": \"json\", \"quota-backend-bytes\": 8589934592, \"feature-gates\": \"AllAlpha=true\"}",
         "a: &a [1, 2]\nb: *a\nelection-timeout: 1_000\nauth-token: jwt,pub-key=a,sign-method=RS256,ttl=1h\n",
     ];
-    let target = Target::new(FOLDER, "config").seeds(seeds).words(&names());
+    let target = Target::new(DIRECTORY, "config").seeds(seeds).dictionary(&names());
     // Text of YAML costs some twenty times itself until it is settings.
     target.memory(512 << 10, 512).run(|input| match config_file::read(input) {
         Ok(values) => settled(&values),
@@ -61,7 +61,7 @@ fn fuzzed_arguments_and_variables_are_settings_or_an_error() {
     ];
     let mut words: Vec<String> = flags::all().map(|flag| format!("\n--{}=", flag.name)).collect();
     words.extend(flags::all().map(|flag| format!("\n{}=", flag.variable())));
-    let target = Target::new(FOLDER, "arguments").seeds(seeds).words(&words);
+    let target = Target::new(DIRECTORY, "arguments").seeds(seeds).dictionary(&words);
     target.memory(512 << 10, 512).run(|input| {
         let text = String::from_utf8_lossy(input);
         let (variables, arguments): (Vec<&str>, Vec<&str>) =
@@ -94,7 +94,7 @@ fn fuzzed_urls_read_back_as_they_are_printed() {
         "http://a@b:1?q#f",
     ];
     let words = ["http://", "https://", "unix:", "[", "]", "%41", "%c3", "@", ":", "//", ","];
-    Target::new(FOLDER, "urls").seeds(seeds).words(&words).bytes_max(256).run(|input| {
+    Target::new(DIRECTORY, "urls").seeds(seeds).dictionary(&words).bytes_max(256).run(|input| {
         let text = String::from_utf8_lossy(input);
         let _ = Url::parse_list(&text);
         match Url::parse(&text) {
@@ -115,7 +115,7 @@ fn fuzzed_durations_and_numbers_read_back_as_they_are_printed() {
     let seeds =
         ["1h15m30.918273645s", "-1.5h", ".5s", "3\u{b5}s", "0x1F", "0b1_1", "-9223372036854775808"];
     let words = ["ns", "us", "\u{3bc}s", "ms", "s", "m", "h", ".", "9223372036", "0x", "_"];
-    Target::new(FOLDER, "numbers").seeds(seeds).words(&words).bytes_max(256).run(|input| {
+    Target::new(DIRECTORY, "numbers").seeds(seeds).dictionary(&words).bytes_max(256).run(|input| {
         let text = String::from_utf8_lossy(input);
         if let Ok(number) = parse_signed(&text) {
             assert_eq!(parse_signed(&number.to_string()), Ok(number));

@@ -1,7 +1,7 @@
 //! What the tool says about itself to shells and to `man`, made from the table of commands.
 
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
-use etched_cli::completion::{CompletionContext, Tool, Value};
+use etched_cli::completion::{CompletionContext, Tool, ValueHint};
 use etched_cli::manual::Page;
 
 use crate::output::FORMATS;
@@ -18,31 +18,34 @@ pub(crate) fn completion(
     usage: String,
     root: &Command,
 ) -> Result<String, Failure> {
-    let [shell] = given.words.as_slice() else {
-        let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
+    let [shell] = given.positionals.as_slice() else {
+        let error = ArgumentError::Count { wanted: 1, given: given.positionals.len() };
         return Err(Failure::Arguments { error, usage });
     };
-    let tool = Tool { name: TOOL, places: places(root), value };
+    let tool = Tool { name: TOOL, contexts: completion_contexts(root), value_hint };
     tool.script(shell).ok_or_else(|| {
-        let error = ArgumentError::Word { word: shell.clone(), who: format!("{TOOL} completion") };
+        let error = ArgumentError::InvalidPositional {
+            word: shell.clone(),
+            who: format!("{TOOL} completion"),
+        };
         Failure::Arguments { error, usage }
     })
 }
 
-fn value(flag: &Flag) -> Value {
+fn value_hint(flag: &Flag) -> ValueHint {
     match flag {
-        Flag { kind: Kind::Switch, .. } => Value::Nothing,
-        flag if flag.name == WRITE_OUT.name => Value::Words(&FORMATS),
-        flag if flag.name.ends_with("-dir") => Value::Folder,
-        _ => Value::Free,
+        Flag { kind: Kind::Switch, .. } => ValueHint::Nothing,
+        flag if flag.name == WRITE_OUT.name => ValueHint::Choices(&FORMATS),
+        flag if flag.name.ends_with("-dir") => ValueHint::Directory,
+        _ => ValueHint::Any,
     }
 }
 
-fn places(root: &Command) -> Vec<CompletionContext> {
+fn completion_contexts(root: &Command) -> Vec<CompletionContext> {
     let mut places = Vec::new();
     add(root, "", &mut places);
     let commands = places[0].words.clone();
-    let help = places.iter_mut().find(|place| place.at == "help");
+    let help = places.iter_mut().find(|place| place.command_path == "help");
     help.expect("there is a command help").words = commands;
     places
 }
@@ -51,10 +54,10 @@ fn add(command: &Command, at: &str, places: &mut Vec<CompletionContext>) {
     let below = command.subcommands.iter().map(|below| (below.name(), below.about));
     let words = command.valid_arguments.iter().map(|word| (*word, ""));
     places.push(CompletionContext {
-        at: at.to_owned(),
+        command_path: at.to_owned(),
         words: below.chain(words).collect(),
         flags: command.flags.iter().chain(&GLOBAL).chain([&HELP_FLAG]).copied().collect(),
-        file: ["<filename>", "<directory>"].iter().any(|it| command.usage_line.contains(it)),
+        takes_file: ["<filename>", "<directory>"].iter().any(|it| command.usage_line.contains(it)),
     });
     for below in command.subcommands {
         let name = below.name();
@@ -66,15 +69,15 @@ fn add(command: &Command, at: &str, places: &mut Vec<CompletionContext>) {
 pub(crate) fn manual(root: &Command) -> String {
     let page = Page::new(TOOL, "the offline tool of the key-value server etched")
         .section("SYNOPSIS")
-        .lines(&format!("{TOOL} COMMAND [flags]"))
+        .preformatted(&format!("{TOOL} COMMAND [flags]"))
         .section("DESCRIPTION")
-        .text("The commands work on snapshots, data directories and backups. Some of them connect to a cluster.")
+        .paragraph("The commands work on snapshots, data directories and backups. Some of them connect to a cluster.")
         .section("COMMANDS");
     let page = root.subcommands.iter().fold(page, |page, command| describe(page, command, ""));
     let page = GLOBAL.iter().fold(page.section("OPTIONS OF ALL COMMANDS"), option);
     let exit = |page: Page, (code, meaning): &(u8, &str)| page.entry(&code.to_string(), meaning);
     let page = EXIT_CODES.iter().fold(page.section("EXIT STATUS"), exit);
-    page.section("SEE ALSO").text("etched(1)").into_text()
+    page.section("SEE ALSO").paragraph("etched(1)").into_text()
 }
 
 /// A command that does something, or those below one.
@@ -84,10 +87,12 @@ fn describe(page: Page, command: &Command, at: &str) -> Page {
         return command.subcommands.iter().fold(page, |page, below| describe(page, below, &at));
     }
     let (description, examples) =
-        descriptions::of(&format!("{at}{}", command.name())).unwrap_or((command.about, &[]));
+        descriptions::find(&format!("{at}{}", command.name())).unwrap_or((command.about, &[]));
+    let page = page
+        .subsection(&format!("{at}{}", command.usage_line))
+        .paragraph(&description.replace('\n', " "));
     let page =
-        page.part(&format!("{at}{}", command.usage_line)).text(&description.replace('\n', " "));
-    let page = examples.iter().fold(page, |page, line| page.lines(&format!("{TOOL} {line}")));
+        examples.iter().fold(page, |page, line| page.preformatted(&format!("{TOOL} {line}")));
     command.flags.iter().fold(page, option)
 }
 

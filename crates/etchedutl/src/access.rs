@@ -9,18 +9,18 @@ use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_cli::go_values::{GoDuration, parse_bool};
 use etched_client::discovery::clients::find_client_urls;
 use etched_client::endpoint::Endpoint;
-use etched_client::{Access, Client, Timeouts};
+use etched_client::{Client, ClientConfig, Timeouts};
 use etched_server::TlsInfo;
 
 use crate::Failure;
-use crate::usage::joined;
+use crate::usage::concat_flags;
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default: "", help }
 }
 
 /// etcdctl's default.
-const LOCAL: &str = "127.0.0.1:2379";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 const ENDPOINTS: Flag = flag("endpoints", Kind::Texts, "gRPC endpoints of the cluster");
 const DOMAIN: Flag =
@@ -51,34 +51,51 @@ const PASSWORD: Flag = flag(
     Kind::Text,
     "password of --user. Use ETCDCTL_PASSWORD instead, so that other users of this machine cannot see it",
 );
-const DIAL: Flag = flag("dial-timeout", Kind::Duration, "time limit for a connection (default 5s)");
-const COMMAND: Flag = flag(
+const DIAL_TIMEOUT: Flag =
+    flag("dial-timeout", Kind::Duration, "time limit for a connection (default 5s)");
+const COMMAND_TIMEOUT: Flag = flag(
     "command-timeout",
     Kind::Duration,
     "time limit for a short request (default 10s, and 30s in the console)",
 );
-const PING: Flag = flag("keepalive-time", Kind::Duration, "time between two pings (default 10s)");
-const PONG: Flag = flag("keepalive-timeout", Kind::Duration, "time limit for a ping (default 30s)");
+const KEEPALIVE_TIME: Flag =
+    flag("keepalive-time", Kind::Duration, "time between two pings (default 10s)");
+const KEEPALIVE_TIMEOUT: Flag =
+    flag("keepalive-timeout", Kind::Duration, "time limit for a ping (default 30s)");
 
 /// The flags for a command that gets its endpoints in another way.
-pub(crate) const CONNECTION: [Flag; 11] =
-    [CA, CERT, KEY, SKIP_VERIFY, INSECURE, USER, PASSWORD, DIAL, COMMAND, PING, PONG];
-pub(crate) const FLAGS: [Flag; 14] = joined(&[&[ENDPOINTS, DOMAIN, SERVICE], &CONNECTION]);
+pub(crate) const CONNECTION: [Flag; 11] = [
+    CA,
+    CERT,
+    KEY,
+    SKIP_VERIFY,
+    INSECURE,
+    USER,
+    PASSWORD,
+    DIAL_TIMEOUT,
+    COMMAND_TIMEOUT,
+    KEEPALIVE_TIME,
+    KEEPALIVE_TIMEOUT,
+];
+pub(crate) const FLAGS: [Flag; 14] = concat_flags(&[&[ENDPOINTS, DOMAIN, SERVICE], &CONNECTION]);
 
 /// The cluster that the flags name, or the one at etcdctl's default address.
-pub(crate) fn access(given: &ParsedArguments) -> Result<Access, Failure> {
-    named_access(given)?.map_or_else(|| access_at(given, ENDPOINTS.name, LOCAL), Ok)
+pub(crate) fn client_config(given: &ParsedArguments) -> Result<ClientConfig, Failure> {
+    explicit_client_config(given)?
+        .map_or_else(|| client_config_for(given, ENDPOINTS.name, DEFAULT_ENDPOINT), Ok)
 }
 
 /// The cluster that the flags name; None without endpoints.
-pub(crate) fn named_access(given: &ParsedArguments) -> Result<Option<Access>, Failure> {
+pub(crate) fn explicit_client_config(
+    given: &ParsedArguments,
+) -> Result<Option<ClientConfig>, Failure> {
     let (endpoints, domain) = (value(given, &ENDPOINTS), value(given, &DOMAIN));
     if !given.text(&ENDPOINTS).is_empty() && !given.text(&DOMAIN).is_empty() {
-        return Err(refused(DOMAIN.name, "it cannot be used together with --endpoints"));
+        return Err(flag_error(DOMAIN.name, "it cannot be used together with --endpoints"));
     }
     if domain.is_empty() || !given.text(&ENDPOINTS).is_empty() {
         let is_named = !endpoints.is_empty();
-        return is_named.then(|| access_at(given, ENDPOINTS.name, &endpoints)).transpose();
+        return is_named.then(|| client_config_for(given, ENDPOINTS.name, &endpoints)).transpose();
     }
     let found = etched_backup::block_on(find_client_urls(&domain, &value(given, &SERVICE)));
     let found = found.unwrap_or_else(|error| Err(error.to_string()));
@@ -88,23 +105,23 @@ pub(crate) fn named_access(given: &ParsedArguments) -> Result<Option<Access>, Fa
     if urls.iter().any(|url| url.starts_with("https:")) || !value(given, &CA).is_empty() {
         urls.retain(|url| url.starts_with("https:"));
     }
-    access_at(given, DOMAIN.name, &urls.join(",")).map(Some)
+    client_config_for(given, DOMAIN.name, &urls.join(",")).map(Some)
 }
 
 /// The cluster at these endpoints, which come from the flag with the name `source`.
-pub(crate) fn access_at(
+pub(crate) fn client_config_for(
     given: &ParsedArguments,
     source: &str,
     endpoints: &str,
-) -> Result<Access, Failure> {
+) -> Result<ClientConfig, Failure> {
     let endpoints: Vec<&str> = endpoints.split(',').filter(|text| !text.is_empty()).collect();
     if endpoints.is_empty() {
-        return Err(refused(source, "there is no endpoint"));
+        return Err(flag_error(source, "there is no endpoint"));
     }
     for text in &endpoints {
         // A URL may have a password.
         let shown = text.rsplit('@').next().unwrap_or(text);
-        let wrong = |reason| refused(source, &format!("{shown:?} is no endpoint: {reason}"));
+        let wrong = |reason| flag_error(source, &format!("{shown:?} is no endpoint: {reason}"));
         Endpoint::check(text).map_err(wrong)?;
     }
     // A variable that is not set must not turn TLS off.
@@ -112,29 +129,33 @@ pub(crate) fn access_at(
     if let Some(flag) = [CA, CERT, KEY].into_iter().find(is_empty)
         && endpoints.iter().any(|text| !text.contains("://"))
     {
-        return Err(refused(
+        return Err(flag_error(
             flag.name,
             "it is empty; for no TLS, write http:// before each endpoint",
         ));
     }
-    let (skip_verify, usual) = (switch(given, &SKIP_VERIFY)?.unwrap_or(false), Timeouts::default());
-    Ok(Access {
+    let (skip_verify, defaults) =
+        (switch(given, &SKIP_VERIFY)?.unwrap_or(false), Timeouts::default());
+    Ok(ClientConfig {
         endpoints: endpoints.into_iter().map(str::to_owned).collect(),
         tls: tls(given, skip_verify)?,
         skip_verify,
         needs_tls: switch(given, &INSECURE)? == Some(false),
         user: user(given)?,
         timeouts: Timeouts {
-            dial: duration(given, &DIAL)?.unwrap_or(usual.dial),
-            command: duration(given, &COMMAND)?,
+            dial: duration(given, &DIAL_TIMEOUT)?.unwrap_or(defaults.dial),
+            command: duration(given, &COMMAND_TIMEOUT)?,
             // etcd disconnects clients that ping more often.
-            keepalive: duration(given, &PING)?.unwrap_or_default().max(usual.keepalive),
-            keepalive_answer: duration(given, &PONG)?.unwrap_or(usual.keepalive_answer),
+            keepalive: duration(given, &KEEPALIVE_TIME)?
+                .unwrap_or_default()
+                .max(defaults.keepalive),
+            keepalive_timeout: duration(given, &KEEPALIVE_TIMEOUT)?
+                .unwrap_or(defaults.keepalive_timeout),
         },
     })
 }
 
-fn refused(flag: &str, reason: &str) -> Failure {
+fn flag_error(flag: &str, reason: &str) -> Failure {
     Failure::BadArguments(format!("--{flag}: {reason}"))
 }
 
@@ -155,7 +176,7 @@ pub(crate) fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
 
 fn switch(given: &ParsedArguments, flag: &Flag) -> Result<Option<bool>, Failure> {
     let text = Some(value(given, flag)).filter(|text| !text.is_empty());
-    let wrong = |text: &str| refused(flag.name, &format!("{text:?} is neither true nor false"));
+    let wrong = |text: &str| flag_error(flag.name, &format!("{text:?} is neither true nor false"));
     text.map(|text| parse_bool(&text).map_err(|_| wrong(&text))).transpose()
 }
 
@@ -165,8 +186,9 @@ fn duration(given: &ParsedArguments, flag: &Flag) -> Result<Option<Duration>, Fa
     if text.is_empty() {
         return Ok(None);
     }
-    let read = GoDuration::parse(&text).map_err(|error| refused(flag.name, &error.to_string()))?;
-    let nanos = u64::try_from(read.0).map_err(|_| refused(flag.name, "it is negative"))?;
+    let read =
+        GoDuration::parse(&text).map_err(|error| flag_error(flag.name, &error.to_string()))?;
+    let nanos = u64::try_from(read.0).map_err(|_| flag_error(flag.name, "it is negative"))?;
     Ok((nanos > 0).then(|| Duration::from_nanos(nanos)))
 }
 
@@ -177,7 +199,7 @@ fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
     let all = TlsInfo { cert_file: file(&CERT), key_file: file(&KEY), ..ca.clone() };
     for (flags, tls) in [("--cacert", ca), ("--cert and --key", all.clone())] {
         if tls != TlsInfo::default() {
-            let client = Client::new(&Access { tls, skip_verify, ..Access::default() });
+            let client = Client::new(&ClientConfig { tls, skip_verify, ..ClientConfig::default() });
             let usable = client.and_then(|client| client.tls().config());
             usable.map_err(|error| Failure::Failed(format!("{flags}: {error}")))?;
         }
@@ -205,19 +227,20 @@ fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
 mod tests {
     use super::*;
 
-    fn of(line: &str) -> Result<Access, Failure> {
+    fn parse_line(line: &str) -> Result<ClientConfig, Failure> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        access(&ParsedArguments::parse(&words, &FLAGS).unwrap())
+        client_config(&ParsedArguments::parse(&words, &FLAGS).unwrap())
     }
 
     #[test]
     fn the_flags_and_the_default_endpoint_are_those_of_etcdctl() {
-        assert_eq!(of("").unwrap().endpoints, ["127.0.0.1:2379"]);
-        let access = of("--endpoints a:1,b:2 --user root:a:b --command-timeout 1m").unwrap();
+        assert_eq!(parse_line("").unwrap().endpoints, ["127.0.0.1:2379"]);
+        let access =
+            parse_line("--endpoints a:1,b:2 --user root:a:b --command-timeout 1m").unwrap();
         assert_eq!(access.endpoints, ["a:1", "b:2"]);
         assert_eq!(access.user, Some(("root".to_owned(), "a:b".to_owned())));
         assert_eq!(access.timeouts.command, Some(Duration::from_secs(60)));
-        let root = of("--user root --password x --insecure-transport=false").unwrap();
+        let root = parse_line("--user root --password x --insecure-transport=false").unwrap();
         assert!(root.needs_tls && root.user == Some(("root".to_owned(), "x".to_owned())));
     }
 
@@ -233,7 +256,7 @@ mod tests {
             ("--cert= --key=", "--cert"),
             ("--dial-timeout -1s", "--dial-timeout"),
         ] {
-            let said = of(line).unwrap_err().to_string();
+            let said = parse_line(line).unwrap_err().to_string();
             assert!(said.starts_with(&format!("Error: {flag}")), "{line}: {said}");
         }
     }

@@ -165,11 +165,14 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
         return cluster::run(command, &given);
     }
     // A mistyped check of a backup, or a mistyped renewal, must not succeed.
-    if let (Some(word), name @ ("backup" | "cluster")) = (given.words.first(), command.name()) {
+    if let (Some(word), name @ ("backup" | "cluster")) = (given.positionals.first(), command.name())
+    {
         return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} {name}") });
     }
     // etcdutl prints its usage and succeeds, so a script would believe that it has a snapshot.
-    if command.name() == SNAPSHOT.name() && given.words.first().is_some_and(|word| word == "save") {
+    if command.name() == SNAPSHOT.name()
+        && given.positionals.first().is_some_and(|word| word == "save")
+    {
         let text = "nothing was saved: use etcdctl snapshot save, or etchedutl backup run";
         return Err(Failure::Failed(text.to_owned()));
     }
@@ -184,7 +187,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
         "migrate" => migrate::run(&given, usage),
         "recover" => recover::run(&given),
         "version" => Ok(version()),
-        "help" => help(&given.words),
+        "help" => help(&given.positionals),
         _ => Ok(usage),
     }
 }
@@ -194,16 +197,16 @@ fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>),
     let (mut command, mut path, mut rest): (&Command, _, _) =
         (&ROOT, String::new(), arguments.to_vec());
     while !command.subcommands.is_empty() {
-        let Some(place) = first_word(&rest) else { break };
-        let Some(next) = named(command, &rest[place]) else {
+        let Some(index) = first_positional(&rest) else { break };
+        let Some(next) = find_subcommand(command, &rest[index]) else {
             // As in etcdutl, an unknown command is an error only at the top level.
             if !path.is_empty() {
                 break;
             }
-            let name = format!("{:?}", rest[place]);
+            let name = format!("{:?}", rest[index]);
             return Err(Failure::Command { name, who: TOOL.to_owned() });
         };
-        rest.remove(place);
+        rest.remove(index);
         path = if path.is_empty() {
             command.name().to_owned()
         } else {
@@ -215,25 +218,26 @@ fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>),
 }
 
 /// The first argument that is neither a flag nor a flag's value; only flags of every command stand before one.
-fn first_word(arguments: &[String]) -> Option<usize> {
-    let mut place = 0;
-    while let Some(argument) = arguments.get(place) {
+fn first_positional(arguments: &[String]) -> Option<usize> {
+    let mut index = 0;
+    while let Some(argument) = arguments.get(index) {
         if !argument.starts_with('-') {
-            return Some(place);
+            return Some(index);
         }
         let takes_next = matches!(argument.as_str(), "-w" | "--write-out" | "--timeout");
-        place += if takes_next { 2 } else { 1 };
+        index += if takes_next { 2 } else { 1 };
     }
     None
 }
 
 /// A command by its name or an unambiguous beginning of it.
-fn named(command: &'static Command, word: &str) -> Option<&'static Command> {
+fn find_subcommand(command: &'static Command, word: &str) -> Option<&'static Command> {
     // For etcdutl, this beginning is unambiguous.
     let word = if command.name() == TOOL && word == "s" { SNAPSHOT.name() } else { word };
     let exact = command.subcommands.iter().find(|below| below.name() == word);
-    let mut begun = command.subcommands.iter().filter(|below| below.name().starts_with(word));
-    exact.or_else(|| begun.next().filter(|_| begun.next().is_none()))
+    let mut prefix_matches =
+        command.subcommands.iter().filter(|below| below.name().starts_with(word));
+    exact.or_else(|| prefix_matches.next().filter(|_| prefix_matches.next().is_none()))
 }
 
 fn help(words: &[String]) -> Result<String, Failure> {
@@ -247,16 +251,16 @@ fn version() -> String {
 }
 
 fn status(given: &ParsedArguments) -> Result<String, Failure> {
-    let [path] = given.words.as_slice() else {
+    let [path] = given.positionals.as_slice() else {
         let text = "snapshot status requires exactly one argument";
         return Err(Failure::BadArguments(text.to_owned()));
     };
-    let said = |action: &str, error: &std::io::Error| {
+    let io_failure = |action: &str, error: &std::io::Error| {
         Failure::Failed(format!("{action} {path}: {}", io_reason(error)))
     };
-    std::fs::metadata(path).map_err(|error| said("stat", &error))?;
-    let format = Format::of(given.text(&WRITE_OUT))?;
-    let file = File::open(path).map_err(|error| said("open", &error))?;
+    std::fs::metadata(path).map_err(|error| io_failure("stat", &error))?;
+    let format = Format::parse(given.text(&WRITE_OUT))?;
+    let file = File::open(path).map_err(|error| io_failure("open", &error))?;
     let failed = |error: etched_bolt::Error| Failure::Failed(error.to_string());
     let status = snapshot::status(&Database::open(file).map_err(failed)?).map_err(failed)?;
     Ok(format.status(&status))
@@ -293,7 +297,7 @@ mod tests {
         while let Some((command, name)) = commands.pop() {
             let below = |below: &'static Command| (below, format!("{name} {}", below.name()));
             commands.extend(command.subcommands.iter().map(below));
-            let texts = crate::descriptions::of(name.trim());
+            let texts = crate::descriptions::find(name.trim());
             let (description, examples) =
                 texts.unwrap_or_else(|| panic!("{name} has no description"));
             let help = run_line(&format!("{name} --help")).unwrap();

@@ -10,7 +10,7 @@ use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_console::{Settings, run as serve};
 
 use crate::backup::{IDENTITY, identities};
-use crate::usage::joined;
+use crate::usage::concat_flags;
 use crate::{Failure, access};
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
@@ -27,7 +27,8 @@ const BACKUP: Flag = flag(
 const WRITE: Flag = flag("write", Kind::Switch, "allow the page to change and delete keys");
 
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 18] = joined(&[&[BACKUP, IDENTITY, PORT, WRITE], &access::FLAGS]);
+pub(crate) const FLAGS: [Flag; 18] =
+    concat_flags(&[&[BACKUP, IDENTITY, PORT, WRITE], &access::FLAGS]);
 
 /// Serves the page until the process ends.
 ///
@@ -45,12 +46,12 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
         format!("This console shows the cluster at {place}. {mode}\nPress Ctrl-C to end it.\n");
     let first = Once::new();
     // The reader may close the output after the first address. The console goes on.
-    let tell = move |address: &str| {
+    let print_address = move |address: &str| {
         first.call_once(|| _ = writeln!(std::io::stdout(), "{greeting}"));
         let text = "Open this address in a browser. It works once:";
         _ = writeln!(std::io::stdout(), "{text}\n  {address}");
     };
-    let ended = serve(&settings, tell);
+    let ended = serve(&settings, print_address);
     let reason = ended.map_or_else(|error| error.to_string(), |()| "it has ended".to_owned());
     Err(Failure::Failed(format!("cannot show the cluster at {place}: {reason}")))
 }
@@ -59,7 +60,7 @@ fn settings(given: &ParsedArguments) -> Result<Settings, Failure> {
     let port = Some(given.text(&PORT)).filter(|text| !text.is_empty()).unwrap_or("0");
     let port = port.parse().map_err(|_| Failure::BadArguments(format!("{port} is no port")))?;
     Ok(Settings {
-        access: access::access(given)?,
+        access: access::client_config(given)?,
         encryption: identities(given)?,
         backup: Some(given.text(&BACKUP)).filter(|place| !place.is_empty()).map(str::to_owned),
         may_write: given.is_on(WRITE.name),
@@ -71,17 +72,17 @@ fn settings(given: &ParsedArguments) -> Result<Settings, Failure> {
 mod tests {
     use super::*;
 
-    fn of(line: &str) -> Result<Settings, Failure> {
+    fn parse_line(line: &str) -> Result<Settings, Failure> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         settings(&ParsedArguments::parse(&words, &FLAGS).unwrap())
     }
 
     #[test]
     fn the_page_changes_nothing_unless_a_flag_allows_it() {
-        let settings = of("--endpoints a:1,b:2 --port 8000").unwrap();
+        let settings = parse_line("--endpoints a:1,b:2 --port 8000").unwrap();
         assert_eq!(settings.access.endpoints, ["a:1", "b:2"]);
         assert!(!settings.may_write && settings.port == 8000);
-        assert!(of("--write").unwrap().may_write);
-        assert!(of("--user root").is_err() && of("--port 70000").is_err());
+        assert!(parse_line("--write").unwrap().may_write);
+        assert!(parse_line("--user root").is_err() && parse_line("--port 70000").is_err());
     }
 }

@@ -181,6 +181,6 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
 ];
 
 /// The description and the examples of a command, such as `backup run`.
-pub(crate) fn of(command: &str) -> Option<(&'static str, &'static [&'static str])> {
+pub(crate) fn find(command: &str) -> Option<(&'static str, &'static [&'static str])> {
     TEXTS.iter().find(|(name, ..)| *name == command).map(|(_, text, examples)| (*text, *examples))
 }

@@ -36,12 +36,12 @@ pub(crate) const DEFRAG_FLAGS: [Flag; 1] = [DATA_DIR];
 /// # Errors
 /// [`Failure`].
 pub(crate) fn hash_kv(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
-    let [file] = given.words.as_slice() else {
-        let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
+    let [file] = given.positionals.as_slice() else {
+        let error = ArgumentError::Count { wanted: 1, given: given.positionals.len() };
         return Err(Failure::Arguments { error, usage });
     };
-    let format = Format::of(given.text(&WRITE_OUT))?;
-    exists(Path::new(file)).map_err(Failure::Failed)?;
+    let format = Format::parse(given.text(&WRITE_OUT))?;
+    check_exists(Path::new(file)).map_err(Failure::Failed)?;
     let revision = given.text(&REVISION).parse().unwrap_or_default();
     let hash =
         with_progress_bar(|progress| offline(given).hash_kv(Path::new(file), revision, progress));
@@ -58,7 +58,7 @@ pub(crate) fn defragment(given: &ParsedArguments, usage: String) -> Result<Strin
         let error = ArgumentError::Required(DATA_DIR.name);
         return Err(Failure::Arguments { error, usage });
     }
-    let done = exists(&store_file(Path::new(data_dir))).and_then(|()| {
+    let done = check_exists(&store_file(Path::new(data_dir))).and_then(|()| {
         let done =
             with_progress_bar(|progress| offline(given).defragment(Path::new(data_dir), progress));
         done.map_err(|error| message(&error))
@@ -71,14 +71,14 @@ pub(crate) fn defragment(given: &ParsedArguments, usage: String) -> Result<Strin
     })
 }
 
-fn exists(file: &Path) -> Result<(), String> {
+fn check_exists(file: &Path) -> Result<(), String> {
     let found = std::fs::metadata(file);
     found.map(|_| ()).map_err(|error| format!("stat {}: {}", file.display(), io_reason(&error)))
 }
 
 fn offline(given: &ParsedArguments) -> Offline {
     let timeout =
-        GoDuration::parse(given.text(&TIMEOUT)).map_or(Duration::ZERO, GoDuration::saturating);
+        GoDuration::parse(given.text(&TIMEOUT)).map_or(Duration::ZERO, GoDuration::to_duration);
     Offline { lock_timeout: Some(timeout).filter(|timeout| !timeout.is_zero()) }
 }
 

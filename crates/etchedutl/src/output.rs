@@ -24,7 +24,7 @@ impl Format {
     ///
     /// # Errors
     /// In the words of etcdutl.
-    pub(crate) fn of(name: &str) -> Result<Self, Failure> {
+    pub(crate) fn parse(name: &str) -> Result<Self, Failure> {
         match name {
             "simple" => Ok(Self::Simple),
             "json" => Ok(Self::Json),
@@ -43,7 +43,7 @@ impl Format {
     /// # Errors
     /// The format is another one.
     pub(crate) fn simple_or_json(given: &ParsedArguments) -> Result<Self, Failure> {
-        match Self::of(given.text(&WRITE_OUT))? {
+        match Self::parse(given.text(&WRITE_OUT))? {
             Self::Fields | Self::Table => Err(Failure::Format(
                 "only simple and json are supported as output format".to_owned(),
             )),
@@ -98,13 +98,13 @@ fn cells(status: &Status) -> [String; 5] {
         format!("{hash:x}"),
         revision.to_string(),
         total_key.to_string(),
-        human(*total_size),
+        format_size(*total_size),
         version.clone(),
     ]
 }
 
 /// A size in steps of 1000, with one digit behind the point below 10.
-fn human(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     let mut unit = 0;
     let mut step = 1_u64;
@@ -154,7 +154,7 @@ mod tests {
             (7_544_832, "7.5 MB"),
             (5_000_000_000, "5.0 GB"),
         ] {
-            assert_eq!(human(bytes), text);
+            assert_eq!(format_size(bytes), text);
         }
     }
 
@@ -167,7 +167,7 @@ mod tests {
             total_size: 7_544_832,
             version: String::new(),
         };
-        let of = |name| Format::of(name).unwrap().status(&status);
+        let of = |name| Format::parse(name).unwrap().status(&status);
         assert_eq!(of("simple"), "ce1d9327, 20013, 5069, 7.5 MB, \n");
         assert_eq!(
             of("json"),

@@ -42,7 +42,7 @@ pub(crate) fn page(root: &Command) -> String {
 /// A command and those below it. `described` has the rows of flags so far, each with its command.
 fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)>) -> String {
     let name = format!("{parent}{}", command.name());
-    let (description, examples) = descriptions::of(&name).unwrap_or((command.about, &[]));
+    let (description, examples) = descriptions::find(&name).unwrap_or((command.about, &[]));
     let level = if parent.is_empty() { "##" } else { "###" };
     let mut text = format!("\n{level} {name}\n\n{}\n", escaped(description));
     if command.subcommands.is_empty() {

@@ -90,7 +90,7 @@ pub(crate) const FLAGS: [Flag; 11] = [
 /// # Errors
 /// [`Failure`].
 pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let [snapshot] = given.words.as_slice() else {
+    let [snapshot] = given.positionals.as_slice() else {
         let text = "snapshot restore requires exactly one argument";
         return Err(Failure::BadArguments(text.to_owned()));
     };
@@ -174,13 +174,13 @@ pub(crate) fn plan(
 
 /// Whether the directory is empty. The files of a restore that was killed do not count, and neither does the directory that a
 /// file system has at the root of a volume.
-fn is_empty(folder: &Path) -> bool {
-    let counts_not = |entry: std::io::Result<std::fs::DirEntry>| {
+fn is_empty(directory: &Path) -> bool {
+    let is_ignored = |entry: std::io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|entry| {
             entry.file_name() == Restore::UNFINISHED || entry.file_name() == "lost+found"
         })
     };
-    std::fs::read_dir(folder).is_ok_and(|mut entries| entries.all(counts_not))
+    std::fs::read_dir(directory).is_ok_and(|mut entries| entries.all(is_ignored))
 }
 
 /// The error in the words of etcdutl.

@@ -10,7 +10,7 @@ use etched_status::text::{date, millis, size};
 use etched_status::{Finding, Health, Observer, Report, Row, Severity};
 
 use crate::output::Format;
-use crate::usage::{WRITE_OUT, joined};
+use crate::usage::{WRITE_OUT, concat_flags};
 use crate::{Failure, access};
 
 const WAIT: Flag = Flag {
@@ -20,7 +20,7 @@ const WAIT: Flag = Flag {
     default: "",
     help: "wait until all members serve and have caught up: --wait=DURATION, or --wait alone for 5m",
 };
-pub(crate) const FLAGS: [Flag; 15] = joined(&[&[WAIT], &access::FLAGS]);
+pub(crate) const FLAGS: [Flag; 15] = concat_flags(&[&[WAIT], &access::FLAGS]);
 
 const HEADS: [&str; 10] = [
     "MEMBER",
@@ -45,12 +45,12 @@ pub(crate) fn complete_wait(arguments: &mut [String]) {
 /// # Errors
 /// [`Failure::Unhealthy`] with the report, unless its exit code is 0.
 pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    if let Some(word) = given.words.first() {
+    if let Some(word) = given.positionals.first() {
         return Err(Failure::BadArguments(format!(
             "status takes no argument such as {word:?}: write --wait=DURATION or --endpoints URLS, or use snapshot status for a file"
         )));
     }
-    let format = Format::of(given.text(&WRITE_OUT))?;
+    let format = Format::parse(given.text(&WRITE_OUT))?;
     if format == Format::Fields {
         return Err(Failure::Format(
             "only simple, table and json are supported as output format".to_owned(),
@@ -75,7 +75,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
 }
 
 fn observe(given: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
-    let access = access::access(given)?;
+    let access = access::client_config(given)?;
     let client = Client::new(&access).map_err(|error| Failure::Failed(error.to_string()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(error.to_string()))?;

@@ -1,6 +1,6 @@
 //! The help text of each command, in the layout of etcdutl's library.
 
-use etched_cli::cobra::{Flag, Kind, list};
+use etched_cli::cobra::{Flag, Kind, format_flags};
 
 use crate::descriptions;
 
@@ -47,7 +47,7 @@ pub(crate) const HELP_FLAG: Flag = Flag {
 pub(crate) const GLOBAL: [Flag; 2] = [TIMEOUT, WRITE_OUT];
 
 /// The flags of several lists, of which there must be `N` in all.
-pub(crate) const fn joined<const N: usize>(lists: &[&[Flag]]) -> [Flag; N] {
+pub(crate) const fn concat_flags<const N: usize>(lists: &[&[Flag]]) -> [Flag; N] {
     let mut all = [HELP_FLAG; N];
     let (mut rest, mut at) = (all.as_mut_slice(), 0);
     while at < lists.len() {
@@ -69,7 +69,7 @@ impl Command {
     pub(crate) fn help(&self, path: &str) -> String {
         let whole = format!("{path} {}", self.name());
         let below = whole.trim_start().trim_start_matches(TOOL).trim_start();
-        let (description, examples) = descriptions::of(below).unwrap_or((self.about, &[]));
+        let (description, examples) = descriptions::find(below).unwrap_or((self.about, &[]));
         let examples: String = examples.iter().map(|line| format!("  {TOOL} {line}\n")).collect();
         format!("{description}\n\n{}\nExamples:\n{examples}", self.usage(path))
     }
@@ -90,7 +90,7 @@ impl Command {
             }
         }
         let own = if is_tool { &[self.flags, &GLOBAL].concat() } else { self.flags };
-        text += &format!("\nFlags:\n{}", list(own, Some(name)));
+        text += &format!("\nFlags:\n{}", format_flags(own, Some(name)));
         if !is_tool {
             // The commands that etcdutl lacks do not show a flag that has no effect.
             let is_own = path.ends_with(" backup")
@@ -98,7 +98,7 @@ impl Command {
                 || path == TOOL && name == "status"
                 || matches!(name, "backup" | "cluster" | "console" | "recover");
             let global: &[Flag] = if is_own { &[WRITE_OUT] } else { &GLOBAL };
-            text += &format!("\nGlobal Flags:\n{}", list(global, None));
+            text += &format!("\nGlobal Flags:\n{}", format_flags(global, None));
         }
         if !self.subcommands.is_empty() {
             text += &format!(

@@ -17,7 +17,7 @@ use crate::registry::{Registry, Settings};
 /// The connection of a longer request is closed.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The connection of a client that is idle for this long is closed.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const HEADERS_MAX: usize = 32;
 
 struct Request {
@@ -30,13 +30,13 @@ struct Request {
 pub(crate) fn serve(listener: &TcpListener, registry: &Registry) {
     for connection in listener.incoming().flatten() {
         // The client sees the closed connection.
-        let _ = exchange(connection, registry);
+        let _ = serve_connection(connection, registry);
     }
 }
 
-fn exchange(mut connection: TcpStream, registry: &Registry) -> io::Result<()> {
-    connection.set_read_timeout(Some(SILENCE_MAX))?;
-    connection.set_write_timeout(Some(SILENCE_MAX))?;
+fn serve_connection(mut connection: TcpStream, registry: &Registry) -> io::Result<()> {
+    connection.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    connection.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let (mut bytes, mut piece) = (Vec::new(), [0; 4096]);
     let request = loop {
         if let Some(request) = parse(&bytes)? {
@@ -50,7 +50,7 @@ fn exchange(mut connection: TcpStream, registry: &Registry) -> io::Result<()> {
     };
     // No failpoint can end the process before the response is written.
     let mut settings = registry.lock();
-    let (status, body) = answer(&request, &mut settings);
+    let (status, body) = respond(&request, &mut settings);
     let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n");
     connection.write_all((head + &body).as_bytes())
 }
@@ -76,7 +76,7 @@ fn parse(bytes: &[u8]) -> io::Result<Option<Request>> {
 }
 
 /// The status and the body of the response.
-fn answer(request: &Request, settings: &mut Settings) -> (&'static str, String) {
+fn respond(request: &Request, settings: &mut Settings) -> (&'static str, String) {
     let Request { method, name, body } = request;
     let changed = |result: Result<(), Error>| match result {
         Ok(()) => ("204 No Content", String::new()),
@@ -109,9 +109,9 @@ mod tests {
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         write!(client, "{method} {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len())
             .unwrap();
-        exchange(listener.accept().unwrap().0, registry).unwrap();
-        let answer = io::read_to_string(client).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        serve_connection(listener.accept().unwrap().0, registry).unwrap();
+        let response = io::read_to_string(client).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
     }
 

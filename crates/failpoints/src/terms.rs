@@ -47,7 +47,7 @@ impl Terms {
 
     /// The action for one hit. None if no term holds.
     pub(crate) fn next_action(&mut self) -> Option<Action> {
-        let holds = |term: &mut Term| term.conditions.iter_mut().all(Condition::holds);
+        let holds = |term: &mut Term| term.conditions.iter_mut().all(Condition::evaluate);
         let action = self.terms.iter_mut().find_map(|term| holds(term).then_some(term.action))?;
         self.count += 1;
         Some(action)
@@ -74,7 +74,7 @@ impl Term {
             "off" | "return" => Action::Off,
             "print" => Action::Print,
             "panic" => Action::Panic,
-            "sleep" => Action::Sleep(duration(argument)?),
+            "sleep" => Action::Sleep(parse_duration(argument)?),
             _ => return None,
         };
         Some(Self { conditions, action })
@@ -82,7 +82,7 @@ impl Term {
 }
 
 impl Condition {
-    fn holds(&mut self) -> bool {
+    fn evaluate(&mut self) -> bool {
         match self {
             Self::Count(0) => false,
             Self::Count(left) => {
@@ -98,7 +98,7 @@ impl Condition {
 }
 
 /// Milliseconds, or a duration of Go in quotes.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     match text.strip_prefix('"') {
         Some(quoted) => {
             let signed: jiff::SignedDuration = quoted.strip_suffix('"')?.parse().ok()?;

@@ -10,25 +10,25 @@ use std::cell::Cell;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Allocated {
     /// The number of allocations, including reallocations.
-    pub times: u64,
+    pub calls: u64,
     /// The total of the requested bytes.
     pub bytes: u64,
 }
 
 thread_local! {
-    static SO_FAR: Cell<Allocated> = const { Cell::new(Allocated { times: 0, bytes: 0 }) };
+    static ALLOCATED: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
     /// Held now: below zero on a thread that frees what others allocated.
     static LIVE: Cell<i64> = const { Cell::new(0) };
     static PEAK: Cell<i64> = const { Cell::new(0) };
 }
 
 /// What this thread has allocated so far.
-pub fn so_far() -> Allocated {
-    SO_FAR.get()
+pub fn allocated() -> Allocated {
+    ALLOCATED.get()
 }
 
 /// Runs `work`, and also returns the most bytes that it had allocated on this thread at one time.
-pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, u64) {
+pub fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let before = LIVE.get();
     PEAK.set(before);
     let result = work();
@@ -36,53 +36,53 @@ pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, u64) {
 }
 
 fn count(bytes: usize) {
-    let before = SO_FAR.get();
-    SO_FAR.set(Allocated { times: before.times + 1, bytes: before.bytes + bytes as u64 });
+    let before = ALLOCATED.get();
+    ALLOCATED.set(Allocated { calls: before.calls + 1, bytes: before.bytes + bytes as u64 });
 }
 
-fn hold(bytes: usize) {
+fn add_live(bytes: usize) {
     let live = LIVE.get() + bytes as i64;
     LIVE.set(live);
     PEAK.set(PEAK.get().max(live));
 }
 
-fn give_back(bytes: usize) {
+fn sub_live(bytes: usize) {
     LIVE.set(LIVE.get() - bytes as i64);
 }
 
 /// The system allocator with counters. The thread locals are const and have no destructors, so counting does not allocate.
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 #[allow(
     unsafe_code,
     reason = "an allocator cannot be had without; each call goes to the system's as it came"
 )]
 // SAFETY: what is promised to these functions and by them is passed on unchanged.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        hold(layout.size());
+        add_live(layout.size());
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        hold(layout.size());
+        add_live(layout.size());
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         count(new_size);
-        hold(new_size);
-        give_back(layout.size());
+        add_live(new_size);
+        sub_live(layout.size());
         unsafe { System.realloc(ptr, layout, new_size) }
     }
 
     unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
-        give_back(layout.size());
+        sub_live(layout.size());
         unsafe { System.dealloc(ptr, layout) }
     }
 }
@@ -94,13 +94,13 @@ mod tests {
     #[test]
     fn what_is_held_at_once_counts_and_what_came_before_does_not() {
         let before = vec![0_u8; 1000];
-        let (kept, peak) = peak_of(|| {
+        let (kept, peak) = measure_peak(|| {
             drop(vec![1_u8; 5000]);
             vec![2_u8; 3000]
         });
         assert_eq!((peak, before.len(), kept.len()), (5000, 1000, 3000));
-        let counted = so_far();
+        let counted = allocated();
         drop(vec![0_u8; 7]);
-        assert_eq!(so_far(), Allocated { times: counted.times + 1, bytes: counted.bytes + 7 });
+        assert_eq!(allocated(), Allocated { calls: counted.calls + 1, bytes: counted.bytes + 7 });
     }
 }

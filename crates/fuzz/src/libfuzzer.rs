@@ -7,16 +7,16 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-/// Writes the first inputs and the words into `folder`, and returns libFuzzer's arguments. Inputs that reach new code stay
+/// Writes the first inputs and the words into `directory`, and returns libFuzzer's arguments. Inputs that reach new code stay
 /// in this directory, so the next run continues with them.
 pub(crate) fn prepare(
-    folder: &Path,
+    directory: &Path,
     inputs: &[Vec<u8>],
     words: &[Vec<u8>],
     bytes_max: usize,
     time: Duration,
 ) -> io::Result<Vec<String>> {
-    let (corpus, dictionary) = (folder.join("corpus"), folder.join("words"));
+    let (corpus, dictionary) = (directory.join("corpus"), directory.join("words"));
     std::fs::create_dir_all(&corpus)?;
     for (number, input) in inputs.iter().enumerate() {
         std::fs::write(corpus.join(format!("seed-{number}")), input)?;
@@ -33,7 +33,7 @@ pub(crate) fn prepare(
         format!("-dict={}", dictionary.display()),
         format!("-max_len={bytes_max}"),
         format!("-max_total_time={}", time.as_secs()),
-        format!("-artifact_prefix={}/", folder.display()),
+        format!("-artifact_prefix={}/", directory.display()),
         // The target has its own limit for time. libFuzzer's would interrupt system calls with a signal.
         "-timeout=0".to_owned(),
         "-print_final_stats=1".to_owned(),

@@ -3,12 +3,12 @@
 use crate::rng::Rng;
 
 /// Changes of one input at most.
-const CHANGES_MAX: usize = 6;
+const MUTATIONS_MAX: usize = 6;
 /// Longest piece that is inserted, removed or copied at once, mostly.
 const PIECE_MAX: usize = 64;
 
 /// Boundary values of the integer types that hold lengths and counts.
-const EDGES: [u64; 16] = [
+const BOUNDARY_VALUES: [u64; 16] = [
     0,
     1,
     2,
@@ -35,9 +35,9 @@ pub(crate) fn mutate(
     bytes_max: usize,
     rng: &mut Rng,
 ) {
-    for _ in 0..=rng.below(CHANGES_MAX) {
+    for _ in 0..=rng.below(MUTATIONS_MAX) {
         match rng.below(12) {
-            0 | 1 => flip(input, rng),
+            0 | 1 => flip_bit(input, rng),
             2 => overwrite(input, &[rng.next_u64() as u8], rng),
             3 => {
                 let bytes: Vec<u8> = (0..=rng.below(8)).map(|_| rng.next_u64() as u8).collect();
@@ -63,27 +63,27 @@ pub(crate) fn mutate(
                 }
             }
             10 => repeat(input, rng),
-            _ if rng.below(8) == 0 => input.truncate(place(input, rng)),
-            _ => digit(input, rng),
+            _ if rng.below(8) == 0 => input.truncate(random_position(input, rng)),
+            _ => replace_digit(input, rng),
         }
         input.truncate(bytes_max);
     }
 }
 
 /// A place in `input` or at its end.
-fn place(input: &[u8], rng: &mut Rng) -> usize {
+fn random_position(input: &[u8], rng: &mut Rng) -> usize {
     rng.below(input.len() + 1)
 }
 
 /// A piece of `input`, now and then a long one.
-fn piece(input: &[u8], rng: &mut Rng) -> std::ops::Range<usize> {
-    let from = place(input, rng);
+fn random_range(input: &[u8], rng: &mut Rng) -> std::ops::Range<usize> {
+    let from = random_position(input, rng);
     let left = input.len() - from;
     let most = if rng.below(8) == 0 { left } else { left.min(PIECE_MAX) };
     from..from + rng.below(most + 1)
 }
 
-fn flip(input: &mut [u8], rng: &mut Rng) {
+fn flip_bit(input: &mut [u8], rng: &mut Rng) {
     if !input.is_empty() {
         let at = rng.below(input.len());
         input[at] ^= 1 << rng.below(8);
@@ -91,29 +91,29 @@ fn flip(input: &mut [u8], rng: &mut Rng) {
 }
 
 fn insert(input: &mut Vec<u8>, bytes: &[u8], rng: &mut Rng) {
-    let at = place(input, rng);
+    let at = random_position(input, rng);
     input.splice(at..at, bytes.iter().copied());
 }
 
 fn overwrite(input: &mut Vec<u8>, bytes: &[u8], rng: &mut Rng) {
-    let at = place(input, rng);
+    let at = random_position(input, rng);
     let end = input.len().min(at + bytes.len());
     input.splice(at..end, bytes.iter().copied());
 }
 
 fn remove(input: &mut Vec<u8>, rng: &mut Rng) {
-    let piece = piece(input, rng);
+    let piece = random_range(input, rng);
     input.drain(piece);
 }
 
 fn copy_within(input: &mut Vec<u8>, rng: &mut Rng) {
-    let copied = input[piece(input, rng)].to_vec();
+    let copied = input[random_range(input, rng)].to_vec();
     insert(input, &copied, rng);
 }
 
 /// Repeats a random range, which produces deep nesting and long lists.
 fn repeat(input: &mut Vec<u8>, rng: &mut Rng) {
-    let piece = piece(input, rng);
+    let piece = random_range(input, rng);
     let at = piece.end;
     let most = if rng.below(16) == 0 { 512 } else { 8 };
     let times = 1 + rng.below(most);
@@ -124,15 +124,15 @@ fn repeat(input: &mut Vec<u8>, rng: &mut Rng) {
 /// The beginning of one input and the end of another.
 fn splice(input: &mut Vec<u8>, other: usize, pool: &[Vec<u8>], rng: &mut Rng) {
     let other = &pool[other];
-    input.truncate(place(input, rng));
-    input.extend_from_slice(&other[place(other, rng)..]);
+    input.truncate(random_position(input, rng));
+    input.extend_from_slice(&other[random_position(other, rng)..]);
 }
 
 /// Replaces a random ASCII digit, or flips a bit if there is none.
-fn digit(input: &mut [u8], rng: &mut Rng) {
+fn replace_digit(input: &mut [u8], rng: &mut Rng) {
     let digits: Vec<usize> = (0..input.len()).filter(|at| input[*at].is_ascii_digit()).collect();
     if digits.is_empty() {
-        flip(input, rng);
+        flip_bit(input, rng);
     } else {
         input[*rng.one_of(&digits)] = b'0' + rng.below(10) as u8;
     }
@@ -143,7 +143,7 @@ fn number(length: usize, rng: &mut Rng) -> Vec<u8> {
     let value = match rng.below(4) {
         0 => (length as u64).wrapping_add(rng.below(5) as u64).wrapping_sub(2),
         1 => rng.next_u64() >> rng.below(64),
-        _ => *rng.one_of(&EDGES),
+        _ => *rng.one_of(&BOUNDARY_VALUES),
     };
     match rng.below(7) {
         0 => vec![value as u8],

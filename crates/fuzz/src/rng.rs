@@ -14,7 +14,7 @@ impl Rng {
 
     /// A sequence for one run of a test, from `ETCHED_SEED` or else 1. The seed goes to standard error directly,
     /// because the captured output of a test is lost when the process dies.
-    pub fn of_run(test: &str) -> Self {
+    pub fn for_test(test: &str) -> Self {
         let given = std::env::var("ETCHED_SEED").ok().and_then(|text| text.parse().ok());
         let seed = given.unwrap_or(1);
         let _ = writeln!(std::io::stderr(), "{test}: ETCHED_SEED={seed}");

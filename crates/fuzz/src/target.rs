@@ -15,7 +15,7 @@ use crate::{heap, libfuzzer};
 /// How many mutated inputs a target gets, unless `ETCHED_FUZZ_SECONDS` gives it a time.
 const INPUTS: usize = 2000;
 /// The timeout for one input. It is over a hundred times the usual time, to allow for a loaded machine.
-const INPUT_TIME_MAX: Duration = Duration::from_secs(30);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Inputs that are kept for mutation, beside seeds and corpus. With more, one is replaced.
 const POOL_MAX: usize = 512;
 /// Letters of a text that [`outcome`] looks at: the rest often repeats the input.
@@ -34,12 +34,12 @@ pub struct Target {
 }
 
 impl Target {
-    /// The target `name` of the crate in `folder` (`env!("CARGO_MANIFEST_DIR")`), whose corpus lies in
+    /// The target `name` of the crate in `directory` (`env!("CARGO_MANIFEST_DIR")`), whose corpus lies in
     /// `corpus/<name>` there.
-    pub fn new(folder: &str, name: &'static str) -> Self {
+    pub fn new(directory: &str, name: &'static str) -> Self {
         Self {
             name,
-            corpus: PathBuf::from(folder).join("corpus").join(name),
+            corpus: PathBuf::from(directory).join("corpus").join(name),
             seeds: Vec::new(),
             words: Vec::new(),
             bytes_max: 4096,
@@ -57,7 +57,7 @@ impl Target {
 
     /// Adds tokens that are meaningful to the decoder.
     #[must_use]
-    pub fn words<B: AsRef<[u8]>>(mut self, words: &[B]) -> Self {
+    pub fn dictionary<B: AsRef<[u8]>>(mut self, words: &[B]) -> Self {
         self.words.extend(words.iter().map(|word| word.as_ref().to_vec()));
         self
     }
@@ -91,22 +91,22 @@ impl Target {
     /// When the check does, or holds too much memory; the input is kept. The process ends when an input takes too
     /// long.
     pub fn run(self, mut check: impl FnMut(&[u8]) -> u64) {
-        let mut rng = Rng::of_run(self.name);
+        let mut rng = Rng::for_test(self.name);
         let mut pool = self.seeds.clone();
         pool.extend(self.corpus());
         pool.push(Vec::new());
-        let watch = Watch::new(self.name);
+        let watch = Watchdog::new(self.name);
         let guard = watch.start();
         // Warm up, so that lazy initialisation does not count against the memory limit of an input.
         check(&pool[0]);
         for input in &pool {
-            self.one(input, &mut check, &watch);
+            self.run_input(input, &mut check, &watch);
         }
-        if let Some(folder) = std::env::var_os("ETCHED_FUZZ_FOLDER") {
+        if let Some(directory) = std::env::var_os("ETCHED_FUZZ_FOLDER") {
             let time = time().unwrap_or(Duration::from_secs(1));
             let arguments =
-                libfuzzer::prepare(folder.as_ref(), &pool, &self.words, self.bytes_max, time);
-            let mut check = |input: &[u8]| _ = self.one(input, &mut check, &watch);
+                libfuzzer::prepare(directory.as_ref(), &pool, &self.words, self.bytes_max, time);
+            let mut check = |input: &[u8]| _ = self.run_input(input, &mut check, &watch);
             return libfuzzer::run(arguments.expect("a folder for libFuzzer"), &mut check);
         }
         let kept = pool.len();
@@ -116,7 +116,7 @@ impl Target {
             let mut input = rng.one_of(&pool).clone();
             mutate(&mut input, &pool, &self.words, self.bytes_max, &mut rng);
             inputs += 1;
-            if known.insert(self.one(&input, &mut check, &watch)) {
+            if known.insert(self.run_input(&input, &mut check, &watch)) {
                 if pool.len() < kept + POOL_MAX {
                     pool.push(input);
                 } else {
@@ -135,12 +135,17 @@ impl Target {
         paths.iter().filter_map(|path| std::fs::read(path).ok()).collect()
     }
 
-    fn one(&self, input: &[u8], check: &mut impl FnMut(&[u8]) -> u64, watch: &Watch) -> u64 {
+    fn run_input(
+        &self,
+        input: &[u8],
+        check: &mut impl FnMut(&[u8]) -> u64,
+        watch: &Watchdog,
+    ) -> u64 {
         watch.begin(input);
-        let (result, peak) = heap::peak_of(|| catch_unwind(AssertUnwindSafe(|| check(input))));
+        let (result, peak) = heap::measure_peak(|| catch_unwind(AssertUnwindSafe(|| check(input))));
         watch.end();
         let outcome = result.unwrap_or_else(|panic| {
-            println!("{}: failed, see {}", self.name, keep(self.name, input));
+            println!("{}: failed, see {}", self.name, save_failing_input(self.name, input));
             resume_unwind(panic)
         });
         let (base, factor) = self.memory;
@@ -150,7 +155,7 @@ impl Target {
             "{}: {} bytes made it hold {peak}, more than {most}, see {}",
             self.name,
             input.len(),
-            keep(self.name, input)
+            save_failing_input(self.name, input)
         );
         outcome
     }
@@ -179,14 +184,14 @@ fn time() -> Option<Duration> {
 }
 
 /// Saves a failing input, and returns its path.
-fn keep(name: &str, input: &[u8]) -> String {
+fn save_failing_input(name: &str, input: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     input.hash(&mut hasher);
     // Crates lie two directories below the workspace; tests run in their crate's directory.
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
-    let folder = target.join("fuzz").join(name);
-    let path = folder.join(format!("{:016x}", hasher.finish()));
-    let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, input));
+    let directory = target.join("fuzz").join(name);
+    let path = directory.join(format!("{:016x}", hasher.finish()));
+    let written = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&path, input));
     match written {
         Ok(()) => path.display().to_string().replace("../../", ""),
         Err(error) => format!("{} (not written: {error})", input.escape_ascii()),
@@ -195,7 +200,7 @@ fn keep(name: &str, input: &[u8]) -> String {
 
 /// Aborts the process when one input exceeds its timeout.
 #[derive(Debug, Clone)]
-struct Watch {
+struct Watchdog {
     name: &'static str,
     shared: Arc<(Mutex<Running>, Condvar)>,
 }
@@ -207,7 +212,7 @@ struct Running {
     is_over: bool,
 }
 
-impl Watch {
+impl Watchdog {
     fn new(name: &'static str) -> Self {
         Self { name, shared: Arc::default() }
     }
@@ -227,18 +232,18 @@ impl Watch {
         self.running().began = None;
     }
 
-    fn start(&self) -> WatchEnd {
+    fn start(&self) -> WatchdogGuard {
         let watch = self.clone();
-        WatchEnd(self.clone(), Some(std::thread::spawn(move || watch.look())))
+        WatchdogGuard(self.clone(), Some(std::thread::spawn(move || watch.monitor())))
     }
 
-    fn look(&self) {
+    fn monitor(&self) {
         let mut running = self.running();
         while !running.is_over {
             let waited = self.shared.1.wait_timeout(running, Duration::from_secs(1));
             running = waited.unwrap_or_else(PoisonError::into_inner).0;
-            if running.began.is_some_and(|began| began.elapsed() > INPUT_TIME_MAX) {
-                let place = keep(self.name, &running.input);
+            if running.began.is_some_and(|began| began.elapsed() > INPUT_TIMEOUT) {
+                let place = save_failing_input(self.name, &running.input);
                 let _ = writeln!(std::io::stderr(), "{}: does not end, see {place}", self.name);
                 std::process::abort();
             }
@@ -247,9 +252,9 @@ impl Watch {
 }
 
 /// Stops the watchdog thread when it is dropped.
-struct WatchEnd(Watch, Option<std::thread::JoinHandle<()>>);
+struct WatchdogGuard(Watchdog, Option<std::thread::JoinHandle<()>>);
 
-impl Drop for WatchEnd {
+impl Drop for WatchdogGuard {
     fn drop(&mut self) {
         self.0.running().is_over = true;
         self.0.shared.1.notify_all();
@@ -264,7 +269,7 @@ mod tests {
     use super::*;
 
     fn target(name: &'static str) -> Target {
-        Target::new(env!("CARGO_MANIFEST_DIR"), name).seeds(["seed"]).words(&["needle"])
+        Target::new(env!("CARGO_MANIFEST_DIR"), name).seeds(["seed"]).dictionary(&["needle"])
     }
 
     fn failure(run: impl FnOnce()) -> String {
@@ -282,11 +287,11 @@ mod tests {
             });
         });
         assert_eq!(found, "found it");
-        let folder =
+        let directory =
             std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
-        let folder = folder.join("fuzz/self-panic");
-        assert!(std::fs::read_dir(&folder).unwrap().count() > 0);
-        std::fs::remove_dir_all(folder).unwrap();
+        let directory = directory.join("fuzz/self-panic");
+        assert!(std::fs::read_dir(&directory).unwrap().count() > 0);
+        std::fs::remove_dir_all(directory).unwrap();
     }
 
     #[test]
@@ -298,9 +303,9 @@ mod tests {
             });
         });
         assert!(found.contains("bytes made it hold"), "{found}");
-        let folder =
+        let directory =
             std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
-        std::fs::remove_dir_all(folder.join("fuzz/self-memory")).unwrap();
+        std::fs::remove_dir_all(directory.join("fuzz/self-memory")).unwrap();
     }
 
     #[test]

@@ -17,7 +17,7 @@ use hashbrown::HashTable;
 const NONE: u32 = u32::MAX;
 
 /// Slots that stay allocated after the last key was detached.
-const KEPT_SLOTS: usize = 64;
+const RETAINED_SLOTS: usize = 64;
 
 /// The keys of one lease: a doubly linked chain through the slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ struct Slot {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Attached {
+pub(crate) struct AttachedKeys {
     by_key: HashTable<u32>,
     // Clients choose the keys, so the hash is keyed at random. Nothing iterates over the table:
     // the seed cannot be seen from outside.
@@ -54,7 +54,7 @@ pub(crate) struct Attached {
     key_bytes: usize,
 }
 
-impl Attached {
+impl AttachedKeys {
     /// The lease that `key` is attached to.
     pub(crate) fn lease_of(&self, key: &[u8]) -> Option<i64> {
         // Every put calls this, and most stores have no key with a lease.
@@ -78,7 +78,7 @@ impl Attached {
     pub(crate) fn insert(&mut self, chain: &mut Chain, key: Bytes, lease: i64) {
         let hash = self.hasher.hash_one(key.as_ref());
         self.key_bytes += key.len();
-        let number = self.place(Slot { key, lease, previous: NONE, next: chain.first });
+        let number = self.allocate(Slot { key, lease, previous: NONE, next: chain.first });
         if chain.first != NONE {
             self.slots[chain.first as usize].previous = number;
         }
@@ -119,21 +119,21 @@ impl Attached {
     }
 
     /// The keys of `chain`. Their order is arbitrary, but stays the same while none is attached or detached.
-    pub(crate) fn chained(&self, chain: Chain) -> impl Iterator<Item = &Bytes> {
-        self.from(chain.first)
+    pub(crate) fn iter_chain(&self, chain: Chain) -> impl Iterator<Item = &Bytes> {
+        self.iter_from(chain.first)
     }
 
     /// The keys of `lease` after `key`; None if `key` is not attached there any more.
-    pub(crate) fn chained_after(
+    pub(crate) fn iter_chain_after(
         &self,
         key: &[u8],
         lease: i64,
     ) -> Option<impl Iterator<Item = &Bytes>> {
         let slot = &self.slots[self.find(key)? as usize];
-        (slot.lease == lease).then(|| self.from(slot.next))
+        (slot.lease == lease).then(|| self.iter_from(slot.next))
     }
 
-    fn from(&self, first: u32) -> impl Iterator<Item = &Bytes> {
+    fn iter_from(&self, first: u32) -> impl Iterator<Item = &Bytes> {
         let slot = |number: u32| (number != NONE).then(|| &self.slots[number as usize]);
         let slots = std::iter::successors(slot(first), move |last| slot(last.next));
         slots.map(|slot| &slot.key)
@@ -142,7 +142,7 @@ impl Attached {
     /// The keys of `chain`, sorted bytewise.
     pub(crate) fn keys(&self, chain: Chain) -> Vec<Bytes> {
         let mut keys = Vec::with_capacity(chain.len());
-        keys.extend(self.chained(chain).cloned());
+        keys.extend(self.iter_chain(chain).cloned());
         keys.sort_unstable();
         keys
     }
@@ -152,7 +152,7 @@ impl Attached {
         self.by_key.find(hash, |&slot| self.slots[slot as usize].key == key).copied()
     }
 
-    fn place(&mut self, slot: Slot) -> u32 {
+    fn allocate(&mut self, slot: Slot) -> u32 {
         if let Some(number) = self.free.pop() {
             self.slots[number as usize] = slot;
             return number;
@@ -170,13 +170,13 @@ impl Attached {
         }
         self.key_bytes -= key.len();
         self.free.push(number);
-        self.give_back();
+        self.shrink_if_empty();
         key
     }
 
     /// Frees the memory after the last key was detached.
-    fn give_back(&mut self) {
-        if self.by_key.is_empty() && self.slots.len() > KEPT_SLOTS {
+    fn shrink_if_empty(&mut self) {
+        if self.by_key.is_empty() && self.slots.len() > RETAINED_SLOTS {
             (self.slots, self.free) = (Vec::new(), Vec::new());
             self.by_key = HashTable::new();
         }
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn memory_of_a_burst_is_given_back() {
-        let mut attached = Attached::default();
+        let mut attached = AttachedKeys::default();
         let mut chain = Chain::EMPTY;
         for number in 0..1000u32 {
             attached.insert(&mut chain, Bytes::from(number.to_string()), 1);
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn a_released_slot_is_used_again() {
-        let mut attached = Attached::default();
+        let mut attached = AttachedKeys::default();
         let mut chain = Chain::EMPTY;
         for name in ["a", "b", "c"] {
             attached.insert(&mut chain, Bytes::from(name), 1);

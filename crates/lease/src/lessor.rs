@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_proto::leasepb;
 
-use crate::attached::{Attached, Chain};
+use crate::attached::{AttachedKeys, Chain};
 use crate::listing::Listing;
 use crate::queue::DueQueue;
 use crate::row::{self, RestoreError, Row};
@@ -17,11 +17,11 @@ const FOREVER: u64 = u64::MAX;
 
 /// With at least this many leases, a new leader spreads their expiries. The number is etcd's limit of revokes per
 /// second.
-const SPREAD_FROM: usize = 1000;
+const SPREAD_THRESHOLD: usize = 1000;
 
 /// After spreading, at most this many leases expire in one second. The rest of the revoke rate stays free for other
 /// leases.
-const SPREAD_PER_SECOND: usize = SPREAD_FROM * 3 / 4;
+const SPREAD_PER_SECOND: usize = SPREAD_THRESHOLD * 3 / 4;
 
 /// A member that has not run for this many nanoseconds counts as paused.
 const PAUSE_MIN: u64 = NANOS_PER_SECOND;
@@ -31,7 +31,7 @@ const KEYS_PER_PASS: usize = 1000;
 
 /// Even then, a pass takes the leases that expired at least this many nanoseconds ago. Otherwise, on a slow disk,
 /// revocations would fall further and further behind.
-const PUT_OFF_MAX: u64 = NANOS_PER_SECOND;
+const DEFERRAL_MAX: u64 = NANOS_PER_SECOND;
 
 /// With such late leases, a pass stops at this number of keys.
 const KEYS_PER_LATE_PASS: usize = 16 * KEYS_PER_PASS;
@@ -133,7 +133,7 @@ struct Lease {
     /// Nanoseconds; `FOREVER` unless this lessor is primary.
     expiry: u64,
     /// The time of this lease in the expiry queue: its expiry, or the time to offer it again.
-    offer_at: u64,
+    due_at: u64,
     /// The time of this lease in the checkpoint queue; `FOREVER` if it is not there.
     checkpoint_at: u64,
     /// A checkpoint was returned by [`Lessor::due_checkpoints`] and is not applied yet. Its TTL is above 0, and there
@@ -141,7 +141,7 @@ struct Lease {
     /// the log and sets the TTL again.
     checkpointing: bool,
     /// Seconds of pauses for which the lease was extended since its last renewal. Each pause is rounded up.
-    given_back: u16,
+    pause_credit_secs: u16,
     keys: Chain,
 }
 
@@ -150,7 +150,7 @@ struct Lease {
 pub struct Lessor {
     options: Options,
     leases: HashMap<i64, Lease>,
-    attached: Attached,
+    attached: AttachedKeys,
     /// Empty unless primary; then every lease once.
     expiring: DueQueue,
     /// Empty unless primary and checkpoints are on.
@@ -161,9 +161,9 @@ pub struct Lessor {
     /// See [`Self::set_expiry_limit`].
     expiry_limit: u64,
     /// The time up to which [`Self::expired`] has offered leases.
-    run_out: u64,
-    /// The time of the last call of [`Self::note_running`].
-    ran_at: Option<u64>,
+    expiry_cutoff: u64,
+    /// The time of the last call of [`Self::record_running`].
+    last_running_at: Option<u64>,
 }
 
 impl Lessor {
@@ -172,14 +172,14 @@ impl Lessor {
         Self {
             options,
             leases: HashMap::new(),
-            attached: Attached::default(),
+            attached: AttachedKeys::default(),
             expiring: DueQueue::default(),
             checkpoints: DueQueue::default(),
             primary: false,
             expiry_delay: 0,
             expiry_limit: FOREVER,
-            run_out: 0,
-            ran_at: None,
+            expiry_cutoff: 0,
+            last_running_at: None,
         }
     }
 
@@ -227,7 +227,7 @@ impl Lessor {
         self.leases.insert(id, lease);
         if self.primary {
             let now = nanos(now);
-            self.expire_at(id, after_seconds(now, ttl));
+            self.set_expiry(id, after_seconds(now, ttl));
             self.schedule_checkpoint(id, now);
         }
         Ok(Granted { ttl, row })
@@ -239,7 +239,7 @@ impl Lessor {
     /// [`Error::LeaseNotFound`].
     pub fn revoke(&mut self, id: i64) -> Result<Revoked, Error> {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
-        self.expiring.remove(lease.offer_at, id);
+        self.expiring.remove(lease.due_at, id);
         self.checkpoints.remove(lease.checkpoint_at, id);
         Ok(Revoked { keys: self.attached.remove_all(lease.keys), row: Row::delete(id) })
     }
@@ -307,17 +307,17 @@ impl Lessor {
         if !self.primary {
             return Err(RenewError::NotPrimary);
         }
-        let run_out = self.run_out(now);
+        let expiry_cutoff = self.expiry_cutoff(now);
         let now = nanos(now);
         let lease = self.leases.get_mut(&id).ok_or(RenewError::LeaseNotFound)?;
-        if lease.expiry <= run_out {
+        if lease.expiry <= expiry_cutoff {
             return Err(RenewError::Expired);
         }
-        lease.given_back = 0;
+        lease.pause_credit_secs = 0;
         let ttl = lease.ttl;
         let clear_checkpoint = lease.remaining_ttl > 0 || lease.checkpointing;
         // Renewed at once, even if the response must wait: the lease must not expire during that time.
-        self.expire_at(id, after_seconds(now, ttl));
+        self.set_expiry(id, after_seconds(now, ttl));
         Ok(Renewed { ttl, clear_checkpoint })
     }
 
@@ -334,11 +334,11 @@ impl Lessor {
         let mut expiries: Vec<(u64, i64)> =
             self.leases.iter().map(|(id, lease)| (expiry(lease), *id)).collect();
         expiries.sort_unstable();
-        if expiries.len() >= SPREAD_FROM {
+        if expiries.len() >= SPREAD_THRESHOLD {
             spread(&mut expiries);
         }
         for (expiry, id) in expiries {
-            self.expire_at(id, expiry);
+            self.set_expiry(id, expiry);
             self.schedule_checkpoint(id, now);
         }
     }
@@ -350,8 +350,8 @@ impl Lessor {
         self.checkpoints.clear();
         for lease in self.leases.values_mut() {
             lease.expiry = FOREVER;
-            lease.given_back = 0;
-            lease.offer_at = FOREVER;
+            lease.pause_credit_secs = 0;
+            lease.due_at = FOREVER;
             lease.checkpoint_at = FOREVER;
             lease.checkpointing = false;
         }
@@ -376,31 +376,32 @@ impl Lessor {
     ///
     /// When the pauses since its last renewal add up to its TTL, a lease gets no more. So the lease of a dead client
     /// also expires on a machine that is paused again and again.
-    pub fn note_running(&mut self, now: Duration) {
+    pub fn record_running(&mut self, now: Duration) {
         let now = nanos(now);
-        let pause = self.ran_at.replace(now).map_or(0, |before| now.saturating_sub(before));
+        let pause =
+            self.last_running_at.replace(now).map_or(0, |before| now.saturating_sub(before));
         if pause < PAUSE_MIN || !self.primary {
             return;
         }
         let seconds = u16::try_from(pause.div_ceil(NANOS_PER_SECOND)).unwrap_or(u16::MAX);
         let extended = self.leases.iter_mut().filter_map(|(id, lease)| {
             let full = after_seconds(now, lease.ttl);
-            let needs_time = lease.expiry > self.run_out && lease.expiry < now.midpoint(full);
-            let has_credit = lease.given_back < u16::try_from(lease.ttl).unwrap_or(u16::MAX);
+            let needs_time = lease.expiry > self.expiry_cutoff && lease.expiry < now.midpoint(full);
+            let has_credit = lease.pause_credit_secs < u16::try_from(lease.ttl).unwrap_or(u16::MAX);
             (needs_time && has_credit).then(|| {
-                lease.given_back = lease.given_back.saturating_add(seconds);
+                lease.pause_credit_secs = lease.pause_credit_secs.saturating_add(seconds);
                 (*id, lease.expiry.saturating_add(pause).min(full))
             })
         });
         for (id, expiry) in extended.collect::<Vec<_>>() {
-            self.expire_at(id, expiry);
+            self.set_expiry(id, expiry);
         }
     }
 
     /// Leases with an expiry up to this time have expired. Includes delay and limit, but never excludes a lease that
     /// [`Self::expired`] has offered.
-    fn run_out(&self, now: Duration) -> u64 {
-        nanos(now).saturating_sub(self.expiry_delay).min(self.expiry_limit).max(self.run_out)
+    fn expiry_cutoff(&self, now: Duration) -> u64 {
+        nanos(now).saturating_sub(self.expiry_delay).min(self.expiry_limit).max(self.expiry_cutoff)
     }
 
     /// At most `max` expired leases, earliest first, and fewer if they have many keys. The leader proposes to revoke them.
@@ -409,17 +410,17 @@ impl Lessor {
     /// [`crate::EXPIRY_PASS_INTERVAL`] with [`crate::EXPIRED_PER_PASS`]; if more are left, it calls again after
     /// [`crate::FULL_PASS_INTERVAL`]. Costs O(result x log n). Empty unless primary.
     pub fn expired(&mut self, now: Duration, max: usize) -> Vec<i64> {
-        let run_out = self.run_out(now);
-        self.run_out = run_out;
+        let expiry_cutoff = self.expiry_cutoff(now);
+        self.expiry_cutoff = expiry_cutoff;
         let now = nanos(now);
         let retry_at = now.saturating_add(nanos(EXPIRED_RETRY_INTERVAL));
         let (mut ids, mut keys) = (Vec::new(), 0);
         while ids.len() < max && keys < KEYS_PER_LATE_PASS {
-            let late = if keys < KEYS_PER_PASS { 0 } else { PUT_OFF_MAX };
-            let Some(id) = self.expiring.pop_due(run_out.saturating_sub(late)) else { break };
+            let late = if keys < KEYS_PER_PASS { 0 } else { DEFERRAL_MAX };
+            let Some(id) = self.expiring.pop_due(expiry_cutoff.saturating_sub(late)) else { break };
             let lease = self.leases.get_mut(&id).expect("a queued lease exists");
             keys += lease.keys.len();
-            lease.offer_at = retry_at;
+            lease.due_at = retry_at;
             self.expiring.insert(retry_at, id);
             ids.push(id);
         }
@@ -428,12 +429,12 @@ impl Lessor {
 
     /// Whether the last call of [`Self::expired`] has left expired leases for the next one.
     pub fn has_more_expired(&self) -> bool {
-        self.expiring.next().is_some_and(|at| at <= self.run_out)
+        self.expiring.next_due().is_some_and(|at| at <= self.expiry_cutoff)
     }
 
     /// The earliest time at which [`Self::expired`] or [`Self::due_checkpoints`] will return something.
     pub fn next_due(&self) -> Option<Duration> {
-        let next = [self.expiring.next(), self.checkpoints.next()];
+        let next = [self.expiring.next_due(), self.checkpoints.next_due()];
         next.into_iter().flatten().min().map(Duration::from_nanos)
     }
 
@@ -493,7 +494,7 @@ impl Lessor {
     /// The keys that are attached to lease `id`, in any order; empty if there is no such lease.
     pub fn keys_of(&self, id: i64) -> impl Iterator<Item = &Bytes> {
         let chain = self.leases.get(&id).map_or(Chain::EMPTY, |lease| lease.keys);
-        self.attached.chained(chain)
+        self.attached.iter_chain(chain)
     }
 
     /// The number of keys that are attached to lease `id`.
@@ -505,7 +506,7 @@ impl Lessor {
     /// between two parts comes first in this order, so it may be missed; no other key is. None if `key` is not attached
     /// to the lease any more, because then its place is unknown.
     pub fn keys_after(&self, id: i64, key: &[u8]) -> Option<impl Iterator<Item = &Bytes>> {
-        self.attached.chained_after(key, id)
+        self.attached.iter_chain_after(key, id)
     }
 
     /// The ids of all leases, as [`Listing::ids`] orders them.
@@ -543,11 +544,11 @@ impl Lessor {
         self.primary
     }
 
-    fn expire_at(&mut self, id: i64, expiry: u64) {
+    fn set_expiry(&mut self, id: i64, expiry: u64) {
         let lease = self.leases.get_mut(&id).expect("the caller looked it up");
-        self.expiring.remove(lease.offer_at, id);
+        self.expiring.remove(lease.due_at, id);
         lease.expiry = expiry;
-        lease.offer_at = expiry;
+        lease.due_at = expiry;
         self.expiring.insert(expiry, id);
     }
 
@@ -569,10 +570,10 @@ impl Lease {
             ttl,
             remaining_ttl: 0,
             expiry: FOREVER,
-            offer_at: FOREVER,
+            due_at: FOREVER,
             checkpoint_at: FOREVER,
             checkpointing: false,
-            given_back: 0,
+            pause_credit_secs: 0,
             keys: Chain::EMPTY,
         }
     }

@@ -24,13 +24,13 @@ impl DueQueue {
     }
 
     /// The earliest time that something is due.
-    pub(crate) fn next(&self) -> Option<u64> {
+    pub(crate) fn next_due(&self) -> Option<u64> {
         self.entries.first().map(|(at, _)| *at)
     }
 
     /// Takes the earliest entry out when it is due at `now`.
     pub(crate) fn pop_due(&mut self, now: u64) -> Option<i64> {
-        if self.next()? > now {
+        if self.next_due()? > now {
             return None;
         }
         self.entries.pop_first().map(|(_, id)| id)

@@ -40,12 +40,12 @@ pub enum RestoreError {
 impl Row {
     /// The row that stores a lease.
     pub(crate) fn put(lease: &leasepb::Lease) -> Self {
-        Self { key: key_of(lease.id), value: Some(lease.encode_to_vec().into()) }
+        Self { key: row_key(lease.id), value: Some(lease.encode_to_vec().into()) }
     }
 
     /// The row that deletes a lease.
     pub(crate) fn delete(id: i64) -> Self {
-        Self { key: key_of(id), value: None }
+        Self { key: row_key(id), value: None }
     }
 }
 
@@ -61,6 +61,6 @@ pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<leasepb::Lease, Restore
     Ok(lease)
 }
 
-fn key_of(id: i64) -> Bytes {
+fn row_key(id: i64) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_apply::answer::Answer;
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::ApplyResponse;
 use etched_authentication::{NoCredentials, TokenProvider};
 use etched_datadir::load::OpenStore;
 use etched_wal::disk::Disk;
@@ -15,12 +15,12 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
-use crate::peers::state::ask::PeerClient;
+use crate::peers::state::client::PeerClient;
 use crate::peers::state::received_snapshots::ReceivedSnapshots;
 use crate::raft::state::event::Event;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::open_storage;
-use crate::start::bootstrap::{MemberParts, Process, boot};
+use crate::start::bootstrap::{Environment, MemberParts, boot};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
@@ -50,7 +50,7 @@ pub fn start<D: Disk>(
 ) -> Result<MemberParts<D>, String> {
     let config = Config { cache_bytes: 1 << 20, ..config };
     let (begins, process) =
-        (InitialCluster::for_restart(&config), Process::new(PeerClient::default(), 1));
+        (InitialCluster::for_restart(&config), Environment::new(PeerClient::default(), 1));
     let mut booted = open_member(disk, open, config, received, begins.as_ref(), process)?;
     booted.raft_thread.start().map_err(|error| error.to_string())?;
     Ok(booted)
@@ -66,7 +66,7 @@ pub fn open_member<D: Disk>(
     config: Config,
     received: &ReceivedSnapshots,
     begins: Option<&InitialCluster>,
-    process: Process,
+    process: Environment,
 ) -> Result<MemberParts<D>, String> {
     let (storage, _etcd_lock) =
         open_storage(&config, disk, open, received).map_err(|error| error.to_string())?;
@@ -124,13 +124,20 @@ pub fn with_member<D: Disk, T>(
 
 /// Proposes a request that can only be refused for lack of space. Returns the revision of the response, or None if the
 /// member has ended or has no space.
-pub async fn propose(shared: &MemberState, field: Field, message: &impl Message) -> Option<i64> {
+pub async fn propose(
+    shared: &MemberState,
+    field: RequestKind,
+    message: &impl Message,
+) -> Option<i64> {
     let outcome = shared.propose(NoCredentials, field, &message.encode_to_vec()).await.ok()?;
-    let answer = match outcome.result {
+    let response = match outcome.result {
         Err(Error::NoSpace) => return None,
         result => result.expect("nothing else in this workload is refused"),
     };
-    assert!(!matches!(answer, Answer::Txn(_) | Answer::LeaseGranted { .. } | Answer::Alarms(_)));
+    assert!(!matches!(
+        response,
+        ApplyResponse::Txn(_) | ApplyResponse::LeaseGranted { .. } | ApplyResponse::Alarms(_)
+    ));
     Some(outcome.revision)
 }
 

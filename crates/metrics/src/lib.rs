@@ -15,7 +15,7 @@ use std::collections::HashSet;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_cluster::version::{API_VERSION, ETCD_VERSION};
 use etched_exposition::Family;
 use etched_proto::etcdserverpb::AlarmType;
@@ -40,18 +40,18 @@ pub enum TimedRequest {
     Range,
     ReadonlyTxn,
     /// From its proposal to its response.
-    Proposal(Field),
+    Proposal(RequestKind),
 }
 
 impl TimedRequest {
     /// The number of kinds.
-    const COUNT: usize = 2 + Field::NAMES.len();
+    const COUNT: usize = 2 + RequestKind::NAMES.len();
 
-    fn place(self) -> usize {
+    fn index(self) -> usize {
         match self {
             Self::Range => 0,
             Self::ReadonlyTxn => 1,
-            Self::Proposal(field) => 2 + field.place(),
+            Self::Proposal(field) => 2 + field.ordinal(),
         }
     }
 
@@ -59,13 +59,13 @@ impl TimedRequest {
         match self {
             Self::Range => "Range",
             Self::ReadonlyTxn => "ReadonlyTxn",
-            Self::Proposal(field) => Field::NAMES[field.place()],
+            Self::Proposal(field) => RequestKind::NAMES[field.ordinal()],
         }
     }
 }
 
 /// Client versions whose counters are cached: `unknown`, and the version of etcd's own client.
-const USUAL_VERSIONS: [&str; 2] = ["unknown", API_VERSION];
+const COMMON_VERSIONS: [&str; 2] = ["unknown", API_VERSION];
 /// Client versions that are counted by name; more than there will ever be releases in use at once.
 const CLIENT_VERSIONS_MAX: usize = 200;
 /// Longest client version that is counted by name.
@@ -81,7 +81,7 @@ pub struct Metrics {
     /// Requests by kind and the client's version.
     client_requests: IntCounterVec,
     /// Cached counters of the common versions, indexed by `is_stream`. A label lookup costs more than the increment.
-    usual_requests: [[OnceLock<IntCounter>; USUAL_VERSIONS.len()]; 2],
+    common_requests: [[OnceLock<IntCounter>; COMMON_VERSIONS.len()]; 2],
     /// Versions that have a label value of their own.
     client_versions: Mutex<HashSet<String>>,
     /// Proposals that ended without a response.
@@ -106,7 +106,7 @@ pub struct Metrics {
     /// Time of applying an entry, by operation.
     apply: HistogramVec,
     /// Cached histograms of the common operations, indexed by success. A label lookup costs more than the observation.
-    usual_apply: [[Histogram; 2]; Operation::USUAL.len()],
+    common_apply: [[Histogram; 2]; Operation::COMMON.len()],
     /// Applies slower than `--warning-apply-duration`.
     pub slow_apply: IntCounter,
     /// Times of requests by kind; failures before successes. A series begins with its first request.
@@ -224,7 +224,7 @@ impl Metrics {
     /// The metrics of this member, all at 0.
     pub fn new(member_id: u64) -> Self {
         let r = &Registry::new();
-        describe(r, member_id);
+        register_constant_gauges(r, member_id);
         received::register(r);
         let scrapes = counters(
             r,
@@ -351,7 +351,7 @@ impl Metrics {
                 "Current number of scrapes being served.",
             ),
             scrapes,
-            usual_requests: Default::default(),
+            common_requests: Default::default(),
             client_requests: counters(
                 r,
                 "etcd_server_client_requests_total",
@@ -419,7 +419,7 @@ impl Metrics {
                 "etched_store_check_completed_timestamp_seconds",
                 "When the last check of the store's file ended, in seconds since 1970; 0 before the first.",
             ),
-            usual_apply: Operation::USUAL.map(|operation| {
+            common_apply: Operation::COMMON.map(|operation| {
                 SUCCESS.map(|success| apply.with_label_values(&["v3", operation, success]))
             }),
             apply,
@@ -541,22 +541,22 @@ impl Metrics {
     }
 
     /// Counts a call from a client of `version`. Clients choose that string, so the number of label values is bounded.
-    pub fn client_request(&self, is_stream: bool, version: &str) {
+    pub fn count_client_request(&self, is_stream: bool, version: &str) {
         let kind = usize::from(is_stream);
-        match USUAL_VERSIONS.iter().position(|usual| *usual == version) {
-            Some(place) => self.usual_requests[kind][place]
-                .get_or_init(|| self.requests_of(kind, version))
+        match COMMON_VERSIONS.iter().position(|usual| *usual == version) {
+            Some(place) => self.common_requests[kind][place]
+                .get_or_init(|| self.request_counter(kind, version))
                 .inc(),
-            None => self.requests_of(kind, self.bounded(version)).inc(),
+            None => self.request_counter(kind, self.version_label(version)).inc(),
         }
     }
 
-    fn requests_of(&self, kind: usize, version: &str) -> IntCounter {
+    fn request_counter(&self, kind: usize, version: &str) -> IntCounter {
         self.client_requests.with_label_values(&[["unary", "stream"][kind], version])
     }
 
     /// The label value for `version`: the version itself, or `other` if it is too long or there are too many.
-    fn bounded<'a>(&self, version: &'a str) -> &'a str {
+    fn version_label<'a>(&self, version: &'a str) -> &'a str {
         let mut versions = self.client_versions.lock();
         let known = versions.contains(version)
             || (version.len() <= CLIENT_VERSION_BYTES_MAX
@@ -566,10 +566,10 @@ impl Metrics {
     }
 
     /// Records the duration of a read or of a proposal of this member.
-    pub fn requested(&self, what: TimedRequest, success: bool, took: Duration) {
+    pub fn observe_request(&self, what: TimedRequest, success: bool, took: Duration) {
         let success = usize::from(success);
         let name = what.name();
-        self.requests[what.place()][success]
+        self.requests[what.index()][success]
             .get_or_init(|| self.request_family.with_label_values(&[SUCCESS[success], name]))
             .observe(took.as_secs_f64());
     }
@@ -580,10 +580,10 @@ impl Metrics {
     }
 
     /// An entry was applied.
-    pub fn applied(&self, operation: Operation, success: bool, took: Duration) {
+    pub fn observe_apply(&self, operation: Operation, success: bool, took: Duration) {
         let (success, took) = (usize::from(success), took.as_secs_f64());
         match operation {
-            Operation::Usual(place) => self.usual_apply[place][success].observe(took),
+            Operation::Common(place) => self.common_apply[place][success].observe(took),
             Operation::Named(name) => {
                 self.apply.with_label_values(&["v3", name, SUCCESS[success]]).observe(took);
             }
@@ -597,13 +597,13 @@ impl Metrics {
     }
 
     /// Sets the gauge of a feature gate.
-    pub fn feature_gate(&self, name: &str, is_beta: bool, enabled: bool) {
+    pub fn set_feature_gate(&self, name: &str, is_beta: bool, enabled: bool) {
         let stage = if is_beta { "BETA" } else { "ALPHA" };
         self.feature_gates.with_label_values(&[name, stage]).set(f64::from(enabled));
     }
 
     /// The cluster's version is `now`, major and minor.
-    pub fn cluster_version(&self, before: Option<&str>, now: &str) {
+    pub fn set_cluster_version(&self, before: Option<&str>, now: &str) {
         if let Some(before) = before {
             self.cluster_version.with_label_values(&[before]).set(0.0);
         }
@@ -630,7 +630,7 @@ impl Metrics {
 }
 
 /// Registers the gauges whose values never change, such as the member id and the server version.
-fn describe(r: &Registry, member_id: u64) {
+fn register_constant_gauges(r: &Registry, member_id: u64) {
     let id = format!("{member_id:x}");
     label_gauge(
         r,

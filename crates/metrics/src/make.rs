@@ -6,17 +6,17 @@ use prometheus::{
     Registry, exponential_buckets,
 };
 
-pub(super) const NAMED_ONCE: &str = "every metric is registered once, under a valid name";
+pub(super) const REGISTERED_ONCE: &str = "every metric is registered once, under a valid name";
 
 pub(super) fn gauge(registry: &Registry, name: &str, help: &str) -> GenericGauge<AtomicF64> {
-    let metric = Gauge::new(name, help).expect(NAMED_ONCE);
-    registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+    let metric = Gauge::new(name, help).expect(REGISTERED_ONCE);
+    registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     metric
 }
 
 pub(super) fn gauges(registry: &Registry, name: &str, help: &str, labels: &[&str]) -> GaugeVec {
-    let metric = GaugeVec::new(Opts::new(name, help), labels).expect(NAMED_ONCE);
-    registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+    let metric = GaugeVec::new(Opts::new(name, help), labels).expect(REGISTERED_ONCE);
+    registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     metric
 }
 
@@ -25,8 +25,8 @@ pub(super) fn label_gauge(registry: &Registry, name: &str, help: &str, label: &s
 }
 
 pub(super) fn counter(registry: &Registry, name: &str, help: &str) -> IntCounter {
-    let metric = IntCounter::new(name, help).expect(NAMED_ONCE);
-    registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+    let metric = IntCounter::new(name, help).expect(REGISTERED_ONCE);
+    registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     metric
 }
 
@@ -36,8 +36,8 @@ pub(super) fn counters(
     help: &str,
     labels: &[&str],
 ) -> IntCounterVec {
-    let metric = IntCounterVec::new(Opts::new(name, help), labels).expect(NAMED_ONCE);
-    registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+    let metric = IntCounterVec::new(Opts::new(name, help), labels).expect(REGISTERED_ONCE);
+    registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     metric
 }
 
@@ -53,13 +53,18 @@ pub(super) fn histogram(
     first: f64,
     count: usize,
 ) -> Histogram {
-    let metric = unregistered(name, help, first, count);
-    registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+    let metric = unregistered_histogram(name, help, first, count);
+    registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     metric
 }
 
-pub(super) fn unregistered(name: &str, help: &str, first: f64, count: usize) -> Histogram {
-    Histogram::with_opts(buckets(name, help, first, count)).expect(NAMED_ONCE)
+pub(super) fn unregistered_histogram(
+    name: &str,
+    help: &str,
+    first: f64,
+    count: usize,
+) -> Histogram {
+    Histogram::with_opts(buckets(name, help, first, count)).expect(REGISTERED_ONCE)
 }
 
 pub(super) fn histograms(
@@ -70,7 +75,8 @@ pub(super) fn histograms(
     first: f64,
     count: usize,
 ) -> HistogramVec {
-    let metric = HistogramVec::new(buckets(name, help, first, count), labels).expect(NAMED_ONCE);
-    registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+    let metric =
+        HistogramVec::new(buckets(name, help, first, count), labels).expect(REGISTERED_ONCE);
+    registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     metric
 }

@@ -5,15 +5,15 @@ use etched_apply::raft_request::{AuthRequest, Request};
 /// The kind of an applied request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// An index into [`Self::USUAL`].
-    Usual(usize),
+    /// An index into [`Self::COMMON`].
+    Common(usize),
     /// One that is rare.
     Named(&'static str),
 }
 
 impl Operation {
     /// The operations whose histograms are cached.
-    pub(super) const USUAL: [&'static str; 11] = [
+    pub(super) const COMMON: [&'static str; 11] = [
         "Put",
         "DeleteRange",
         "Txn",
@@ -27,8 +27,8 @@ impl Operation {
         "DowngradeInfoSet",
     ];
 
-    pub fn of(request: &Request) -> Self {
-        let place = match request {
+    pub fn from_request(request: &Request) -> Self {
+        let index = match request {
             Request::Put(_) => 0,
             Request::DeleteRange(_) => 1,
             Request::Txn(_) => 2,
@@ -46,6 +46,6 @@ impl Operation {
                 return Self::Named(if is_status { "unknown" } else { request.name() });
             }
         };
-        Self::Usual(place)
+        Self::Common(index)
     }
 }

@@ -3,13 +3,13 @@
 use etched_cluster::state::Cluster;
 use etched_exposition::Family;
 use etched_transport::metrics::{
-    Histogram, Metrics, PeerMetrics, ROUND_TRIP_BUCKETS, SNAPSHOT_BUCKETS, Snapshots,
+    Histogram, Metrics, PeerMetrics, ROUND_TRIP_BUCKETS, SNAPSHOT_BUCKETS, SnapshotMetrics,
 };
 
 /// The label for a snapshot that was rejected before its sender was known.
 const UNKNOWN: &str = "UNKNOWN_SNAPSHOT_SENDER";
 
-fn network<'t>(text: &'t mut String, name: &str, kind: &str, help: &str) -> Family<'t> {
+fn network_family<'t>(text: &'t mut String, name: &str, kind: &str, help: &str) -> Family<'t> {
     Family::new(text, format!("etcd_network_{name}"), kind, help)
 }
 
@@ -23,10 +23,10 @@ fn count(family: &mut Family<'_>, labels: &str, value: u64) {
 fn histogram<const N: usize>(
     family: &mut Family<'_>,
     labels: &str,
-    of: &Histogram<N>,
+    source: &Histogram<N>,
     bounds: [f64; N],
 ) {
-    let observed = of.observed();
+    let observed = source.snapshot();
     if observed.count > 0 {
         family.histogram(
             labels,
@@ -38,11 +38,11 @@ fn histogram<const N: usize>(
 }
 
 /// The members of the cluster, and those that were removed from it; `own` is this one.
-pub fn render_known(text: &mut String, own: u64, cluster: &Cluster) {
+pub fn render_known_peers(text: &mut String, own: u64, cluster: &Cluster) {
     let members = cluster.members.keys().map(|id| (id, 1));
     let removed = cluster.removed.iter().map(|id| (id, 0));
     let help = "The current number of known peers.";
-    let mut family = network(text, "known_peers", "gauge", help);
+    let mut family = network_family(text, "known_peers", "gauge", help);
     for (id, known) in members.chain(removed) {
         family.sample(&format!("Local=\"{own:x}\",Remote=\"{id:x}\""), known);
     }
@@ -54,7 +54,7 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     let between = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
     let (to, from) = (|id: u64| format!("To=\"{id:x}\""), |id: u64| format!("From=\"{id:x}\""));
     let help = "The current number of active peer connections.";
-    let mut family = network(text, "active_peers", "gauge", help);
+    let mut family = network_family(text, "active_peers", "gauge", help);
     for (id, peer) in &peers {
         if let Some(active) = peer.active.value() {
             family.sample(&between(*id), active);
@@ -68,7 +68,7 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
         }
     }
     let help = "The total number of disconnected peers.";
-    let mut family = network(text, "disconnected_peers_total", "counter", help);
+    let mut family = network_family(text, "disconnected_peers_total", "counter", help);
     for (id, peer) in &peers {
         count(&mut family, &between(*id), peer.disconnected.value());
     }
@@ -91,13 +91,13 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
         ),
     ];
     for (name, help, sent, pick) in counters {
-        let mut family = network(text, name, "counter", help);
+        let mut family = network_family(text, name, "counter", help);
         for (id, peer) in &peers {
             count(&mut family, &if sent { to(*id) } else { from(*id) }, pick(peer));
         }
     }
     let help = "The total number of receive failures from peers.";
-    let mut family = network(text, "peer_received_failures_total", "counter", help);
+    let mut family = network_family(text, "peer_received_failures_total", "counter", help);
     for (id, peer) in &peers {
         count(&mut family, &from(*id), peer.received_failures.value());
     }
@@ -105,7 +105,7 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
         count(&mut family, &format!("From=\"{address}\""), requests);
     }
     let help = "Round-Trip-Time histogram between peers";
-    let mut family = network(text, "peer_round_trip_time_seconds", "histogram", help);
+    let mut family = network_family(text, "peer_round_trip_time_seconds", "histogram", help);
     for (id, peer) in &peers {
         histogram(&mut family, &to(*id), &peer.round_trips, ROUND_TRIP_BUCKETS);
     }
@@ -140,29 +140,29 @@ const RECEIVED: Names = [
 fn render_snapshots(
     text: &mut String,
     names: &Names,
-    of: &[(String, &Snapshots)],
+    source: &[(String, &SnapshotMetrics)],
     unknown: Option<&(String, u64)>,
 ) {
     let [success, failures, inflight, seconds] = names;
-    let mut family = network(text, success.0, "counter", success.1);
-    for (label, snapshots) in of {
+    let mut family = network_family(text, success.0, "counter", success.1);
+    for (label, snapshots) in source {
         count(&mut family, label, snapshots.success.value());
     }
-    let mut family = network(text, failures.0, "counter", failures.1);
-    for (label, snapshots) in of {
+    let mut family = network_family(text, failures.0, "counter", failures.1);
+    for (label, snapshots) in source {
         count(&mut family, label, snapshots.failures.value());
     }
     if let Some((label, refused)) = unknown {
         count(&mut family, label, *refused);
     }
-    let mut family = network(text, inflight.0, "gauge", inflight.1);
-    for (label, snapshots) in of {
+    let mut family = network_family(text, inflight.0, "gauge", inflight.1);
+    for (label, snapshots) in source {
         if let Some(count) = snapshots.inflight.value() {
             family.sample(label, count);
         }
     }
-    let mut family = network(text, seconds.0, "histogram", seconds.1);
-    for (label, snapshots) in of {
+    let mut family = network_family(text, seconds.0, "histogram", seconds.1);
+    for (label, snapshots) in source {
         histogram(&mut family, label, &snapshots.seconds, SNAPSHOT_BUCKETS);
     }
 }

@@ -8,29 +8,29 @@ use std::time::Duration;
 
 use prometheus::{Histogram, Registry};
 
-use super::make::{NAMED_ONCE, unregistered};
+use super::make::{REGISTERED_ONCE, unregistered_histogram};
 
 static SAVE: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "The total latency distributions of v3 snapshot save";
-    unregistered("etcd_snap_db_save_total_duration_seconds", help, 0.1, 10)
+    unregistered_histogram("etcd_snap_db_save_total_duration_seconds", help, 0.1, 10)
 });
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "The latency distributions of fsyncing .snap.db file";
-    unregistered("etcd_snap_db_fsync_duration_seconds", help, 0.001, 14)
+    unregistered_histogram("etcd_snap_db_fsync_duration_seconds", help, 0.001, 14)
 });
 
 pub(super) fn register(registry: &Registry) {
     for metric in [&*SAVE, &*SYNC] {
-        registry.register(Box::new(metric.clone())).expect(NAMED_ONCE);
+        registry.register(Box::new(metric.clone())).expect(REGISTERED_ONCE);
     }
 }
 
 /// Records the time from the first byte of a snapshot until it was on disk.
-pub fn saved(took: Duration) {
+pub fn observe_save(took: Duration) {
     SAVE.observe(took.as_secs_f64());
 }
 
 /// Records the duration of the final, synced commit of a received snapshot.
-pub fn synced(took: Duration) {
+pub fn observe_sync(took: Duration) {
     SYNC.observe(took.as_secs_f64());
 }

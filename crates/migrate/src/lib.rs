@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_client::Access;
+use etched_client::ClientConfig;
 pub use etched_datadir::export::{export_for, restore_for};
 pub use etched_datadir::in_place;
 pub use etched_datadir::release::Release;
@@ -31,7 +31,7 @@ use signal_hook::consts::SIGINT;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::plan::{Copied, CopyError, CopyPlan, RESTARTS_MAX, Stop};
+use crate::plan::{AttemptError, Copied, CopyError, CopyPlan, RESTARTS_MAX};
 
 pub mod plan;
 mod source;
@@ -41,8 +41,8 @@ use source::{AuthState, ClusterStatus, Session, Source, Watch};
 use target::Target;
 
 /// Pauses before the next attempt after a lost connection. Each is twice as long as the one before.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Time between two requests for the status of a source that is followed.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time until an interrupt is noticed.
@@ -50,23 +50,23 @@ const TICK: Duration = Duration::from_millis(100);
 /// Time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Requests for leases that are sent at the same time.
-const LEASES_ASKED_MAX: usize = 64;
+const LEASE_REQUESTS_MAX: usize = 64;
 /// TTL in the copy of a lease that has expired at the source, in seconds.
-const LEASE_OVER_TTL: i64 = 1;
+const EXPIRED_LEASE_TTL: i64 = 1;
 /// Exit code after a second interrupt, as in a shell.
 const INTERRUPTED: i32 = 130;
 
-/// Copies a cluster. Calls `tell` with one line for each step.
+/// Copies a cluster. Calls `report` with one line for each step.
 ///
 /// With `follow`, the first interrupt finishes the copy, and a second one ends the process. If a copy was ended early,
 /// the same call continues it.
 ///
 /// # Errors
 /// [`CopyError`].
-pub fn copy(plan: &CopyPlan, tell: &mut (dyn FnMut(&str) + Send)) -> Result<Copied, CopyError> {
+pub fn copy(plan: &CopyPlan, report: &mut (dyn FnMut(&str) + Send)) -> Result<Copied, CopyError> {
     let CopyPlan { endpoints, tls, skip_verify, user, follow, target } = plan.clone();
-    let access = Access { endpoints, tls, skip_verify, user, ..Access::default() };
-    copy_from(&access, &target, follow, tell)
+    let access = ClientConfig { endpoints, tls, skip_verify, user, ..ClientConfig::default() };
+    copy_from(&access, &target, follow, report)
 }
 
 /// The same as [`copy`], with all settings of a client.
@@ -74,34 +74,41 @@ pub fn copy(plan: &CopyPlan, tell: &mut (dyn FnMut(&str) + Send)) -> Result<Copi
 /// # Errors
 /// [`CopyError`].
 pub fn copy_from(
-    access: &Access,
+    access: &ClientConfig,
     target: &Restore,
     follow: bool,
-    tell: &mut (dyn FnMut(&str) + Send),
+    report: &mut (dyn FnMut(&str) + Send),
 ) -> Result<Copied, CopyError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let source = Source::new(access)?;
     let target = Target::open(target)?;
-    let copying =
-        Copying { follow, source, target, tell, interrupted: None, reached: false, restarts: 0 };
+    let copying = Copier {
+        follow,
+        source,
+        target,
+        report,
+        interrupted: None,
+        has_connected: false,
+        restarts: 0,
+    };
     runtime.map_err(CopyError::Begin)?.block_on(copying.run())
 }
 
-struct Copying<'t> {
+struct Copier<'t> {
     follow: bool,
     source: Source,
     target: Target,
-    tell: &'t mut (dyn FnMut(&str) + Send),
+    report: &'t mut (dyn FnMut(&str) + Send),
     /// Set by an interrupt; None until the copy has caught up with the source.
     interrupted: Option<Arc<AtomicBool>>,
     /// Whether the source has ever answered.
-    reached: bool,
+    has_connected: bool,
     /// Restarts since the copy last caught up with the source.
     restarts: u32,
 }
 
 /// The id of a lease and its granted TTL in seconds; None if it has expired.
-type LeaseAnswer = Result<(i64, Option<i64>), Stop>;
+type LeaseResponse = Result<(i64, Option<i64>), AttemptError>;
 
 /// The data of the source that the copy is checked against.
 struct SourceCheck {
@@ -118,7 +125,7 @@ struct UnversionedState {
 
 impl UnversionedState {
     /// The present revision of the source, and whether these parts have changed there.
-    async fn compare(&self, source: &mut Source) -> Result<(i64, bool), Stop> {
+    async fn compare(&self, source: &mut Source) -> Result<(i64, bool), AttemptError> {
         let (session, now) = source.open().await?;
         // If the source has enabled authentication since then, it may refuse the later requests.
         let changed = now.auth.is_some_and(|auth| auth != self.auth)
@@ -128,41 +135,44 @@ impl UnversionedState {
     }
 }
 
-impl Copying<'_> {
+impl Copier<'_> {
     async fn run(mut self) -> Result<Copied, CopyError> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         let compared = loop {
             let before = self.target.revision();
             match self.attempt().await {
                 Ok(compared) => break compared,
-                Err(Stop::Failed(error)) => return Err(error),
-                Err(Stop::Lost(reason)) if !self.reached => {
+                Err(AttemptError::Failed(error)) => return Err(error),
+                Err(AttemptError::Unavailable(reason)) if !self.has_connected => {
                     return Err(CopyError::Unreachable(reason));
                 }
-                Err(Stop::LoggedOut(reason)) if !self.source.has_user() => {
+                Err(AttemptError::Unauthenticated(reason)) if !self.source.has_user() => {
                     return Err(CopyError::Refused(format!("{reason}; add --user")));
                 }
-                Err(Stop::Lost(reason) | Stop::LoggedOut(reason)) => {
-                    (self.tell)(&format!("lost the source, trying again: {reason}"));
+                Err(AttemptError::Unavailable(reason) | AttemptError::Unauthenticated(reason)) => {
+                    (self.report)(&format!("lost the source, trying again: {reason}"));
                 }
-                Err(Stop::Restart(reason)) => {
+                Err(AttemptError::Restart(reason)) => {
                     self.restarts += 1;
                     if self.restarts == RESTARTS_MAX {
                         return Err(CopyError::InVain(reason));
                     }
-                    (self.tell)(&format!("{reason}: starting again with a new snapshot"));
-                    self.target.give_up();
+                    (self.report)(&format!("{reason}: starting again with a new snapshot"));
+                    self.target.abandon();
                 }
             }
             let moved = self.target.revision() != before;
-            pause = if moved { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
-            sleep(pause).await;
+            backoff = if moved { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+            sleep(backoff).await;
         };
         let revision = self.target.revision().unwrap_or_default();
-        (self.tell)(&format!("comparing the copy with the source, at revision {revision}"));
+        (self.report)(&format!("comparing the copy with the source, at revision {revision}"));
         let SourceCheck { hash, alarms } = compared;
-        let copied =
-            UnversionedState { auth: self.target.auth()?, leases: self.target.seen(), alarms };
+        let copied = UnversionedState {
+            auth: self.target.auth()?,
+            leases: self.target.seen_leases(),
+            alarms,
+        };
         self.target.finish(&copied.alarms, &hash)?;
         let now = copied.compare(&mut self.source).await.ok();
         let (source_revision, users_changed) = now.unzip();
@@ -171,27 +181,27 @@ impl Copying<'_> {
     }
 
     /// Continues from the last revision in the store until it has caught up with the source.
-    async fn attempt(&mut self) -> Result<SourceCheck, Stop> {
+    async fn attempt(&mut self) -> Result<SourceCheck, AttemptError> {
         let (mut session, now) = self.source.open().await?;
         self.check_cluster(&now)?;
-        self.reached = true;
+        self.has_connected = true;
         match self.target.revision() {
-            None => session = self.begin(session, now.cluster_id).await?,
+            None => session = self.import_snapshot(session, now.cluster_id).await?,
             Some(revision) => {
-                (self.tell)(&format!("continuing the copy after revision {revision}"))
+                (self.report)(&format!("continuing the copy after revision {revision}"))
             }
         }
         let mut watch = session.watch(self.target.revision().unwrap_or_default() + 1).await?;
-        self.reach(&session, &mut watch).await?;
+        self.catch_up(&session, &mut watch).await?;
         self.restarts = 0;
         if self.follow {
             self.follow(&session, &mut watch).await?;
         }
-        self.compare(&session, &mut watch).await
+        self.final_sync(&session, &mut watch).await
     }
 
     fn check_cluster(&self, now: &ClusterStatus) -> Result<(), CopyError> {
-        let (source_is, dir) = (now.cluster_id, self.target.folder());
+        let (source_is, dir) = (now.cluster_id, self.target.directory());
         match self.target.cluster()? {
             Some(found) if found != source_is => {
                 Err(CopyError::OtherCluster { dir, found, source_is })
@@ -201,131 +211,148 @@ impl Copying<'_> {
     }
 
     /// Imports a snapshot. That may take minutes, so it returns a new session.
-    async fn begin(&mut self, session: Session, cluster_id: u64) -> Result<Session, Stop> {
-        (self.tell)("fetching a snapshot");
+    async fn import_snapshot(
+        &mut self,
+        session: Session,
+        cluster_id: u64,
+    ) -> Result<Session, AttemptError> {
+        (self.report)("fetching a snapshot");
         let mut file = self.target.begin()?;
-        let (tell, mut told) = (&mut self.tell, Instant::now());
-        let mut progress = |there: u64, to_come: u64| {
+        let (report, mut told) = (&mut self.report, Instant::now());
+        let mut progress = |received: u64, remaining: u64| {
             if told.elapsed() >= REPORT_INTERVAL {
                 told = Instant::now();
-                tell(&format!("{} of {} MB", there >> 20, (there + to_come) >> 20));
+                report(&format!("{} of {} MB", received >> 20, (received + remaining) >> 20));
             }
         };
         session.snapshot(&mut file, &mut progress).await?;
         drop(session);
-        (self.tell)("importing the snapshot");
-        self.target.fill(file, cluster_id)?;
+        (self.report)("importing the snapshot");
+        self.target.import_snapshot(file, cluster_id)?;
         if self.target.may_have_had_v2_keys()? {
-            (self.tell)(
+            (self.report)(
                 "if the source runs with --enable-v2, its keys of the v2 API are not copied",
             );
         }
         let revision = self.target.revision().unwrap_or_default();
-        (self.tell)(&format!("the snapshot has everything up to revision {revision}"));
+        (self.report)(&format!("the snapshot has everything up to revision {revision}"));
         let (session, now) = self.source.open().await?;
         self.check_cluster(&now)?;
         Ok(session)
     }
 
     /// A watch does not report changes of users and roles, so the copy begins again after one.
-    fn check_auth(&self, now: AuthState) -> Result<(), Stop> {
+    fn check_auth(&self, now: AuthState) -> Result<(), AttemptError> {
         let copied = self.target.auth()?;
         let what = match now.revision == copied.revision {
             _ if now == copied => return Ok(()),
             true => "authentication was enabled",
             false => "users or roles have changed",
         };
-        Err(Stop::Restart(what.to_owned()))
+        Err(AttemptError::Restart(what.to_owned()))
     }
 
     /// Copies all changes up to the present revision of the source, which it returns.
-    async fn reach(&mut self, session: &Session, watch: &mut Watch) -> Result<i64, Stop> {
-        let now = session.now().await?;
+    async fn catch_up(
+        &mut self,
+        session: &Session,
+        watch: &mut Watch,
+    ) -> Result<i64, AttemptError> {
+        let now = session.status().await?;
         now.auth.map_or(Ok(()), |auth| self.check_auth(auth))?;
         let mut told = Instant::now();
         while self.target.revision() < Some(now.revision) {
-            self.target.take(watch.next().await?)?;
+            self.target.append(watch.next().await?)?;
             if told.elapsed() >= REPORT_INTERVAL {
                 told = Instant::now();
                 let revision = self.target.revision().unwrap_or_default();
-                (self.tell)(&format!("copied up to revision {revision} of {}", now.revision));
+                (self.report)(&format!("copied up to revision {revision} of {}", now.revision));
             }
         }
         Ok(now.revision)
     }
 
     /// Copies new changes until an interrupt.
-    async fn follow(&mut self, session: &Session, watch: &mut Watch) -> Result<(), Stop> {
+    async fn follow(&mut self, session: &Session, watch: &mut Watch) -> Result<(), AttemptError> {
         let interrupted = match &self.interrupted {
             Some(interrupted) => Arc::clone(interrupted),
             None => {
-                (self.tell)("copying new writes; press Ctrl-C to finish the copy");
+                (self.report)("copying new writes; press Ctrl-C to finish the copy");
                 Arc::clone(self.interrupted.insert(catch_interrupts().map_err(CopyError::Begin)?))
             }
         };
-        let mut level = 0;
+        let mut reported_revision = 0;
         while !interrupted.load(Ordering::Relaxed) {
-            let revision = self.reach(session, watch).await?;
-            if revision != level {
-                level = revision;
-                (self.tell)(&format!(
+            let revision = self.catch_up(session, watch).await?;
+            if revision != reported_revision {
+                reported_revision = revision;
+                (self.report)(&format!(
                     "the copy has caught up with the source at revision {revision}"
                 ));
             }
-            let looked = Instant::now();
-            while looked.elapsed() < STATUS_INTERVAL && !interrupted.load(Ordering::Relaxed) {
+            let checked_at = Instant::now();
+            while checked_at.elapsed() < STATUS_INTERVAL && !interrupted.load(Ordering::Relaxed) {
                 let events = timeout(TICK, watch.next()).await;
-                self.target.take(events.unwrap_or_else(|_| Ok(Vec::new()))?)?;
+                self.target.append(events.unwrap_or_else(|_| Ok(Vec::new()))?)?;
             }
         }
         Ok(())
     }
 
     /// Gets the leases of the source. This member has applied everything that was committed before the last status.
-    async fn learn_leases(&mut self, session: &Session) -> Result<(), Stop> {
-        self.target.only(&session.leases().await?);
-        let mut asked = JoinSet::new();
+    async fn fetch_leases(&mut self, session: &Session) -> Result<(), AttemptError> {
+        self.target.retain_leases(&session.leases().await?);
+        let mut in_flight = JoinSet::new();
         // Many requests at the same time, because writers may be waiting for the end of the copy.
-        for id in self.target.unknown() {
-            if asked.len() == LEASES_ASKED_MAX {
-                self.learn(asked.join_next().await)?;
+        for id in self.target.leases_without_ttl() {
+            if in_flight.len() == LEASE_REQUESTS_MAX {
+                self.record_lease(in_flight.join_next().await)?;
             }
             let session = session.clone();
-            asked.spawn(async move { session.granted(id).await.map(|ttl| (id, ttl)) });
+            in_flight.spawn(async move { session.granted_ttl(id).await.map(|ttl| (id, ttl)) });
         }
-        while !asked.is_empty() {
-            self.learn(asked.join_next().await)?;
+        while !in_flight.is_empty() {
+            self.record_lease(in_flight.join_next().await)?;
         }
         Ok(())
     }
 
-    fn learn(&mut self, told: Option<Result<LeaseAnswer, JoinError>>) -> Result<(), Stop> {
+    fn record_lease(
+        &mut self,
+        told: Option<Result<LeaseResponse, JoinError>>,
+    ) -> Result<(), AttemptError> {
         let Some(told) = told else { return Ok(()) };
-        if let (id, Some(ttl)) = told.map_err(|error| Stop::Lost(error.to_string()))?? {
+        if let (id, Some(ttl)) =
+            told.map_err(|error| AttemptError::Unavailable(error.to_string()))??
+        {
             self.target.add_lease(id, ttl);
         }
         Ok(())
     }
 
     /// Gets the data that a watch does not report, and then the last changes.
-    async fn compare(&mut self, session: &Session, watch: &mut Watch) -> Result<SourceCheck, Stop> {
-        if session.now().await?.auth.is_none() {
-            (self.tell)(
+    async fn final_sync(
+        &mut self,
+        session: &Session,
+        watch: &mut Watch,
+    ) -> Result<SourceCheck, AttemptError> {
+        if session.status().await?.auth.is_none() {
+            (self.report)(
                 "fetching a second snapshot, because etcd 3.4 has no other way to compare the users",
             );
-            let mut file = self.target.spare_file()?;
+            let mut file = self.target.temp_file()?;
             session.snapshot(&mut file, &mut |_, _| ()).await?;
             self.check_auth(target::auth_of_snapshot(&file)?)?;
         }
         let hash = session.hash().await?;
         let alarms = session.alarms().await?;
         self.target.forget_leases();
-        self.learn_leases(session).await?;
+        self.fetch_leases(session).await?;
         // So a key whose lease ended before these responses is deleted in the copy as well.
-        self.reach(session, watch).await?;
-        for id in self.target.unknown() {
+        self.catch_up(session, watch).await?;
+        for id in self.target.leases_without_ttl() {
             // The keys of an expired lease may exist for another moment. In the copy they must end with the lease, too.
-            let ttl = session.granted(id).await?.unwrap_or(LEASE_OVER_TTL);
+            let ttl = session.granted_ttl(id).await?.unwrap_or(EXPIRED_LEASE_TTL);
             self.target.add_lease(id, ttl);
         }
         Ok(SourceCheck { hash, alarms })

@@ -99,18 +99,18 @@ impl From<ImportError> for CopyError {
 }
 
 /// The reason why an attempt has ended.
-pub(super) enum Stop {
+pub(super) enum AttemptError {
     /// The connection or the member was lost. The next attempt continues the copy.
-    Lost(String),
+    Unavailable(String),
     /// The source needs a new login.
-    LoggedOut(String),
+    Unauthenticated(String),
     /// The copy cannot be continued. The next attempt begins with a new snapshot.
     Restart(String),
     /// Another attempt would not help.
     Failed(CopyError),
 }
 
-impl From<CopyError> for Stop {
+impl From<CopyError> for AttemptError {
     fn from(error: CopyError) -> Self {
         Self::Failed(error)
     }

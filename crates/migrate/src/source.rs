@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 
 use bytes::Bytes;
-use etched_client::{Access, Channel, Client, Error};
+use etched_client::{Channel, Client, ClientConfig, Error};
 use etched_mvcc::KvHash;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
@@ -14,7 +14,7 @@ use tonic::codegen::tokio_stream;
 use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
-use super::plan::{CopyError, Stop};
+use super::plan::{AttemptError, CopyError};
 
 use pb::watch_request::RequestUnion;
 
@@ -56,7 +56,7 @@ impl From<etched_client::ClusterStatus> for ClusterStatus {
 impl Source {
     /// # Errors
     /// [`CopyError::Tls`].
-    pub(super) fn new(access: &Access) -> Result<Self, CopyError> {
+    pub(super) fn new(access: &ClientConfig) -> Result<Self, CopyError> {
         Ok(Self { client: Client::new(access)? })
     }
 
@@ -66,7 +66,7 @@ impl Source {
     }
 
     /// Connects to the next endpoint that can answer a linearizable read, and logs in.
-    pub(super) async fn open(&mut self) -> Result<(Session, ClusterStatus), Stop> {
+    pub(super) async fn open(&mut self) -> Result<(Session, ClusterStatus), AttemptError> {
         let refusal = match self.client.connect().await {
             Err(refusal @ Error::Refused(_)) => refusal,
             connected => {
@@ -77,19 +77,20 @@ impl Source {
         };
         let channel = self.client.connect_to_any().await?;
         self.client.fail_over();
-        let status = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
+        let status =
+            channel.with_deadline(channel.maintenance().status(pb::StatusRequest {})).await;
         if !status.is_ok_and(|status| status.version.starts_with("3.4.")) {
             return Err(refusal.into());
         }
         let session = Session { channel, has_auth_status: false };
-        let now = session.now().await?;
+        let now = session.status().await?;
         Ok((session, now))
     }
 }
 
 impl Session {
     /// The state of the source. The member of this connection has applied at least that much.
-    pub(super) async fn now(&self) -> Result<ClusterStatus, Stop> {
+    pub(super) async fn status(&self) -> Result<ClusterStatus, AttemptError> {
         let channel = &self.channel;
         if self.has_auth_status {
             return Ok(channel.status().await?.into());
@@ -99,7 +100,8 @@ impl Session {
             count_only: true,
             ..Default::default()
         };
-        let header = channel.in_time(channel.kv().range(read)).await?.header.unwrap_or_default();
+        let header =
+            channel.with_deadline(channel.kv().range(read)).await?.header.unwrap_or_default();
         Ok(ClusterStatus { cluster_id: header.cluster_id, revision: header.revision, auth: None })
     }
 
@@ -108,7 +110,7 @@ impl Session {
         &self,
         file: &mut File,
         progress: &mut (dyn FnMut(u64, u64) + Send),
-    ) -> Result<(), Stop> {
+    ) -> Result<(), AttemptError> {
         let asked = self.channel.maintenance().snapshot(pb::SnapshotRequest {}).await;
         let (mut parts, mut bytes) = (asked?.into_inner(), 0);
         while let Some(part) = parts.message().await? {
@@ -120,35 +122,35 @@ impl Session {
     }
 
     /// The hash of this member's keys at its present revision.
-    pub(super) async fn hash(&self) -> Result<KvHash, Stop> {
+    pub(super) async fn hash(&self) -> Result<KvHash, AttemptError> {
         // Not by number: etcd could then return a hash that it computed at a compaction, over keys that are gone now.
         let request = pb::HashKvRequest { revision: 0 };
-        let told = self.channel.maintenance().hash_kv(request).await?.into_inner();
-        let revision = told.header.unwrap_or_default().revision;
-        Ok(KvHash { hash: told.hash, compact_revision: told.compact_revision, revision })
+        let response = self.channel.maintenance().hash_kv(request).await?.into_inner();
+        let revision = response.header.unwrap_or_default().revision;
+        Ok(KvHash { hash: response.hash, compact_revision: response.compact_revision, revision })
     }
 
     /// The active alarms, as rows of the store.
-    pub(super) async fn alarms(&self) -> Result<BTreeSet<Bytes>, Stop> {
-        let told = self.channel.maintenance().alarm(pb::AlarmRequest::default()).await?;
-        Ok(told.into_inner().alarms.iter().map(|alarm| alarm.encode_to_vec().into()).collect())
+    pub(super) async fn alarms(&self) -> Result<BTreeSet<Bytes>, AttemptError> {
+        let response = self.channel.maintenance().alarm(pb::AlarmRequest::default()).await?;
+        Ok(response.into_inner().alarms.iter().map(|alarm| alarm.encode_to_vec().into()).collect())
     }
 
     /// Ids of all leases.
-    pub(super) async fn leases(&self) -> Result<Vec<i64>, Stop> {
-        let told = self.channel.lease().lease_leases(pb::LeaseLeasesRequest {}).await?;
-        Ok(told.into_inner().leases.iter().map(|lease| lease.id).collect())
+    pub(super) async fn leases(&self) -> Result<Vec<i64>, AttemptError> {
+        let response = self.channel.lease().lease_leases(pb::LeaseLeasesRequest {}).await?;
+        Ok(response.into_inner().leases.iter().map(|lease| lease.id).collect())
     }
 
     /// The granted TTL of a lease in seconds; None if it has expired, even if it has not been revoked yet.
-    pub(super) async fn granted(&self, id: i64) -> Result<Option<i64>, Stop> {
+    pub(super) async fn granted_ttl(&self, id: i64) -> Result<Option<i64>, AttemptError> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let told = self.channel.lease().lease_time_to_live(request).await?.into_inner();
-        Ok(Some(told.granted_ttl).filter(|ttl| *ttl > 0))
+        let response = self.channel.lease().lease_time_to_live(request).await?.into_inner();
+        Ok(Some(response.granted_ttl).filter(|ttl| *ttl > 0))
     }
 
     /// Watches all keys from this revision on.
-    pub(super) async fn watch(&self, start_revision: i64) -> Result<Watch, Stop> {
+    pub(super) async fn watch(&self, start_revision: i64) -> Result<Watch, AttemptError> {
         let everything = Bytes::from_static(&[0]);
         let create = pb::WatchCreateRequest {
             key: everything.clone(),
@@ -166,66 +168,72 @@ impl Session {
         let mut request = tonic::Request::new(requests);
         // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = self.channel.watch().watch(request).await?.into_inner();
-        Ok(Watch { answers, held: Vec::new() })
+        let responses = self.channel.watch().watch(request).await?.into_inner();
+        Ok(Watch { responses, buffered: Vec::new() })
     }
 }
 
 /// A watch on all keys.
 pub(super) struct Watch {
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
     /// Events of a revision that is not complete yet.
-    held: Vec<Event>,
+    buffered: Vec<Event>,
 }
 
 impl Watch {
     /// The next events, with all events of each revision; may be empty. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Vec<Event>, Stop> {
-        let told = self.answers.message().await?;
-        let told = told.ok_or_else(|| Stop::Lost("the watch has ended".to_owned()))?;
-        if told.compact_revision > 0 {
-            let compacted = told.compact_revision;
-            return Err(Stop::Restart(format!(
+    pub(super) async fn next(&mut self) -> Result<Vec<Event>, AttemptError> {
+        let response = self.responses.message().await?;
+        let response =
+            response.ok_or_else(|| AttemptError::Unavailable("the watch has ended".to_owned()))?;
+        if response.compact_revision > 0 {
+            let compacted = response.compact_revision;
+            return Err(AttemptError::Restart(format!(
                 "the source was compacted at revision {compacted} before the copy had reached it"
             )));
         }
-        if told.canceled {
-            return Err(Error::of_canceled_watch(&told.cancel_reason).into());
+        if response.canceled {
+            return Err(Error::from_cancel_reason(&response.cancel_reason).into());
         }
-        Ok(whole(&mut self.held, told.events, told.fragment))
+        Ok(take_complete_revisions(&mut self.buffered, response.events, response.fragment))
     }
 }
 
-/// Adds `events` to `held`, and returns the events of all complete revisions.
-fn whole(held: &mut Vec<Event>, events: Vec<Event>, goes_on: bool) -> Vec<Event> {
+/// Adds `events` to `buffered`, and returns the events of all complete revisions.
+fn take_complete_revisions(
+    buffered: &mut Vec<Event>,
+    events: Vec<Event>,
+    is_fragment: bool,
+) -> Vec<Event> {
     let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-    held.extend(events);
-    let coming = held.last().map(revision).filter(|_| goes_on);
-    let whole =
-        coming.map_or(held.len(), |coming| held.partition_point(|event| revision(event) < coming));
-    held.drain(..whole).collect()
+    buffered.extend(events);
+    let incomplete = buffered.last().map(revision).filter(|_| is_fragment);
+    let whole = incomplete.map_or(buffered.len(), |incomplete| {
+        buffered.partition_point(|event| revision(event) < incomplete)
+    });
+    buffered.drain(..whole).collect()
 }
 
-impl From<Error> for Stop {
+impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Lost(_) | Error::Tls { .. } => Self::Lost(error.to_string()),
-            Error::LoggedOut(reason) => Self::LoggedOut(reason),
-            Error::Denied(reason) => CopyError::NotRoot(reason).into(),
+            Error::Unavailable(_) | Error::Tls { .. } => Self::Unavailable(error.to_string()),
+            Error::Unauthenticated(reason) => Self::Unauthenticated(reason),
+            Error::PermissionDenied(reason) => CopyError::NotRoot(reason).into(),
             Error::Login(_) | Error::Refused(_) => CopyError::Refused(error.to_string()).into(),
         }
     }
 }
 
-impl From<Status> for Stop {
+impl From<Status> for AttemptError {
     fn from(status: Status) -> Self {
         Error::from(status).into()
     }
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
-        Self::Lost(error.to_string())
+        Self::Unavailable(error.to_string())
     }
 }
 
@@ -240,22 +248,23 @@ mod tests {
 
     use pb::alarm_request::AlarmAction;
 
-    fn of(address: &str) -> Source {
-        let access = Access { endpoints: vec![address.to_owned()], ..Access::default() };
+    fn source_at(address: &str) -> Source {
+        let access =
+            ClientConfig { endpoints: vec![address.to_owned()], ..ClientConfig::default() };
         Source::new(&access).expect("no certificates")
     }
 
     #[test]
     fn the_last_check_of_a_source_finds_changes_without_a_revision() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let loopback = || vec![Listen::plain("127.0.0.1:0")];
-        let data_dir = folder.path().join("data");
+        let data_dir = directory.path().join("data");
         let config = Config { data_dir, client: loopback(), peer: loopback(), ..Config::default() };
         let handle = etched_server::start(config).unwrap_or_else(|error| panic!("{error}"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             handle.ready().await.expect("it serves");
-            let mut source = of(&handle.addresses()[0]);
+            let mut source = source_at(&handle.addresses()[0]);
             let (session, now) = source.open().await.ok().expect("it serves");
             let (leases, alarms) = (BTreeSet::new(), BTreeSet::new());
             let mut copied = UnversionedState { auth: now.auth.unwrap(), leases, alarms };
@@ -281,7 +290,7 @@ mod tests {
             auth.user_add(user).await.expect("a user");
             let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
             auth.user_grant_role(role).await.expect("a role");
-            copied.auth = session.now().await.ok().expect("it serves").auth.unwrap();
+            copied.auth = session.status().await.ok().expect("it serves").auth.unwrap();
             assert_eq!(look(&copied).await, Some((1, false)));
             auth.auth_enable(pb::AuthEnableRequest {}).await.expect("there is root");
             assert_eq!(look(&copied).await, Some((1, true)));
@@ -298,10 +307,13 @@ mod tests {
             };
             revisions.iter().map(event).collect()
         };
-        let mut held = Vec::new();
-        assert_eq!(whole(&mut held, of(&[2, 3, 3]), true), of(&[2]));
-        assert_eq!(whole(&mut held, of(&[3]), true), of(&[]));
-        assert_eq!(whole(&mut held, of(&[3, 4]), false), of(&[3, 3, 3, 3, 4]));
-        assert_eq!(whole(&mut held, of(&[]), false), of(&[]));
+        let mut buffered = Vec::new();
+        assert_eq!(take_complete_revisions(&mut buffered, of(&[2, 3, 3]), true), of(&[2]));
+        assert_eq!(take_complete_revisions(&mut buffered, of(&[3]), true), of(&[]));
+        assert_eq!(
+            take_complete_revisions(&mut buffered, of(&[3, 4]), false),
+            of(&[3, 3, 3, 3, 4])
+        );
+        assert_eq!(take_complete_revisions(&mut buffered, of(&[]), false), of(&[]));
     }
 }

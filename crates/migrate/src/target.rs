@@ -13,7 +13,7 @@ use bytes::Bytes;
 use etched_bolt::{Database, etcd, snapshot};
 use etched_datadir::error::RestoreError;
 use etched_datadir::import::{self, ImportError, Members, REVISION_MAX};
-use etched_datadir::load::{LoadedStore, UNSERVED, compact_state};
+use etched_datadir::load::{LoadedStore, OFFLINE_LEASE_OPTIONS, compact_state};
 use etched_datadir::paths::Paths;
 use etched_datadir::restore::{self, Restore, RestoreDisk};
 use etched_mvcc::{IndexLoader, KvHash, Record, Revision};
@@ -25,7 +25,7 @@ use etched_storage::{Commit, Durability, Options, Storage, Table};
 use etched_wal::disk::{Disk as _, RealDisk};
 use prost::Message as _;
 
-use super::plan::{CopyError, Stop};
+use super::plan::{AttemptError, CopyError};
 use super::source::AuthState;
 
 /// Row of the table `meta` with the cluster that the store is a copy of. It is removed when the copy is complete.
@@ -61,7 +61,7 @@ pub(super) struct Target {
     plan: Restore,
     unfinished: Paths,
     /// Locks the directory.
-    _held: File,
+    _lock: File,
     storage: Option<Arc<Storage>>,
     last: Revision,
     /// The granted TTLs in seconds, by the ids of the leases. Leases whose TTL is not known yet are missing.
@@ -82,12 +82,12 @@ impl Target {
         let dir = &plan.data_dir;
         RealDisk.create_dir(dir).map_err(restore::io("mkdir", dir))?;
         let plan = plan.with_checked_wal_dir()?;
-        let _held = restore::lock_folder(dir)?;
+        let _lock = restore::lock_directory(dir)?;
         let unfinished = plan.unfinished();
         let mut target = Self {
             plan,
             unfinished,
-            _held,
+            _lock,
             storage: None,
             last: Revision::default(),
             leases: BTreeMap::new(),
@@ -154,12 +154,12 @@ impl Target {
     }
 
     /// Abandons the store. [`Self::begin`] removes it.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn abandon(&mut self) {
         self.storage = None;
     }
 
     /// The directory of the copy until it is complete.
-    pub(super) fn folder(&self) -> PathBuf {
+    pub(super) fn directory(&self) -> PathBuf {
         self.unfinished.member.clone()
     }
 
@@ -173,9 +173,9 @@ impl Target {
     }
 
     /// Creates a file without a name beside the copy.
-    pub(super) fn spare_file(&self) -> Result<File, CopyError> {
-        let folder = &self.unfinished.member;
-        Ok(tempfile::tempfile_in(folder).map_err(restore::io("create", folder))?)
+    pub(super) fn temp_file(&self) -> Result<File, CopyError> {
+        let directory = &self.unfinished.member;
+        Ok(tempfile::tempfile_in(directory).map_err(restore::io("create", directory))?)
     }
 
     fn snapshot_file(&self) -> PathBuf {
@@ -188,7 +188,7 @@ impl Target {
     }
 
     /// Imports a snapshot from its file.
-    pub(super) fn fill(&mut self, file: File, cluster_id: u64) -> Result<(), CopyError> {
+    pub(super) fn import_snapshot(&mut self, file: File, cluster_id: u64) -> Result<(), CopyError> {
         snapshot::verify(&file).map_err(ImportError::from)?;
         let database = Database::open(file).map_err(ImportError::from)?;
         let store = &self.unfinished.store;
@@ -196,13 +196,13 @@ impl Target {
         RealDisk.create_dir(snap).map_err(restore::io("mkdir", snap))?;
         let (storage, _) = Storage::open(store, Options::default()).map_err(ImportError::from)?;
         let mut indexing = Some(IndexLoader::default());
-        import::fill(Some(&storage), Members::Others, &mut indexing, &mut |_| (), |filling| {
-            filling.take(&database)?;
-            filling.commit(Durability::Buffered)
+        import::fill(Some(&storage), Members::Replaced, &mut indexing, &mut |_| (), |importer| {
+            importer.import_database(&database)?;
+            importer.commit(Durability::Buffered)
         })?;
         let storage = Arc::new(storage);
         // Checks the store now: an error should not appear only after hours of following the source.
-        LoadedStore::read(UNSERVED, &storage, indexing).map_err(unstartable)?;
+        LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing).map_err(unstartable)?;
         let row = Bytes::copy_from_slice(&cluster_id.to_be_bytes());
         let rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), Some(row))];
         let whole = Commit { rows, ..Commit::default() };
@@ -215,19 +215,19 @@ impl Target {
 
     /// Appends the changes of complete revisions, in their order. Also makes earlier changes durable when that is due,
     /// even if `events` is empty.
-    pub(super) fn take(&mut self, events: Vec<Event>) -> Result<(), Stop> {
+    pub(super) fn append(&mut self, events: Vec<Event>) -> Result<(), AttemptError> {
         let mut commit = Commit::default();
         for event in events {
             let deleted = event.r#type() == EventType::Delete;
             let kv = event.kv.unwrap_or_default();
-            self.last = next(self.last, kv.mod_revision)?;
+            self.last = next_revision(self.last, kv.mod_revision)?;
             if kv.lease != 0 {
                 self.seen.insert(kv.lease);
             }
             // For a deletion, the store has only the key.
             let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
             let record = Record { tombstone: deleted, bytes: kv.encode_to_vec().into() };
-            record.check(self.last).map_err(|error| Stop::Restart(error.to_string()))?;
+            record.check(self.last).map_err(|error| AttemptError::Restart(error.to_string()))?;
             commit.records.push((self.last, record));
         }
         self.unsaved |= !commit.records.is_empty();
@@ -253,7 +253,7 @@ impl Target {
     }
 
     /// Sets the leases that the source has.
-    pub(super) fn only(&mut self, leases: &[i64]) {
+    pub(super) fn retain_leases(&mut self, leases: &[i64]) {
         self.seen = leases.iter().copied().collect();
         self.leases.retain(|id, _| self.seen.contains(id));
     }
@@ -264,12 +264,12 @@ impl Target {
     }
 
     /// Leases whose TTL is not known.
-    pub(super) fn unknown(&self) -> Vec<i64> {
+    pub(super) fn leases_without_ttl(&self) -> Vec<i64> {
         self.seen.iter().copied().filter(|id| !self.leases.contains_key(id)).collect()
     }
 
     /// All known leases of the source.
-    pub(super) fn seen(&self) -> BTreeSet<i64> {
+    pub(super) fn seen_leases(&self) -> BTreeSet<i64> {
         self.seen.clone()
     }
 
@@ -280,8 +280,9 @@ impl Target {
 
     /// Completes the data directory, if its keys have the same hash as those of the source.
     pub(super) fn finish(self, alarms: &BTreeSet<Bytes>, theirs: &KvHash) -> Result<(), CopyError> {
-        self.put_rest(alarms, theirs.compact_revision)?;
-        let opened = LoadedStore::read(UNSERVED, self.storage(), None).map_err(unstartable)?;
+        self.put_unversioned_state(alarms, theirs.compact_revision)?;
+        let opened =
+            LoadedStore::read(OFFLINE_LEASE_OPTIONS, self.storage(), None).map_err(unstartable)?;
         if opened.current_revision() > REVISION_MAX {
             return Err(RestoreError::TooHigh(opened.current_revision()).into());
         }
@@ -293,14 +294,14 @@ impl Target {
             let (ours, theirs, revision) = (ours.hash, theirs.hash, theirs.revision);
             return Err(CopyError::Differs { revision, theirs, ours });
         }
-        let members = restore::members_of(&self.plan);
+        let members = restore::initial_members(&self.plan);
         if self.plan.wal_dir.is_none() {
             // The log of an attempt that was killed at this point.
             let _ = RealDisk.remove_dir(&self.unfinished.wal);
         }
         // This runs after the log was created. Until then, the same command would continue the copy.
         let last = || {
-            let (applied, conf_state) = restore::end_of(&members);
+            let (applied, conf_state) = restore::initial_raft_state(&members);
             let mut rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), None)];
             rows.extend(members.values().map(etched_cluster::member::Member::row));
             let whole = Commit { rows, applied, conf_state: Some(conf_state), ..Commit::default() };
@@ -312,7 +313,7 @@ impl Target {
 
     /// Stores what a watch does not report: leases, alarms, and the compact revision. Removes a downgrade, because it
     /// concerns the members of the source and would never end here.
-    fn put_rest(&self, alarms: &BTreeSet<Bytes>, floor: i64) -> Result<(), CopyError> {
+    fn put_unversioned_state(&self, alarms: &BTreeSet<Bytes>, floor: i64) -> Result<(), CopyError> {
         let mut commit = Commit::default();
         let lease = |(&id, &ttl): (&i64, &i64)| {
             let row = Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec();
@@ -326,7 +327,7 @@ impl Target {
         if Some(floor) > compact.scheduled.max(compact.finished) && floor > 0 {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
             let row = etcd::Revision { main: floor, sub: 0, tombstone: false };
-            let row = Bytes::copy_from_slice(row.bytes(&mut buffer));
+            let row = Bytes::copy_from_slice(row.encode(&mut buffer));
             let key = Bytes::from_static(etcd::meta::SCHEDULED_COMPACT_REV.as_bytes());
             commit.rows.push((Table::Meta, key, Some(row)));
         }
@@ -353,11 +354,11 @@ fn number(value: Bytes) -> Option<u64> {
 }
 
 /// The revision of a change that follows `last` and has the main revision `main`.
-fn next(last: Revision, main: i64) -> Result<Revision, Stop> {
+fn next_revision(last: Revision, main: i64) -> Result<Revision, AttemptError> {
     match main - last.main {
         0 => Ok(Revision { main, sub: last.sub + 1 }),
         1 => Ok(Revision::start_of(main)),
-        _ => Err(Stop::Restart(format!(
+        _ => Err(AttemptError::Restart(format!(
             "the source sent revision {main} directly after revision {}",
             last.main
         ))),
@@ -375,10 +376,10 @@ mod tests {
     #[test]
     fn changes_of_one_revision_are_numbered_and_a_gap_is_an_error() {
         let last = Revision { main: 7, sub: 2 };
-        assert_eq!(next(last, 7).ok(), Some(Revision { main: 7, sub: 3 }));
-        assert_eq!(next(last, 8).ok(), Some(Revision { main: 8, sub: 0 }));
+        assert_eq!(next_revision(last, 7).ok(), Some(Revision { main: 7, sub: 3 }));
+        assert_eq!(next_revision(last, 8).ok(), Some(Revision { main: 8, sub: 0 }));
         for main in [6, 9] {
-            assert!(matches!(next(last, main), Err(Stop::Restart(_))), "{main}");
+            assert!(matches!(next_revision(last, main), Err(AttemptError::Restart(_))), "{main}");
         }
     }
 }

@@ -14,14 +14,14 @@ use etched_proto::etcdserverpb::{
 use crate::error::Error;
 use crate::intervals::Intervals;
 use crate::range::{has_revision_filters, is_default_order};
-use crate::txn::keeps;
+use crate::txn::needs_previous_record;
 
 /// Checks a Range request.
 ///
 /// # Errors
 /// [`Error::EmptyKey`], [`Error::InvalidSortOption`].
 pub fn range(request: &RangeRequest) -> Result<(), Error> {
-    key(&request.key)?;
+    require_key(&request.key)?;
     let known = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
     if known { Ok(()) } else { Err(Error::InvalidSortOption) }
@@ -44,7 +44,7 @@ pub fn range_stream(request: &RangeRequest) -> Result<(), Error> {
 /// # Errors
 /// [`Error::EmptyKey`], [`Error::ValueProvided`], [`Error::LeaseProvided`].
 pub fn put(request: &PutRequest) -> Result<(), Error> {
-    key(&request.key)?;
+    require_key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
         return Err(Error::ValueProvided);
     }
@@ -56,7 +56,7 @@ pub fn put(request: &PutRequest) -> Result<(), Error> {
 /// # Errors
 /// [`Error::EmptyKey`].
 pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
-    key(&request.key)
+    require_key(&request.key)
 }
 
 /// Checks a Txn request and its nested transactions.
@@ -70,11 +70,11 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// or lease of a key deleted before it in the same transaction. etcd would crash on it (see [`Error::KeptKeyDeleted`]).
 /// An etcd whose store lacks the key gives the same response.
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
-    form(request, max_ops)?;
-    branch(&request.success)?;
-    branch(&request.failure)?;
-    kept_keys(&request.success, None)?;
-    kept_keys(&request.failure, None)?;
+    check_structure(request, max_ops)?;
+    check_duplicate_keys(&request.success)?;
+    check_duplicate_keys(&request.failure)?;
+    check_ignore_after_delete(&request.success, None)?;
+    check_ignore_after_delete(&request.failure, None)?;
     Ok(())
 }
 
@@ -100,26 +100,26 @@ fn all_ranges(request: &TxnRequest, matches: impl Fn(&RangeRequest) -> bool) -> 
     })
 }
 
-fn key(key: &[u8]) -> Result<(), Error> {
+fn require_key(key: &[u8]) -> Result<(), Error> {
     if key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
-fn form(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
+fn check_structure(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = max_ops.checked_sub(ops).ok_or(Error::TooManyOperations)?;
-    request.compare.iter().try_for_each(|compare| key(&compare.key))?;
+    request.compare.iter().try_for_each(|compare| require_key(&compare.key))?;
     request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
         Some(Request::RequestRange(request)) => range(request),
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete_range(request),
-        Some(Request::RequestTxn(request)) => form(request, left),
+        Some(Request::RequestTxn(request)) => check_structure(request, left),
         None => Err(Error::KeyNotFound),
     })
 }
 
 /// The keys that a branch writes, for the check of the branches around it.
 #[derive(Default)]
-struct Written<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Intervals,
 }
@@ -129,8 +129,8 @@ struct Written<'a> {
 /// etcd looks at the deletions of this level, then at the nested transactions, then at the puts of this level. So it
 /// accepts a nested put whose key a later nested deletion covers. It also takes the end of a deletion literally: a
 /// deletion up to the end of all keys (`\0`) covers nothing.
-fn branch(ops: &[RequestOp]) -> Result<Written<'_>, Error> {
-    let mut written = Written::default();
+fn check_duplicate_keys(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
+    let mut written = WriteSet::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
             match &delete.range_end[..] {
@@ -141,7 +141,8 @@ fn branch(ops: &[RequestOp]) -> Result<Written<'_>, Error> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            let (then, otherwise) = (branch(&nested.success)?, branch(&nested.failure)?);
+            let (then, otherwise) =
+                (check_duplicate_keys(&nested.success)?, check_duplicate_keys(&nested.failure)?);
             // A key of both branches is put once: only one of them runs.
             let puts: BTreeSet<&[u8]> = then.puts.union(&otherwise.puts).copied().collect();
             puts.into_iter().try_for_each(|key| written.put(key))?;
@@ -158,7 +159,7 @@ fn branch(ops: &[RequestOp]) -> Result<Written<'_>, Error> {
     Ok(written)
 }
 
-impl<'a> Written<'a> {
+impl<'a> WriteSet<'a> {
     fn put(&mut self, key: &'a [u8]) -> Result<(), Error> {
         if self.deletes.contains(key) || !self.puts.insert(key) {
             return Err(Error::DuplicateKey);
@@ -169,10 +170,10 @@ impl<'a> Written<'a> {
 
 /// Refuses a put that keeps the value or the lease of a key, if the transaction may have deleted that key before.
 ///
-/// After the check in [`branch`], only a deletion without an upper bound can have done that, and no put in between can
+/// After the check in [`check_duplicate_keys`], only a deletion without an upper bound can have done that, and no put in between can
 /// have written the key again. `deleted` is the lowest key of such deletions up to here. Returns the lowest one after
 /// the branch.
-fn kept_keys<'a>(
+fn check_ignore_after_delete<'a>(
     ops: &'a [RequestOp],
     mut deleted: Option<&'a [u8]>,
 ) -> Result<Option<&'a [u8]>, Error> {
@@ -186,13 +187,14 @@ fn kept_keys<'a>(
                 deleted = lower(deleted, Some(&delete.key));
             }
             Some(Request::RequestPut(put))
-                if keeps(put) && deleted.is_some_and(|lowest| &put.key[..] >= lowest) =>
+                if needs_previous_record(put)
+                    && deleted.is_some_and(|lowest| &put.key[..] >= lowest) =>
             {
                 return Err(Error::KeyNotFound);
             }
             Some(Request::RequestTxn(nested)) => {
-                let then = kept_keys(&nested.success, deleted)?;
-                let otherwise = kept_keys(&nested.failure, deleted)?;
+                let then = check_ignore_after_delete(&nested.success, deleted)?;
+                let otherwise = check_ignore_after_delete(&nested.failure, deleted)?;
                 deleted = lower(then, otherwise);
             }
             _ => {}

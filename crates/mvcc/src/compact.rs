@@ -37,9 +37,9 @@ pub(crate) struct Compaction {
     core: Arc<Core>,
     state: CompactState,
     /// Whether there was a compaction since the last [`Self::take_scheduled`].
-    moved: bool,
+    newly_scheduled: bool,
     /// The compact revision of the pruning in progress, and the key where it continues.
-    at: Option<(i64, Vec<u8>)>,
+    cursor: Option<(i64, Vec<u8>)>,
 }
 
 impl CompactState {
@@ -52,7 +52,7 @@ impl CompactState {
 impl Compaction {
     /// Continues after a restart: a compaction that is not finished is pruned again.
     pub(crate) fn resume(core: Arc<Core>, state: CompactState) -> Self {
-        Self { core, state, moved: false, at: None }
+        Self { core, state, newly_scheduled: false, cursor: None }
     }
 
     pub(crate) fn schedule(&mut self, revision: i64) -> Result<HashJob, Error> {
@@ -67,7 +67,7 @@ impl Compaction {
         }
         shared.compact_revision = revision;
         self.state.scheduled = Some(revision);
-        self.moved = true;
+        self.newly_scheduled = true;
         let (core, pin) = (Arc::clone(&self.core), self.core.pins.pin(compact_revision));
         Ok(HashJob { core, revision, compact_revision, previous_complete, _pin: pin })
     }
@@ -88,13 +88,13 @@ impl Compaction {
         if self.core.pins.lowest().is_some_and(|lowest| lowest < compact_revision) {
             return None;
         }
-        let from = match self.at.take() {
+        let from = match self.cursor.take() {
             Some((at, from)) if at == compact_revision => from,
             _ => Vec::new(),
         };
         let mut sweep = Sweep::default();
         match shared.tree.sweep(&from, compact_revision, budget.max(1), &mut sweep.dropped) {
-            Some(resume) => self.at = Some((compact_revision, resume)),
+            Some(resume) => self.cursor = Some((compact_revision, resume)),
             None => {
                 self.state.finished = Some(compact_revision);
                 sweep.finished = Some(compact_revision);
@@ -110,7 +110,7 @@ impl Compaction {
 
     /// The compact revision, if it has changed since the last call.
     pub(crate) fn take_scheduled(&mut self) -> Option<i64> {
-        let moved = std::mem::take(&mut self.moved);
-        self.state.scheduled.filter(|_| moved)
+        let newly_scheduled = std::mem::take(&mut self.newly_scheduled);
+        self.state.scheduled.filter(|_| newly_scheduled)
     }
 }

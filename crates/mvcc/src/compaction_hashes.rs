@@ -1,7 +1,7 @@
 //! The hashes of the newest compactions, for HashKV.
 
 /// This many hashes are kept.
-const KEPT_MAX: usize = 10;
+const HASHES_MAX: usize = 10;
 
 /// A hash over the records up to one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,11 +17,11 @@ pub struct KvHash {
 
 /// The hashes of the newest compactions, oldest first, and whether a key existed there.
 #[derive(Debug, Default)]
-pub(crate) struct Hashes(Vec<(KvHash, bool)>);
+pub(crate) struct CompactionHashes(Vec<(KvHash, bool)>);
 
-impl Hashes {
+impl CompactionHashes {
     /// The hash of the compaction at `revision`.
-    pub(crate) fn at(&self, revision: i64) -> Option<KvHash> {
+    pub(crate) fn get(&self, revision: i64) -> Option<KvHash> {
         self.0.iter().map(|(kept, _)| *kept).find(|kept| kept.revision == revision)
     }
 
@@ -30,10 +30,10 @@ impl Hashes {
         self.0.iter().filter(|(_, comparable)| *comparable).map(|(kept, _)| *kept).collect()
     }
 
-    pub(crate) fn keep(&mut self, hash: KvHash, comparable: bool) {
+    pub(crate) fn insert(&mut self, hash: KvHash, comparable: bool) {
         self.0.push((hash, comparable));
         self.0.sort_by_key(|(kept, _)| kept.revision);
-        let surplus = self.0.len().saturating_sub(KEPT_MAX);
+        let surplus = self.0.len().saturating_sub(HASHES_MAX);
         self.0.drain(..surplus);
     }
 }

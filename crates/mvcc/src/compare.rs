@@ -36,7 +36,7 @@ pub(crate) enum Threads {
 ///
 /// A compare of the value is always false for a key that does not exist. Otherwise a missing key would equal an empty
 /// value.
-pub(crate) fn holds(
+pub(crate) fn evaluate(
     core: &Core,
     snapshot: &Snapshot,
     compare: &Compare,
@@ -44,15 +44,15 @@ pub(crate) fn holds(
 ) -> Result<bool, Error> {
     let keys = KeyRange::new(&compare.key, &compare.range_end);
     if reads_records(compare) {
-        return records_hold(core, snapshot, keys, compare, threads);
+        return evaluate_records(core, snapshot, keys, compare, threads);
     }
     let (mut any, mut all) = (false, true);
     snapshot.tree.visit(keys, snapshot.current, |_, entry| {
         any = true;
-        all = kv_holds(compare, &of_entry(entry));
+        all = evaluate_kv(compare, &kv_from_entry(entry));
         if all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    Ok(if any { all } else { kv_holds(compare, &Kv::default()) })
+    Ok(if any { all } else { evaluate_kv(compare, &Kv::default()) })
 }
 
 /// Whether the index lacks the field that is compared.
@@ -60,7 +60,7 @@ pub(crate) fn reads_records(compare: &Compare) -> bool {
     [CompareTarget::Value as i32, CompareTarget::Lease as i32].contains(&compare.target)
 }
 
-fn records_hold(
+fn evaluate_records(
     core: &Core,
     snapshot: &Snapshot,
     keys: KeyRange<'_>,
@@ -75,11 +75,11 @@ fn records_hold(
     });
     if revisions.is_empty() {
         let is_value = compare.target == CompareTarget::Value as i32;
-        return Ok(!is_value && kv_holds(compare, &Kv::default()));
+        return Ok(!is_value && evaluate_kv(compare, &Kv::default()));
     }
     revisions.sort_unstable();
     let batches = Mutex::new(revisions.chunks(BATCH));
-    let read = || batches_hold(core, &batches, compare);
+    let read = || evaluate_batches(core, &batches, compare);
     if threads == Threads::One || bytes < TWO_THREADS_BYTES_MIN || revisions.len() <= BATCH {
         return read();
     }
@@ -93,7 +93,7 @@ fn records_hold(
 }
 
 /// Takes batches until none is left. Drops the remaining ones if the compare is false or a read fails.
-fn batches_hold(
+fn evaluate_batches(
     core: &Core,
     batches: &Mutex<Chunks<'_, Revision>>,
     compare: &Compare,
@@ -101,7 +101,7 @@ fn batches_hold(
     for batch in std::iter::from_fn(|| batches.lock().next()) {
         let mut all = true;
         let read = core.visit(batch, &mut |nth, bytes| {
-            all &= kv_holds(compare, &Kv::of(batch[nth], bytes)?);
+            all &= evaluate_kv(compare, &Kv::from_record(batch[nth], bytes)?);
             Ok(())
         });
         if read.is_err() || !all {
@@ -112,7 +112,7 @@ fn batches_hold(
     Ok(true)
 }
 
-fn of_entry(entry: Entry) -> Kv<'static> {
+fn kv_from_entry(entry: Entry) -> Kv<'static> {
     Kv {
         create_revision: entry.created(),
         mod_revision: entry.main(),
@@ -123,7 +123,7 @@ fn of_entry(entry: Entry) -> Kv<'static> {
 
 /// An operand of another kind than the target counts as 0 or empty. An unknown target counts as equal, and an unknown
 /// result as true.
-fn kv_holds(compare: &Compare, kv: &Kv<'_>) -> bool {
+fn evaluate_kv(compare: &Compare, kv: &Kv<'_>) -> bool {
     let operand = compare.target_union.as_ref();
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Version) => kv.version.cmp(&match operand {

@@ -18,8 +18,8 @@ use crate::record::{RawRecord, Revision};
 use crate::sections::Sections;
 use crate::shared::Core;
 
-/// Number of records between two calls of `goes_on`.
-const ASK_RECORDS: usize = 1024;
+/// Number of records between two calls of `should_continue`.
+const CANCEL_CHECK_RECORDS: usize = 1024;
 
 /// Computes the hash of a compaction, see [`Store::compact`](crate::Store::compact).
 ///
@@ -39,25 +39,31 @@ pub struct HashJob {
 impl HashJob {
     /// Computes the hash of all records up to the compact revision, and keeps it for HashKV.
     ///
-    /// None if the previous compaction was not complete, because etcd keeps no hash then. Also None if `goes_on`
+    /// None if the previous compaction was not complete, because etcd keeps no hash then. Also None if `should_continue`
     /// returns false; it is called from time to time.
     ///
     /// # Errors
     /// [`Error::Records`].
-    pub fn run(self, goes_on: &dyn Fn() -> bool) -> Result<Option<KvHash>, Error> {
+    pub fn run(self, should_continue: &dyn Fn() -> bool) -> Result<Option<KvHash>, Error> {
         if !self.previous_complete {
             return Ok(None);
         }
         let tree = self.core.shared.read().tree.clone();
-        let kept = Remaining::of(&tree, self.revision, self.compact_revision, Keep::Tombstone);
+        let kept =
+            RetainedRevisions::new(&tree, self.revision, self.compact_revision, Keep::Tombstone);
         drop(tree);
         let known = std::mem::take(&mut *self.core.sections.lock());
-        let hashed =
-            self.core.sections(self.revision, self.compact_revision, &kept, &known, goes_on)?;
+        let hashed = self.core.hash_sections(
+            self.revision,
+            self.compact_revision,
+            &kept,
+            &known,
+            should_continue,
+        )?;
         let Some(sections) = hashed else { return Ok(None) };
-        let hash = hash_of(&sections, self.revision, self.compact_revision);
+        let hash = combine_sections(&sections, self.revision, self.compact_revision);
         *self.core.sections.lock() = sections;
-        self.core.hashes.lock().keep(hash, kept.live);
+        self.core.hashes.lock().insert(hash, kept.live);
         Ok(Some(hash))
     }
 }
@@ -73,17 +79,17 @@ enum Keep {
 }
 
 /// The records that compactions keep.
-struct Remaining {
+struct RetainedRevisions {
     /// The kept records at or below the compact revision, in ascending order.
     below: Vec<Revision>,
     /// Whether a key counts as [`Keep::Live`] at the hashed revision.
     live: bool,
 }
 
-impl Remaining {
+impl RetainedRevisions {
     /// Finds the records at or below `compact_revision` that are still the newest of their keys at `revision`. If
     /// nothing at all is kept there, etcd filters nothing, and all records that the last compaction left are hashed.
-    fn of(tree: &Tree, revision: i64, compact_revision: i64, keep: Keep) -> Self {
+    fn new(tree: &Tree, revision: i64, compact_revision: i64, keep: Keep) -> Self {
         let mut live = false;
         tree.visit(KeyRange::ALL, revision, |key, entry| {
             live = entry.main() < revision || !tree.is_recreated(key, entry);
@@ -104,21 +110,21 @@ impl Remaining {
 
 impl Core {
     /// The stored hash of the compaction at `revision`, and the current revision. None if there is no such hash.
-    pub(crate) fn kept_hash(&self, revision: i64) -> Option<(KvHash, i64)> {
+    pub(crate) fn cached_hash(&self, revision: i64) -> Option<(KvHash, i64)> {
         let shared = self.shared.read();
-        let hash = self.hashes.lock().at(revision)?;
+        let hash = self.hashes.lock().get(revision)?;
         Some((hash, shared.current))
     }
 
     pub(crate) fn hash_kv(
         &self,
         revision: i64,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<(KvHash, i64)>, Error> {
         let (tree, current, compact_revision, _pin) = {
             let shared = self.shared.read();
             let (current, compact_revision) = (shared.current, shared.compact_revision);
-            if let Some(hash) = self.hashes.lock().at(revision) {
+            if let Some(hash) = self.hashes.lock().get(revision) {
                 return Ok(Some((hash, current)));
             }
             if revision > 0 && revision < compact_revision {
@@ -130,16 +136,16 @@ impl Core {
             (shared.tree.clone(), current, compact_revision, self.pins.pin(compact_revision))
         };
         let revision = if revision == 0 { current } else { revision };
-        let kept = Remaining::of(&tree, revision, compact_revision, Keep::Live);
+        let kept = RetainedRevisions::new(&tree, revision, compact_revision, Keep::Live);
         drop(tree);
-        let hash = self.hash(revision, compact_revision, &kept, goes_on)?;
+        let hash = self.hash(revision, compact_revision, &kept, should_continue)?;
         Ok(hash.map(|hash| (hash, current)))
     }
 
     /// Computes the hash at the current revision, see [`Reader::hash_now`](crate::Reader::hash_now).
     pub(crate) fn hash_now(
         &self,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<(KvHash, bool)>, Error> {
         let (tree, current, compact_revision, _pin) = {
             let shared = self.shared.read();
@@ -150,9 +156,9 @@ impl Core {
                 self.pins.pin(shared.compact_revision),
             )
         };
-        let kept = Remaining::of(&tree, current, compact_revision, Keep::Live);
+        let kept = RetainedRevisions::new(&tree, current, compact_revision, Keep::Live);
         drop(tree);
-        let hash = self.hash(current, compact_revision, &kept, goes_on)?;
+        let hash = self.hash(current, compact_revision, &kept, should_continue)?;
         Ok(hash.map(|hash| (hash, kept.live)))
     }
 
@@ -161,36 +167,44 @@ impl Core {
         &self,
         revision: i64,
         compact_revision: i64,
-        remaining: &Remaining,
-        goes_on: &dyn Fn() -> bool,
+        remaining: &RetainedRevisions,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<KvHash>, Error> {
-        let sections =
-            self.sections(revision, compact_revision, remaining, &Sections::default(), goes_on)?;
-        Ok(sections.map(|sections| hash_of(&sections, revision, compact_revision)))
+        let sections = self.hash_sections(
+            revision,
+            compact_revision,
+            remaining,
+            &Sections::default(),
+            should_continue,
+        )?;
+        Ok(sections.map(|sections| combine_sections(&sections, revision, compact_revision)))
     }
 
     /// The hashed records up to `revision`. Does not read those of `known` sections that have not changed.
-    fn sections(
+    fn hash_sections(
         &self,
         revision: i64,
         compact_revision: i64,
-        remaining: &Remaining,
+        remaining: &RetainedRevisions,
         known: &Sections,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<Sections>, Error> {
-        let (mut asked, mut ends) = (0, !goes_on());
+        let (mut visited, mut is_cancelled) = (0, !should_continue());
         let mut read = |sections: &mut Sections, from: Revision, until: Revision| {
             let first = remaining.below.partition_point(|remaining| *remaining < from);
             let mut remaining = remaining.below[first..].iter().copied().peekable();
             self.scan_borrowed(from, until, |at, record, _| {
-                asked += 1;
-                ends |= asked % ASK_RECORDS == 0 && !goes_on();
-                if ends {
+                visited += 1;
+                is_cancelled |= visited % CANCEL_CHECK_RECORDS == 0 && !should_continue();
+                if is_cancelled {
                     return ControlFlow::Break(());
                 }
                 while remaining.next_if(|&remaining| remaining < at).is_some() {}
                 if at.main > compact_revision || remaining.peek() == Some(&at) {
-                    sections.push_record(at, [&name(at, record)[..name_len(record)], record.bytes]);
+                    sections.push_record(
+                        at,
+                        [&bucket_key(at, record)[..bucket_key_len(record)], record.bytes],
+                    );
                 }
                 ControlFlow::Continue(())
             })
@@ -213,16 +227,16 @@ impl Core {
             (from, left) = (end, &left[records..]);
         }
         read(&mut sections, unread, Revision::start_of(revision.saturating_add(1)))?;
-        Ok((!ends).then_some(sections))
+        Ok((!is_cancelled).then_some(sections))
     }
 }
 
-fn hash_of(sections: &Sections, revision: i64, compact_revision: i64) -> KvHash {
+fn combine_sections(sections: &Sections, revision: i64, compact_revision: i64) -> KvHash {
     KvHash { hash: sections.crc_after(crc32c::crc32c(b"key")), compact_revision, revision }
 }
 
 /// The key of etcd's bucket: main, `_`, sub, and `t` for a tombstone.
-fn name(revision: Revision, record: RawRecord<'_>) -> [u8; 18] {
+fn bucket_key(revision: Revision, record: RawRecord<'_>) -> [u8; 18] {
     let mut name = [0; 18];
     name[..8].copy_from_slice(&revision.main.to_be_bytes());
     name[8] = b'_';
@@ -231,6 +245,6 @@ fn name(revision: Revision, record: RawRecord<'_>) -> [u8; 18] {
     name
 }
 
-fn name_len(record: RawRecord<'_>) -> usize {
+fn bucket_key_len(record: RawRecord<'_>) -> usize {
     if record.tombstone { 18 } else { 17 }
 }

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::error::Error;
-use crate::index::{LEASE_BYTES, put_change};
+use crate::index::{LEASE_BYTES, encode_change};
 use crate::kv::Kv;
 use crate::record::Revision;
 use crate::shared::Core;
@@ -43,7 +43,7 @@ impl IndexEncoder {
                 return ControlFlow::Continue(());
             }
             let start = block.len();
-            put_change(&mut block, last_key, key, entry);
+            encode_change(&mut block, last_key, key, entry);
             if block.len() > bytes_max && start > 0 {
                 block.truncate(start);
                 self.next = Some((key.to_vec(), entry.revision()));
@@ -74,7 +74,7 @@ impl IndexEncoder {
         let mut damage = None;
         self.core.records.visit_sorted(&revisions, &mut |nth, record| {
             let (revision, end) = leased[nth];
-            match Kv::of(revision, record) {
+            match Kv::from_record(revision, record) {
                 Ok(kv) => block[end - LEASE_BYTES..end].copy_from_slice(&kv.lease.to_le_bytes()),
                 Err(error) => damage = Some(error),
             }

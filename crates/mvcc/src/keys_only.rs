@@ -17,10 +17,10 @@ pub(crate) fn leases(core: &Core, entries: impl Iterator<Item = Entry>) -> Resul
     let leased = entries.filter(|entry| entry.has_lease());
     let mut sorted: Vec<(Revision, usize)> = leased.map(Entry::revision).zip(0..).collect();
     sorted.sort_unstable();
-    let (revisions, places): (Vec<Revision>, Vec<usize>) = sorted.into_iter().unzip();
-    let mut leases = vec![0; places.len()];
+    let (revisions, positions): (Vec<Revision>, Vec<usize>) = sorted.into_iter().unzip();
+    let mut leases = vec![0; positions.len()];
     core.visit(&revisions, &mut |nth, record| {
-        leases[places[nth]] = Kv::of(revisions[nth], record)?.lease;
+        leases[positions[nth]] = Kv::from_record(revisions[nth], record)?.lease;
         Ok(())
     })?;
     Ok(leases)

@@ -49,7 +49,7 @@ impl<'a> Kv<'a> {
     ///
     /// # Errors
     /// The bytes are not a `KeyValue`.
-    pub(crate) fn of(revision: Revision, record: &'a [u8]) -> Result<Self, RecordsError> {
+    pub(crate) fn from_record(revision: Revision, record: &'a [u8]) -> Result<Self, RecordsError> {
         Self::decode(record).ok_or_else(|| {
             let Revision { main, sub } = revision;
             RecordsError(format!("record {main}/{sub} is not an encoded mvccpb.KeyValue"))
@@ -87,20 +87,20 @@ impl Record {
     /// # Errors
     /// The error that [`Store::open`](crate::Store::open) would return.
     pub fn check(&self, revision: Revision) -> Result<(), RecordsError> {
-        self.raw().checked(revision).map(|_| ())
+        self.raw().validate(revision).map(|_| ())
     }
 }
 
 impl<'r> RawRecord<'r> {
     /// Reads the record, and checks that a store can have it at `revision`. The index uses most of these fields instead
     /// of the record. For example, it computes the length of a response from them.
-    pub(crate) fn checked(self, revision: Revision) -> Result<Kv<'r>, RecordsError> {
+    pub(crate) fn validate(self, revision: Revision) -> Result<Kv<'r>, RecordsError> {
         let Revision { main, sub } = revision;
         let wrong = |what: &str| Err(RecordsError(format!("record {main}/{sub} {what}")));
         if !revision.is_possible() {
             return wrong("has a revision that no store reaches");
         }
-        let kv = Kv::of(revision, self.bytes)?;
+        let kv = Kv::from_record(revision, self.bytes)?;
         if self.tombstone || self.bytes.is_empty() {
             return Ok(kv);
         }
@@ -126,16 +126,16 @@ pub(crate) const LEASED: u32 = 1 << 31;
 
 /// Bytes of the value and the lease in a record, with [`LEASED`]. The index keeps this number for each put.
 pub(crate) fn tail_len(value: &[u8], lease: i64) -> u32 {
-    tail(bytes_len(value) + number_len(lease), lease)
+    pack_tail(bytes_len(value) + number_len(lease), lease)
 }
 
 /// The same for an encoded record.
-pub(crate) fn tail_of(record_len: usize, kv: &Kv<'_>) -> u32 {
+pub(crate) fn tail_len_from_record(record_len: usize, kv: &Kv<'_>) -> u32 {
     let head = Kv { value: &[], lease: 0, ..*kv }.encoded_len();
-    tail(record_len.saturating_sub(head), kv.lease)
+    pack_tail(record_len.saturating_sub(head), kv.lease)
 }
 
-fn tail(len: usize, lease: i64) -> u32 {
+fn pack_tail(len: usize, lease: i64) -> u32 {
     let len = u32::try_from(len).ok().filter(|len| *len < LEASED);
     len.expect("a record is far below 2 GiB") + if lease == 0 { 0 } else { LEASED }
 }

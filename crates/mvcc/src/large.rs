@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_proto::etcdserverpb::RangeRequest;
-use etched_proto::raw::RangeReply;
+use etched_proto::raw::RawRangeResponse;
 
 use crate::error::Error;
 use crate::index::{Entry, Tree};
@@ -31,7 +31,7 @@ use crate::record::{RecordsError, Revision};
 use crate::shared::{Core, resolve};
 
 /// Bytes of a block.
-const BLOCK: usize = limit(256 << 10, 7);
+const BLOCK_BYTES: usize = limit(256 << 10, 7);
 /// A window with `keys_only` and leases ends after this many bytes, because the lookup of its leases needs memory too.
 const LEASED_WINDOW_MAX: usize = limit(1 << 20, 40);
 /// Number of records that are looked up together.
@@ -39,13 +39,13 @@ const BATCH: usize = limit(32 << 10, 3);
 /// A window is scattered if its reader would skip more than this many records for each record that it needs.
 const WASTE_MAX: i64 = 4;
 /// Tag of `RangeResponse.kvs`.
-const KVS: u8 = 2 << 3 | 2;
+const KVS_TAG: u8 = 2 << 3 | 2;
 
-/// The kind of response for a range, see [`Reader::answer`](crate::Reader::answer).
+/// The kind of response for a range, see [`Reader::range_bounded`](crate::Reader::range_bounded).
 #[derive(Debug)]
-pub enum RangeAnswer {
+pub enum RangeResult {
     /// The whole response.
-    Reply(RangeReply),
+    Complete(RawRangeResponse),
     /// A response that has to be read window by window.
     Large(LargeRange),
     /// A large response that is not in key order. [`Reader::range`](crate::Reader::range) has to make it, and needs twice
@@ -61,7 +61,7 @@ pub struct LargeRange {
     request: RangeRequest,
     revision: i64,
     /// Keys that are not read yet.
-    left: usize,
+    remaining_keys: usize,
     measure: RangeSize,
     pin: Option<RevisionPin>,
     /// The store itself, while `core` is a frozen copy.
@@ -100,7 +100,7 @@ impl LargeRange {
             core,
             request,
             revision,
-            left: measure.keys,
+            remaining_keys: measure.keys,
             measure,
             pin: Some(pin),
             live: None,
@@ -116,18 +116,18 @@ impl LargeRange {
         let first = self.request.key.clone();
         self.measure.bytes = 0;
         while !self.is_done() {
-            let window = self.keys(&self.open()?.0, LEASED_WINDOW_MAX)?;
+            let window = self.keys_only_window(&self.pinned_tree()?.0, LEASED_WINDOW_MAX)?;
             self.measure.bytes += window.blocks.iter().map(Bytes::len).sum::<usize>();
-            self.pass(&window);
+            self.advance(&window);
         }
-        (self.request.key, self.left) = (first, self.measure.keys);
+        (self.request.key, self.remaining_keys) = (first, self.measure.keys);
         Ok(())
     }
 
     /// The response without its keys. The server sets `header`.
-    pub fn head(&self) -> RangeReply {
+    pub fn head(&self) -> RawRangeResponse {
         let RangeSize { more, count, .. } = self.measure;
-        RangeReply { more, count: count as i64, ..RangeReply::default() }
+        RawRangeResponse { more, count: count as i64, ..RawRangeResponse::default() }
     }
 
     /// Bytes of all windows together.
@@ -137,7 +137,7 @@ impl LargeRange {
 
     /// Whether all windows have been passed.
     pub fn is_done(&self) -> bool {
-        self.left == 0
+        self.remaining_keys == 0
     }
 
     /// From now on, a compaction above the response's revision ends the response with [`Error::Compacted`]. Before this
@@ -169,34 +169,34 @@ impl LargeRange {
     /// # Errors
     /// [`Error::Compacted`] after [`LargeRange::unpin`]; [`Error::Records`].
     pub fn window(&self, bytes_max: usize, scattered: bool) -> Result<Option<Window>, Error> {
-        let (tree, _pin) = self.open()?;
+        let (tree, _pin) = self.pinned_tree()?;
         if self.request.keys_only {
-            return self.keys(&tree, bytes_max).map(Some);
+            return self.keys_only_window(&tree, bytes_max).map(Some);
         }
-        let mut places = Vec::new();
+        let mut slots = Vec::new();
         let mut end = 0;
         let (keys, next) = self.visit(&tree, bytes_max, |_, entry, len| {
-            places.push(RecordSlot::new(entry.revision(), end, len));
+            slots.push(RecordSlot::new(entry.revision(), end, len));
             end += field_len(len);
         });
         drop(tree);
-        RecordSlot::sort(&mut places);
-        if !scattered && is_scattered(&places, self.core.records.near()) {
+        RecordSlot::sort(&mut slots);
+        if !scattered && is_scattered(&slots, self.core.records.scan_gap_max()) {
             return Ok(None);
         }
         let mut blocks = empty_blocks(end);
-        copy_records(&self.core, &places, &mut |at, bytes| put_at(&mut blocks, at, bytes))?;
+        copy_records(&self.core, &slots, &mut |at, bytes| put_at(&mut blocks, at, bytes))?;
         let blocks = blocks.into_iter().map(BytesMut::freeze).collect();
         Ok(Some(Window { blocks, keys, next }))
     }
 
     /// Moves on to the next window.
-    pub fn pass(&mut self, window: &Window) {
-        self.left -= window.keys;
+    pub fn advance(&mut self, window: &Window) {
+        self.remaining_keys -= window.keys;
         self.request.key = window.next.clone();
     }
 
-    fn open(&self) -> Result<(Tree, RevisionPin), Error> {
+    fn pinned_tree(&self) -> Result<(Tree, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let compact_revision = if self.pin.is_some() { -1 } else { shared.compact_revision };
         resolve(self.revision, shared.current, compact_revision)?;
@@ -213,13 +213,13 @@ impl LargeRange {
     ) -> (usize, Bytes) {
         let (mut keys, mut bytes, mut last): (_, _, &[u8]) = (0, 0, &[]);
         tree.visit(range::keys(&self.request), self.revision, |key, entry| {
-            if !range::passes(&self.request, entry) {
+            if !range::matches_filters(&self.request, entry) {
                 return ControlFlow::Continue(());
             }
             let lease =
                 if self.request.keys_only && entry.has_lease() { LEASE_FIELD_MAX } else { 0 };
             let len = range::kv_len(&self.request, key, entry) + lease;
-            if keys == self.left || (keys > 0 && bytes + field_len(len) > bytes_max) {
+            if keys == self.remaining_keys || (keys > 0 && bytes + field_len(len) > bytes_max) {
                 return ControlFlow::Break(());
             }
             keys += 1;
@@ -232,7 +232,7 @@ impl LargeRange {
         (keys, [last, &[0]].concat().into())
     }
 
-    fn keys(&self, tree: &Tree, bytes_max: usize) -> Result<Window, Error> {
+    fn keys_only_window(&self, tree: &Tree, bytes_max: usize) -> Result<Window, Error> {
         let (mut leased, mut bytes_max) = (Vec::new(), bytes_max);
         if self.measure.has_leases {
             bytes_max = bytes_max.min(LEASED_WINDOW_MAX);
@@ -248,11 +248,13 @@ impl LargeRange {
             let kv = Kv { lease, ..range::key_only(key, entry) };
             let len = kv.encoded_len();
             if block.len() + field_len(len) > block.capacity() {
-                let full =
-                    std::mem::replace(&mut block, BytesMut::with_capacity(BLOCK.max(64 + len)));
+                let full = std::mem::replace(
+                    &mut block,
+                    BytesMut::with_capacity(BLOCK_BYTES.max(64 + len)),
+                );
                 blocks.extend(Some(full.freeze()).filter(|full| !full.is_empty()));
             }
-            block.put_slice(&field_head(len).0[..field_head(len).1]);
+            block.put_slice(&field_header(len).0[..field_header(len).1]);
             kv.encode_into(&mut block);
         });
         blocks.push(block.freeze());
@@ -261,11 +263,15 @@ impl LargeRange {
 }
 
 /// Writes bytes to a place of a response.
-type Put<'a> = dyn FnMut(usize, &[u8]) + 'a;
+type WriteAt<'a> = dyn FnMut(usize, &[u8]) + 'a;
 
 /// Copies the records to their places in the response, each as a field `kvs`. Reads them in the order of their revisions.
-pub(crate) fn copy_records(core: &Core, places: &[RecordSlot], put: &mut Put) -> Result<(), Error> {
-    places.chunks(BATCH).try_for_each(|batch| {
+pub(crate) fn copy_records(
+    core: &Core,
+    slots: &[RecordSlot],
+    put: &mut WriteAt,
+) -> Result<(), Error> {
+    slots.chunks(BATCH).try_for_each(|batch| {
         let revisions: Vec<Revision> = batch.iter().map(RecordSlot::revision).collect();
         core.visit(&revisions, &mut |nth, bytes| batch[nth].put(bytes, put))
     })
@@ -279,15 +285,15 @@ impl RecordSlot {
     }
 
     /// Sorts places by revision.
-    pub(crate) fn sort(places: &mut [Self]) {
-        places.sort_unstable_by_key(|place| ({ place.main }, { place.sub }));
+    pub(crate) fn sort(slots: &mut [Self]) {
+        slots.sort_unstable_by_key(|slot| ({ slot.main }, { slot.sub }));
     }
 
     fn revision(&self) -> Revision {
         Revision { main: self.main, sub: i64::from(self.sub) }
     }
 
-    fn put(&self, record: &[u8], put: &mut Put) -> Result<(), RecordsError> {
+    fn put(&self, record: &[u8], put: &mut WriteAt) -> Result<(), RecordsError> {
         if record.len() != self.len as usize {
             let Revision { main, sub } = self.revision();
             return Err(RecordsError(format!(
@@ -296,7 +302,7 @@ impl RecordSlot {
                 { self.len }
             )));
         }
-        let (head, head_len) = field_head(record.len());
+        let (head, head_len) = field_header(record.len());
         let at = self.at as usize;
         put(at, &head[..head_len]);
         put(at + head_len, record);
@@ -305,7 +311,7 @@ impl RecordSlot {
 }
 
 fn put_at(blocks: &mut [BytesMut], at: usize, mut bytes: &[u8]) {
-    let (mut block, mut offset) = (at / BLOCK, at % BLOCK);
+    let (mut block, mut offset) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
     while !bytes.is_empty() {
         let space = &mut blocks[block][offset..];
         let (now, rest) = bytes.split_at(bytes.len().min(space.len()));
@@ -315,20 +321,20 @@ fn put_at(blocks: &mut [BytesMut], at: usize, mut bytes: &[u8]) {
 }
 
 fn empty_blocks(bytes: usize) -> Vec<BytesMut> {
-    let starts = (0..bytes).step_by(BLOCK);
-    starts.map(|start| BytesMut::zeroed(BLOCK.min(bytes - start))).collect()
+    let starts = (0..bytes).step_by(BLOCK_BYTES);
+    starts.map(|start| BytesMut::zeroed(BLOCK_BYTES.min(bytes - start))).collect()
 }
 
 /// Whether a reader would pass many other records for each one that it needs.
-fn is_scattered(places: &[RecordSlot], near: i64) -> bool {
+fn is_scattered(slots: &[RecordSlot], near: i64) -> bool {
     let gap = |pair: &[RecordSlot]| (pair[1].main - pair[0].main).min(near);
-    places.windows(2).map(gap).sum::<i64>() > WASTE_MAX * places.len() as i64
+    slots.windows(2).map(gap).sum::<i64>() > WASTE_MAX * slots.len() as i64
 }
 
 /// The tag and length that come before the content of a field `kvs`, and their number of bytes.
-pub(crate) fn field_head(len: usize) -> ([u8; 11], usize) {
+pub(crate) fn field_header(len: usize) -> ([u8; 11], usize) {
     let (mut head, mut at, mut rest) = ([0; 11], 1, len);
-    head[0] = KVS;
+    head[0] = KVS_TAG;
     while rest >= 0x80 {
         head[at] = rest as u8 | 0x80;
         (at, rest) = (at + 1, rest >> 7);

@@ -11,7 +11,6 @@
 //!
 //! This crate does not use gRPC, raft, tokio or a clock.
 
-mod answer_size;
 pub mod check;
 mod compact;
 mod compaction_hashes;
@@ -31,6 +30,7 @@ mod range;
 mod reader;
 mod record;
 mod record_sizes;
+mod response_size;
 mod sections;
 mod shared;
 mod store;
@@ -44,13 +44,13 @@ pub use error::Error;
 pub use hash::{HashJob, KvHash};
 pub use index::SavedIndex;
 pub use index_encoder::IndexEncoder;
-pub use large::{LargeRange, RangeAnswer, Window};
+pub use large::{LargeRange, RangeResult, Window};
 pub use leases::Leases;
-pub use memory::Flushed;
+pub use memory::FlushedRecords;
 pub use reader::Reader;
 pub use record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 pub use record_sizes::RecordSize;
-pub use store::{Attachment, Changes, CompactState, IndexLoader, ReplyMode, Store, Sweep};
+pub use store::{Attachment, Changes, CompactState, IndexLoader, ResponseMode, Store, Sweep};
 pub use stream::{Chunk, FIRST_CHUNK_KEYS, RangeStream};
 
 /// A limit that is lower in tests, so that small stores also use the code for large ones.

@@ -30,7 +30,7 @@ pub(crate) struct MemoryTable {
 /// Records that were taken out of the memory table. Dropping this frees their memory. That takes a while if there are
 /// many, so it is best done on a thread that nobody waits for.
 #[derive(Debug, Default)]
-pub struct Flushed(#[expect(dead_code, reason = "only held, to be dropped")] Vec<Chunk>);
+pub struct FlushedRecords(#[expect(dead_code, reason = "only held, to be dropped")] Vec<Chunk>);
 
 impl MemoryTable {
     /// Adds the newest record.
@@ -53,8 +53,8 @@ impl MemoryTable {
     pub(crate) fn get(&self, revision: Revision) -> Option<&Record> {
         let after = self.chunks.partition_point(|chunk| chunk[0].0 <= revision);
         let chunk = self.chunks.get(after.checked_sub(1)?)?;
-        let place = chunk.binary_search_by_key(&revision, |(revision, _)| *revision).ok()?;
-        Some(&chunk[place].1)
+        let position = chunk.binary_search_by_key(&revision, |(revision, _)| *revision).ok()?;
+        Some(&chunk[position].1)
     }
 
     /// The oldest revision in memory. Storage has all earlier records.
@@ -69,14 +69,14 @@ impl MemoryTable {
     }
 
     /// Takes out the records up to `upto`, including it.
-    pub(crate) fn take_until(&mut self, upto: Revision) -> Flushed {
+    pub(crate) fn take_until(&mut self, upto: Revision) -> FlushedRecords {
         let mut taken = Vec::new();
         while let Some(chunk) = self.chunks.front_mut() {
-            let gone = chunk.partition_point(|(revision, _)| *revision <= upto);
-            self.bytes -= chunk[..gone].iter().map(|(_, record)| cost(record)).sum::<usize>();
-            if gone < chunk.len() {
-                if gone > 0 {
-                    let rest = Arc::new(chunk[gone..].to_vec());
+            let flushed = chunk.partition_point(|(revision, _)| *revision <= upto);
+            self.bytes -= chunk[..flushed].iter().map(|(_, record)| cost(record)).sum::<usize>();
+            if flushed < chunk.len() {
+                if flushed > 0 {
+                    let rest = Arc::new(chunk[flushed..].to_vec());
                     taken.push(std::mem::replace(chunk, rest));
                 }
                 break;
@@ -84,7 +84,7 @@ impl MemoryTable {
             taken.extend(self.chunks.pop_front());
         }
         debug_assert_eq!(self.chunks.is_empty(), self.bytes == 0, "only records are counted");
-        Flushed(taken)
+        FlushedRecords(taken)
     }
 
     pub(crate) fn bytes(&self) -> usize {

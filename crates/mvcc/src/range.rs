@@ -1,7 +1,7 @@
 //! Range: chooses the keys, sorts and counts them, then fetches their records.
 //!
 //! ```text
-//! request ──select──> changes in the index (filtered, sorted, cut) ──fetch──> records ──> reply
+//! request ──select──> changes in the index (filtered, sorted, cut) ──fetch──> records ──> response
 //! ```
 //! The choice uses only the index, also for filters and sorts by revision or version. Only a sort by value reads the
 //! records first. The order of the keys, and the place where the limit applies, are the same as in etcd, see
@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use bytes::{Bytes, BytesMut};
 use etched_proto::etcdserverpb::RangeRequest;
 use etched_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use etched_proto::raw::RangeReply;
+use etched_proto::raw::RawRangeResponse;
 
 use crate::error::Error;
 use crate::index::{Entry, KeyRange, Tree};
@@ -100,8 +100,8 @@ pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: 
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     tree.visit(keys, revision, |key, entry| {
         selection.count += 1;
-        if passes(request, entry) {
-            selection.take(request, key, entry);
+        if matches_filters(request, entry) {
+            selection.push(request, key, entry);
         }
         if selection.count < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
@@ -112,7 +112,7 @@ pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: 
     selection
 }
 
-pub(crate) fn passes(request: &RangeRequest, entry: Entry) -> bool {
+pub(crate) fn matches_filters(request: &RangeRequest, entry: Entry) -> bool {
     let inside = |revision: i64, min: i64, max: i64| {
         (max == 0 || revision <= max) && (min == 0 || revision >= min)
     };
@@ -133,24 +133,24 @@ pub(crate) struct RangeSize {
     pub(crate) more: bool,
     pub(crate) count: usize,
     /// Whether the limit ended the count.
-    cut_short: bool,
+    is_count_partial: bool,
 }
 
 /// Measures a response that is not only a count.
 pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> RangeSize {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let by_value = request.sort_target == SortTarget::Value as i32;
-    let cut = if by_value { usize::MAX } else { cut(request) };
+    let result_limit = if by_value { usize::MAX } else { result_limit(request) };
     let (mut measure, mut passing) = (RangeSize::default(), 0);
     let (mut all, mut largest) = (0, 0);
     tree.visit(keys(request), revision, |key, entry| {
         measure.count += 1;
-        if passes(request, entry) {
+        if matches_filters(request, entry) {
             let len = field_len(read_len(request, key, entry));
             passing += 1;
             all += len;
             largest = largest.max(len);
-            if passing <= cut {
+            if passing <= result_limit {
                 measure.bytes += len;
                 measure.has_leases |= entry.has_lease();
             }
@@ -159,18 +159,23 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
     });
     if !is_key_order(request) {
         // It is not known which keys stay before they are sorted.
-        measure.bytes = all.min(largest.saturating_mul(cut));
+        measure.bytes = all.min(largest.saturating_mul(result_limit));
     }
-    measure.cut_short = measure.count == limit;
-    measure.keys = passing.min(cut);
-    measure.more = passing > cut;
+    measure.is_count_partial = measure.count == limit;
+    measure.keys = passing.min(result_limit);
+    measure.more = passing > result_limit;
     measure
 }
 
 impl RangeSize {
     /// Counts all keys in the range too.
-    pub(crate) fn counted(mut self, tree: &Tree, request: &RangeRequest, revision: i64) -> Self {
-        if std::mem::take(&mut self.cut_short) {
+    pub(crate) fn with_total_count(
+        mut self,
+        tree: &Tree,
+        request: &RangeRequest,
+        revision: i64,
+    ) -> Self {
+        if std::mem::take(&mut self.is_count_partial) {
             self.count = tree.count(keys(request), revision);
         }
         self
@@ -179,22 +184,22 @@ impl RangeSize {
 
 /// Whether the response has the first matching keys of the range, in key order.
 pub(crate) fn is_key_order(request: &RangeRequest) -> bool {
-    request.sort_target == SortTarget::Key as i32 && order(request) != Some(true)
+    request.sort_target == SortTarget::Key as i32 && descending_order(request) != Some(true)
 }
 
-/// Bytes of the records that the response needs, leaving out the keys for which `is_gone` is true. `new_keys` is the
+/// Bytes of the records that the response needs, leaving out the keys for which `is_deleted` is true. `new_keys` is the
 /// number of newly put keys, which may use up part of the limit.
 pub(crate) fn needed_bytes(
     tree: &Tree,
     request: &RangeRequest,
     revision: i64,
-    is_gone: impl Fn(&[u8]) -> bool,
+    is_deleted: impl Fn(&[u8]) -> bool,
     new_keys: usize,
 ) -> usize {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let (mut selection, mut lens) = (Selection::default(), Vec::new());
     tree.visit(keys(request), revision, |key, entry| {
-        if passes(request, entry) && !is_gone(key) {
+        if matches_filters(request, entry) && !is_deleted(key) {
             selection.entries.push(entry);
             lens.push(field_len(kv_len(request, key, entry)));
         }
@@ -203,8 +208,8 @@ pub(crate) fn needed_bytes(
     if request.sort_target == SortTarget::Value as i32 {
         return lens.iter().sum();
     }
-    let places = selection.places(request).into_iter();
-    places.take(cut(request).saturating_sub(new_keys)).map(|at| lens[at]).sum()
+    let positions = selection.positions(request).into_iter();
+    positions.take(result_limit(request).saturating_sub(new_keys)).map(|at| lens[at]).sum()
 }
 
 /// Bytes of the response for one key, without the tag and length of its field. With `keys_only`, the lease is left out.
@@ -236,7 +241,7 @@ pub(crate) fn needs_no_values(request: &RangeRequest) -> bool {
 }
 
 impl Selection {
-    fn take(&mut self, request: &RangeRequest, key: &[u8], entry: Entry) {
+    fn push(&mut self, request: &RangeRequest, key: &[u8], entry: Entry) {
         self.entries.push(entry);
         if needs_no_values(request) {
             let (out, ends) = &mut self.encoded;
@@ -273,36 +278,40 @@ impl Selection {
         self.count
     }
 
-    /// The revisions of the records that the response needs, in the order that [`Selection::answer`] expects.
+    /// The revisions of the records that the response needs, in the order that [`Selection::into_response`] expects.
     pub(crate) fn revisions(&self, request: &RangeRequest) -> Vec<Revision> {
-        match order(request) {
+        match descending_order(request) {
             // All records are needed, because their values decide which keys stay.
             Some(_) if request.sort_target == SortTarget::Value as i32 => {
                 self.entries.iter().map(|entry| entry.revision()).collect()
             }
-            _ => self.places(request).iter().map(|&at| self.entries[at].revision()).collect(),
+            _ => self.positions(request).iter().map(|&at| self.entries[at].revision()).collect(),
         }
     }
 
     /// Makes the response from the records of [`Selection::revisions`]. Not for a request that [`needs_no_values`].
-    pub(crate) fn answer(
+    pub(crate) fn into_response(
         self,
         request: &RangeRequest,
         records: Vec<Record>,
-    ) -> Result<RangeReply, Error> {
+    ) -> Result<RawRangeResponse, Error> {
         let kvs = if request.sort_target == SortTarget::Value as i32 {
-            by_value(request, &self.entries, records)?
+            sort_by_value(request, &self.entries, records)?
         } else {
             records.into_iter().map(|record| record.bytes).collect()
         };
-        Ok(self.reply(request, kvs))
+        Ok(self.build_response(request, kvs))
     }
 
     /// Makes the response to a request that [`needs_no_values`].
-    fn answer_keys(mut self, core: &Core, request: &RangeRequest) -> Result<RangeReply, Error> {
-        let places = self.places(request);
+    fn into_keys_only_response(
+        mut self,
+        core: &Core,
+        request: &RangeRequest,
+    ) -> Result<RawRangeResponse, Error> {
+        let positions = self.positions(request);
         let mut leases =
-            keys_only::leases(core, places.iter().map(|&at| self.entries[at]))?.into_iter();
+            keys_only::leases(core, positions.iter().map(|&at| self.entries[at]))?.into_iter();
         let (encoded, ends) = std::mem::take(&mut self.encoded);
         let encoded = encoded.freeze();
         let kv = |at: usize| {
@@ -316,41 +325,46 @@ impl Selection {
             lease.encode_into(&mut kv);
             kv.freeze()
         };
-        Ok(self.reply(request, places.into_iter().map(kv).collect()))
+        Ok(self.build_response(request, positions.into_iter().map(kv).collect()))
     }
 
-    fn reply(&self, request: &RangeRequest, kvs: Vec<Bytes>) -> RangeReply {
-        let expected = self.len().min(cut(request));
+    fn build_response(&self, request: &RangeRequest, kvs: Vec<Bytes>) -> RawRangeResponse {
+        let expected = self.len().min(result_limit(request));
         assert_eq!(kvs.len(), expected, "an answer has each selected key up to its limit");
-        RangeReply { header: None, kvs, more: self.len() > expected, count: self.count as i64 }
+        RawRangeResponse {
+            header: None,
+            kvs,
+            more: self.len() > expected,
+            count: self.count as i64,
+        }
     }
 
     /// The indexes of `entries` in the order of the response, up to the limit. Not for a sort by value.
-    fn places(&self, request: &RangeRequest) -> Vec<usize> {
-        let mut places: Vec<usize> = (0..self.entries.len()).collect();
-        let sort_by = |places: &mut Vec<usize>, field: fn(Entry) -> i64, descending: bool| {
-            places.sort_by(|&a, &b| {
+    fn positions(&self, request: &RangeRequest) -> Vec<usize> {
+        let mut positions: Vec<usize> = (0..self.entries.len()).collect();
+        let sort_by = |positions: &mut Vec<usize>, field: fn(Entry) -> i64, descending: bool| {
+            positions.sort_by(|&a, &b| {
                 let ordering = field(self.entries[a]).cmp(&field(self.entries[b]));
                 if descending { ordering.reverse() } else { ordering }
             });
         };
-        if let Some(descending) = order(request) {
+        if let Some(descending) = descending_order(request) {
             match SortTarget::try_from(request.sort_target) {
-                Ok(SortTarget::Version) => sort_by(&mut places, Entry::version, descending),
-                Ok(SortTarget::Create) => sort_by(&mut places, Entry::created, descending),
-                Ok(SortTarget::Mod) => sort_by(&mut places, Entry::main, descending),
-                _ if descending => places.reverse(),
+                Ok(SortTarget::Version) => sort_by(&mut positions, Entry::version, descending),
+                Ok(SortTarget::Create) => sort_by(&mut positions, Entry::created, descending),
+                Ok(SortTarget::Mod) => sort_by(&mut positions, Entry::main, descending),
+                _ if descending => positions.reverse(),
                 _ => {}
             }
         }
-        places.truncate(cut(request));
-        places
+        positions.truncate(result_limit(request));
+        positions
     }
 }
 
 /// None if the response is not sorted, otherwise whether the order is descending. A target other than the key without an
 /// order sorts in ascending order. An unknown order does not sort.
-fn order(request: &RangeRequest) -> Option<bool> {
+fn descending_order(request: &RangeRequest) -> Option<bool> {
     match SortOrder::try_from(request.sort_order) {
         Ok(SortOrder::None) => (request.sort_target != SortTarget::Key as i32).then_some(false),
         Ok(SortOrder::Ascend) => Some(false),
@@ -359,27 +373,27 @@ fn order(request: &RangeRequest) -> Option<bool> {
     }
 }
 
-fn cut(request: &RangeRequest) -> usize {
+fn result_limit(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX)
 }
 
 /// Sorts records by their values, and applies the limit. Removes the values if the request has `keys_only`.
-fn by_value(
+fn sort_by_value(
     request: &RangeRequest,
     entries: &[Entry],
     records: Vec<Record>,
 ) -> Result<Vec<Bytes>, Error> {
     let mut sorted: Vec<(Bytes, Bytes)> = Vec::with_capacity(records.len());
     for (record, entry) in records.into_iter().zip(entries) {
-        let value = Kv::of(entry.revision(), &record.bytes)?.value;
+        let value = Kv::from_record(entry.revision(), &record.bytes)?.value;
         sorted.push((record.bytes.slice_ref(value), record.bytes));
     }
-    match order(request) {
+    match descending_order(request) {
         Some(true) => sorted.sort_by(|a, b| b.0.cmp(&a.0)),
         Some(false) => sorted.sort_by(|a, b| a.0.cmp(&b.0)),
         None => {}
     }
-    sorted.truncate(cut(request));
+    sorted.truncate(result_limit(request));
     let kept = sorted.into_iter().map(|(_, bytes)| bytes);
     if request.keys_only {
         kept.map(|bytes| without_value(&bytes)).collect()
@@ -389,21 +403,21 @@ fn by_value(
 }
 
 fn without_value(bytes: &Bytes) -> Result<Bytes, Error> {
-    let kv = Kv::of(Revision::default(), bytes)?;
+    let kv = Kv::from_record(Revision::default(), bytes)?;
     Ok(Kv { value: &[], ..kv }.encode())
 }
 
 impl Core {
     /// Reads the records of a selection and makes the response. A pin, or the writer itself, keeps these records.
-    pub(crate) fn answer(
+    pub(crate) fn range_response(
         &self,
         request: &RangeRequest,
         selection: Selection,
-    ) -> Result<RangeReply, Error> {
+    ) -> Result<RawRangeResponse, Error> {
         if needs_no_values(request) {
-            return selection.answer_keys(self, request);
+            return selection.into_keys_only_response(self, request);
         }
         let records = self.fetch(&selection.revisions(request))?;
-        selection.answer(request, records)
+        selection.into_response(request, records)
     }
 }

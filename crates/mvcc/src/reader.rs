@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};
-use etched_proto::raw::{RangeReply, TxnReply};
+use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use rustc_hash::FxHashSet;
 
 use crate::error::Error;
@@ -14,7 +14,7 @@ use crate::hash::KvHash;
 use crate::index::{KeyRange, Tree};
 use crate::index_encoder::IndexEncoder;
 use crate::kv::Kv;
-use crate::large::{LargeRange, RangeAnswer};
+use crate::large::{LargeRange, RangeResult};
 use crate::pins::RevisionPin;
 use crate::range::{self, RangeSize};
 use crate::record::{Record, RecordsError, Revision};
@@ -45,7 +45,7 @@ impl Reader {
     /// The sizes of the `count` records that storage had at an earlier moment, in ascending order. `through` is the last
     /// of them. None if they have to be read instead, as while a compaction removes records.
     pub fn record_sizes(&self, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
-        record_sizes::of(&self.core, through, count)
+        record_sizes::from_index(&self.core, through, count)
     }
 
     /// Answers a range. Also returns the current revision, for the header that the server makes.
@@ -53,14 +53,14 @@ impl Reader {
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::UnknownSortTarget`] (only for a request that
     /// [`check::range`](crate::check::range) refuses), [`Error::Records`].
-    pub fn range(&self, request: &RangeRequest) -> Result<(RangeReply, i64), Error> {
-        if let Some(answer) = self.range_at_once(request, usize::MAX)? {
-            return Ok(answer);
+    pub fn range(&self, request: &RangeRequest) -> Result<(RawRangeResponse, i64), Error> {
+        if let Some(response) = self.range_if_small(request, usize::MAX)? {
+            return Ok(response);
         }
-        let (tree, revision, current, _pin) = self.at(request)?;
+        let (tree, revision, current, _pin) = self.pin_revision(request)?;
         let selection = range::select(&tree, request, revision, true);
         drop(tree);
-        Ok((self.core.answer(request, selection)?, current))
+        Ok((self.core.range_response(request, selection)?, current))
     }
 
     /// As [`Reader::range`], but returns None if the response is not quick, or if its records have more than `bytes_max`
@@ -68,11 +68,11 @@ impl Reader {
     ///
     /// # Errors
     /// Those of [`Reader::range`].
-    pub fn range_at_once(
+    pub fn range_if_small(
         &self,
         request: &RangeRequest,
         bytes_max: usize,
-    ) -> Result<Option<(RangeReply, i64)>, Error> {
+    ) -> Result<Option<(RawRangeResponse, i64)>, Error> {
         let shared = self.core.shared.read();
         let (revision, current) = (shared.resolve(request.revision)?, shared.current);
         range::check_target(request)?;
@@ -86,14 +86,14 @@ impl Reader {
         if range::needs_no_values(request) {
             let _pin = self.core.pins.pin(revision);
             drop(shared);
-            return Ok(Some((self.core.answer(request, selection)?, current)));
+            return Ok(Some((self.core.range_response(request, selection)?, current)));
         }
-        let records = self.core.fetch_held(shared, &selection.revisions(request))?;
-        Ok(Some((selection.answer(request, records)?, current)))
+        let records = self.core.fetch_locked(shared, &selection.revisions(request))?;
+        Ok(Some((selection.into_response(request, records)?, current)))
     }
 
     /// The index, the revision of the request, the current revision, and a pin that keeps the records.
-    fn at(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, RevisionPin), Error> {
+    fn pin_revision(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let (revision, current) = (shared.resolve(request.revision)?, shared.current);
         range::check_target(request)?;
@@ -105,30 +105,30 @@ impl Reader {
     ///
     /// # Errors
     /// Those of [`Reader::range`].
-    pub fn answer(
+    pub fn range_bounded(
         &self,
         request: &RangeRequest,
         bytes_max: usize,
-    ) -> Result<(RangeAnswer, i64), Error> {
-        let (tree, revision, current, pin) = self.at(request)?;
+    ) -> Result<(RangeResult, i64), Error> {
+        let (tree, revision, current, pin) = self.pin_revision(request)?;
         let measure = if request.count_only {
             RangeSize::default()
         } else {
             range::measure(&tree, request, revision)
         };
-        let answer = if measure.bytes <= bytes_max {
+        let response = if measure.bytes <= bytes_max {
             let selection = range::select(&tree, request, revision, true);
             drop(tree);
-            RangeAnswer::Reply(self.core.answer(request, selection)?)
+            RangeResult::Complete(self.core.range_response(request, selection)?)
         } else if range::is_key_order(request) {
             let core = Arc::clone(&self.core);
-            let measure = measure.counted(&tree, request, revision);
+            let measure = measure.with_total_count(&tree, request, revision);
             drop(tree);
-            RangeAnswer::Large(LargeRange::new(core, request.clone(), revision, measure, pin)?)
+            RangeResult::Large(LargeRange::new(core, request.clone(), revision, measure, pin)?)
         } else {
-            RangeAnswer::LargeUnordered
+            RangeResult::LargeUnordered
         };
-        Ok((answer, current))
+        Ok((response, current))
     }
 
     /// The number of keys in a range, and the bytes that its response has or reads. Both are 0 for a response without keys.
@@ -137,9 +137,10 @@ impl Reader {
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::UnknownSortTarget`].
     pub fn measure(&self, request: &RangeRequest) -> Result<(usize, usize), Error> {
-        let (tree, revision, ..) = self.at(request)?;
+        let (tree, revision, ..) = self.pin_revision(request)?;
         let size = range::measure(&tree, request, revision);
-        let count = if size.keys == 0 { 0 } else { size.counted(&tree, request, revision).count };
+        let count =
+            if size.keys == 0 { 0 } else { size.with_total_count(&tree, request, revision).count };
         Ok((count, size.bytes))
     }
 
@@ -162,7 +163,7 @@ impl Reader {
     ///
     /// # Errors
     /// Those of [`Reader::range`]; [`Error::EmptyOperation`] if the transaction has other operations.
-    pub fn txn_read_only(&self, request: &TxnRequest) -> Result<(TxnReply, i64), Error> {
+    pub fn txn_read_only(&self, request: &TxnRequest) -> Result<(RawTxnResponse, i64), Error> {
         let snapshot = self.core.snapshot();
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
     }
@@ -172,11 +173,11 @@ impl Reader {
     ///
     /// # Errors
     /// Those of [`Reader::txn_read_only`].
-    pub fn txn_at_once(
+    pub fn txn_if_small(
         &self,
         request: &TxnRequest,
         bytes_max: usize,
-    ) -> Result<Option<(TxnReply, i64)>, Error> {
+    ) -> Result<Option<(RawTxnResponse, i64)>, Error> {
         let snapshot = self.core.snapshot();
         if !txn::is_small(&snapshot, request, bytes_max) {
             return Ok(None);
@@ -188,8 +189,8 @@ impl Reader {
     ///
     /// # Errors
     /// [`Error::Records`].
-    pub fn answer_bytes(&self, request: &TxnRequest) -> Result<usize, Error> {
-        crate::answer_size::of_txn(&self.core, &self.core.snapshot(), request)
+    pub fn txn_response_bytes(&self, request: &TxnRequest) -> Result<usize, Error> {
+        crate::response_size::txn_response_bytes(&self.core, &self.core.snapshot(), request)
     }
 
     /// The hash that etcd returns for HashKV at `revision` (0: the current revision), and the current revision.
@@ -205,30 +206,33 @@ impl Reader {
     }
 
     /// The stored hash of the compaction at `revision`, and the current revision. Reads no record.
-    pub fn kept_hash(&self, revision: i64) -> Option<(KvHash, i64)> {
-        self.core.kept_hash(revision)
+    pub fn cached_hash(&self, revision: i64) -> Option<(KvHash, i64)> {
+        self.core.cached_hash(revision)
     }
 
-    /// As [`Reader::hash_kv`]. Returns None if `goes_on` returns false; it is called from time to time.
+    /// As [`Reader::hash_kv`]. Returns None if `should_continue` returns false; it is called from time to time.
     ///
     /// # Errors
     /// Those of [`Reader::hash_kv`].
     pub fn hash_kv_while(
         &self,
         revision: i64,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<(KvHash, i64)>, Error> {
-        self.core.hash_kv(revision, goes_on)
+        self.core.hash_kv(revision, should_continue)
     }
 
     /// Computes the hash at the current revision. Never returns a stored hash, unlike HashKV at revision 0 after a
     /// compaction. Also returns whether a key exists. If none does, etcd's hash depends on the progress of its last
-    /// compaction. Returns None if `goes_on` returns false; it is called from time to time.
+    /// compaction. Returns None if `should_continue` returns false; it is called from time to time.
     ///
     /// # Errors
     /// [`Error::Records`].
-    pub fn hash_now(&self, goes_on: &dyn Fn() -> bool) -> Result<Option<(KvHash, bool)>, Error> {
-        self.core.hash_now(goes_on)
+    pub fn hash_now(
+        &self,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<Option<(KvHash, bool)>, Error> {
+        self.core.hash_now(should_continue)
     }
 
     /// The stored hashes of the last compactions, at most 10, the oldest first. Leaves out compactions after which no
@@ -249,8 +253,8 @@ impl Reader {
     }
 
     /// Number of keys that exist now.
-    pub fn keys(&self) -> usize {
-        self.core.shared.read().tree.live()
+    pub fn key_count(&self) -> usize {
+        self.core.shared.read().tree.live_keys()
     }
 
     /// Number of keys in a range that exist now. `range_end` is that of a request.
@@ -317,25 +321,31 @@ impl Reader {
     fn has_recreated(&self, revision: i64) -> Result<bool, Error> {
         // A revision has few puts, but it may delete all keys.
         let mut put = FxHashSet::default();
-        self.keys_at(revision, &mut |key, deleted| {
+        self.visit_changed_keys(revision, &mut |key, deleted| {
             if deleted {
                 put.remove(&key);
             } else {
                 put.insert(key);
             }
         })?;
-        let mut reborn = false;
+        let mut recreated = false;
         if !put.is_empty() {
-            self.keys_at(revision, &mut |key, deleted| reborn |= deleted && put.contains(&key))?;
+            self.visit_changed_keys(revision, &mut |key, deleted| {
+                recreated |= deleted && put.contains(&key)
+            })?;
         }
-        Ok(reborn)
+        Ok(recreated)
     }
 
     /// Each change of one revision: its key, and whether it is a deletion.
-    fn keys_at(&self, revision: i64, visit: &mut dyn FnMut(Bytes, bool)) -> Result<(), Error> {
+    fn visit_changed_keys(
+        &self,
+        revision: i64,
+        visit: &mut dyn FnMut(Bytes, bool),
+    ) -> Result<(), Error> {
         let mut damaged = None;
         self.events(revision, revision.saturating_add(1), &mut |at, record| {
-            match Kv::of(at, &record.bytes) {
+            match Kv::from_record(at, &record.bytes) {
                 Ok(kv) => visit(record.bytes.slice_ref(kv.key), record.tombstone),
                 Err(error) => damaged = Some(error),
             }
@@ -374,7 +384,7 @@ impl Reader {
             return Err(Error::FutureRevision);
         }
         let Some(entry) = shared.tree.at(key, revision) else { return Ok(None) };
-        let records = self.core.fetch_held(shared, &[entry.revision()])?;
+        let records = self.core.fetch_locked(shared, &[entry.revision()])?;
         Ok(records.into_iter().next().map(|record| record.bytes))
     }
 

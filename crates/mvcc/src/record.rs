@@ -109,9 +109,9 @@ pub trait Records: Send + Sync {
         revisions: &[Revision],
         visit: &mut dyn FnMut(usize, &[u8]),
     ) -> Result<(), RecordsError> {
-        for (place, &revision) in revisions.iter().enumerate() {
+        for (position, &revision) in revisions.iter().enumerate() {
             if let Some(record) = self.get(revision)? {
-                visit(place, &record.bytes);
+                visit(position, &record.bytes);
             }
         }
         Ok(())
@@ -132,7 +132,7 @@ pub trait Records: Send + Sync {
 
     /// Revisions that are further apart than this (at least 1) cost [`visit_sorted`](Self::visit_sorted) one look-up
     /// each. Between closer revisions, it reads all records.
-    fn near(&self) -> i64 {
+    fn scan_gap_max(&self) -> i64 {
         1
     }
 

@@ -21,7 +21,7 @@ pub struct RecordSize {
 }
 
 /// See [`Reader::record_sizes`](crate::Reader::record_sizes).
-pub(crate) fn of(core: &Core, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
+pub(crate) fn from_index(core: &Core, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
     let tree = core.shared.read().tree.clone();
     let mut sizes = Vec::with_capacity(count);
     tree.visit_changes(&[], Revision::default(), |key, entry| {

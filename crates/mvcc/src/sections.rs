@@ -54,8 +54,12 @@ impl Sections {
         match self.0.last_mut() {
             Some(section) if section.bytes + next.bytes <= SECTION_BYTES => {
                 let (records, bytes) = (section.records + next.records, section.bytes + next.bytes);
-                *section =
-                    Section { last: next.last, records, bytes, crc: append(section.crc, &next) };
+                *section = Section {
+                    last: next.last,
+                    records,
+                    bytes,
+                    crc: combine_crc(section.crc, &next),
+                };
             }
             _ => self.0.push(next),
         }
@@ -63,12 +67,12 @@ impl Sections {
 
     /// The checksum of bytes with the checksum `before`, followed by all sections.
     pub(crate) fn crc_after(&self, before: u32) -> u32 {
-        self.0.iter().fold(before, append)
+        self.0.iter().fold(before, combine_crc)
     }
 }
 
 /// As `crc32c_combine`, which takes a hundred times as long.
-fn append(crc: u32, section: &Section) -> u32 {
+fn combine_crc(crc: u32, section: &Section) -> u32 {
     // Each byte that follows multiplies the checksum by x to the power of 8.
     let (mut crc, mut factor, mut bytes) = (crc, ONE >> 8, section.bytes);
     while bytes > 0 {

@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use crate::compaction_hashes::Hashes;
+use crate::compaction_hashes::CompactionHashes;
 use crate::error::Error;
 use crate::index::Tree;
 use crate::limit;
@@ -44,7 +44,7 @@ pub(crate) struct Core {
     /// Bytes of the memory table, for threads that must not wait for the writer.
     pub(crate) memory_bytes: AtomicUsize,
     pub(crate) pins: Arc<Pins>,
-    pub(crate) hashes: Mutex<Hashes>,
+    pub(crate) hashes: Mutex<CompactionHashes>,
     /// What the last compaction has hashed. A running [`HashJob`](crate::HashJob) has taken them out.
     pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
@@ -120,7 +120,7 @@ impl Core {
     }
 
     /// The records of revisions, in order. The caller got them from the index, and still holds the same lock.
-    pub(crate) fn fetch_held(
+    pub(crate) fn fetch_locked(
         &self,
         shared: RwLockReadGuard<'_, Shared>,
         revisions: &[Revision],
@@ -130,7 +130,7 @@ impl Core {
         if found.iter().any(Option::is_none) {
             let _pin = self.pins.pin(shared.compact_revision);
             drop(shared);
-            self.fill(revisions, &mut found)?;
+            self.fill_from_storage(revisions, &mut found)?;
         }
         Ok(unwrap_all(found))
     }
@@ -144,7 +144,7 @@ impl Core {
             found.extend(batch.iter().map(|&revision| shared.memory.get(revision).cloned()));
         }
         // Storage is asked once. The revisions of a batch may lie all over the file, so each would read the same pages.
-        self.fill(revisions, &mut found)?;
+        self.fill_from_storage(revisions, &mut found)?;
         Ok(unwrap_all(found))
     }
 
@@ -162,34 +162,38 @@ impl Core {
                 let shared = self.shared.read();
                 batch.iter().map(|&revision| shared.memory.get(revision).cloned()).collect()
             };
-            for (place, record) in (first..).zip(found) {
+            for (position, record) in (first..).zip(found) {
                 match record {
-                    Some(record) => visit(place, &record.bytes)?,
-                    None => missing.push(place),
+                    Some(record) => visit(position, &record.bytes)?,
+                    None => missing.push(position),
                 }
             }
         }
         if missing.is_empty() {
             return Ok(());
         }
-        let stored: Vec<Revision> = missing.iter().map(|&place| revisions[place]).collect();
+        let stored: Vec<Revision> = missing.iter().map(|&position| revisions[position]).collect();
         let (mut seen, mut failed) = (0, None);
         self.records.visit_sorted(&stored, &mut |nth, bytes| {
             if nth != seen {
-                lost(stored[seen]);
+                panic_missing_record(stored[seen]);
             }
             seen += 1;
             failed = visit(missing[nth], bytes).err().or(failed.take());
         })?;
         match failed {
             Some(error) => Err(error.into()),
-            None if seen < stored.len() => lost(stored[seen]),
+            None if seen < stored.len() => panic_missing_record(stored[seen]),
             None => Ok(()),
         }
     }
 
     /// Looks up the records in storage that memory does not have.
-    fn fill(&self, revisions: &[Revision], found: &mut [Option<Record>]) -> Result<(), Error> {
+    fn fill_from_storage(
+        &self,
+        revisions: &[Revision],
+        found: &mut [Option<Record>],
+    ) -> Result<(), Error> {
         let missing =
             |(revision, found): (&Revision, &Option<Record>)| found.is_none().then_some(*revision);
         let missing: Vec<Revision> = revisions.iter().zip(&*found).filter_map(missing).collect();
@@ -199,10 +203,10 @@ impl Core {
         let mut stored = Vec::with_capacity(missing.len());
         self.records.get_many(&missing, &mut stored)?;
         assert_eq!(stored.len(), missing.len(), "one answer for each revision asked for");
-        for (place, (revision, record)) in
+        for (position, (revision, record)) in
             found.iter_mut().filter(|found| found.is_none()).zip(missing.iter().zip(stored))
         {
-            *place = Some(record.unwrap_or_else(|| lost(*revision)));
+            *position = Some(record.unwrap_or_else(|| panic_missing_record(*revision)));
         }
         Ok(())
     }
@@ -263,7 +267,7 @@ fn unwrap_all(found: Vec<Option<Record>>) -> Vec<Record> {
 
 /// Panics because the index has a record that neither memory nor storage has. Otherwise answers would lack written
 /// data.
-pub(crate) fn lost(revision: Revision) -> ! {
+pub(crate) fn panic_missing_record(revision: Revision) -> ! {
     let Revision { main, sub } = revision;
     panic!("record {main}/{sub} is named by the key index but neither in memory nor in storage");
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! apply ──put, delete, txn──> index and memory table, under the lock ──> take_events ──> watch hub
 //!                                                                    ──> take_changes ──> flusher ──> storage
-//!       <──flushed(upto)── records that storage shows leave memory
+//!       <──evict_flushed(upto)── records that storage shows leave memory
 //!       ──compact──> HashJob (any thread) ──> sweep ──> dropped revisions ──> flusher
 //! ```
 //! Invariants:
@@ -17,17 +17,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
-use etched_proto::raw::{DeleteRangeReply, PutReply, TxnReply};
+use etched_proto::raw::{RawDeleteRangeResponse, RawPutResponse, RawTxnResponse};
 
 use crate::compact::Compaction;
 use crate::compare::Threads;
 use crate::error::Error;
 use crate::hash::HashJob;
-use crate::index::{Builder, Built, Entry, KeyRange, SavedIndex, Tree};
-use crate::kv::tail_of;
+use crate::index::{Builder, BuiltIndex, Entry, KeyRange, SavedIndex, Tree};
+use crate::kv::tail_len_from_record;
 use crate::leases::Leases;
 use crate::limit;
-use crate::memory::{Flushed, MemoryTable};
+use crate::memory::{FlushedRecords, MemoryTable};
 use crate::reader::Reader;
 use crate::record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 use crate::shared::{Core, Shared};
@@ -56,7 +56,7 @@ pub struct Attachment {
 ///
 /// Nobody waits for the reply to a replayed entry or to an entry of another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplyMode {
+pub enum ResponseMode {
     /// The whole reply.
     Full,
     /// No previous values and no responses of a transaction, so that no old records are read for them.
@@ -78,9 +78,9 @@ pub struct Store {
     core: Arc<Core>,
     compaction: Compaction,
     /// [`Self::take_changes`] has returned all records below this revision.
-    taken: Revision,
+    changes_cursor: Revision,
     /// [`Self::take_events`] has returned all records below this revision.
-    noticed: Revision,
+    events_cursor: Revision,
 }
 
 impl Store {
@@ -112,7 +112,9 @@ impl Store {
     ) -> Result<Option<(Self, Vec<Attachment>)>, Error> {
         let parts = scan(|parts| saved.scan_newer(parts))?;
         let built = Builder::finish_saved(parts.map(|part| part.builder), saved)?;
-        (built.changes == saved.records()).then(|| Self::on(records, compact, built)).transpose()
+        (built.changes == saved.records())
+            .then(|| Self::from_index(records, compact, built))
+            .transpose()
     }
 
     /// As [`Self::open`], but without reading storage: `parts` already have every record.
@@ -124,13 +126,17 @@ impl Store {
         compact: CompactState,
         parts: impl IntoIterator<Item = IndexLoader>,
     ) -> Result<(Self, Vec<Attachment>), Error> {
-        Self::on(records, compact, Builder::finish(parts.into_iter().map(|part| part.builder)))
+        Self::from_index(
+            records,
+            compact,
+            Builder::finish(parts.into_iter().map(|part| part.builder)),
+        )
     }
 
-    fn on(
+    fn from_index(
         records: Arc<dyn Records>,
         compact: CompactState,
-        Built { tree, leases, last, .. }: Built,
+        BuiltIndex { tree, leases, last, .. }: BuiltIndex,
     ) -> Result<(Self, Vec<Attachment>), Error> {
         if compact.compact_revision() > Revision::MAIN_MAX {
             let what = format!(
@@ -146,7 +152,10 @@ impl Store {
         let next = Revision::start_of(current + 1);
         let compaction = Compaction::resume(Arc::clone(&core), compact);
         let attachments = leases.into_iter().map(|(key, lease)| Attachment { key, lease });
-        Ok((Self { core, compaction, taken: next, noticed: next }, attachments.collect()))
+        Ok((
+            Self { core, compaction, changes_cursor: next, events_cursor: next },
+            attachments.collect(),
+        ))
     }
 
     /// Makes a reader. There can be any number, on any threads.
@@ -174,9 +183,9 @@ impl Store {
         &mut self,
         request: &PutRequest,
         leases: &mut dyn Leases,
-        mode: ReplyMode,
-    ) -> Result<PutReply, Error> {
-        let kept = if txn::keeps(request) {
+        mode: ResponseMode,
+    ) -> Result<RawPutResponse, Error> {
+        let kept = if txn::needs_previous_record(request) {
             let snapshot = self.core.snapshot();
             txn::check_put(&snapshot.tree, request, leases)?;
             write::prefetch(&self.core, &snapshot.tree, std::iter::once(request))?
@@ -185,10 +194,10 @@ impl Store {
             PreviousRecords::default()
         };
         let before = self.write(leases, kept, 0, |write| write.put(request));
-        let prev = before.filter(|_| request.prev_kv && mode == ReplyMode::Full);
+        let prev = before.filter(|_| request.prev_kv && mode == ResponseMode::Full);
         let prev: Vec<Revision> = prev.iter().map(|entry| entry.revision()).collect();
         let prev_kv = self.core.fetch(&prev)?.pop().map(|record| record.bytes);
-        Ok(PutReply { header: None, prev_kv })
+        Ok(RawPutResponse { header: None, prev_kv })
     }
 
     /// Deletes a key or a range. This makes one revision if there was anything to delete.
@@ -199,16 +208,19 @@ impl Store {
         &mut self,
         request: &DeleteRangeRequest,
         leases: &mut dyn Leases,
-        mode: ReplyMode,
-    ) -> Result<DeleteRangeReply, Error> {
+        mode: ResponseMode,
+    ) -> Result<RawDeleteRangeResponse, Error> {
         let keys = KeyRange::new(&request.key, &request.range_end);
-        let many = self.count(keys);
-        let gone = self.write(leases, PreviousRecords::default(), many, |write| write.delete(keys));
-        let wanted = request.prev_kv && mode == ReplyMode::Full;
-        let prev = if wanted { &gone[..] } else { &[] };
+        let delete_count = self.count(keys);
+        let deleted_entries =
+            self.write(leases, PreviousRecords::default(), delete_count, |write| {
+                write.delete(keys)
+            });
+        let wanted = request.prev_kv && mode == ResponseMode::Full;
+        let prev = if wanted { &deleted_entries[..] } else { &[] };
         let prev: Vec<Revision> = prev.iter().map(|entry| entry.revision()).collect();
         let prev_kvs = self.core.fetch(&prev)?.into_iter().map(|record| record.bytes).collect();
-        Ok(DeleteRangeReply { header: None, deleted: gone.len() as i64, prev_kvs })
+        Ok(RawDeleteRangeResponse { header: None, deleted: deleted_entries.len() as i64, prev_kvs })
     }
 
     /// Runs a transaction. The compares and the checks use the state before it. Then the operations of the chosen
@@ -221,8 +233,8 @@ impl Store {
         &mut self,
         request: &TxnRequest,
         leases: &mut dyn Leases,
-        mode: ReplyMode,
-    ) -> Result<TxnReply, Error> {
+        mode: ResponseMode,
+    ) -> Result<RawTxnResponse, Error> {
         let snapshot = self.core.snapshot();
         let branch = Branch::choose(&self.core, &snapshot, request, Threads::Two)?;
         branch.check(&snapshot, leases)?;
@@ -230,7 +242,7 @@ impl Store {
         let mut deletes = 0;
         branch.try_for_each(&mut |op| {
             match op {
-                Op::Put(request) if txn::keeps(request) => keeping.push(*request),
+                Op::Put(request) if txn::needs_previous_record(request) => keeping.push(*request),
                 Op::Delete(request) => {
                     let keys = KeyRange::new(&request.key, &request.range_end);
                     deletes += snapshot.tree.count(keys, snapshot.current);
@@ -241,10 +253,10 @@ impl Store {
         })?;
         let kept = write::prefetch(&self.core, &snapshot.tree, keeping.into_iter())?;
         drop(snapshot);
-        let wanted = mode == ReplyMode::Full;
-        let parts = self.write(leases, kept, deletes, |write| write.branch(&branch, wanted));
-        let responses = txn::answer(&self.core, parts)?;
-        Ok(TxnReply { header: None, succeeded: branch.succeeded, responses })
+        let wanted = mode == ResponseMode::Full;
+        let parts = self.write(leases, kept, deletes, |write| write.run_branch(&branch, wanted));
+        let responses = txn::build_responses(&self.core, parts)?;
+        Ok(RawTxnResponse { header: None, succeeded: branch.succeeded, responses })
     }
 
     /// Deletes these keys in byte order and in one revision, because a lease was revoked. Returns how many of them
@@ -284,11 +296,11 @@ impl Store {
 
     /// Returns the changes since the last call, in order, for storage.
     pub fn take_changes(&mut self) -> Changes {
-        let records = self.since(self.taken);
+        let records = self.records_since(self.changes_cursor);
         let next = Revision::start_of(self.current_revision() + 1);
         let first = records.first().map_or(next, |(revision, _)| *revision);
-        assert_eq!(first, self.taken, "a record left memory before storage got it");
-        self.taken = next;
+        assert_eq!(first, self.changes_cursor, "a record left memory before storage got it");
+        self.changes_cursor = next;
         Changes { records, scheduled: self.compaction.take_scheduled() }
     }
 
@@ -297,13 +309,13 @@ impl Store {
     /// # Panics
     /// If some of them were flushed before, because a watcher would miss them.
     pub fn take_events(&mut self) -> Vec<(Revision, Record)> {
-        let events = self.since(self.noticed);
+        let events = self.records_since(self.events_cursor);
         let next = Revision::start_of(self.current_revision() + 1);
         let first = events.first().map_or(next, |(revision, _)| *revision);
-        assert!(first == self.noticed, "records were flushed before the watch hub saw them");
+        assert!(first == self.events_cursor, "records were flushed before the watch hub saw them");
         let last = events.last().map_or(first.main - 1, |(revision, _)| revision.main);
         assert_eq!(last + 1, next.main, "the events end at the current revision");
-        self.noticed = next;
+        self.events_cursor = next;
         events
     }
 
@@ -312,8 +324,8 @@ impl Store {
     ///
     /// # Panics
     /// If [`Store::take_changes`] has not returned them before.
-    pub fn flushed(&mut self, upto: Revision) -> Flushed {
-        assert!(upto < self.taken, "only what was taken can have been flushed");
+    pub fn evict_flushed(&mut self, upto: Revision) -> FlushedRecords {
+        assert!(upto < self.changes_cursor, "only what was taken can have been flushed");
         let memory = &mut self.core.shared.write().memory;
         let flushed = memory.take_until(upto);
         self.core.memory_bytes.store(memory.bytes(), Ordering::Release);
@@ -336,7 +348,7 @@ impl Store {
         shared.tree.count(keys, shared.current)
     }
 
-    fn since(&self, from: Revision) -> Vec<(Revision, Record)> {
+    fn records_since(&self, from: Revision) -> Vec<(Revision, Record)> {
         let chunks = self.core.shared.read().memory.chunks_from(from);
         let records = chunks.iter().flat_map(|chunk| chunk.iter());
         records.filter(|(revision, _)| *revision >= from).cloned().collect()
@@ -355,9 +367,15 @@ impl Store {
         let copy = (deletes > DELETE_MAX).then(|| self.core.shared.read().tree.clone());
         if let Some(mut tree) = copy {
             let begin = self.current_revision();
-            let mut write = WriteTxn { tree: &mut tree, leases, kept, begin, made: Vec::new() };
+            let mut write = WriteTxn {
+                tree: &mut tree,
+                leases,
+                previous: kept,
+                base_revision: begin,
+                changes: Vec::new(),
+            };
             let result = run(&mut write);
-            let made = write.made;
+            let made = write.changes;
             let shared = &mut *self.core.shared.write();
             assert_eq!(shared.current, begin, "the store has only one writer");
             shared.tree = tree;
@@ -366,9 +384,10 @@ impl Store {
         }
         let shared = &mut *self.core.shared.write();
         let (tree, begin) = (&mut shared.tree, shared.current);
-        let mut write = WriteTxn { tree, leases, kept, begin, made: Vec::new() };
+        let mut write =
+            WriteTxn { tree, leases, previous: kept, base_revision: begin, changes: Vec::new() };
         let result = run(&mut write);
-        let made = write.made;
+        let made = write.changes;
         self.core.publish(shared, made);
         result
     }
@@ -411,7 +430,7 @@ impl IndexLoader {
     /// [`RecordsError`] if the bytes are not a record of this revision.
     pub fn add(&mut self, revision: Revision, record: RawRecord<'_>) -> Result<(), RecordsError> {
         self.records += 1;
-        let kv = record.checked(revision)?;
+        let kv = record.validate(revision)?;
         self.bytes += kv.key.len() + size_of::<Entry>() + size_of::<u32>();
         if record.tombstone {
             self.builder.push(kv.key, Entry::tombstone(revision), 0);
@@ -419,7 +438,7 @@ impl IndexLoader {
             // A restore that raises the revision writes this record. Its key is empty, so no request can find it.
             self.builder.push(&[], Entry::put(revision, revision.main, 1, 0), 0);
         } else {
-            let tail = tail_of(record.bytes.len(), &kv);
+            let tail = tail_len_from_record(record.bytes.len(), &kv);
             let entry = Entry::put(revision, kv.create_revision, kv.version, tail);
             self.builder.push(kv.key, entry, kv.lease);
         }

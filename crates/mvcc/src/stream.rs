@@ -9,7 +9,7 @@ use etched_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::error::Error;
 use crate::index::Tree;
 use crate::kv::{Kv, field_len, varint_len};
-use crate::large::{RecordSlot, copy_records, field_head};
+use crate::large::{RecordSlot, copy_records, field_header};
 use crate::limit;
 use crate::pins::RevisionPin;
 use crate::range::{self, Selection};
@@ -35,7 +35,7 @@ pub struct Chunk {
     /// In the last chunk: the number of all keys in the range.
     pub count: i64,
     /// In the last chunk: the revision of the header. Only that chunk has a header.
-    pub last: Option<i64>,
+    pub final_revision: Option<i64>,
 }
 
 impl Chunk {
@@ -45,7 +45,7 @@ impl Chunk {
     fn with_prefix(prefix: usize, bytes: usize) -> Self {
         let mut kvs = BytesMut::with_capacity(prefix + bytes + Self::TAIL);
         kvs.put_bytes(0, prefix);
-        Self { kvs, keys: 0, more: false, count: 0, last: None }
+        Self { kvs, keys: 0, more: false, count: 0, final_revision: None }
     }
 }
 
@@ -96,19 +96,23 @@ impl RangeStream {
         if self.done {
             return Ok(None);
         }
-        let (tree, _pin) = self.open()?;
+        let (tree, _pin) = self.pinned_tree()?;
         let chunk = if self.request.count_only {
             let count = tree.count(range::keys(&self.request), self.request.revision) as i64;
-            Chunk { count, last: Some(self.header_revision), ..Chunk::with_prefix(prefix, 0) }
+            Chunk {
+                count,
+                final_revision: Some(self.header_revision),
+                ..Chunk::with_prefix(prefix, 0)
+            }
         } else {
             self.read(&tree, prefix)?
         };
-        self.done = chunk.last.is_some();
+        self.done = chunk.final_revision.is_some();
         Ok(Some(chunk))
     }
 
     /// Returns the index, if the revision can still be read.
-    fn open(&self) -> Result<(Tree, RevisionPin), Error> {
+    fn pinned_tree(&self) -> Result<(Tree, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let revision = resolve(self.request.revision, shared.current, shared.compact_revision)?;
         Ok((shared.tree.clone(), self.core.pins.pin(revision)))
@@ -122,18 +126,18 @@ impl RangeStream {
         self.sent += chunk.keys as i64;
         self.remaining -= chunk.keys as i64;
         if !more {
-            (chunk.count, chunk.last) = (self.sent, Some(self.header_revision));
+            (chunk.count, chunk.final_revision) = (self.sent, Some(self.header_revision));
             return Ok(chunk);
         }
         self.request.key = [&*last_key, &[0]].concat().into();
         if self.remaining == 0 {
             let rest = tree.count(range::keys(&self.request), self.request.revision) as i64;
             (chunk.more, chunk.count) = (true, self.sent + rest);
-            chunk.last = Some(self.header_revision);
+            chunk.final_revision = Some(self.header_revision);
             return Ok(chunk);
         }
         let bytes = chunk.kvs.len() - prefix;
-        self.adjust(bytes + reply_overhead(self.header_revision, counted));
+        self.adjust_limit(bytes + response_overhead(self.header_revision, counted));
         Ok(chunk)
     }
 
@@ -141,7 +145,7 @@ impl RangeStream {
     fn records(&self, selection: Selection, prefix: usize) -> Result<(Chunk, Bytes), Error> {
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
         if self.request.keys_only || selection.len() == 0 {
-            return chunk_of(self.core.answer(&self.request, selection)?.kvs, prefix);
+            return chunk_from_kvs(self.core.range_response(&self.request, selection)?.kvs, prefix);
         }
         let revisions = selection.revisions(&self.request);
         let (mut keys, mut bytes) = (0, 0);
@@ -152,11 +156,11 @@ impl RangeStream {
             fits
         };
         let keys = selection.lens().iter().take(limit).take_while(&mut fits).count();
-        self.copied(&revisions[..keys], &selection.lens()[..keys], prefix)
+        self.copy_into_chunk(&revisions[..keys], &selection.lens()[..keys], prefix)
     }
 
     /// Reads records of these lengths, and copies each one once.
-    fn copied(
+    fn copy_into_chunk(
         &self,
         revisions: &[Revision],
         lens: &[u32],
@@ -169,21 +173,21 @@ impl RangeStream {
             end += field_len(last);
             RecordSlot::new(revision, at, last)
         });
-        let mut places: Vec<RecordSlot> = fields.collect();
+        let mut slots: Vec<RecordSlot> = fields.collect();
         let mut chunk = Chunk::with_prefix(prefix, end);
-        chunk.keys = places.len();
+        chunk.keys = slots.len();
         chunk.kvs.put_bytes(0, end);
-        RecordSlot::sort(&mut places);
-        copy_records(&self.core, &places, &mut |at, bytes| {
+        RecordSlot::sort(&mut slots);
+        copy_records(&self.core, &slots, &mut |at, bytes| {
             chunk.kvs[prefix + at..][..bytes.len()].copy_from_slice(bytes);
         })?;
-        let last = Kv::of(Revision::default(), &chunk.kvs[prefix + end - last..])?;
+        let last = Kv::from_record(Revision::default(), &chunk.kvs[prefix + end - last..])?;
         let last = Bytes::copy_from_slice(last.key);
         Ok((chunk, last))
     }
 
     /// Sets the limit of the next chunk by the size of this one.
-    fn adjust(&mut self, bytes: usize) {
+    fn adjust_limit(&mut self, bytes: usize) {
         let limit = self.request.limit;
         let limit = match bytes {
             _ if bytes < self.target_bytes / 2 => limit.saturating_mul(2),
@@ -195,22 +199,22 @@ impl RangeStream {
 }
 
 /// Makes a chunk of encoded keys. Also returns the last key.
-fn chunk_of(kvs: Vec<Bytes>, prefix: usize) -> Result<(Chunk, Bytes), Error> {
+fn chunk_from_kvs(kvs: Vec<Bytes>, prefix: usize) -> Result<(Chunk, Bytes), Error> {
     let mut chunk = Chunk::with_prefix(prefix, kvs.iter().map(|kv| field_len(kv.len())).sum());
     for kv in &kvs {
-        let (head, len) = field_head(kv.len());
+        let (head, len) = field_header(kv.len());
         chunk.kvs.put_slice(&head[..len]);
         chunk.kvs.put_slice(kv);
     }
     chunk.keys = kvs.len();
     let last = kvs.last().map_or(Ok(Bytes::new()), |last| {
-        Ok::<_, Error>(last.slice_ref(Kv::of(Revision::default(), last)?.key))
+        Ok::<_, Error>(last.slice_ref(Kv::from_record(Revision::default(), last)?.key))
     });
     Ok((chunk, last?))
 }
 
 /// Bytes of the message without its keys, as etcd measures it: a header with revision, more, count.
-fn reply_overhead(revision: i64, counted: usize) -> usize {
+fn response_overhead(revision: i64, counted: usize) -> usize {
     let header = 1 + varint_len(revision as u64);
     (1 + 1 + header) + 2 + (1 + varint_len(counted as u64))
 }

@@ -12,7 +12,9 @@ use etched_proto::etcdserverpb::request_op::Request;
 use etched_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
-use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply};
+use etched_proto::raw::{
+    RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
+};
 
 use crate::compare::{self, Threads};
 use crate::error::Error;
@@ -57,7 +59,7 @@ pub(crate) enum OpResult<'a> {
 pub(crate) enum PendingRange {
     Selected(Selection),
     /// There are too many keys to select under the lock. They are selected later, from this tree and at this revision.
-    Later(Tree, i64),
+    Deferred(Tree, i64),
 }
 
 impl<'a> Branch<'a> {
@@ -70,7 +72,7 @@ impl<'a> Branch<'a> {
     ) -> Result<Self, Error> {
         let mut succeeded = true;
         for compare in &request.compare {
-            succeeded = compare::holds(core, snapshot, compare, threads)?;
+            succeeded = compare::evaluate(core, snapshot, compare, threads)?;
             if !succeeded {
                 break;
             }
@@ -113,11 +115,11 @@ impl<'a> Branch<'a> {
             Op::Empty => Err(Error::EmptyOperation),
             _ => Ok(()),
         })?;
-        self.check_kept()
+        self.check_ignore_after_delete()
     }
 
     /// Refuses a put that keeps the value or the lease of a key that this branch has deleted before.
-    fn check_kept(&self) -> Result<(), Error> {
+    fn check_ignore_after_delete(&self) -> Result<(), Error> {
         let mut deleted = Intervals::default();
         self.try_for_each(&mut |op| {
             match op {
@@ -125,7 +127,9 @@ impl<'a> Branch<'a> {
                     KeyRange::One(key) => deleted.insert_key(key),
                     KeyRange::Range { from, until } => deleted.insert(from, until),
                 },
-                Op::Put(request) if keeps(request) && deleted.contains(&request.key) => {
+                Op::Put(request)
+                    if needs_previous_record(request) && deleted.contains(&request.key) =>
+                {
                     return Err(Error::KeptKeyDeleted);
                 }
                 Op::Put(request) => deleted.remove_key(&request.key),
@@ -137,7 +141,7 @@ impl<'a> Branch<'a> {
 }
 
 /// Whether the put needs the record that its key has now.
-pub(crate) fn keeps(request: &PutRequest) -> bool {
+pub(crate) fn needs_previous_record(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease
 }
 
@@ -148,7 +152,7 @@ pub(crate) fn check_put(
     leases: &dyn Leases,
 ) -> Result<(), Error> {
     check_lease(request, leases)?;
-    if keeps(request) && tree.at(&request.key, crate::index::NOW).is_none() {
+    if needs_previous_record(request) && tree.at(&request.key, crate::index::LATEST).is_none() {
         return Err(Error::KeyNotFound);
     }
     Ok(())
@@ -204,41 +208,47 @@ pub(crate) fn read_only(
     core: &Core,
     snapshot: &Snapshot,
     request: &TxnRequest,
-) -> Result<TxnReply, Error> {
+) -> Result<RawTxnResponse, Error> {
     let branch = Branch::choose(core, snapshot, request, Threads::One)?;
     branch.try_for_each(&mut |op| match op {
         Op::Range(request) => check_revision(snapshot, request.revision),
         _ => Err(Error::EmptyOperation),
     })?;
-    answer_read_only(core, snapshot, &branch)
+    read_only_response(core, snapshot, &branch)
 }
 
-fn answer_read_only(
+fn read_only_response(
     core: &Core,
     snapshot: &Snapshot,
     branch: &Branch<'_>,
-) -> Result<TxnReply, Error> {
-    let answer = |op: &Op<'_>| match op {
+) -> Result<RawTxnResponse, Error> {
+    let response = |op: &Op<'_>| match op {
         Op::Range(request) => {
             range::check_target(request)?;
             let revision = range_revision(request.revision, snapshot.current);
             let selection = range::select(&snapshot.tree, request, revision, true);
-            let reply = core.answer(request, selection)?;
-            Ok(OpReply::Range(RangeReply { header: header(snapshot.current), ..reply }))
+            let op_response = core.range_response(request, selection)?;
+            Ok(RawResponseOp::Range(RawRangeResponse {
+                header: header(snapshot.current),
+                ..op_response
+            }))
         }
-        Op::Txn(branch) => nested(answer_read_only(core, snapshot, branch)?),
+        Op::Txn(branch) => nested(read_only_response(core, snapshot, branch)?),
         _ => Err(Error::EmptyOperation),
     };
-    let responses = branch.ops.iter().map(answer).collect::<Result<_, Error>>()?;
-    Ok(TxnReply { header: None, succeeded: branch.succeeded, responses })
+    let responses = branch.ops.iter().map(response).collect::<Result<_, Error>>()?;
+    Ok(RawTxnResponse { header: None, succeeded: branch.succeeded, responses })
 }
 
 /// Makes the replies of a branch that has run.
-pub(crate) fn answer(core: &Core, parts: Vec<OpResult<'_>>) -> Result<Vec<OpReply>, Error> {
-    parts.into_iter().map(|part| answer_part(core, part)).collect()
+pub(crate) fn build_responses(
+    core: &Core,
+    parts: Vec<OpResult<'_>>,
+) -> Result<Vec<RawResponseOp>, Error> {
+    parts.into_iter().map(|part| build_op_response(core, part)).collect()
 }
 
-fn answer_part(core: &Core, part: OpResult<'_>) -> Result<OpReply, Error> {
+fn build_op_response(core: &Core, part: OpResult<'_>) -> Result<RawResponseOp, Error> {
     let records = |revisions: &[Revision]| -> Result<Vec<_>, Error> {
         Ok(core.fetch(revisions)?.into_iter().map(|record| record.bytes).collect())
     };
@@ -246,29 +256,35 @@ fn answer_part(core: &Core, part: OpResult<'_>) -> Result<OpReply, Error> {
         OpResult::Range { request, keys, revision } => {
             let selection = match keys {
                 PendingRange::Selected(selection) => selection,
-                PendingRange::Later(tree, at) => range::select(&tree, request, at, true),
+                PendingRange::Deferred(tree, at) => range::select(&tree, request, at, true),
             };
-            let reply = core.answer(request, selection)?;
-            Ok(OpReply::Range(RangeReply { header: header(revision), ..reply }))
+            let op_response = core.range_response(request, selection)?;
+            Ok(RawResponseOp::Range(RawRangeResponse { header: header(revision), ..op_response }))
         }
         OpResult::Put { prev, revision } => {
             let prev_kv = records(prev.as_slice())?.pop();
-            Ok(OpReply::Put(PutReply { header: header(revision), prev_kv }))
+            Ok(RawResponseOp::Put(RawPutResponse { header: header(revision), prev_kv }))
         }
         OpResult::Delete { deleted, prev, revision } => {
             let prev_kvs = records(&prev)?;
-            let reply = DeleteRangeReply { header: header(revision), deleted, prev_kvs };
-            Ok(OpReply::DeleteRange(reply))
+            let op_response =
+                RawDeleteRangeResponse { header: header(revision), deleted, prev_kvs };
+            Ok(RawResponseOp::DeleteRange(op_response))
         }
-        OpResult::Txn { succeeded, parts } => {
-            nested(TxnReply { header: None, succeeded, responses: answer(core, parts)? })
-        }
+        OpResult::Txn { succeeded, parts } => nested(RawTxnResponse {
+            header: None,
+            succeeded,
+            responses: build_responses(core, parts)?,
+        }),
     }
 }
 
 /// A nested transaction is answered with an empty header.
-fn nested(reply: TxnReply) -> Result<OpReply, Error> {
-    Ok(OpReply::Txn(TxnReply { header: Some(ResponseHeader::default()), ..reply }))
+fn nested(op_response: RawTxnResponse) -> Result<RawResponseOp, Error> {
+    Ok(RawResponseOp::Txn(RawTxnResponse {
+        header: Some(ResponseHeader::default()),
+        ..op_response
+    }))
 }
 
 /// The header of the response to an operation has only a revision.

@@ -7,7 +7,7 @@ use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use rustc_hash::FxHashMap;
 
 use crate::error::Error;
-use crate::index::{Entry, KeyRange, NOW, Tree};
+use crate::index::{Entry, KeyRange, LATEST, Tree};
 use crate::kv::{Kv, tail_len, tombstone};
 use crate::leases::Leases;
 use crate::range;
@@ -29,16 +29,16 @@ pub(crate) type PreviousRecords = FxHashMap<Revision, PreviousRecord>;
 pub(crate) struct WriteTxn<'a> {
     pub(crate) tree: &'a mut Tree,
     pub(crate) leases: &'a mut dyn Leases,
-    pub(crate) kept: PreviousRecords,
+    pub(crate) previous: PreviousRecords,
     /// The revision before it.
-    pub(crate) begin: i64,
+    pub(crate) base_revision: i64,
     /// The records made so far, in order.
-    pub(crate) made: Vec<(Revision, Record)>,
+    pub(crate) changes: Vec<(Revision, Record)>,
 }
 
 impl PreviousRecord {
-    pub(crate) fn of(revision: Revision, record: &Record) -> Result<Self, Error> {
-        let kv = Kv::of(revision, &record.bytes)?;
+    pub(crate) fn from_record(revision: Revision, record: &Record) -> Result<Self, Error> {
+        let kv = Kv::from_record(revision, &record.bytes)?;
         Ok(Self { value: record.bytes.slice_ref(kv.value), lease: kv.lease })
     }
 }
@@ -50,47 +50,55 @@ pub(crate) fn prefetch<'a>(
     puts: impl Iterator<Item = &'a PutRequest>,
 ) -> Result<PreviousRecords, Error> {
     let revisions: Vec<Revision> =
-        puts.filter_map(|put| tree.at(&put.key, NOW)).map(Entry::revision).collect();
+        puts.filter_map(|put| tree.at(&put.key, LATEST)).map(Entry::revision).collect();
     let records = core.fetch(&revisions)?;
     revisions
         .iter()
         .zip(&records)
-        .map(|(at, record)| Ok((*at, PreviousRecord::of(*at, record)?)))
+        .map(|(at, record)| Ok((*at, PreviousRecord::from_record(*at, record)?)))
         .collect()
 }
 
 impl<'a> WriteTxn<'a> {
     /// The revision for reads inside the transaction: the new one as soon as there is a change.
-    fn seen(&self) -> i64 {
-        self.begin + i64::from(!self.made.is_empty())
+    fn read_revision(&self) -> i64 {
+        self.base_revision + i64::from(!self.changes.is_empty())
     }
 
-    fn next(&self) -> Revision {
-        Revision { main: self.begin + 1, sub: self.made.len() as i64 }
+    fn next_revision(&self) -> Revision {
+        Revision { main: self.base_revision + 1, sub: self.changes.len() as i64 }
     }
 
-    /// Runs the operations of a branch in order. With `answer`, returns what is needed to answer them.
-    pub(crate) fn branch<'r>(&mut self, branch: &Branch<'r>, answer: bool) -> Vec<OpResult<'r>> {
+    /// Runs the operations of a branch in order. With `wants_response`, returns what is needed to answer them.
+    pub(crate) fn run_branch<'r>(
+        &mut self,
+        branch: &Branch<'r>,
+        wants_response: bool,
+    ) -> Vec<OpResult<'r>> {
         let mut parts = Vec::new();
         for op in &branch.ops {
             let part = match op {
-                Op::Range(_) if !answer => continue,
+                Op::Range(_) if !wants_response => continue,
                 Op::Range(request) => self.range(request),
                 Op::Put(request) => {
                     let prev = self.put(request).filter(|_| request.prev_kv);
-                    OpResult::Put { prev: prev.map(Entry::revision), revision: self.begin + 1 }
+                    OpResult::Put {
+                        prev: prev.map(Entry::revision),
+                        revision: self.base_revision + 1,
+                    }
                 }
                 Op::Delete(request) => {
-                    let gone = self.delete(KeyRange::new(&request.key, &request.range_end));
-                    OpResult::delete(request, gone, self.seen())
+                    let deleted_entries =
+                        self.delete(KeyRange::new(&request.key, &request.range_end));
+                    OpResult::delete(request, deleted_entries, self.read_revision())
                 }
                 Op::Txn(branch) => {
-                    let parts = self.branch(branch, answer);
+                    let parts = self.run_branch(branch, wants_response);
                     OpResult::Txn { succeeded: branch.succeeded, parts }
                 }
                 Op::Empty => unreachable!("refused before the branch runs"),
             };
-            if answer {
+            if wants_response {
                 parts.push(part);
             }
         }
@@ -98,22 +106,22 @@ impl<'a> WriteTxn<'a> {
     }
 
     fn range<'r>(&self, request: &'r RangeRequest) -> OpResult<'r> {
-        let revision = self.seen();
+        let revision = self.read_revision();
         let at = range_revision(request.revision, revision);
         let keys = if range::is_small(self.tree, request, at, revision) {
             PendingRange::Selected(range::select(self.tree, request, at, true))
         } else {
-            PendingRange::Later(self.tree.clone(), at)
+            PendingRange::Deferred(self.tree.clone(), at)
         };
         OpResult::Range { request, keys, revision }
     }
 
     /// Puts a key. Returns its previous change, if the key existed.
     pub(crate) fn put(&mut self, request: &PutRequest) -> Option<Entry> {
-        let kept = self.kept_by(request);
+        let kept = self.previous_record(request);
         let value = if request.ignore_value { &kept.value } else { &request.value };
         let lease = if request.ignore_lease { kept.lease } else { request.lease };
-        let revision = self.next();
+        let revision = self.next_revision();
         let tail = tail_len(value, lease);
         let before = self.tree.write(&request.key, revision, Some(tail)).filter(|e| e.is_live());
         let kv = Kv {
@@ -125,26 +133,26 @@ impl<'a> WriteTxn<'a> {
             lease,
         };
         debug_assert_eq!(
-            self.tree.at(&request.key, NOW),
+            self.tree.at(&request.key, LATEST),
             Some(Entry::put(revision, kv.create_revision, kv.version, tail)),
             "the index and the record describe the same change"
         );
-        self.made.push((revision, Record { tombstone: false, bytes: kv.encode() }));
+        self.changes.push((revision, Record { tombstone: false, bytes: kv.encode() }));
         self.move_lease(&request.key, before.is_some(), lease);
         before
     }
 
-    fn kept_by(&self, request: &PutRequest) -> PreviousRecord {
-        if !crate::txn::keeps(request) {
+    fn previous_record(&self, request: &PutRequest) -> PreviousRecord {
+        if !crate::txn::needs_previous_record(request) {
             return PreviousRecord::default();
         }
-        let entry = self.tree.at(&request.key, NOW).expect("a put that keeps has been checked");
+        let entry = self.tree.at(&request.key, LATEST).expect("a put that keeps has been checked");
         let revision = entry.revision();
-        if revision.main > self.begin {
-            let (_, record) = &self.made[revision.sub as usize];
-            return PreviousRecord::of(revision, record).expect("a record made just now");
+        if revision.main > self.base_revision {
+            let (_, record) = &self.changes[revision.sub as usize];
+            return PreviousRecord::from_record(revision, record).expect("a record made just now");
         }
-        self.kept.get(&revision).expect("fetched before the write").clone()
+        self.previous.get(&revision).expect("fetched before the write").clone()
     }
 
     /// Attaches a key to its new lease after a put. A key that did not exist before has no old lease.
@@ -164,15 +172,15 @@ impl<'a> WriteTxn<'a> {
     /// Deletes the keys, and returns their last changes.
     pub(crate) fn delete(&mut self, keys: KeyRange<'_>) -> Vec<Entry> {
         let mut found: Vec<(Bytes, Entry)> = Vec::new();
-        self.tree.visit(keys, NOW, |key, entry| {
+        self.tree.visit(keys, LATEST, |key, entry| {
             found.push((Bytes::copy_from_slice(key), entry));
             std::ops::ControlFlow::Continue(())
         });
         for (key, entry) in &found {
-            let revision = self.next();
+            let revision = self.next_revision();
             let before = self.tree.write(key, revision, None);
             assert_eq!(before, Some(*entry), "a tombstone follows the change that was found");
-            self.made.push((revision, tombstone(key)));
+            self.changes.push((revision, tombstone(key)));
             let lease = self.leases.lease_of(key);
             if lease != 0 {
                 self.leases.detach(key, lease);
@@ -183,9 +191,9 @@ impl<'a> WriteTxn<'a> {
 }
 
 impl OpResult<'_> {
-    fn delete(request: &DeleteRangeRequest, gone: Vec<Entry>, revision: i64) -> Self {
-        let prev = if request.prev_kv { &gone[..] } else { &[] };
+    fn delete(request: &DeleteRangeRequest, deleted_entries: Vec<Entry>, revision: i64) -> Self {
+        let prev = if request.prev_kv { &deleted_entries[..] } else { &[] };
         let prev = prev.iter().map(|entry| entry.revision()).collect();
-        Self::Delete { deleted: gone.len() as i64, prev, revision }
+        Self::Delete { deleted: deleted_entries.len() as i64, prev, revision }
     }
 }

@@ -8,7 +8,7 @@ const OPEN_MAX: u64 = 10_240;
 /// Raises the limit of open files to the maximum that the system allows, as Go's runtime does.
 pub fn raise_descriptors() {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = descriptors_max(limit.current, limit.maximum);
+    let wanted = target_limit(limit.current, limit.maximum);
     if limit.current != wanted {
         let all = Rlimit { current: wanted, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, all) {
@@ -18,16 +18,16 @@ pub fn raise_descriptors() {
 }
 
 /// How many open files the process may have.
-pub fn descriptors() -> u64 {
+pub fn open_files_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// The limit of open files to ask for, given the present one and the maximum. `None` is no limit.
-fn descriptors_max(current: Option<u64>, maximum: Option<u64>) -> Option<u64> {
-    if cfg!(target_os = "linux") { maximum } else { finite_descriptors_max(current, maximum) }
+fn target_limit(current: Option<u64>, maximum: Option<u64>) -> Option<u64> {
+    if cfg!(target_os = "linux") { maximum } else { finite_target_limit(current, maximum) }
 }
 
-fn finite_descriptors_max(current: Option<u64>, maximum: Option<u64>) -> Option<u64> {
+fn finite_target_limit(current: Option<u64>, maximum: Option<u64>) -> Option<u64> {
     maximum.or_else(|| current.map(|current| current.max(OPEN_MAX)))
 }
 
@@ -37,9 +37,9 @@ mod tests {
 
     #[test]
     fn macos_is_asked_for_a_finite_limit_of_files_and_never_for_a_lower_one() {
-        assert_eq!(finite_descriptors_max(Some(256), None), Some(OPEN_MAX));
-        assert_eq!(finite_descriptors_max(Some(100_000), None), Some(100_000));
-        assert_eq!(finite_descriptors_max(None, None), None);
-        assert_eq!(finite_descriptors_max(Some(256), Some(4096)), Some(4096));
+        assert_eq!(finite_target_limit(Some(256), None), Some(OPEN_MAX));
+        assert_eq!(finite_target_limit(Some(100_000), None), Some(100_000));
+        assert_eq!(finite_target_limit(None, None), None);
+        assert_eq!(finite_target_limit(Some(256), Some(4096)), Some(4096));
     }
 }

@@ -1,7 +1,7 @@
 //! Coalesces the writes of a connection during one turn (one poll of its task) into a few large writes.
 //!
 //! ```text
-//! HTTP/2 ── a write for each frame ──> BufferedSocket (keeps up to KEPT_BYTES_MAX) ──> kernel
+//! HTTP/2 ── a write for each frame ──> BufferedSocket (keeps up to BUFFERED_BYTES_MAX) ──> kernel
 //!    └────────── one turn, driven by `run_buffered` ──────────┘ at the turn's end, or when full
 //! ```
 //! The HTTP library flushes after each frame of data. On a connection with many streams, that is a system call and a
@@ -21,7 +21,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Most bytes that are kept during a turn. With more, they are written before the end of the turn.
-const KEPT_BYTES_MAX: usize = 64 << 10;
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// The most bytes that are read in one turn, before the connection's streams get to consume them. This keeps the queues
 /// of the HTTP library short, where a small frame costs far more memory than its length. It also means that other
 /// connections wait for only about a hundred requests of this one.
@@ -36,19 +36,19 @@ thread_local! {
 }
 
 /// A socket, for the connection that writes to it and for [`run_buffered`].
-pub struct BufferedSocket<S>(Rc<RefCell<Gather<S>>>);
+pub struct BufferedSocket<S>(Rc<RefCell<SocketState<S>>>);
 
 impl<S> BufferedSocket<S> {
     /// Buffers what is written to `stream`.
     pub fn new(stream: S) -> Self {
-        let kept = SendBuffer { bytes: Vec::new(), written: 0 };
-        Self(Rc::new(RefCell::new(Gather {
+        let send_buf = SendBuffer { bytes: Vec::new(), written: 0 };
+        Self(Rc::new(RefCell::new(SocketState {
             stream,
-            begun: Vec::new(),
+            peeked: Vec::new(),
             read: 0,
             has_short_reads: false,
-            kept,
-            refused: false,
+            send_buf,
+            write_blocked: false,
             unflushed: false,
         })))
     }
@@ -76,25 +76,25 @@ impl<S: AsyncRead + Unpin> BufferedSocket<S> {
     /// The error of the read.
     pub async fn begins_with(&self, text: &[u8]) -> io::Result<bool> {
         poll_fn(|cx| {
-            let gather = &mut *self.0.borrow_mut();
-            while gather.begun.len() < text.len() && text.starts_with(&gather.begun) {
+            let state = &mut *self.0.borrow_mut();
+            while state.peeked.len() < text.len() && text.starts_with(&state.peeked) {
                 let mut part = [0; 32];
-                let most = (text.len() - gather.begun.len()).min(part.len());
+                let most = (text.len() - state.peeked.len()).min(part.len());
                 let mut part = ReadBuf::new(&mut part[..most]);
-                ready!(Pin::new(&mut gather.stream).poll_read(cx, &mut part))?;
+                ready!(Pin::new(&mut state.stream).poll_read(cx, &mut part))?;
                 if part.filled().is_empty() {
                     return Poll::Ready(Ok(false));
                 }
-                gather.begun.extend_from_slice(part.filled());
+                state.peeked.extend_from_slice(part.filled());
             }
-            Poll::Ready(Ok(text == gather.begun))
+            Poll::Ready(Ok(text == state.peeked))
         })
         .await
     }
 
     /// The first received byte, after a call of [`Self::begins_with`].
     pub fn first_byte(&self) -> Option<u8> {
-        self.0.borrow().begun.first().copied()
+        self.0.borrow().peeked.first().copied()
     }
 }
 
@@ -114,17 +114,17 @@ where
     poll_fn(|cx| {
         socket.0.borrow_mut().read = 0;
         loop {
-            socket.0.borrow_mut().refused = false;
+            socket.0.borrow_mut().write_blocked = false;
             if let Poll::Ready(result) = connection.as_mut().poll(cx) {
                 // The connection may have ended without waiting for its last writes. They are written as far as the
                 // kernel accepts them.
-                let _ = socket.0.borrow_mut().poll_write_out(cx);
+                let _ = socket.0.borrow_mut().poll_flush_all(cx);
                 return Poll::Ready(result);
             }
-            let mut gather = socket.0.borrow_mut();
-            ready!(gather.poll_write_out(cx))?;
+            let mut state = socket.0.borrow_mut();
+            ready!(state.poll_flush_all(cx))?;
             // If a write was refused, the connection waits for capacity, and this must wake it.
-            if !gather.refused {
+            if !state.write_blocked {
                 return Poll::Pending;
             }
         }
@@ -132,16 +132,16 @@ where
     .await
 }
 
-struct Gather<S> {
+struct SocketState<S> {
     stream: S,
     /// Bytes that [`BufferedSocket::begins_with`] has read.
-    begun: Vec<u8>,
+    peeked: Vec<u8>,
     /// Bytes that were read since the turn began.
     read: usize,
     has_short_reads: bool,
-    kept: SendBuffer,
+    send_buf: SendBuffer,
     /// Whether a write found no capacity in this turn.
-    refused: bool,
+    write_blocked: bool,
     /// Whether the stream may have buffered data itself. TLS does that, a socket does not.
     unflushed: bool,
 }
@@ -155,17 +155,17 @@ struct SendBuffer {
 
 impl SendBuffer {
     /// Takes as many bytes as there is capacity for.
-    fn take(&mut self, from: &[u8]) -> usize {
+    fn fill_from(&mut self, from: &[u8]) -> usize {
         if self.bytes.capacity() == 0 {
             self.bytes = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();
         }
-        let count = from.len().min(KEPT_BYTES_MAX - self.bytes.len());
+        let count = from.len().min(BUFFERED_BYTES_MAX - self.bytes.len());
         self.bytes.extend_from_slice(&from[..count]);
         count
     }
 
     fn is_full(&self) -> bool {
-        self.bytes.len() >= KEPT_BYTES_MAX
+        self.bytes.len() >= BUFFERED_BYTES_MAX
     }
 
     fn clear(&mut self) {
@@ -180,11 +180,11 @@ impl SendBuffer {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Gather<S> {
+impl<S: AsyncWrite + Unpin> SocketState<S> {
     /// Ready when nothing is buffered, here or in the stream.
-    fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.kept.bytes.is_empty() {
-            ready!(self.poll_write_kept(cx))?;
+    fn poll_flush_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.send_buf.bytes.is_empty() {
+            ready!(self.poll_write_buffered(cx))?;
             self.unflushed = true;
         }
         if self.unflushed {
@@ -194,30 +194,30 @@ impl<S: AsyncWrite + Unpin> Gather<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_write_kept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.kept.written < self.kept.bytes.len() {
-            let rest = &self.kept.bytes[self.kept.written..];
+    fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.send_buf.written < self.send_buf.bytes.len() {
+            let rest = &self.send_buf.bytes[self.send_buf.written..];
             match ready!(Pin::new(&mut self.stream).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.kept.written += count,
+                count => self.send_buf.written += count,
             }
         }
-        self.kept.clear();
+        self.send_buf.clear();
         Poll::Ready(Ok(()))
     }
 
-    fn poll_keep(
+    fn poll_buffer(
         &mut self,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.kept.is_full() && self.poll_write_out(cx)?.is_pending() {
-            self.refused = true;
+        if self.send_buf.is_full() && self.poll_flush_all(cx)?.is_pending() {
+            self.write_blocked = true;
             return Poll::Pending;
         }
         let mut taken = 0;
         for slice in slices {
-            let count = self.kept.take(slice);
+            let count = self.send_buf.fill_from(slice);
             taken += count;
             if count < slice.len() {
                 break;
@@ -233,30 +233,30 @@ impl<S: AsyncRead + Unpin> AsyncRead for BufferedSocket<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let gather = &mut *self.0.borrow_mut();
-        if !gather.begun.is_empty() {
-            let count = gather.begun.len().min(buffer.remaining());
-            buffer.put_slice(&gather.begun[..count]);
-            gather.begun.drain(..count);
-            if gather.begun.is_empty() {
-                gather.begun = Vec::new();
+        let state = &mut *self.0.borrow_mut();
+        if !state.peeked.is_empty() {
+            let count = state.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&state.peeked[..count]);
+            state.peeked.drain(..count);
+            if state.peeked.is_empty() {
+                state.peeked = Vec::new();
             }
             return Poll::Ready(Ok(()));
         }
-        if gather.read >= READ_BYTES_MAX {
+        if state.read >= READ_BYTES_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let before = buffer.filled().len();
-        if gather.has_short_reads && buffer.remaining() > SHORT_READ_BYTES {
+        if state.has_short_reads && buffer.remaining() > SHORT_READ_BYTES {
             let mut part = ReadBuf::new(buffer.initialize_unfilled_to(SHORT_READ_BYTES));
-            ready!(Pin::new(&mut gather.stream).poll_read(cx, &mut part))?;
+            ready!(Pin::new(&mut state.stream).poll_read(cx, &mut part))?;
             let count = part.filled().len();
             buffer.advance(count);
         } else {
-            ready!(Pin::new(&mut gather.stream).poll_read(cx, buffer))?;
+            ready!(Pin::new(&mut state.stream).poll_read(cx, buffer))?;
         }
-        gather.read += buffer.filled().len() - before;
+        state.read += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }
 }
@@ -275,7 +275,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.0.borrow_mut().poll_keep(cx, slices)
+        self.0.borrow_mut().poll_buffer(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -288,9 +288,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut gather = self.0.borrow_mut();
-        ready!(gather.poll_write_out(cx))?;
-        Pin::new(&mut gather.stream).poll_shutdown(cx)
+        let mut state = self.0.borrow_mut();
+        ready!(state.poll_flush_all(cx))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
     }
 }
 
@@ -348,7 +348,7 @@ mod tests {
         );
         sent.expect("sent");
         read.expect("read");
-        assert!(socket.0.borrow().kept.bytes.capacity() == 0, "nothing is held at rest");
+        assert!(socket.0.borrow().send_buf.bytes.capacity() == 0, "nothing is held at rest");
         let count = *writes.borrow();
         (arrived, count)
     }
@@ -378,12 +378,12 @@ mod tests {
             handle.write_all(b"a longer answer").await?;
             std::future::pending::<io::Result<()>>().await
         });
-        let mut answer = [0; 15];
+        let mut response = [0; 15];
         tokio::select! {
             _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
-            read = far.read_exact(&mut answer) => assert_eq!(read.expect("read"), 15),
+            read = far.read_exact(&mut response) => assert_eq!(read.expect("read"), 15),
         }
-        assert_eq!(&answer, b"a longer answer");
+        assert_eq!(&response, b"a longer answer");
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -395,11 +395,11 @@ mod tests {
             handle.write_all(b"answer").await?;
             std::future::pending::<io::Result<()>>().await
         });
-        let mut answer = [0; 6];
+        let mut response = [0; 6];
         tokio::select! {
             _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
-            read = far.read_exact(&mut answer) => assert_eq!(read.expect("read"), 6),
+            read = far.read_exact(&mut response) => assert_eq!(read.expect("read"), 6),
         }
-        assert_eq!(&answer, b"answer");
+        assert_eq!(&response, b"answer");
     }
 }

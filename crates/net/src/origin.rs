@@ -23,7 +23,7 @@ pub enum CallerId {
 
 /// What a call passes to each place at which it may wait.
 #[derive(Debug, Clone, Copy)]
-pub struct Origin {
+pub struct CallContext {
     pub caller: CallerId,
     /// Whether the response is compressed.
     pub compresses: bool,
@@ -31,7 +31,7 @@ pub struct Origin {
     pub waits_since: Option<Instant>,
 }
 
-impl Origin {
+impl CallContext {
     /// Notes that the call has to wait. Returns [`Self::waits_since`].
     pub fn begin_waiting(&mut self) -> Instant {
         *self.waits_since.get_or_insert_with(Instant::now)
@@ -40,23 +40,23 @@ impl Origin {
 
 /// Identifies the caller of each call on one connection.
 #[derive(Debug)]
-pub struct Origins {
+pub struct CallerResolver {
     connection: CallerId,
     /// A hash of the last credentials, and their caller. So a signed token is not verified twice for each call.
     last: Cell<Option<(u64, CallerId)>>,
 }
 
-impl Default for Origins {
+impl Default for CallerResolver {
     fn default() -> Self {
         let connection = CallerId::Connection(CONNECTIONS.fetch_add(1, Ordering::Relaxed));
         Self { connection, last: Cell::new(None) }
     }
 }
 
-impl Origins {
+impl CallerResolver {
     /// The origin of a call without a user.
-    pub const fn anonymous(&self) -> Origin {
-        Origin { caller: self.connection, compresses: false, waits_since: None }
+    pub const fn anonymous(&self) -> CallContext {
+        CallContext { caller: self.connection, compresses: false, waits_since: None }
     }
 
     /// The caller with these credentials. `user` finds their user. This grants nothing: permissions are checked for each

@@ -11,12 +11,12 @@ use http::{Response, StatusCode};
 use prost::Message;
 
 use crate::grpc::{Body, gzip};
-use crate::plain::{set_type, text, values};
+use crate::plain::{query_values, set_content_type, text};
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/debug/pprof/";
 /// Default length of a profile in seconds, as in Go.
-const SECONDS: u64 = 30;
+const DEFAULT_SECONDS: u64 = 30;
 /// Longest profile.
 const SECONDS_MAX: u64 = 600;
 /// The unit of CPU time in `/proc`. The kernel's interface fixes it.
@@ -67,7 +67,7 @@ fn index() -> Response<Body> {
         rows.concat()
     );
     let mut response = text(StatusCode::OK, page);
-    set_type(&mut response, "text/html; charset=utf-8");
+    set_content_type(&mut response, "text/html; charset=utf-8");
     response
 }
 
@@ -86,13 +86,13 @@ fn threads() -> BTreeMap<u64, Thread> {
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     ids.filter_map(|id: u64| {
         let stat = std::fs::read_to_string(format!("/proc/self/task/{id}/stat")).ok()?;
-        Some((id, thread(&stat)?))
+        Some((id, parse_thread_stat(&stat)?))
     })
     .collect()
 }
 
 /// Reads a line of `stat`. The name of the thread can have any characters, also brackets.
-fn thread(stat: &str) -> Option<Thread> {
+fn parse_thread_stat(stat: &str) -> Option<Thread> {
     let (head, rest) = stat.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;
     let fields: Vec<_> = rest.split(' ').collect();
@@ -128,15 +128,17 @@ fn memory() -> String {
 
 /// CPU time by thread between now and `?seconds` later.
 async fn profile(query: Option<&str>) -> Response<Body> {
-    let asked = values(query, "seconds").next().and_then(|seconds| seconds.parse().ok());
-    let length = Duration::from_secs(asked.filter(|s| *s > 0).unwrap_or(SECONDS).min(SECONDS_MAX));
-    let (begun, before) = (SystemTime::now(), threads());
+    let requested = query_values(query, "seconds").next().and_then(|seconds| seconds.parse().ok());
+    let length = Duration::from_secs(
+        requested.filter(|s| *s > 0).unwrap_or(DEFAULT_SECONDS).min(SECONDS_MAX),
+    );
+    let (started_at, before) = (SystemTime::now(), threads());
     tokio::time::sleep(length).await;
-    let profile = Profile::between(&before, &threads(), begun, length);
+    let profile = Profile::between(&before, &threads(), started_at, length);
     match gzip(&profile.encode_to_vec()) {
-        Ok(packed) => {
-            let mut response = text(StatusCode::OK, packed);
-            set_type(&mut response, "application/octet-stream");
+        Ok(compressed) => {
+            let mut response = text(StatusCode::OK, compressed);
+            set_content_type(&mut response, "application/octet-stream");
             let name = HeaderValue::from_static("attachment; filename=\"profile\"");
             response.headers_mut().insert("content-disposition", name);
             response
@@ -212,17 +214,17 @@ impl Profile {
     fn between(
         before: &BTreeMap<u64, Thread>,
         after: &BTreeMap<u64, Thread>,
-        begun: SystemTime,
+        started_at: SystemTime,
         length: Duration,
     ) -> Self {
         let mut profile = Self { strings: vec![String::new()], ..Self::default() };
-        let cpu = ValueType { kind: profile.string("cpu"), unit: profile.string("nanoseconds") };
+        let cpu = ValueType { kind: profile.intern("cpu"), unit: profile.intern("nanoseconds") };
         profile.sample_type = vec![cpu.clone()];
         profile.period_type = Some(cpu);
         profile.period = nanos(TICK);
-        profile.time_nanos = begun.duration_since(UNIX_EPOCH).map_or(0, nanos);
+        profile.time_nanos = started_at.duration_since(UNIX_EPOCH).map_or(0, nanos);
         profile.duration_nanos = nanos(length);
-        let (user, system) = (profile.frame("user"), profile.frame("system"));
+        let (user, system) = (profile.location_id("user"), profile.location_id("system"));
         for (id, thread) in after {
             let earlier = before.get(id).cloned().unwrap_or_default();
             let parts = [
@@ -230,7 +232,7 @@ impl Profile {
                 (system, thread.system.saturating_sub(earlier.system)),
             ];
             for (inner, time) in parts.into_iter().filter(|(_, time)| !time.is_zero()) {
-                let outer = profile.frame(&thread.name);
+                let outer = profile.location_id(&thread.name);
                 profile
                     .sample
                     .push(Sample { location: vec![inner, outer], value: vec![nanos(time)] });
@@ -239,7 +241,7 @@ impl Profile {
         profile
     }
 
-    fn string(&mut self, text: &str) -> i64 {
+    fn intern(&mut self, text: &str) -> i64 {
         let known = self.strings.iter().position(|known| known == text);
         let index = known.unwrap_or_else(|| {
             self.strings.push(text.to_owned());
@@ -249,8 +251,8 @@ impl Profile {
     }
 
     /// The id of the location with this name.
-    fn frame(&mut self, name: &str) -> u64 {
-        let name = self.string(name);
+    fn location_id(&mut self, name: &str) -> u64 {
+        let name = self.intern(name);
         if let Some(known) = self.function.iter().find(|function| function.name == name) {
             return known.id;
         }
@@ -278,8 +280,8 @@ mod tests {
             user: TICK * 250,
             system: TICK * 7,
         };
-        assert_eq!(thread(stat), Some(expected));
-        assert_eq!(thread("12 (a"), None);
+        assert_eq!(parse_thread_stat(stat), Some(expected));
+        assert_eq!(parse_thread_stat("12 (a"), None);
         assert!(threads().values().any(|thread| !thread.name.is_empty()), "of this process");
     }
 

@@ -7,13 +7,13 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-const VARIABLE: &str = "NOTIFY_SOCKET";
+const SOCKET_ENV_VAR: &str = "NOTIFY_SOCKET";
 const READY: &[u8] = b"READY=1";
 
 /// Reports that the member is ready. An error does not matter: the member serves anyway.
 pub fn ready() {
     tracing::info!("notifying init daemon");
-    let socket = std::env::var_os(VARIABLE).filter(|socket| !socket.is_empty());
+    let socket = std::env::var_os(SOCKET_ENV_VAR).filter(|socket| !socket.is_empty());
     match socket.map_or(Ok(()), |socket| send(&socket)) {
         Ok(()) => tracing::info!("successfully notified init daemon"),
         Err(error) => {

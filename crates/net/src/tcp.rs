@@ -16,20 +16,20 @@ use tokio::net::{TcpSocket, TcpStream};
 /// Connections the kernel keeps while the accept loop is busy.
 const BACKLOG: u32 = 4096;
 /// Idle time before the first probe of a connection, and between two probes, as in etcd.
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reserves a free port: binds a socket without listening, so that another socket can still listen on the port.
 ///
 /// # Errors
 /// The system's reason.
 pub fn reserve_port(host: &str) -> io::Result<(TcpSocket, u16)> {
-    let socket = bound(resolve(&format!("{host}:0"))?, false)?;
+    let socket = bind_socket(resolve(&format!("{host}:0"))?, false)?;
     let port = socket.local_addr()?.port();
     Ok((socket, port))
 }
 
 /// Whether `host:port` means all addresses of the machine.
-pub fn is_everywhere(name: &str) -> bool {
+pub fn is_wildcard(name: &str) -> bool {
     resolve(name).is_ok_and(|address| is_unspecified(&address))
 }
 
@@ -47,8 +47,8 @@ pub fn bind(name: &str, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     if !is_unspecified(&address) {
         return listen(address, reuse_port);
     }
-    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
-    let error = match listen(everywhere, reuse_port) {
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+    let error = match listen(wildcard, reuse_port) {
         Ok(listener) => return Ok(listener),
         Err(error) => error,
     };
@@ -72,9 +72,9 @@ pub async fn pause_after(error: &io::Error) {
 }
 
 /// Enables TCP keepalive, so that the kernel notices a peer that is gone without closing the connection.
-pub fn probe(stream: &TcpStream) -> Result<(), Errno> {
-    set_tcp_keepidle(stream, PROBE_INTERVAL)?;
-    set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+pub fn set_keepalive(stream: &TcpStream) -> Result<(), Errno> {
+    set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
+    set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     set_socket_keepalive(stream, true)
 }
 
@@ -93,10 +93,10 @@ fn is_unspecified(address: &SocketAddr) -> bool {
 }
 
 fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
-    bound(address, reuse_port)?.listen(BACKLOG)?.into_std()
+    bind_socket(address, reuse_port)?.listen(BACKLOG)?.into_std()
 }
 
-fn bound(address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
+fn bind_socket(address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
     if address.is_ipv6() {
         // This overrides the default of the machine.

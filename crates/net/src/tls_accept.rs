@@ -4,7 +4,7 @@
 //! socket ──(first byte, where plain and TLS share an address)──> first message ──turn──> handshake ──> names
 //! ```
 //! A handshake costs more than most requests, and the client is not yet authenticated. So handshakes are limited, see
-//! [`HANDSHAKE_TIMEOUT`], [`SILENT_MAX`], [`FIRST_MESSAGE_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client gets a permit
+//! [`HANDSHAKE_TIMEOUT`], [`PENDING_MAX`], [`CLIENT_HELLO_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client gets a permit
 //! only when its whole ClientHello has arrived, so clients that connect and send nothing do not block others.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use etched_tls::{Hello, Identity, PlainClient};
+use etched_tls::{Hello, Identity, PlaintextProtocol};
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-use crate::reverse_dns::{AddressChecks, Confirmation};
+use crate::reverse_dns::{AddressVerifier, Confirmation};
 
 /// The timeout of a handshake, as in etcd. It includes the wait for a permit. On an address that also accepts
 /// connections without TLS, the client has the same time for its first byte.
@@ -35,12 +35,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKES_MAX: usize = 1024;
 /// The most connections that wait for their ClientHello or for a permit, for clients and for members each. Beyond that,
 /// the oldest one is dropped. A real client sends its ClientHello at once.
-const SILENT_MAX: usize = 8192;
+const PENDING_MAX: usize = 8192;
 /// Most bytes of a first message. A client that sends more is dropped. The largest real ones have two thousand bytes:
 /// they contain keys that resist quantum computers.
-const FIRST_MESSAGE_BYTES_MAX: usize = 16 << 10;
+const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
 /// The response to an HTTP/1 request without TLS. It is Go's response, so that curl and browsers show the cause.
-const PLAIN_REQUEST: &[u8] =
+const PLAIN_HTTP_RESPONSE: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 /// The first byte of a TLS connection: a handshake record. HTTP never begins with it.
 pub const HANDSHAKE_RECORD: u8 = 0x16;
@@ -48,17 +48,17 @@ pub const HANDSHAKE_RECORD: u8 = 0x16;
 /// Accepts TLS connections of clients or of members, with their certificates and rules.
 #[derive(Clone)]
 pub struct TlsAcceptor {
-    side: Arc<TlsSide>,
+    state: Arc<AcceptorState>,
     /// Whether the names in a client's certificate are compared with its address, as etcd does for members and on
     /// metrics addresses.
     compare_names: bool,
 }
 
-struct TlsSide {
+struct AcceptorState {
     tls: etched_tls::Server,
-    silent: Silent,
-    turns: Semaphore,
-    addresses: AddressChecks,
+    pending_connections: PendingConnections,
+    permits: Semaphore,
+    addresses: AddressVerifier,
     /// Its name in the log.
     endpoint: &'static str,
 }
@@ -77,9 +77,16 @@ pub struct TlsClient<S> {
 impl TlsAcceptor {
     /// `endpoint` is its name in the log, such as `client`.
     pub fn new(tls: etched_tls::Server, endpoint: &'static str) -> Self {
-        let (silent, turns) = (Silent::default(), Semaphore::new(HANDSHAKES_MAX));
-        let side = TlsSide { tls, silent, turns, addresses: AddressChecks::default(), endpoint };
-        Self { side: Arc::new(side), compare_names: false }
+        let (pending_connections, permits) =
+            (PendingConnections::default(), Semaphore::new(HANDSHAKES_MAX));
+        let state = AcceptorState {
+            tls,
+            pending_connections,
+            permits,
+            addresses: AddressVerifier::default(),
+            endpoint,
+        };
+        Self { state: Arc::new(state), compare_names: false }
     }
 
     /// An acceptor that shares the limits of this one, and compares the names in a client's certificate with its address,
@@ -91,13 +98,13 @@ impl TlsAcceptor {
 
     /// The certificates and rules.
     pub fn tls(&self) -> &etched_tls::Server {
-        &self.side.tls
+        &self.state.tls
     }
 
     /// Whether a client begins with a TLS handshake, on an address that also accepts connections without TLS. None if
     /// it sends nothing in time, or if too many others wait.
     pub async fn begins_secure(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
-        let first = self.side.silent.wait_for(stream.begins_secure());
+        let first = self.state.pending_connections.wait_for(stream.begins_secure());
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, first).await {
             Ok(Ok(begins)) => begins.map(Some),
             Ok(Err(_)) | Err(_) => Ok(None),
@@ -110,40 +117,41 @@ impl TlsAcceptor {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let mut first = Vec::new();
-        let letting_in = self.let_in(stream, remote, &mut first);
-        let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, letting_in).await {
+        let handshaking = self.handshake(stream, remote, &mut first);
+        let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshaking).await {
             Ok(Ok(known)) => return Some(known),
             Ok(Err(error)) => error,
-            Err(_) => Refusal::Because("the handshake took too long".to_owned()),
+            Err(_) => HandshakeError::Other("the handshake took too long".to_owned()),
         };
         self.report(&error, remote, &first);
         None
     }
 
-    async fn let_in<S>(
+    async fn handshake<S>(
         &self,
         stream: S,
         remote: Option<SocketAddr>,
         first: &mut Vec<u8>,
-    ) -> Result<TlsClient<S>, Refusal>
+    ) -> Result<TlsClient<S>, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let beginning = async {
-            let started = read_first_message(stream, first).await?;
+            let started = read_client_hello(stream, first).await?;
             // The semaphore is never closed, so there is no error.
-            Ok::<_, Refusal>((started, self.side.turns.acquire().await))
+            Ok::<_, HandshakeError>((started, self.state.permits.acquire().await))
         };
-        let ((started, hello), turn) = self.side.silent.wait_for(beginning).await??;
+        let ((started, hello), permit) =
+            self.state.pending_connections.wait_for(beginning).await??;
         let stream = match hello {
-            None => started.into_stream(self.side.tls.config()).await?,
+            None => started.into_stream(self.state.tls.config()).await?,
             Some(hello) => {
-                let config = self.side.tls.config_for(&hello).map_err(io::Error::other)?;
+                let config = self.state.tls.config_for(&hello).map_err(io::Error::other)?;
                 hello.while_hashed(|| started.into_stream(config)).await?
             }
         };
         // The rest needs no more computing, but name servers may be slow.
-        drop(turn);
+        drop(permit);
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identified = match leaf {
             None => None,
@@ -151,8 +159,8 @@ impl TlsAcceptor {
         };
         let (common_name, confirmation) = identified.unzip();
         let presence =
-            leaf.map(|leaf| self.side.tls.note_caller(leaf, remote.map(|from| from.ip())));
-        let names_users = self.side.tls.info().client_cert_auth;
+            leaf.map(|leaf| self.state.tls.note_caller(leaf, remote.map(|from| from.ip())));
+        let names_users = self.state.tls.info().client_cert_auth;
         Ok(TlsClient {
             stream,
             common_name: common_name.filter(|_| names_users),
@@ -166,38 +174,39 @@ impl TlsAcceptor {
         &self,
         leaf: &CertificateDer<'_>,
         remote: Option<SocketAddr>,
-    ) -> Result<(String, Option<Confirmation>), Refusal> {
-        let identity = Identity::of(leaf).map_err(|error| Refusal::Because(error.to_string()))?;
+    ) -> Result<(String, Option<Confirmation>), HandshakeError> {
+        let identity =
+            Identity::from_der(leaf).map_err(|error| HandshakeError::Other(error.to_string()))?;
         let confirmation = match remote.filter(|_| self.compare_names) {
-            Some(remote) => self.side.addresses.check(&identity, remote.ip()).await,
+            Some(remote) => self.state.addresses.check(&identity, remote.ip()).await,
             None => Ok(None),
         };
-        let confirmation = confirmation.map_err(Refusal::Because)?;
+        let confirmation = confirmation.map_err(HandshakeError::Other)?;
         Ok((identity.common_name, confirmation))
     }
 
     /// Logs a refusal. `first` has the first bytes of the client, if its first message was read completely.
-    fn report(&self, refusal: &Refusal, remote: Option<SocketAddr>, first: &[u8]) {
+    fn report(&self, refusal: &HandshakeError, remote: Option<SocketAddr>, first: &[u8]) {
         let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
-        let message = format!("rejected connection on {} endpoint", self.side.endpoint);
+        let message = format!("rejected connection on {} endpoint", self.state.endpoint);
         let error = match refusal {
             // As in etcd, a program that only checks whether the port is open must not fill the log.
-            Refusal::Gone => {
+            HandshakeError::Disconnected => {
                 tracing::debug!("remote-addr" = remote, error = "EOF", "{message}");
                 return;
             }
-            Refusal::Tls(error) => &etched_tls::refusal(error, first),
-            Refusal::Because(error) => error,
+            HandshakeError::Tls(error) => &etched_tls::describe_rejection(error, first),
+            HandshakeError::Other(error) => error,
         };
         let hello = Hello::read(first);
-        let server_name = cut(hello.as_ref().map_or("", |hello| hello.server_name()));
-        let error = cut(error);
+        let server_name = truncate_for_log(hello.as_ref().map_or("", |hello| hello.server_name()));
+        let error = truncate_for_log(error);
         tracing::warn!("remote-addr" = remote, "server-name" = server_name, error, "{message}");
     }
 }
 
 /// Logs each of these cipher suites that etched does not support, once.
-pub fn warn_of_suites(names: &[String]) {
+pub fn warn_unsupported_suites(names: &[String]) {
     for name in etched_tls::unsupported_cipher_suites(names).collect::<BTreeSet<_>>() {
         tracing::warn!(
             "cipher-suite" = name,
@@ -207,22 +216,22 @@ pub fn warn_of_suites(names: &[String]) {
 }
 
 /// Cuts a text from a client for the log.
-fn cut(text: &str) -> &str {
+fn truncate_for_log(text: &str) -> &str {
     const BYTES_MAX: usize = 512;
     &text[..text.floor_char_boundary(BYTES_MAX)]
 }
 
 /// Reads the first message of a client into `first`. Also returns the message itself if rustls must not see all of it.
-async fn read_first_message<S>(
+async fn read_client_hello<S>(
     stream: S,
     first: &mut Vec<u8>,
-) -> Result<(StartHandshake<S>, Option<Arc<Hello>>), Refusal>
+) -> Result<(StartHandshake<S>, Option<Arc<Hello>>), HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let opening =
-        Opening { stream, left: FIRST_MESSAGE_BYTES_MAX, read: Vec::new(), alert: Vec::new() };
-    let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), opening);
+    let reader =
+        HelloReader { stream, left: CLIENT_HELLO_BYTES_MAX, read: Vec::new(), alert: Vec::new() };
+    let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), reader);
     let error = match (&mut acceptor).await {
         Ok(started) => {
             *first = started.io.read;
@@ -230,8 +239,8 @@ where
         }
         Err(error) => error,
     };
-    let Some(mut opening) = acceptor.take_io() else { return Err(error.into()) };
-    *first = std::mem::take(&mut opening.read);
+    let Some(mut reader) = acceptor.take_io() else { return Err(error.into()) };
+    *first = std::mem::take(&mut reader.read);
     if let Some(hello) = Hello::read(first) {
         let mut acceptor = Acceptor::default();
         let records = hello.records();
@@ -240,20 +249,20 @@ where
             acceptor.read_tls(&mut unread)?;
         }
         if let Ok(Some(accepted)) = acceptor.accept() {
-            return Ok((StartHandshake::from_parts(accepted, opening.stream), Some(hello)));
+            return Ok((StartHandshake::from_parts(accepted, reader.stream), Some(hello)));
         }
     }
-    opening.refuse(first).await;
+    reader.refuse(first).await;
     match error.kind() {
         io::ErrorKind::UnexpectedEof if !first.is_empty() => {
-            Err(Refusal::Because("unexpected EOF".to_owned()))
+            Err(HandshakeError::Other("unexpected EOF".to_owned()))
         }
         _ => Err(error.into()),
     }
 }
 
 /// A connection before its handshake, from which a limited number of bytes is read.
-struct Opening<S> {
+struct HelloReader<S> {
     stream: S,
     left: usize,
     /// The received bytes, for the error message if rustls refuses them.
@@ -262,22 +271,22 @@ struct Opening<S> {
     alert: Vec<u8>,
 }
 
-impl<S: AsyncWrite + Unpin> Opening<S> {
+impl<S: AsyncWrite + Unpin> HelloReader<S> {
     /// Refuses a client that began with these bytes, with a response in its own protocol.
     async fn refuse(&mut self, first: &[u8]) {
-        let answer = match PlainClient::read(first) {
+        let response = match PlaintextProtocol::detect(first) {
             None => &self.alert[..],
-            Some(PlainClient::Http1) => PLAIN_REQUEST,
+            Some(PlaintextProtocol::Http1) => PLAIN_HTTP_RESPONSE,
             // As in etcd, there is no response, because such a client would not understand an alert.
-            Some(PlainClient::Http2 | PlainClient::Unknown) => return,
+            Some(PlaintextProtocol::Http2 | PlaintextProtocol::Unknown) => return,
         };
         // The client may be gone. The error stays the same.
-        let _ = self.stream.write_all(answer).await;
+        let _ = self.stream.write_all(response).await;
         let _ = self.stream.shutdown().await;
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Opening<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HelloReader<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -296,7 +305,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Opening<S> {
     }
 }
 
-impl<S: Unpin> AsyncWrite for Opening<S> {
+impl<S: Unpin> AsyncWrite for HelloReader<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -317,78 +326,78 @@ impl<S: Unpin> AsyncWrite for Opening<S> {
 
 /// Connections that wait for their ClientHello or for a permit, oldest first.
 #[derive(Default)]
-struct Silent(Mutex<Waiting>);
+struct PendingConnections(Mutex<WaitQueue>);
 
 #[derive(Default)]
-struct Waiting {
+struct WaitQueue {
     /// Dropping one ends its wait.
-    places: BTreeMap<u64, oneshot::Sender<()>>,
+    waiters: BTreeMap<u64, oneshot::Sender<()>>,
     next: u64,
 }
 
-impl Silent {
+impl PendingConnections {
     /// Waits for the ClientHello and the permit of a connection. Fails if too many connections wait and this is the
     /// oldest.
-    async fn wait_for<T>(&self, first: impl Future<Output = T>) -> Result<T, Refusal> {
-        let (place, dropped) = self.enter();
+    async fn wait_for<T>(&self, first: impl Future<Output = T>) -> Result<T, HandshakeError> {
+        let (guard, dropped) = self.enter();
         let waited = tokio::select! {
             biased;
             first = first => Ok(first),
             _ = dropped => {
                 let reason = "too many connections wait for their handshake";
-                Err(Refusal::Because(reason.to_owned()))
+                Err(HandshakeError::Other(reason.to_owned()))
             }
         };
-        drop(place);
+        drop(guard);
         waited
     }
 
-    fn enter(&self) -> (SilentEntry<'_>, oneshot::Receiver<()>) {
+    fn enter(&self) -> (PendingGuard<'_>, oneshot::Receiver<()>) {
         let (sender, dropped) = oneshot::channel();
         let mut waiting = self.0.lock();
-        if waiting.places.len() >= SILENT_MAX {
-            waiting.places.pop_first();
+        if waiting.waiters.len() >= PENDING_MAX {
+            waiting.waiters.pop_first();
         }
         let number = waiting.next;
         waiting.next += 1;
-        waiting.places.insert(number, sender);
-        (SilentEntry { silent: self, number }, dropped)
+        waiting.waiters.insert(number, sender);
+        (PendingGuard { pending_connections: self, number }, dropped)
     }
 }
 
 /// An entry among the waiting connections. Dropping it removes the entry.
-struct SilentEntry<'a> {
-    silent: &'a Silent,
+struct PendingGuard<'a> {
+    pending_connections: &'a PendingConnections,
     number: u64,
 }
 
-impl Drop for SilentEntry<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.silent.0.lock().places.remove(&self.number);
+        self.pending_connections.0.lock().waiters.remove(&self.number);
     }
 }
 
 /// Why a client was refused.
 #[derive(Debug)]
-enum Refusal {
+enum HandshakeError {
     /// It closed or reset the connection.
-    Gone,
+    Disconnected,
     /// Its handshake failed.
     Tls(rustls::Error),
-    Because(String),
+    Other(String),
 }
 
-impl From<io::Error> for Refusal {
+impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         if matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
         {
-            return Self::Gone;
+            return Self::Disconnected;
         }
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match tls {
             Some(tls) => Self::Tls(tls.clone()),
-            None => Self::Because(error.to_string()),
+            None => Self::Other(error.to_string()),
         }
     }
 }
@@ -423,15 +432,15 @@ mod tests {
     use super::*;
 
     fn acceptor() -> (tempfile::TempDir, TlsAcceptor) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let info = etched_tls::self_signed(folder.path(), &["localhost".to_owned()], 1);
+        let directory = tempfile::tempdir().expect("a folder");
+        let info = etched_tls::self_signed(directory.path(), &["localhost".to_owned()], 1);
         let tls = etched_tls::Server::new(info.expect("a certificate")).expect("its files");
-        (folder, TlsAcceptor::new(tls, "client"))
+        (directory, TlsAcceptor::new(tls, "client"))
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_client_that_says_nothing_is_dropped_at_the_deadline() {
-        let (_folder, secured) = acceptor();
+        let (_directory, secured) = acceptor();
         let (_client, stream) = tokio::io::duplex(1 << 10);
         let began = tokio::time::Instant::now();
         assert!(secured.accept(stream, None).await.is_none());
@@ -471,7 +480,7 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn where_plain_and_secure_share_an_address_the_first_byte_has_that_time_too() {
-        let (_folder, secured) = acceptor();
+        let (_directory, secured) = acceptor();
         let began = tokio::time::Instant::now();
         assert_eq!(secured.begins_secure(&Mute).await.ok(), Some(None));
         assert_eq!(began.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
@@ -481,7 +490,8 @@ mod tests {
             _ = waiting.as_mut() => unreachable!("nothing comes"),
             () = rest() => {}
         }
-        let others: Vec<_> = (0..SILENT_MAX).map(|_| secured.side.silent.enter()).collect();
+        let others: Vec<_> =
+            (0..PENDING_MAX).map(|_| secured.state.pending_connections.enter()).collect();
         let began = tokio::time::Instant::now();
         assert_eq!(waiting.await.ok(), Some(None), "the oldest of too many");
         assert_eq!(began.elapsed(), Duration::ZERO);
@@ -490,9 +500,9 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn who_waits_for_a_turn_is_dropped_at_the_deadline_too() {
-        let (_folder, secured) = acceptor();
-        let turns = u32::try_from(HANDSHAKES_MAX).expect("few");
-        let _all = secured.side.turns.acquire_many(turns).await.expect("never closed");
+        let (_directory, secured) = acceptor();
+        let permits = u32::try_from(HANDSHAKES_MAX).expect("few");
+        let _all = secured.state.permits.acquire_many(permits).await.expect("never closed");
         let (mut client, stream) = tokio::io::duplex(1 << 12);
         client.write_all(&first_message()).await.expect("sent");
         let began = tokio::time::Instant::now();
@@ -502,56 +512,56 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn only_a_whole_first_message_takes_a_turn() {
-        let (_folder, secured) = acceptor();
+        let (_directory, secured) = acceptor();
         let (mut client, stream) = tokio::io::duplex(1 << 12);
         let accepting = secured.accept(stream, None);
         let message = first_message();
         let client = async {
             rest().await;
-            assert_eq!(secured.side.turns.available_permits(), HANDSHAKES_MAX, "silent");
+            assert_eq!(secured.state.permits.available_permits(), HANDSHAKES_MAX, "silent");
             client.write_all(&message[..message.len() - 1]).await.expect("sent");
             rest().await;
-            assert_eq!(secured.side.turns.available_permits(), HANDSHAKES_MAX, "half of it");
+            assert_eq!(secured.state.permits.available_permits(), HANDSHAKES_MAX, "half of it");
             client.write_all(&message[message.len() - 1..]).await.expect("sent");
             rest().await;
-            assert_eq!(secured.side.turns.available_permits(), HANDSHAKES_MAX - 1);
+            assert_eq!(secured.state.permits.available_permits(), HANDSHAKES_MAX - 1);
             drop(client);
         };
         let (accepted, ()) = tokio::join!(accepting, client);
         assert!(accepted.is_none());
-        assert_eq!(secured.side.turns.available_permits(), HANDSHAKES_MAX);
-        assert_eq!(secured.side.silent.0.lock().places.len(), 0);
+        assert_eq!(secured.state.permits.available_permits(), HANDSHAKES_MAX);
+        assert_eq!(secured.state.pending_connections.0.lock().waiters.len(), 0);
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn of_too_many_silent_connections_the_oldest_is_dropped() {
-        let silent = Silent::default();
-        let mut oldest = std::pin::pin!(silent.wait_for(std::future::pending::<()>()));
+        let pending_connections = PendingConnections::default();
+        let mut oldest = std::pin::pin!(pending_connections.wait_for(std::future::pending::<()>()));
         tokio::select! {
             biased;
             _ = oldest.as_mut() => unreachable!("there is room"),
             () = rest() => {}
         }
-        let mut others: Vec<_> = (1..SILENT_MAX).map(|_| silent.enter()).collect();
+        let mut others: Vec<_> = (1..PENDING_MAX).map(|_| pending_connections.enter()).collect();
         tokio::select! {
             biased;
             _ = oldest.as_mut() => unreachable!("there is room"),
             () = rest() => {}
         }
-        others.push(silent.enter());
+        others.push(pending_connections.enter());
         assert!(oldest.await.is_err());
         assert!(others.iter_mut().all(|(_, dropped)| {
             dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty)
         }));
         drop(others);
-        assert_eq!(silent.0.lock().places.len(), 0);
+        assert_eq!(pending_connections.0.lock().waiters.len(), 0);
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn who_waits_for_a_turn_counts_among_those_that_are_bounded() {
-        let (_folder, secured) = acceptor();
-        let turns = u32::try_from(HANDSHAKES_MAX).expect("few");
-        let _all = secured.side.turns.acquire_many(turns).await.expect("never closed");
+        let (_directory, secured) = acceptor();
+        let permits = u32::try_from(HANDSHAKES_MAX).expect("few");
+        let _all = secured.state.permits.acquire_many(permits).await.expect("never closed");
         let (mut client, stream) = tokio::io::duplex(1 << 12);
         client.write_all(&first_message()).await.expect("sent");
         let mut accepting = std::pin::pin!(secured.accept(stream, None));
@@ -560,8 +570,9 @@ mod tests {
             _ = accepting.as_mut() => unreachable!("there is no turn"),
             () = rest() => {}
         }
-        assert_eq!(secured.side.silent.0.lock().places.len(), 1);
-        let others: Vec<_> = (0..SILENT_MAX).map(|_| secured.side.silent.enter()).collect();
+        assert_eq!(secured.state.pending_connections.0.lock().waiters.len(), 1);
+        let others: Vec<_> =
+            (0..PENDING_MAX).map(|_| secured.state.pending_connections.enter()).collect();
         let began = tokio::time::Instant::now();
         assert!(accepting.await.is_none());
         assert_eq!(began.elapsed(), Duration::ZERO);
@@ -570,7 +581,7 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_first_message_without_end_is_not_read_for_ever() {
-        let (_folder, secured) = acceptor();
+        let (_directory, secured) = acceptor();
         let (mut client, stream) = tokio::io::duplex(1 << 16);
         // Handshake records with a message that announces more bytes than they have.
         let mut record = vec![HANDSHAKE_RECORD, 3, 1, 0x10, 0];
@@ -588,12 +599,12 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn what_is_no_handshake_is_dropped_at_once() {
-        let (_folder, secured) = acceptor();
+        let (_directory, secured) = acceptor();
         let (mut client, stream) = tokio::io::duplex(1 << 10);
         client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("sent");
         let began = tokio::time::Instant::now();
         assert!(secured.accept(stream, None).await.is_none());
         assert_eq!(began.elapsed(), Duration::ZERO);
-        assert_eq!(secured.side.turns.available_permits(), HANDSHAKES_MAX);
+        assert_eq!(secured.state.permits.available_permits(), HANDSHAKES_MAX);
     }
 }

@@ -34,7 +34,7 @@ impl<M: prost::Message> Wire for M {
 
 /// `etcdserverpb.RangeResponse`.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct RangeReply {
+pub struct RawRangeResponse {
     /// Field 1; the server fills it in.
     pub header: Option<ResponseHeader>,
     /// Field 2: each one an encoded `mvccpb.KeyValue`.
@@ -47,7 +47,7 @@ pub struct RangeReply {
 
 /// `etcdserverpb.PutResponse`.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct PutReply {
+pub struct RawPutResponse {
     /// Field 1; the server fills it in.
     pub header: Option<ResponseHeader>,
     /// Field 2: an encoded `mvccpb.KeyValue`.
@@ -56,7 +56,7 @@ pub struct PutReply {
 
 /// `etcdserverpb.DeleteRangeResponse`.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct DeleteRangeReply {
+pub struct RawDeleteRangeResponse {
     /// Field 1; the server fills it in.
     pub header: Option<ResponseHeader>,
     /// Field 2: how many keys are gone.
@@ -67,38 +67,38 @@ pub struct DeleteRangeReply {
 
 /// `etcdserverpb.TxnResponse`.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct TxnReply {
+pub struct RawTxnResponse {
     /// Field 1; the server fills it in.
     pub header: Option<ResponseHeader>,
     /// Field 2: all compares held.
     pub succeeded: bool,
     /// Field 3: one response for each operation of the branch taken.
-    pub responses: Vec<OpReply>,
+    pub responses: Vec<RawResponseOp>,
 }
 
 /// `etcdserverpb.ResponseOp`.
 #[derive(Debug, Clone, PartialEq)]
-pub enum OpReply {
+pub enum RawResponseOp {
     /// Field 1.
-    Range(RangeReply),
+    Range(RawRangeResponse),
     /// Field 2.
-    Put(PutReply),
+    Put(RawPutResponse),
     /// Field 3.
-    DeleteRange(DeleteRangeReply),
+    DeleteRange(RawDeleteRangeResponse),
     /// Field 4.
-    Txn(TxnReply),
+    Txn(RawTxnResponse),
 }
 
 /// `etcdserverpb.WatchResponse` whose events are encoded `mvccpb.Event`s.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct WatchReply {
+pub struct RawWatchResponse {
     /// Every field but the events.
     pub head: WatchResponse,
     /// Field 11: each one an encoded `mvccpb.Event`.
     pub events: Vec<Bytes>,
 }
 
-impl Wire for RangeReply {
+impl Wire for RawRangeResponse {
     fn wire_len(&self) -> usize {
         header_len(&self.header)
             + repeated_len(2, &self.kvs)
@@ -114,7 +114,7 @@ impl Wire for RangeReply {
     }
 }
 
-impl Wire for PutReply {
+impl Wire for RawPutResponse {
     fn wire_len(&self) -> usize {
         header_len(&self.header) + repeated_len(2, self.prev_kv.as_slice())
     }
@@ -125,7 +125,7 @@ impl Wire for PutReply {
     }
 }
 
-impl Wire for DeleteRangeReply {
+impl Wire for RawDeleteRangeResponse {
     fn wire_len(&self) -> usize {
         header_len(&self.header) + int_len(2, self.deleted) + repeated_len(3, &self.prev_kvs)
     }
@@ -137,7 +137,7 @@ impl Wire for DeleteRangeReply {
     }
 }
 
-impl Wire for TxnReply {
+impl Wire for RawTxnResponse {
     fn wire_len(&self) -> usize {
         let responses: usize = self.responses.iter().map(|op| message_len(3, op.wire_len())).sum();
         header_len(&self.header) + bool_len(2, self.succeeded) + responses
@@ -152,30 +152,30 @@ impl Wire for TxnReply {
     }
 }
 
-impl OpReply {
+impl RawResponseOp {
     fn field(&self) -> (u32, &dyn Wire) {
         match self {
-            Self::Range(reply) => (1, reply),
-            Self::Put(reply) => (2, reply),
-            Self::DeleteRange(reply) => (3, reply),
-            Self::Txn(reply) => (4, reply),
+            Self::Range(raw_response) => (1, raw_response),
+            Self::Put(raw_response) => (2, raw_response),
+            Self::DeleteRange(raw_response) => (3, raw_response),
+            Self::Txn(raw_response) => (4, raw_response),
         }
     }
 }
 
-impl Wire for OpReply {
+impl Wire for RawResponseOp {
     fn wire_len(&self) -> usize {
-        let (tag, reply) = self.field();
-        message_len(tag, reply.wire_len())
+        let (tag, raw_response) = self.field();
+        message_len(tag, raw_response.wire_len())
     }
 
     fn write(&self, out: &mut BytesMut) {
-        let (tag, reply) = self.field();
-        write_message(tag, reply, out);
+        let (tag, raw_response) = self.field();
+        write_message(tag, raw_response, out);
     }
 }
 
-impl Wire for WatchReply {
+impl Wire for RawWatchResponse {
     fn wire_len(&self) -> usize {
         self.head.wire_len() + repeated_len(11, &self.events)
     }
@@ -281,13 +281,14 @@ mod tests {
         let kvs = vec![kv("a"), kv("b")];
         let raw_kvs: Vec<Bytes> = kvs.iter().map(encoded).collect();
         let range = RangeResponse { header: header(), kvs: kvs.clone(), more: true, count: 9 };
-        let raw_range = RangeReply { header: header(), kvs: raw_kvs.clone(), more: true, count: 9 };
+        let raw_range =
+            RawRangeResponse { header: header(), kvs: raw_kvs.clone(), more: true, count: 9 };
         check(&raw_range, &range);
         let put = PutResponse { header: None, prev_kv: Some(kv("a")) };
-        let raw_put = PutReply { header: None, prev_kv: Some(raw_kvs[0].clone()) };
+        let raw_put = RawPutResponse { header: None, prev_kv: Some(raw_kvs[0].clone()) };
         check(&raw_put, &put);
         let delete = DeleteRangeResponse { header: header(), deleted: 2, prev_kvs: kvs };
-        let raw_delete = DeleteRangeReply { header: header(), deleted: 2, prev_kvs: raw_kvs };
+        let raw_delete = RawDeleteRangeResponse { header: header(), deleted: 2, prev_kvs: raw_kvs };
         check(&raw_delete, &delete);
         let op = |response| ResponseOp { response: Some(response) };
         let txn = TxnResponse {
@@ -300,14 +301,14 @@ mod tests {
                 op(response_op::Response::ResponseTxn(TxnResponse::default())),
             ],
         };
-        let raw_txn = TxnReply {
+        let raw_txn = RawTxnResponse {
             header: header(),
             succeeded: true,
             responses: vec![
-                OpReply::Range(raw_range),
-                OpReply::Put(raw_put),
-                OpReply::DeleteRange(raw_delete),
-                OpReply::Txn(TxnReply::default()),
+                RawResponseOp::Range(raw_range),
+                RawResponseOp::Put(raw_put),
+                RawResponseOp::DeleteRange(raw_delete),
+                RawResponseOp::Txn(RawTxnResponse::default()),
             ],
         };
         check(&raw_txn, &txn);
@@ -326,7 +327,7 @@ mod tests {
             fragment: true,
             events: vec![],
         };
-        let raw = WatchReply { head: head.clone(), events: vec![encoded(&event)] };
+        let raw = RawWatchResponse { head: head.clone(), events: vec![encoded(&event)] };
         check(&raw, &WatchResponse { events: vec![event], ..head });
     }
 }

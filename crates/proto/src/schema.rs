@@ -10,8 +10,8 @@ use prost::Message as _;
 
 /// All packages of `proto/`.
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
-    let set = FileSet::decode(&include_bytes!("generated/descriptors.binpb")[..]);
-    Schema::of(&set.expect("cargo codegen writes descriptors that can be read"))
+    let set = FileDescriptorSet::decode(&include_bytes!("generated/descriptors.binpb")[..]);
+    Schema::from_descriptors(&set.expect("cargo codegen writes descriptors that can be read"))
 });
 
 /// Messages, enums and methods of all packages.
@@ -125,20 +125,20 @@ impl Schema {
         self.enums[id.0].iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
     }
 
-    fn of(set: &FileSet) -> Self {
-        let mut names = Names::default();
+    fn from_descriptors(set: &FileDescriptorSet) -> Self {
+        let mut names = SymbolTable::default();
         for file in &set.file {
             names.add(&format!(".{}", file.package), &file.message_type, &file.enum_type);
         }
         let mut schema = Self { enums: names.enums, ..Self::default() };
         for (name, message) in names.messages {
-            schema.messages.push(Message::of(name, message, &names.ids));
+            schema.messages.push(Message::from_descriptor(name, message, &names.ids));
         }
         for file in &set.file {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("{}.{}/{}", file.package, service.name, method.name);
-                    schema.methods.insert(path, Method::of(method, &names.ids));
+                    schema.methods.insert(path, Method::from_descriptor(method, &names.ids));
                 }
             }
         }
@@ -147,21 +147,25 @@ impl Schema {
 }
 
 impl Message {
-    fn of(name: String, message: &MessageSource, ids: &HashMap<String, Kind>) -> Self {
+    fn from_descriptor(
+        name: String,
+        message: &MessageDescriptor,
+        ids: &HashMap<String, Kind>,
+    ) -> Self {
         assert!(message.field.len() <= FIELDS_MAX, "{name}: the bits for fields are too few");
-        let fields = message.field.iter().map(|field| Field::of(field, ids)).collect();
+        let fields = message.field.iter().map(|field| Field::from_descriptor(field, ids)).collect();
         let oneofs = message.oneof_decl.iter().map(|oneof| oneof.name.clone()).collect();
         Self { name, fields, oneofs }
     }
 }
 
 impl Field {
-    fn of(field: &FieldSource, ids: &HashMap<String, Kind>) -> Self {
+    fn from_descriptor(field: &FieldDescriptor, ids: &HashMap<String, Kind>) -> Self {
         Self {
             name: field.name.clone(),
             json_name: field.json_name.clone(),
             number: u32::try_from(field.number).expect("numbers of fields are positive"),
-            kind: Kind::of(field, ids),
+            kind: Kind::from_descriptor(field, ids),
             repeated: field.label == LABEL_REPEATED,
             oneof: field.oneof_index.and_then(|index| usize::try_from(index).ok()),
         }
@@ -174,7 +178,7 @@ impl Field {
 }
 
 impl Kind {
-    fn of(field: &FieldSource, ids: &HashMap<String, Self>) -> Self {
+    fn from_descriptor(field: &FieldDescriptor, ids: &HashMap<String, Self>) -> Self {
         match field.r#type {
             3 => Self::Int64,
             4 => Self::Uint64,
@@ -205,7 +209,7 @@ impl Kind {
 }
 
 impl Method {
-    fn of(method: &MethodSource, ids: &HashMap<String, Kind>) -> Self {
+    fn from_descriptor(method: &MethodDescriptor, ids: &HashMap<String, Kind>) -> Self {
         let id = |name: &String| match ids.get(name) {
             Some(Kind::Message(id)) => *id,
             _ => unreachable!("methods take and answer messages"),
@@ -221,15 +225,15 @@ impl Method {
 
 /// Everything that has a name, before references to it are resolved.
 #[derive(Default)]
-struct Names<'a> {
+struct SymbolTable<'a> {
     /// By the name with a leading dot, as references have it.
     ids: HashMap<String, Kind>,
-    messages: Vec<(String, &'a MessageSource)>,
+    messages: Vec<(String, &'a MessageDescriptor)>,
     enums: Vec<Vec<(String, i32)>>,
 }
 
-impl<'a> Names<'a> {
-    fn add(&mut self, scope: &str, messages: &'a [MessageSource], enums: &'a [EnumSource]) {
+impl<'a> SymbolTable<'a> {
+    fn add(&mut self, scope: &str, messages: &'a [MessageDescriptor], enums: &'a [EnumDescriptor]) {
         for source in enums {
             let values = source.value.iter().map(|value| (value.name.clone(), value.number));
             self.ids
@@ -252,39 +256,39 @@ pub(crate) const FIELDS_MAX: usize = 64;
 
 /// The parts of `google.protobuf.FileDescriptorSet` that are needed here.
 #[derive(Clone, PartialEq, prost::Message)]
-struct FileSet {
+struct FileDescriptorSet {
     #[prost(message, repeated, tag = "1")]
-    file: Vec<FileSource>,
+    file: Vec<FileDescriptor>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct FileSource {
+struct FileDescriptor {
     #[prost(string, tag = "2")]
     package: String,
     #[prost(message, repeated, tag = "4")]
-    message_type: Vec<MessageSource>,
+    message_type: Vec<MessageDescriptor>,
     #[prost(message, repeated, tag = "5")]
-    enum_type: Vec<EnumSource>,
+    enum_type: Vec<EnumDescriptor>,
     #[prost(message, repeated, tag = "6")]
-    service: Vec<ServiceSource>,
+    service: Vec<ServiceDescriptor>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct MessageSource {
+struct MessageDescriptor {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(message, repeated, tag = "2")]
-    field: Vec<FieldSource>,
+    field: Vec<FieldDescriptor>,
     #[prost(message, repeated, tag = "3")]
     nested_type: Vec<Self>,
     #[prost(message, repeated, tag = "4")]
-    enum_type: Vec<EnumSource>,
+    enum_type: Vec<EnumDescriptor>,
     #[prost(message, repeated, tag = "8")]
-    oneof_decl: Vec<Named>,
+    oneof_decl: Vec<OneofDescriptor>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct FieldSource {
+struct FieldDescriptor {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(int32, tag = "3")]
@@ -302,7 +306,7 @@ struct FieldSource {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct EnumSource {
+struct EnumDescriptor {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(message, repeated, tag = "2")]
@@ -318,21 +322,21 @@ struct EnumValue {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Named {
+struct OneofDescriptor {
     #[prost(string, tag = "1")]
     name: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct ServiceSource {
+struct ServiceDescriptor {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(message, repeated, tag = "2")]
-    method: Vec<MethodSource>,
+    method: Vec<MethodDescriptor>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct MethodSource {
+struct MethodDescriptor {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(string, tag = "2")]
@@ -354,9 +358,9 @@ mod tests {
         let schema = Schema::get();
         let watch = schema.method("etcdserverpb.Watch/Watch").expect("is there");
         assert!(watch.client_streams && watch.server_streams);
-        let answer = schema.message(watch.output);
-        assert_eq!(answer.name, "etcdserverpb.WatchResponse");
-        let field = answer.fields.iter().find(|field| field.number == 5).expect("is there");
+        let response = schema.message(watch.output);
+        assert_eq!(response.name, "etcdserverpb.WatchResponse");
+        let field = response.fields.iter().find(|field| field.number == 5).expect("is there");
         assert_eq!((&*field.name, &*field.json_name), ("compact_revision", "compactRevision"));
         assert!(schema.method("v3lockpb.Lock/Lock").is_some());
         assert!(schema.method("etcdserverpb.KV/Nope").is_none());

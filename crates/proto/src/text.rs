@@ -15,18 +15,18 @@ const TEXT_MAX: usize = 4096;
 /// The deepest nesting of messages that is shown.
 const NESTING_MAX: usize = 8;
 /// Fields of which only the size is shown.
-const SIZED: [&str; 2] = ["value", "prev_value"];
+const SIZE_ONLY_FIELDS: [&str; 2] = ["value", "prev_value"];
 /// Fields that are not shown.
-const SECRET: [&str; 4] = ["password", "hashedPassword", "simple_token", "token"];
+const SECRET_FIELDS: [&str; 4] = ["password", "hashedPassword", "simple_token", "token"];
 
 /// Formats an encoded message. Stops at the first field that cannot be decoded.
 pub fn describe(id: MessageId, wire: &[u8]) -> String {
     let mut text = String::new();
-    add(id, wire, 0, &mut text);
+    write_message(id, wire, 0, &mut text);
     text
 }
 
-fn add(id: MessageId, mut wire: &[u8], nesting: usize, text: &mut String) {
+fn write_message(id: MessageId, mut wire: &[u8], nesting: usize, text: &mut String) {
     let message = Schema::get().message(id);
     // The repeated field whose values are being written, in one pair of brackets as in etcd.
     let mut open = None;
@@ -38,7 +38,7 @@ fn add(id: MessageId, mut wire: &[u8], nesting: usize, text: &mut String) {
         }
         let field = message.fields.iter().find(|field| field.number == number);
         let (Some(field), Some(value)) = (field, value) else { continue };
-        if SECRET.contains(&&*field.name) {
+        if SECRET_FIELDS.contains(&&*field.name) {
             continue;
         }
         if open.take_if(|open| *open != number).is_some() {
@@ -55,10 +55,10 @@ fn add(id: MessageId, mut wire: &[u8], nesting: usize, text: &mut String) {
                 if open.is_none() {
                     let _ = write!(text, "{}:<", field.name);
                 }
-                add(id, bytes, nesting + 1, text);
+                write_message(id, bytes, nesting + 1, text);
                 open = Some(number);
             }
-            (_, value) => scalar(field, value, text),
+            (_, value) => write_scalar(field, value, text),
         }
     }
     if open.is_some() {
@@ -66,16 +66,16 @@ fn add(id: MessageId, mut wire: &[u8], nesting: usize, text: &mut String) {
     }
 }
 
-fn scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
+fn write_scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
     let name = &field.name;
     let _ = match (field.kind, value) {
-        (_, FieldValue::Bytes(bytes)) if SIZED.contains(&&**name) => {
+        (_, FieldValue::Bytes(bytes)) if SIZE_ONLY_FIELDS.contains(&&**name) => {
             write!(text, "{name}_size:{}", bytes.len())
         }
         (_, FieldValue::Bytes(bytes)) => {
             let shown = &bytes[..bytes.len().min(SHOWN_MAX)];
             let cut = if shown.len() < bytes.len() { "..." } else { "" };
-            write!(text, "{name}:\"{}\"{cut}", quoted(shown))
+            write!(text, "{name}:\"{}\"{cut}", escape(shown))
         }
         (Kind::Bool, FieldValue::Number(number)) => write!(text, "{name}:{}", number != 0),
         (Kind::Enum(id), FieldValue::Number(number)) => {
@@ -92,7 +92,7 @@ fn scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
 }
 
 /// Escapes quotes, backslashes, control characters and invalid UTF-8.
-fn quoted(bytes: &[u8]) -> String {
+fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {

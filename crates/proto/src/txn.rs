@@ -3,7 +3,7 @@
 //! prost accepts 100 nested messages, which are 50 nested transactions. etcd accepts as many as `--max-txn-ops` allows,
 //! up to Go's limit of 10,000 messages. So this module follows the nesting, and gives prost only the parts without
 //! transactions. This recursion needs stack, as does all code that handles the result: [`decode`] refuses messages
-//! deeper than [`DEPTH_MAX`], and the caller of [`decode_any`] must provide a large stack.
+//! deeper than [`DEPTH_MAX`], and the caller of [`decode_unbounded`] must provide a large stack.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -30,7 +30,7 @@ const REQUEST_TXN: u32 = 4;
 /// # Errors
 /// The bytes are no `TxnRequest`, or one that is nested deeper.
 pub fn decode(body: Bytes) -> Result<TxnRequest, DecodeError> {
-    if depth(&body) > DEPTH_MAX { Err(malformed()) } else { decode_any(body) }
+    if depth(&body) > DEPTH_MAX { Err(malformed()) } else { decode_unbounded(body) }
 }
 
 /// Decodes a transaction of any depth, such as one from the log. The calling thread needs a stack that is large enough
@@ -38,7 +38,7 @@ pub fn decode(body: Bytes) -> Result<TxnRequest, DecodeError> {
 ///
 /// # Errors
 /// The bytes are no `TxnRequest`.
-pub fn decode_any(mut body: Bytes) -> Result<TxnRequest, DecodeError> {
+pub fn decode_unbounded(mut body: Bytes) -> Result<TxnRequest, DecodeError> {
     let mut txn = TxnRequest::default();
     merge(&mut txn, &mut body)?;
     Ok(txn)
@@ -49,10 +49,14 @@ fn merge(txn: &mut TxnRequest, body: &mut Bytes) -> Result<(), DecodeError> {
         let (tag, wire) = decode_key(body)?;
         match (tag, wire) {
             (COMPARE, WireType::LengthDelimited) => {
-                txn.compare.push(Compare::decode(take(body)?)?);
+                txn.compare.push(Compare::decode(take_length_delimited(body)?)?);
             }
-            (SUCCESS, WireType::LengthDelimited) => txn.success.push(decode_op(take(body)?)?),
-            (FAILURE, WireType::LengthDelimited) => txn.failure.push(decode_op(take(body)?)?),
+            (SUCCESS, WireType::LengthDelimited) => {
+                txn.success.push(decode_op(take_length_delimited(body)?)?)
+            }
+            (FAILURE, WireType::LengthDelimited) => {
+                txn.failure.push(decode_op(take_length_delimited(body)?)?)
+            }
             (COMPARE..=FAILURE, _) => return Err(malformed()),
             _ => skip_field(wire, tag, body, DecodeContext::default())?,
         }
@@ -68,7 +72,7 @@ fn decode_op(mut body: Bytes) -> Result<RequestOp, DecodeError> {
         let (tag, wire) = decode_key(&mut body)?;
         match (tag, wire) {
             (REQUEST_RANGE..=REQUEST_TXN, WireType::LengthDelimited) => {
-                let mut part = take(&mut body)?;
+                let mut part = take_length_delimited(&mut body)?;
                 match (&mut op.request, tag) {
                     (Some(Request::RequestRange(range)), REQUEST_RANGE) => range.merge(part)?,
                     (Some(Request::RequestPut(put)), REQUEST_PUT) => put.merge(part)?,
@@ -91,11 +95,11 @@ fn decode_request(tag: u32, part: Bytes) -> Result<Request, DecodeError> {
         REQUEST_RANGE => Request::RequestRange(RangeRequest::decode(part)?),
         REQUEST_PUT => Request::RequestPut(PutRequest::decode(part)?),
         REQUEST_DELETE => Request::RequestDeleteRange(DeleteRangeRequest::decode(part)?),
-        _ => Request::RequestTxn(decode_any(part)?),
+        _ => Request::RequestTxn(decode_unbounded(part)?),
     })
 }
 
-fn take(body: &mut Bytes) -> Result<Bytes, DecodeError> {
+fn take_length_delimited(body: &mut Bytes) -> Result<Bytes, DecodeError> {
     let length = decode_varint(body)?;
     if length > body.len() as u64 {
         return Err(malformed());

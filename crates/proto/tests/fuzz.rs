@@ -8,14 +8,17 @@ use etched_proto::as_go;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::json::{self, Encoder, Escape, Malformed, Scanner};
 use etched_proto::mvccpb::KeyValue;
-use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply, Wire as _};
+use etched_proto::raw::{
+    RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
+    Wire as _,
+};
 use etched_proto::schema::{MessageId, Schema};
 use etched_proto::txn;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as Reply;
 use prost::Message;
 
-const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
+const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 
 fn put() -> Op {
     Op::RequestPut(pb::PutRequest {
@@ -60,7 +63,7 @@ fn fuzzed_transactions_are_what_prost_decodes() {
     let seeds = [1, 2, 3, 10].map(|levels| nested(levels).encode_to_vec());
     let message = Schema::get().find("etcdserverpb.TxnRequest").unwrap();
     // A compare of two bytes becomes a struct of some hundred.
-    Target::new(FOLDER, "transactions").seeds(seeds).memory(64 << 10, 400).run(|input| {
+    Target::new(DIRECTORY, "transactions").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let bytes = Bytes::copy_from_slice(input);
         let depth = txn::depth(input);
         let theirs = pb::TxnRequest::decode(bytes.clone());
@@ -157,33 +160,35 @@ fn fuzzed_json_that_is_taken_reads_back_the_same() {
     let txn =
         text_of(Schema::get().find("etcdserverpb.TxnRequest").unwrap(), &nested(3).encode_to_vec());
     seeds.push([vec![place_of(&ids, "etcdserverpb.TxnRequest")], txn.unwrap()].concat());
-    Target::new(FOLDER, "json").seeds(seeds).words(&names()).memory(64 << 10, 64).run(|input| {
-        let Some((id, text)) = chosen(&ids, input) else { return 0 };
-        let whole = Scanner::default().push(text);
-        let mut parts = Scanner::default();
-        let mut end = Ok(None);
-        for (at, byte) in text.iter().enumerate() {
-            end = parts.push(std::slice::from_ref(byte)).map(|end| end.map(|end| at + end));
-            if end != Ok(None) {
-                break;
+    Target::new(DIRECTORY, "json").seeds(seeds).dictionary(&names()).memory(64 << 10, 64).run(
+        |input| {
+            let Some((id, text)) = chosen(&ids, input) else { return 0 };
+            let whole = Scanner::default().push(text);
+            let mut parts = Scanner::default();
+            let mut end = Ok(None);
+            for (at, byte) in text.iter().enumerate() {
+                end = parts.push(std::slice::from_ref(byte)).map(|end| end.map(|end| at + end));
+                if end != Ok(None) {
+                    break;
+                }
             }
-        }
-        assert_eq!(whole, end, "in one piece and byte by byte");
-        let text = match whole {
-            Ok(Some(end)) => &text[..end],
-            Ok(None) if parts.finish() == Ok(true) => text,
-            Ok(None) => return 1,
-            Err(error) => return outcome(&error.to_string()),
-        };
-        match json::decode(id, text) {
-            Ok(wire) => {
-                let again = text_of(id, &wire).expect("what was made here is a message");
-                assert_eq!(json::decode(id, &again).as_ref(), Ok(&wire));
-                shape(&[wire.len(), usize::from(input[0])])
+            assert_eq!(whole, end, "in one piece and byte by byte");
+            let text = match whole {
+                Ok(Some(end)) => &text[..end],
+                Ok(None) if parts.finish() == Ok(true) => text,
+                Ok(None) => return 1,
+                Err(error) => return outcome(&error.to_string()),
+            };
+            match json::decode(id, text) {
+                Ok(wire) => {
+                    let again = text_of(id, &wire).expect("what was made here is a message");
+                    assert_eq!(json::decode(id, &again).as_ref(), Ok(&wire));
+                    shape(&[wire.len(), usize::from(input[0])])
+                }
+                Err(error) => outcome(&error.to_string()),
             }
-            Err(error) => outcome(&error.to_string()),
-        }
-    });
+        },
+    );
 }
 
 #[test]
@@ -192,7 +197,7 @@ fn fuzzed_messages_become_json_in_pieces_as_in_one() {
     let place = place_of(&ids, "etcdserverpb.TxnRequest");
     let seeds = [1, 2, 5].map(|levels| [vec![place], nested(levels).encode_to_vec()].concat());
     // A number of one byte may have a name of thirty.
-    Target::new(FOLDER, "messages").seeds(seeds).memory(64 << 10, 400).run(|input| {
+    Target::new(DIRECTORY, "messages").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let Some((id, wire)) = chosen(&ids, input) else { return 0 };
         let whole = text_of(id, wire);
         let cut = usize::from(input[0]) % (wire.len() + 1);
@@ -216,30 +221,32 @@ fn fuzzed_messages_become_json_in_pieces_as_in_one() {
     });
 }
 
-fn range_reply(reply: &pb::RangeResponse) -> RangeReply {
+fn range_reply(reply: &pb::RangeResponse) -> RawRangeResponse {
     let kvs = reply.kvs.iter().map(|kv| kv.encode_to_vec().into()).collect();
-    RangeReply { header: reply.header, kvs, more: reply.more, count: reply.count }
+    RawRangeResponse { header: reply.header, kvs, more: reply.more, count: reply.count }
 }
 
-fn txn_reply(reply: &pb::TxnResponse) -> Option<TxnReply> {
+fn txn_reply(reply: &pb::TxnResponse) -> Option<RawTxnResponse> {
     let bytes = |kv: &KeyValue| Bytes::from(kv.encode_to_vec());
     let mut responses = Vec::new();
     for op in &reply.responses {
         responses.push(match op.response.as_ref()? {
-            Reply::ResponseRange(range) => OpReply::Range(range_reply(range)),
-            Reply::ResponsePut(put) => OpReply::Put(PutReply {
+            Reply::ResponseRange(range) => RawResponseOp::Range(range_reply(range)),
+            Reply::ResponsePut(put) => RawResponseOp::Put(RawPutResponse {
                 header: put.header,
                 prev_kv: put.prev_kv.as_ref().map(bytes),
             }),
-            Reply::ResponseDeleteRange(delete) => OpReply::DeleteRange(DeleteRangeReply {
-                header: delete.header,
-                deleted: delete.deleted,
-                prev_kvs: delete.prev_kvs.iter().map(bytes).collect(),
-            }),
-            Reply::ResponseTxn(txn) => OpReply::Txn(txn_reply(txn)?),
+            Reply::ResponseDeleteRange(delete) => {
+                RawResponseOp::DeleteRange(RawDeleteRangeResponse {
+                    header: delete.header,
+                    deleted: delete.deleted,
+                    prev_kvs: delete.prev_kvs.iter().map(bytes).collect(),
+                })
+            }
+            Reply::ResponseTxn(txn) => RawResponseOp::Txn(txn_reply(txn)?),
         });
     }
-    Some(TxnReply { header: reply.header, succeeded: reply.succeeded, responses })
+    Some(RawTxnResponse { header: reply.header, succeeded: reply.succeeded, responses })
 }
 
 #[test]
@@ -252,7 +259,7 @@ fn fuzzed_replies_are_written_as_prost_writes_them() {
     let ops = [Reply::ResponseRange(range), Reply::ResponsePut(put)];
     let responses = ops.map(|response| pb::ResponseOp { response: Some(response) }).to_vec();
     let seed = pb::TxnResponse { header, succeeded: true, responses };
-    Target::new(FOLDER, "replies").seeds([seed.encode_to_vec()]).memory(64 << 10, 1000).run(
+    Target::new(DIRECTORY, "replies").seeds([seed.encode_to_vec()]).memory(64 << 10, 1000).run(
         |input| {
             let Ok(reply) = pb::TxnResponse::decode(input) else { return 0 };
             let Some(raw) = txn_reply(&reply) else { return 1 };

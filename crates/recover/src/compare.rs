@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::directory::{Alarm, Directory, Standing};
+use crate::directory::{Alarm, Directory, MemberRole};
 
 /// Servers write to their logs a little longer than the leader, and the times of copies differ.
 const WRITTEN_LATER: Duration = Duration::from_secs(60);
@@ -68,7 +68,7 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
         if first.cluster_id != second.cluster_id {
             return Err(Incomparable::Clusters(one, two));
         }
-        if !have_one_history(first, second) {
+        if !share_history(first, second) {
             return Err(Incomparable::Histories(one, two));
         }
     }
@@ -76,30 +76,31 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
     let newest = directories.iter().rev().max_by_key(|directory| directory.last);
     let newest = newest.expect("there is a directory");
     let is_corrupt =
-        |place: usize| newest.alarms.contains(&Alarm::Corrupt(directories[place].member_id));
+        |position: usize| newest.alarms.contains(&Alarm::Corrupt(directories[position].member_id));
     let best = (0..directories.len())
         .rev()
-        .max_by_key(|place| (!is_corrupt(*place), directories[*place].last));
+        .max_by_key(|position| (!is_corrupt(*position), directories[*position].last));
     let best = best.expect("there is a directory");
     // A log that was passed over proves nothing about writes that only it may have.
     let has_no_more = |other: &&Directory| other.last <= directories[best].last;
     let (missing, may_miss_writes) =
         missing_voters(&directories[best], directories.iter().filter(has_no_more));
     let may_miss_writes = may_miss_writes
-        || newest.sure_revision(newest.last.index - newest.committed) > directories[best].revision;
+        || newest.committed_revision(newest.last.index - newest.committed)
+            > directories[best].revision;
     let same =
         pairs().filter(|(one, two)| directories[*one].member_id == directories[*two].member_id);
     let notes = same.map(|(one, two)| Note::SameMember(one, two));
     let passed_over =
-        (0..directories.len()).filter(|place| is_corrupt(*place) && !is_corrupt(best));
+        (0..directories.len()).filter(|position| is_corrupt(*position) && !is_corrupt(best));
     let notes = notes.chain(remarks(best, directories)).chain(passed_over.map(Note::Corrupt));
     let notes = notes.chain(newest.alarms.iter().copied().map(Note::Alarm)).collect();
-    let committed = directories.iter().map(|of| committed(of, directories)).collect();
+    let committed = directories.iter().map(|target| committed(target, directories)).collect();
     Ok(Comparison { best, committed, missing, may_miss_writes, notes })
 }
 
 /// Whether two logs can be of one cluster. A cluster that was restored from a snapshot may have its old id.
-fn have_one_history(one: &Directory, two: &Directory) -> bool {
+fn share_history(one: &Directory, two: &Directory) -> bool {
     let common = one.committed.min(two.committed);
     if let (Some(one), Some(two)) = (one.terms.at(common), two.terms.at(common))
         && one != two
@@ -119,13 +120,13 @@ fn have_one_history(one: &Directory, two: &Directory) -> bool {
 
 /// The index up to which the entries of a log are surely committed: by its own hard state, or because it has the same
 /// entry as another log at an index that is committed there.
-fn committed(of: &Directory, directories: &[Directory]) -> u64 {
+fn committed(target: &Directory, directories: &[Directory]) -> u64 {
     let proven = directories.iter().map(|other| {
-        let index = other.committed.min(of.last.index);
-        let term = of.terms.at(index);
+        let index = other.committed.min(target.last.index);
+        let term = target.terms.at(index);
         if term.is_some() && term == other.terms.at(index) { index } else { 0 }
     });
-    proven.max().unwrap_or_default().max(of.committed)
+    proven.max().unwrap_or_default().max(target.committed)
 }
 
 /// The voters without a directory, and whether they can have committed entries alone.
@@ -134,7 +135,7 @@ fn missing_voters<'d>(
     directories: impl Iterator<Item = &'d Directory>,
 ) -> (Vec<u64>, bool) {
     let present: BTreeSet<u64> = directories
-        .filter(|directory| !directory.has_lost_end)
+        .filter(|directory| !directory.is_log_truncated)
         .map(|directory| directory.member_id)
         .collect();
     let missing = |voters: &BTreeSet<u64>| voters - &present;
@@ -149,13 +150,16 @@ fn remarks(best: usize, directories: &[Directory]) -> impl Iterator<Item = Note>
     let others = directories
         .iter()
         .enumerate()
-        .filter(move |(place, other)| *place != best && other.last <= chosen.last);
-    others.filter_map(move |(place, other)| {
-        let limit = chosen.written.and_then(|written| written.checked_add(WRITTEN_LATER));
+        .filter(move |(position, other)| *position != best && other.last <= chosen.last);
+    others.filter_map(move |(position, other)| {
+        let limit = chosen.modified_at.and_then(|written| written.checked_add(WRITTEN_LATER));
         if other.revision > chosen.revision {
-            Some(Note::NeverCommitted(place))
-        } else if other.written > limit && limit.is_some() && other.standing != Standing::Removed {
-            Some(Note::WrittenLater(place))
+            Some(Note::NeverCommitted(position))
+        } else if other.modified_at > limit
+            && limit.is_some()
+            && other.standing != MemberRole::Removed
+        {
+            Some(Note::WrittenLater(position))
         } else {
             None
         }
@@ -186,17 +190,17 @@ mod tests {
             software: Software::Etched,
             has_log: true,
             member_id,
-            standing: Standing::Voter,
+            standing: MemberRole::Voter,
             cluster_id: 7,
             names: [(1, "a".to_owned()), (2, "b".to_owned()), (3, String::new())].into(),
             term: terms[terms.len() - 1],
             last: Position { term: terms[terms.len() - 1], index },
             committed,
-            has_lost_end: false,
+            is_log_truncated: false,
             damage: None,
             alarms: Vec::new(),
             revision: 1 + index as i64,
-            written: Some(SystemTime::UNIX_EPOCH),
+            modified_at: Some(SystemTime::UNIX_EPOCH),
             store: (committed, 1 + committed as i64),
             terms: Terms::new((0, 0), &entries),
             voters: vec![[1, 2, 3].into()],
@@ -246,7 +250,7 @@ mod tests {
         assert_eq!((alone.missing, alone.may_miss_writes), (vec![2, 3], true));
         let two = compare(&[one.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
         assert_eq!((two.missing, two.may_miss_writes), (vec![3], false));
-        let cut = Directory { has_lost_end: true, ..member(2, &[1, 1], 2) };
+        let cut = Directory { is_log_truncated: true, ..member(2, &[1, 1], 2) };
         assert!(compare(&[one.clone(), cut]).expect("one cluster").may_miss_writes);
         // Of four voters, two cannot commit anything.
         let of_four = Directory { voters: vec![[1, 2, 3, 4].into()], ..one.clone() };
@@ -280,7 +284,7 @@ mod tests {
     #[test]
     fn a_directory_that_was_written_later_is_mentioned() {
         let late = SystemTime::UNIX_EPOCH + 2 * WRITTEN_LATER;
-        let later = Directory { written: Some(late), ..member(2, &[1, 1], 2) };
+        let later = Directory { modified_at: Some(late), ..member(2, &[1, 1], 2) };
         let found = compare(&[member(1, &[1, 1, 1], 2), later]).expect("one cluster");
         assert_eq!(found.notes, [Note::WrittenLater(1)]);
     }

@@ -21,7 +21,7 @@ use etched_storage::{Applied, Commit, Table};
 use etched_wal::disk::RealDisk;
 use prost::Message as _;
 
-use crate::error::{RecoverError, Unreadable, io_error};
+use crate::error::{ReadError, RecoverError, io_error};
 use crate::log::{Log, Terms};
 use crate::replay::{Replayed, replay};
 use crate::state_file::{Software, StateFile};
@@ -37,7 +37,7 @@ pub struct Position {
 
 /// What a member is in its cluster, by its own log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberRole {
     /// It has a vote.
     Voter,
     /// It has no vote.
@@ -58,7 +58,7 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    fn of(alarm: &AlarmMember) -> Option<Self> {
+    fn from_proto(alarm: &AlarmMember) -> Option<Self> {
         match alarm.alarm() {
             AlarmType::Corrupt => Some(Self::Corrupt(alarm.member_id)),
             AlarmType::Nospace => Some(Self::NoSpace(alarm.member_id)),
@@ -79,7 +79,7 @@ pub struct Directory {
     /// Id of its member.
     pub member_id: u64,
     /// What that member is.
-    pub standing: Standing,
+    pub standing: MemberRole,
     /// Id of the cluster.
     pub cluster_id: u64,
     /// Names of the members at the end of the log, by their ids.
@@ -91,7 +91,7 @@ pub struct Directory {
     /// Index up to which this directory alone proves that entries are committed.
     pub committed: u64,
     /// The log ends before entries that were committed: the rest is lost, or in another directory.
-    pub has_lost_end: bool,
+    pub is_log_truncated: bool,
     /// The damaged place at which the readable part of the log ends.
     pub damage: Option<String>,
     /// The alarms of the cluster at the end of the log.
@@ -99,7 +99,7 @@ pub struct Directory {
     /// Revision after the last entry.
     pub revision: i64,
     /// Time of the last write to a file of the log; a copy may have the time of copying.
-    pub written: Option<SystemTime>,
+    pub modified_at: Option<SystemTime>,
     /// Index and revision of the store, without the later entries of the log.
     pub(crate) store: (u64, i64),
     pub(crate) terms: Terms,
@@ -113,21 +113,21 @@ impl Directory {
     /// Reads a data directory, and changes nothing in it.
     ///
     /// # Errors
-    /// [`Unreadable`].
-    pub fn read(path: &Path) -> Result<Self, Unreadable> {
-        Ok(Opened::open(path, true)?.describe(path, true))
+    /// [`ReadError`].
+    pub fn read(path: &Path) -> Result<Self, ReadError> {
+        Ok(OpenDirectory::open(path, true)?.describe(path, true))
     }
 
     /// The same for a directory whose log is lost. The store may be some minutes older.
     ///
     /// # Errors
-    /// [`Unreadable`].
-    pub fn read_without_log(path: &Path) -> Result<Self, Unreadable> {
-        Ok(Opened::open(path, false)?.describe(path, false))
+    /// [`ReadError`].
+    pub fn read_without_log(path: &Path) -> Result<Self, ReadError> {
+        Ok(OpenDirectory::open(path, false)?.describe(path, false))
     }
 
     /// A revision up to which all changes are committed, even if the last `uncertain_entries` entries are not.
-    pub fn sure_revision(&self, uncertain_entries: u64) -> i64 {
+    pub fn committed_revision(&self, uncertain_entries: u64) -> i64 {
         // The store has only committed entries. No entry raises the revision by more than one.
         self.revision.saturating_sub_unsigned(uncertain_entries).max(self.store.1)
     }
@@ -144,7 +144,7 @@ impl Directory {
     }
 
     /// The name of a member, or its id if it has none.
-    pub fn name_of(&self, id: u64) -> String {
+    pub fn member_name(&self, id: u64) -> String {
         let name = self.names.get(&id).filter(|name| !name.is_empty());
         name.map_or_else(|| format!("{id:x}"), |name| format!("{name} ({id:x})"))
     }
@@ -157,37 +157,37 @@ fn hash(record: &Record) -> u64 {
 }
 
 /// An open directory, with the effect of the entries that its store does not have.
-struct Opened {
+struct OpenDirectory {
     file: StateFile,
     applied: Applied,
     log: Log,
     replayed: Replayed,
 }
 
-impl Opened {
-    fn open(path: &Path, has_log: bool) -> Result<Self, Unreadable> {
+impl OpenDirectory {
+    fn open(path: &Path, has_log: bool) -> Result<Self, ReadError> {
         let paths = Paths::below(path, None);
-        refuse_others(path, &paths)?;
+        check_is_data_dir(path, &paths)?;
         let (mut file, mut applied) = StateFile::open(&paths.store)?;
         if !has_log {
             return Self::new(file, applied, Log::lost(applied), None);
         }
         if !etched_wal::exists(&RealDisk, &paths.wal)? {
-            return Err(Unreadable::NoLog);
+            return Err(ReadError::NoLog);
         }
-        let (marks, damage) = etched_wal::valid_snapshots_to_damage(&RealDisk, &paths.wal)?;
+        let (marks, damage) = etched_wal::valid_snapshots_until_damage(&RealDisk, &paths.wal)?;
         let newest = marks.iter().map(|mark| mark.index).max().unwrap_or_default();
         if newest > applied.index {
             // The member was killed before it had put a snapshot of its leader in the place of the store.
             let received = paths.store.with_file_name(format!("{newest:016x}.snap.db"));
             if !received.exists() {
-                return Err(Unreadable::StoreBehindLog { store: applied.index, mark: newest });
+                return Err(ReadError::StoreBehindLog { store: applied.index, mark: newest });
             }
             (file, applied) = StateFile::open(&received)?;
         }
         // Without any readable entry, only the damage explains why the log cannot be used.
         let log = Log::read(&paths.wal, marks, applied)
-            .map_err(|error| damage.map_or(error, Unreadable::from))?;
+            .map_err(|error| damage.map_or(error, ReadError::from))?;
         let members = match file.software() {
             Software::Etcd => {
                 let rows = Cluster::restore(|table| file.rows(table))?;
@@ -203,12 +203,12 @@ impl Opened {
         applied: Applied,
         log: Log,
         members: Option<Cluster>,
-    ) -> Result<Self, Unreadable> {
+    ) -> Result<Self, ReadError> {
         if log.terms.last == 0 {
-            return Err(Unreadable::NoData);
+            return Err(ReadError::NoData);
         }
         let replayed =
-            replay(&file, members, &log.later, log.hard_state.commit.max(applied.index))?;
+            replay(&file, members, &log.unapplied, log.hard_state.commit.max(applied.index))?;
         Ok(Self { file, applied, log, replayed })
     }
 
@@ -222,10 +222,10 @@ impl Opened {
         let Self { applied, log, replayed, .. } = self;
         let own = replayed.cluster.members.get(&log.member_id);
         let standing = match own {
-            Some(member) if member.is_learner => Standing::Learner,
-            Some(_) => Standing::Voter,
-            None if replayed.cluster.removed.contains(&log.member_id) => Standing::Removed,
-            None => Standing::Unknown,
+            Some(member) if member.is_learner => MemberRole::Learner,
+            Some(_) => MemberRole::Voter,
+            None if replayed.cluster.removed.contains(&log.member_id) => MemberRole::Removed,
+            None => MemberRole::Unknown,
         };
         let names = replayed.cluster.members.into_values().map(|member| (member.id, member.name));
         let records = replayed.changes.records.iter().filter(|(at, _)| at.sub == 0);
@@ -241,11 +241,15 @@ impl Opened {
             term: log.hard_state.term.max(last.term),
             last,
             committed: log.hard_state.commit.clamp(applied.index, last.index),
-            has_lost_end: log.has_lost_end,
+            is_log_truncated: log.is_truncated,
             damage: log.damage.map(|damage| damage.to_string()),
-            alarms: replayed.alarms.iter().filter_map(|(_, alarm)| Alarm::of(alarm)).collect(),
+            alarms: replayed
+                .alarms
+                .iter()
+                .filter_map(|(_, alarm)| Alarm::from_proto(alarm))
+                .collect(),
             revision: replayed.revision,
-            written: log.written,
+            modified_at: log.modified_at,
             store: (applied.index, replayed.store_revision),
             terms: log.terms,
             voters: replayed.voters,
@@ -255,13 +259,13 @@ impl Opened {
 }
 
 /// Refuses a path with other contents than a member's.
-fn refuse_others(path: &Path, paths: &Paths) -> Result<(), Unreadable> {
+fn check_is_data_dir(path: &Path, paths: &Paths) -> Result<(), ReadError> {
     let mut contents = std::fs::read_dir(path).map_err(io_error("open", path))?;
-    restore::refuse_unfinished(&RealDisk, path)?;
+    restore::check_no_unfinished(&RealDisk, path)?;
     match paths.store.metadata() {
         Ok(_) => Ok(()),
-        Err(_) if contents.next().is_none() => Err(Unreadable::Empty),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(Unreadable::NoStore),
+        Err(_) if contents.next().is_none() => Err(ReadError::Empty),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(ReadError::NoStore),
         Err(error) => Err(io_error("open", &paths.store)(error)),
     }
 }
@@ -284,23 +288,23 @@ impl RestoreSource for Contents<'_> {
         self.file.size()
     }
 
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-        self.file.import(filling)?;
+    fn import_into(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        self.file.import(importer)?;
         let mut key = [0; etcd::Revision::BYTES_MAX];
         for (at, record) in &self.changes.records {
             let revision =
                 etcd::Revision { main: at.main, sub: at.sub, tombstone: record.tombstone };
-            filling.pair(etcd::KEY, revision.bytes(&mut key), record.bytes.clone())?;
+            importer.pair(etcd::KEY, revision.encode(&mut key), record.bytes.clone())?;
         }
         for (table, key, value) in &self.changes.rows {
             match value {
-                Some(value) => filling.pair(table.name(), key, value.clone())?,
+                Some(value) => importer.pair(table.name(), key, value.clone())?,
                 // The new cluster has other members.
                 None if matches!(table, Table::Members | Table::MembersRemoved) => {}
-                None => filling.commit.rows.push((*table, key.clone(), None)),
+                None => importer.commit.rows.push((*table, key.clone(), None)),
             }
         }
-        filling
+        importer
             .commit
             .rows
             .extend(self.ended_alarms.iter().map(|row| (Table::Alarm, row.clone(), None)));
@@ -331,7 +335,7 @@ pub fn recover(
         }
     }
     let directory = &directories[best];
-    let opened = Opened::open(&directory.path, directory.has_log)?;
+    let opened = OpenDirectory::open(&directory.path, directory.has_log)?;
     if opened.last() != directory.last {
         return Err(RecoverError::Changed);
     }
@@ -339,7 +343,7 @@ pub fn recover(
     let is_of_other = |id| directory.has_log && id != 0 && id != directory.member_id;
     let ended = opened.replayed.alarms.iter();
     let ended = ended.filter(
-        |(_, alarm)| matches!(Alarm::of(alarm), Some(Alarm::Corrupt(id)) if is_of_other(id)),
+        |(_, alarm)| matches!(Alarm::from_proto(alarm), Some(Alarm::Corrupt(id)) if is_of_other(id)),
     );
     let ended_alarms = ended.map(|(row, _)| row.clone()).collect();
     let contents = Contents { file: &opened.file, changes: &opened.replayed.changes, ended_alarms };

@@ -10,7 +10,7 @@ use etched_wal::Error as LogError;
 
 /// The reason why nothing can be recovered from a directory.
 #[derive(Debug, thiserror::Error)]
-pub enum Unreadable {
+pub enum ReadError {
     /// The directory is locked.
     #[error("a server still uses it: stop that server first")]
     InUse,
@@ -78,7 +78,7 @@ pub enum Unreadable {
     },
 }
 
-impl From<StorageError> for Unreadable {
+impl From<StorageError> for ReadError {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::InUse { .. } => Self::InUse,
@@ -87,7 +87,7 @@ impl From<StorageError> for Unreadable {
     }
 }
 
-impl From<LogError> for Unreadable {
+impl From<LogError> for ReadError {
     fn from(error: LogError) -> Self {
         match error {
             LogError::Locked { .. } => Self::InUse,
@@ -99,9 +99,9 @@ impl From<LogError> for Unreadable {
 pub(crate) fn io_error(
     action: &'static str,
     path: &Path,
-) -> impl FnOnce(io::Error) -> Unreadable + use<> {
+) -> impl FnOnce(io::Error) -> ReadError + use<> {
     let path = path.to_owned();
-    move |source| Unreadable::Io { action, path, source }
+    move |source| ReadError::Io { action, path, source }
 }
 
 /// The reason why there is no new data directory.
@@ -109,7 +109,7 @@ pub(crate) fn io_error(
 pub enum RecoverError {
     /// The directory cannot be read again.
     #[error(transparent)]
-    Directory(#[from] Unreadable),
+    Directory(#[from] ReadError),
     /// A server was started on the directory and stopped again.
     #[error("it has changed since it was compared with the others")]
     Changed,

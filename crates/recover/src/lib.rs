@@ -25,6 +25,6 @@ mod replay;
 mod state_file;
 
 pub use compare::{Comparison, Incomparable, Note, compare};
-pub use directory::{Alarm, Directory, Position, Standing, recover};
-pub use error::{RecoverError, Unreadable};
+pub use directory::{Alarm, Directory, MemberRole, Position, recover};
+pub use error::{ReadError, RecoverError};
 pub use state_file::Software;

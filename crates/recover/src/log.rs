@@ -9,7 +9,7 @@ use etched_wal::disk::RealDisk;
 use etched_wal::{Entry, Error as LogError, HardState, SnapshotMark};
 use prost::Message as _;
 
-use crate::error::{Unreadable, io_error};
+use crate::error::{ReadError, io_error};
 
 /// The contents of a log.
 pub(crate) struct Log {
@@ -18,13 +18,13 @@ pub(crate) struct Log {
     pub(crate) hard_state: HardState,
     pub(crate) terms: Terms,
     /// The entries after the index of the store.
-    pub(crate) later: Vec<Entry>,
+    pub(crate) unapplied: Vec<Entry>,
     /// The log ends before entries that were committed. The rest is lost, or in another directory.
-    pub(crate) has_lost_end: bool,
+    pub(crate) is_truncated: bool,
     /// The damaged place at which the readable part of the log ends.
     pub(crate) damage: Option<LogError>,
     /// The time of the last write to the log, from its files.
-    pub(crate) written: Option<SystemTime>,
+    pub(crate) modified_at: Option<SystemTime>,
 }
 
 impl Log {
@@ -35,10 +35,10 @@ impl Log {
             cluster_id: 0,
             hard_state: HardState::default(),
             terms: Terms::new((applied.index, applied.term), &[]),
-            later: Vec::new(),
-            has_lost_end: true,
+            unapplied: Vec::new(),
+            is_truncated: true,
             damage: None,
-            written: None,
+            modified_at: None,
         }
     }
 
@@ -47,12 +47,13 @@ impl Log {
         dir: &Path,
         marks: Vec<SnapshotMark>,
         applied: Applied,
-    ) -> Result<Self, Unreadable> {
+    ) -> Result<Self, ReadError> {
         let marks = marks.into_iter().filter(|mark| mark.index <= applied.index);
         // A log without a mark begins at index 0, where the default mark is.
         let mark = marks.max_by_key(|mark| mark.index).unwrap_or_default();
-        let (contents, damage) = etched_wal::read_to_damage(&RealDisk, dir, &mark, applied.index)?;
-        let metadata = Metadata::decode(contents.metadata).map_err(|_| Unreadable::Metadata)?;
+        let (contents, damage) =
+            etched_wal::read_until_damage(&RealDisk, dir, &mark, applied.index)?;
+        let metadata = Metadata::decode(contents.metadata).map_err(|_| ReadError::Metadata)?;
         let hard_state = contents.hard_state;
         let mut terms = Terms::new((mark.index, mark.term), &contents.entries);
         let has_lost_end = damage.is_some() || terms.last < hard_state.commit.max(applied.index);
@@ -62,7 +63,7 @@ impl Log {
         }
         if terms.at(applied.index) != Some(applied.term) {
             let Applied { index, term } = applied;
-            return Err(Unreadable::OtherLog { index, term });
+            return Err(ReadError::OtherLog { index, term });
         }
         let mut later = contents.entries;
         later.retain(|entry| entry.index > applied.index);
@@ -71,15 +72,15 @@ impl Log {
             cluster_id: metadata.cluster_id.unwrap_or_default(),
             hard_state,
             terms,
-            later,
-            has_lost_end,
+            unapplied: later,
+            is_truncated: has_lost_end,
             damage,
-            written: last_write(dir)?,
+            modified_at: last_write(dir)?,
         })
     }
 }
 
-fn last_write(dir: &Path) -> Result<Option<SystemTime>, Unreadable> {
+fn last_write(dir: &Path) -> Result<Option<SystemTime>, ReadError> {
     let failed = |error| io_error("read", dir)(error);
     let mut last = None;
     for file in std::fs::read_dir(dir).map_err(failed)? {

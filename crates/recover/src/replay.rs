@@ -54,12 +54,20 @@ pub(crate) fn applier(
     let min_ttl = etched_lease::min_ttl(heartbeat, election);
     let leases = etched_lease::Options { min_ttl, checkpoints: None };
     let loaded = LoadedStore::read_parts(leases, file.records(), None, &|table| file.rows(table))?;
-    let LoadedStore { store, attachments, unswept, cluster, mut lessor, mut users, .. } = loaded;
+    let LoadedStore {
+        store,
+        attachments,
+        pending_compaction: unswept,
+        cluster,
+        mut lessor,
+        mut users,
+        ..
+    } = loaded;
     for attachment in attachments {
         // The lease may not exist any more. Then the key belongs to none.
         let _ = lessor.attach(&attachment.key, attachment.lease);
     }
-    let first_rows = users.begin();
+    let first_rows = users.init_revision();
     let (store_revision, reader) = (store.current_revision(), store.reader());
     let (hub, _) = Hub::new(store_revision, store.compact_revision());
     let state = ReplicatedState {
@@ -124,11 +132,11 @@ pub(crate) fn apply(applier: &mut Applier, entry: &Entry) -> Result<(), Fatal> {
             applied.map(drop)
         });
     }
-    match applier.validate(&conf_change::decode(entry)?) {
+    match applier.validate_conf_change(&conf_change::decode(entry)?) {
         Ok(change) => drop(applier.change_members(change, ConfState::default())),
         Err(ConfChangeError::Refused(_)) => {}
         Err(ConfChangeError::Malformed(reason)) => {
-            return Err(conf_change::bad(entry, reason).into());
+            return Err(conf_change::malformed_error(entry, reason).into());
         }
     }
     Ok(())

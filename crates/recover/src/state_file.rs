@@ -9,14 +9,14 @@ use etched_bolt::{Database, etcd, snapshot};
 use etched_datadir::buckets::contents::{RestoreSource as _, import_view};
 use etched_datadir::error::StartError;
 use etched_datadir::import::{Import, ImportError};
-use etched_datadir::known_versions::known;
+use etched_datadir::known_versions::supported_version;
 use etched_datadir::offline::Offline;
 use etched_datadir::takeover::DiskSource;
 use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision};
 use etched_storage::{Applied, Options, Storage, Table};
 use etched_wal::disk::{DiskFile as _, RealDisk, RealFile, open_to_read};
 
-use crate::error::{Unreadable, io_error};
+use crate::error::{ReadError, io_error};
 
 /// The server that wrote a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(crate) struct EtcdDatabase(pub(crate) Database<DiskSource<RealFile>>);
 
 impl StateFile {
     /// Opens and locks the file, and returns the index of the log that it belongs to.
-    pub(crate) fn open(path: &Path) -> Result<(Self, Applied), Unreadable> {
+    pub(crate) fn open(path: &Path) -> Result<(Self, Applied), ReadError> {
         if Offline::is_store(path).map_err(io_error("open", path))? {
             let (storage, found) = Storage::open_read_only(path, Options::default())?;
             return Ok((Self::Etched(Arc::new(storage)), found.applied));
@@ -65,7 +65,7 @@ impl StateFile {
         match self {
             Self::Etcd(database) => Ok(database
                 .rows(table)
-                .map_err(|error| etched_mvcc::Error::from(failed(&error)))?),
+                .map_err(|error| etched_mvcc::Error::from(records_error(&error)))?),
             Self::Etched(storage) => Ok(storage.rows(table)?),
         }
     }
@@ -78,19 +78,19 @@ impl StateFile {
         }
     }
 
-    pub(crate) fn import(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+    pub(crate) fn import(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
         match self {
-            Self::Etcd(database) => database.0.import_into(filling),
-            Self::Etched(storage) => import_view(&storage.view(), filling),
+            Self::Etcd(database) => database.0.import_into(importer),
+            Self::Etched(storage) => import_view(&storage.view(), importer),
         }
     }
 }
 
 /// The index of the log that a database of etcd belongs to. Fails if it is not of a supported release.
-fn applied(database: &Database<DiskSource<RealFile>>) -> Result<Applied, Unreadable> {
-    let meta = database.root().bucket(etcd::META.as_bytes())?.ok_or(Unreadable::Version)?;
+fn applied(database: &Database<DiskSource<RealFile>>) -> Result<Applied, ReadError> {
+    let meta = database.root().bucket(etcd::META.as_bytes())?.ok_or(ReadError::Version)?;
     let number = |name: &str| match meta.get(name.as_bytes())? {
-        Some(bytes) => bytes.try_into().map(u64::from_be_bytes).map_err(|_| Unreadable::Version),
+        Some(bytes) => bytes.try_into().map(u64::from_be_bytes).map_err(|_| ReadError::Version),
         None => Ok(0),
     };
     let applied =
@@ -98,22 +98,22 @@ fn applied(database: &Database<DiskSource<RealFile>>) -> Result<Applied, Unreada
     let version = snapshot::version(database)?;
     // Releases before 3.5 store no term.
     let is_old = applied.index > 0 && applied.term == 0;
-    if is_old || (!version.is_empty() && known(&version).is_none()) {
-        return Err(Unreadable::Version);
+    if is_old || (!version.is_empty() && supported_version(&version).is_none()) {
+        return Err(ReadError::Version);
     }
     Ok(applied)
 }
 
-fn failed(error: &etched_bolt::Error) -> RecordsError {
+fn records_error(error: &etched_bolt::Error) -> RecordsError {
     RecordsError(format!("member/snap/db: {error}"))
 }
 
 impl EtcdDatabase {
     /// Opens and locks the file.
-    pub(crate) fn open(path: &Path) -> Result<Arc<Self>, Unreadable> {
+    pub(crate) fn open(path: &Path) -> Result<Arc<Self>, ReadError> {
         let file = open_to_read(&RealDisk, path).map_err(io_error("open", path))?;
         if !file.try_lock().map_err(io_error("lock", path))? {
-            return Err(Unreadable::InUse);
+            return Err(ReadError::InUse);
         }
         Ok(Arc::new(Self(Database::open(DiskSource(file))?)))
     }
@@ -134,7 +134,7 @@ impl EtcdDatabase {
         for tombstone in [false, true] {
             let mut key = [0; etcd::Revision::BYTES_MAX];
             if let Some(value) =
-                bucket.get(etcd::Revision { main, sub, tombstone }.bytes(&mut key))?
+                bucket.get(etcd::Revision { main, sub, tombstone }.encode(&mut key))?
             {
                 return Ok(Some(Record { tombstone, bytes: value.into() }));
             }
@@ -151,10 +151,11 @@ impl EtcdDatabase {
         let Some(bucket) = self.0.root().bucket(etcd::KEY.as_bytes())? else { return Ok(()) };
         let mut records = bucket.entries()?;
         while let Some(entry) = records.next()? {
-            let found = etcd::Revision::read(entry.key).ok_or_else(|| etched_bolt::Error::Row {
-                bucket: etcd::KEY.to_owned(),
-                what: format!("cannot parse revision key: \"{}\"", entry.key.escape_ascii()),
-            })?;
+            let found =
+                etcd::Revision::parse(entry.key).ok_or_else(|| etched_bolt::Error::Row {
+                    bucket: etcd::KEY.to_owned(),
+                    what: format!("cannot parse revision key: \"{}\"", entry.key.escape_ascii()),
+                })?;
             let revision = Revision { main: found.main, sub: found.sub };
             if revision >= until {
                 break;
@@ -170,7 +171,7 @@ impl EtcdDatabase {
 
 impl Records for EtcdDatabase {
     fn get(&self, revision: Revision) -> Result<Option<Record>, RecordsError> {
-        self.record(revision).map_err(|error| failed(&error))
+        self.record(revision).map_err(|error| records_error(&error))
     }
 
     /// Reads all earlier records too. Only the first read of the whole bucket comes here.
@@ -180,6 +181,6 @@ impl Records for EtcdDatabase {
         until: Revision,
         visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
-        self.visit(from, until, visit).map_err(|error| failed(&error))
+        self.visit(from, until, visit).map_err(|error| records_error(&error))
     }
 }

@@ -51,9 +51,9 @@ pub fn bind(place: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket>
 }
 
 /// Whether an address means all addresses of the machine.
-pub(crate) fn is_everywhere(place: &ListenAddress) -> bool {
+pub(crate) fn is_wildcard(place: &ListenAddress) -> bool {
     match place {
-        ListenAddress::Tcp(name) => tcp::is_everywhere(name),
+        ListenAddress::Tcp(name) => tcp::is_wildcard(name),
         ListenAddress::Unix(_) => false,
     }
 }

@@ -12,7 +12,7 @@ use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
 
 use crate::error::{Error, ErrorKind};
-use crate::run::{self, Extras, Handle};
+use crate::run::{self, ExtraConfig, Handle};
 
 /// The longest election timeout, as in etcd.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
@@ -119,7 +119,7 @@ impl Builder {
         Ok(run::start_with(config, extras)?)
     }
 
-    fn open(self) -> Result<(Config, Extras), Error> {
+    fn open(self) -> Result<(Config, ExtraConfig), Error> {
         check(&self.config).map_err(|reason| Error::new(ErrorKind::Settings, reason))?;
         let start = |log: AuditLog| Audit::start(&self.config.name, log.excluded, log.output);
         let action = "start the audit log".to_owned();
@@ -127,7 +127,7 @@ impl Builder {
         let audit = audit.map_err(|source| StartError::Io { action, source })?;
         Ok((
             self.config,
-            Extras { audit, join_secret: self.join_secret, memory_limit: self.memory_limit },
+            ExtraConfig { audit, join_secret: self.join_secret, memory_limit: self.memory_limit },
         ))
     }
 }

@@ -13,22 +13,22 @@ type ChosenPorts = Vec<(String, u16)>;
 
 /// The settings with a port for each port 0: where the member listens, and in the URLs that it tells others. From now on
 /// `ports` has these sockets. To be called inside a runtime.
-pub(crate) fn choose(mut config: Config, ports: &Ports) -> Config {
+pub(crate) fn assign_ports(mut config: Config, ports: &Ports) -> Config {
     let reuse_port = config.reuse_port;
-    let port_for = |service| move |host: &str| ports.choose(service, host, reuse_port);
+    let port_for = |service| move |host: &str| ports.bind_ephemeral(service, host, reuse_port);
     let clients = Service::for_clients(&config);
-    choose_each(&mut config.client_http, port_for(Service::Http(PortKind::Client)));
-    choose_each(&mut config.metrics, port_for(Service::Http(PortKind::Metrics)));
-    let chosen = choose_each(&mut config.client, port_for(clients));
-    fill_in(&mut config.advertise_client_urls, &chosen);
-    let chosen = choose_each(&mut config.peer, port_for(Service::Http(PortKind::Peer)));
+    assign_listen_ports(&mut config.client_http, port_for(Service::Http(PortKind::Client)));
+    assign_listen_ports(&mut config.metrics, port_for(Service::Http(PortKind::Metrics)));
+    let chosen = assign_listen_ports(&mut config.client, port_for(clients));
+    replace_zero_ports(&mut config.advertise_client_urls, &chosen);
+    let chosen = assign_listen_ports(&mut config.peer, port_for(Service::Http(PortKind::Peer)));
     fill_in_peer_urls(&mut config, &chosen);
     config
 }
 
 /// Replaces port 0 in the addresses of one kind. One without a new port keeps port 0, and the start says what is wrong
 /// with it.
-pub(crate) fn choose_each(
+pub(crate) fn assign_listen_ports(
     listens: &mut [Listen],
     mut port_for: impl FnMut(&str) -> Option<u16>,
 ) -> ChosenPorts {
@@ -47,14 +47,14 @@ pub(crate) fn choose_each(
 
 /// Replaces port 0 in the peer URLs of this member.
 pub(crate) fn fill_in_peer_urls(config: &mut Config, chosen: &ChosenPorts) {
-    fill_in(&mut config.advertise_peer_urls, chosen);
+    replace_zero_ports(&mut config.advertise_peer_urls, chosen);
     for member in config.initial_cluster.iter_mut().filter(|member| member.name == config.name) {
-        fill_in(&mut member.peer_urls, chosen);
+        replace_zero_ports(&mut member.peer_urls, chosen);
     }
 }
 
 /// Replaces port 0 in URLs: by the port of the same host, or by the first one if the member does not listen on that host.
-fn fill_in(urls: &mut [String], chosen: &ChosenPorts) {
+fn replace_zero_ports(urls: &mut [String], chosen: &ChosenPorts) {
     for url in urls {
         let Some(start) = url.strip_suffix(":0") else { continue };
         let host = start.split_once("://").map_or(start, |(_, host)| host);
@@ -74,7 +74,7 @@ mod tests {
         let chosen = vec![("0.0.0.0".to_owned(), 1), ("[::1]".to_owned(), 2)];
         let urls = ["http://[::1]:0", "https://db.example:0", "http://0.0.0.0:7"];
         let mut urls = urls.map(str::to_owned);
-        fill_in(&mut urls, &chosen);
+        replace_zero_ports(&mut urls, &chosen);
         assert_eq!(urls, ["http://[::1]:2", "https://db.example:1", "http://0.0.0.0:7"]);
     }
 }

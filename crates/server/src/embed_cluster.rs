@@ -69,7 +69,7 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
 /// any port. The sockets do not listen, so on Linux the member can.
 fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
     let mut held = Vec::new();
-    let chosen = chosen_ports::choose_each(&mut config.peer, |host| {
+    let chosen = chosen_ports::assign_listen_ports(&mut config.peer, |host| {
         // If this fails, the start of the member fails too, and says why.
         let (socket, port) = tcp::reserve_port(host).ok()?;
         held.push(socket);

@@ -40,7 +40,7 @@ pub mod parts {
     pub use etched_net::descriptors::raise_descriptors;
     pub use etched_net::gather_writes::{BufferedSocket, run_buffered};
     pub use etched_net::systemd::ready;
-    pub use etched_net::tcp::{pause_after, probe};
+    pub use etched_net::tcp::{pause_after, set_keepalive as probe};
 
     pub use crate::bind::{ListenSocket, bind};
     use crate::service::Service;
@@ -55,7 +55,7 @@ pub mod parts {
         /// # Errors
         /// The certificates cannot be used.
         pub fn for_clients(config: &crate::Config) -> Result<Option<Self>, crate::StartError> {
-            Ok(TlsSettings::new(config)?.acceptor(Service::Everything).map(Self))
+            Ok(TlsSettings::new(config)?.acceptor(Service::GrpcAndHttp).map(Self))
         }
     }
 

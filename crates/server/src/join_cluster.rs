@@ -3,14 +3,14 @@
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
 use etched_discovery as discovery;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::running_cluster::join;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 
 /// Warns if the flags have other peer URLs than the cluster. A member with data ignores these flags.
-pub(crate) fn warn_of_other_peer_urls(shared: &MemberState) {
+pub(crate) fn warn_if_peer_urls_differ(shared: &MemberState) {
     let (id, given) = (shared.member_id, &shared.config.advertise_peer_urls);
     let cluster = shared.cluster();
     let Some(stored) = cluster.members.get(&id).map(|own| &own.peer_urls) else { return };
@@ -31,7 +31,7 @@ pub(crate) fn warn_of_other_peer_urls(shared: &MemberState) {
 }
 
 /// Warns if the flags name other members, but the data are those of a cluster that has always had only this one.
-pub(crate) fn warn_of_separate_cluster(shared: &MemberState) {
+pub(crate) fn warn_if_separate_cluster(shared: &MemberState) {
     let (cluster, listed) = (shared.cluster(), shared.config.initial_cluster.len());
     let is_alone = cluster.members.keys().eq([&shared.member_id]) && cluster.removed.is_empty();
     if listed > 1 && is_alone && shared.is_leader() {
@@ -53,18 +53,19 @@ pub(crate) async fn choose_cluster(
 ) -> Result<InitialCluster, StartError> {
     match config.initial_cluster_state {
         ClusterState::New => {
-            let begins = InitialCluster::of_new(config)?;
+            let new_cluster = InitialCluster::for_new_cluster(config)?;
             match &config.discovery {
                 Some(service) => {
                     let registry = discovery::Registry::new(service)?;
-                    let urls = begins.first.iter().flat_map(|member| &member.peer_urls);
+                    let urls =
+                        new_cluster.initial_members.iter().flat_map(|member| &member.peer_urls);
                     let (name, peer_urls) = (config.name.clone(), urls.cloned().collect());
                     let own = InitialMember { name, peer_urls };
-                    let (token, id) = (&config.initial_cluster_token, begins.member_id);
+                    let (token, id) = (&config.initial_cluster_token, new_cluster.member_id);
                     let found = discovery::join(token, id, &own, registry).await?;
-                    check_discovered(config, &begins, &found)
+                    check_discovered(config, &new_cluster, &found)
                 }
-                None => Ok(begins),
+                None => Ok(new_cluster),
             }
         }
         ClusterState::Existing => join(config, peer_client).await,
@@ -84,15 +85,16 @@ fn check_discovered(
         let text = format!("discovery cluster {found} has duplicate url");
         return Err(StartError::Bootstrap(text));
     }
-    let begins = InitialCluster::of_new(&Config { initial_cluster: members, ..config.clone() })?;
+    let new_cluster =
+        InitialCluster::for_new_cluster(&Config { initial_cluster: members, ..config.clone() })?;
     // Members with the same name count as one member with all their URLs. Then each of them would elect itself and
     // serve its own cluster.
-    if begins.member_id != own.member_id {
+    if new_cluster.member_id != own.member_id {
         let name = &config.name;
         let text = format!("discovery cluster {found} has several members with the name {name:?}");
         return Err(StartError::Bootstrap(text));
     }
-    Ok(begins)
+    Ok(new_cluster)
 }
 
 #[cfg(test)]
@@ -106,14 +108,15 @@ mod tests {
             advertise_peer_urls: vec!["http://127.0.0.1:1".to_owned()],
             ..Config::default()
         };
-        let begins = |name: &str, found: &str| {
-            let own = InitialCluster::of_new(&config(name)).expect("a member");
+        let new_cluster = |name: &str, found: &str| {
+            let own = InitialCluster::for_new_cluster(&config(name)).expect("a member");
             check_discovered(&config(name), &own, found).map_err(|error| error.to_string())
         };
-        let good = begins("a", "a=http://127.0.0.1:1,b=http://127.0.0.1:2").expect("two members");
-        assert_eq!(good.first.len(), 2);
+        let good =
+            new_cluster("a", "a=http://127.0.0.1:1,b=http://127.0.0.1:2").expect("two members");
+        assert_eq!(good.initial_members.len(), 2);
         let found = "default=http://127.0.0.1:1,default=http://127.0.0.1:2";
-        let refused = begins("default", found).expect_err("which of them is it?");
+        let refused = new_cluster("default", found).expect_err("which of them is it?");
         assert!(refused.ends_with("has several members with the name \"default\""), "{refused}");
     }
 }

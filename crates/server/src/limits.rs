@@ -57,7 +57,7 @@ pub(crate) fn warn_of_permissions(config: &Config) {
                 error = format!(
                     "directory {dir:?} exist, but the permission is \"d{}\". The recommended permission is \"-rwx------\" \
                      to prevent possible unprivileged access to the data",
-                    letters(mode)
+                    format_mode(mode)
                 ),
                 "check file permission"
             );
@@ -66,7 +66,7 @@ pub(crate) fn warn_of_permissions(config: &Config) {
 }
 
 /// `rwxr-x---`
-fn letters(mode: u32) -> String {
+fn format_mode(mode: u32) -> String {
     let letter = |(at, letter)| if mode >> (8 - at) & 1 == 1 { letter } else { '-' };
     "rwxrwxrwx".chars().enumerate().map(letter).collect()
 }
@@ -140,8 +140,8 @@ mod tests {
 
     #[test]
     fn a_start_copies_a_file_with_free_pages_once_and_one_without_never() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("db");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("db");
         let config = Config { defragment_at_start_bytes: 1 << 20, ..Config::default() };
         let open = || Storage::open(&path, Options::default()).expect("a sound file").0;
         let storage = open();

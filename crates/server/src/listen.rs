@@ -25,7 +25,7 @@ use etched_member::lifecycle::StopReason;
 use etched_member::state::config::{Config, Listen, ListenAddress};
 use etched_net::grpc;
 use etched_net::http2::{self, RequestBody};
-use etched_transport::Idle;
+use etched_transport::IdleTimeout;
 use http::header::CONTENT_TYPE;
 use http::{Request, Version};
 use hyper::service::service_fn;
@@ -42,7 +42,7 @@ use crate::receive_buffer::ReceiveBuffer;
 use crate::service::Service;
 use crate::tls_settings::TlsSettings;
 use etched_net::gather_writes;
-use etched_net::tcp::{self, pause_after, probe};
+use etched_net::tcp::{self, pause_after, set_keepalive};
 use etched_net::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
 
 /// Most headers of an HTTP/1 request. Each request reserves space for all of them.
@@ -67,7 +67,7 @@ pub(crate) struct Listener {
     pub(crate) endpoint: Arc<ListenEndpoint>,
     pub(crate) socket: ListenSocket,
     /// Limits the connections that are open at the same time.
-    slots: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// Limits the open connections, so that there are always descriptors for the log. Without one the server ends.
@@ -79,7 +79,7 @@ pub(crate) struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// The limits for a process that may open `descriptors` files.
-    pub(crate) fn of(descriptors: u64) -> Self {
+    pub(crate) fn from_fd_limit(descriptors: u64) -> Self {
         let reserved = DESCRIPTORS_RESERVED.min(descriptors / 8 * 3);
         let metrics = descriptors / 16;
         let peers = PEER_CONNECTIONS.min(descriptors / 8).max(metrics);
@@ -93,11 +93,11 @@ impl ConnectionLimits {
         Self { clients: slots(clients), metrics: slots(metrics), peers: slots(peers) }
     }
 
-    fn at(&self, service: Service) -> Arc<Semaphore> {
+    fn for_service(&self, service: Service) -> Arc<Semaphore> {
         Arc::clone(match service {
             Service::Http(PortKind::Peer) => &self.peers,
             Service::Http(PortKind::Metrics) => &self.metrics,
-            Service::Everything | Service::Grpc | Service::Http(PortKind::Client) => &self.clients,
+            Service::GrpcAndHttp | Service::Grpc | Service::Http(PortKind::Client) => &self.clients,
         })
     }
 }
@@ -155,7 +155,12 @@ impl Ports {
     }
 
     /// Listens on a port that the system chooses. None: that failed.
-    pub(crate) fn choose(&self, service: Service, host: &str, reuse_port: bool) -> Option<u16> {
+    pub(crate) fn bind_ephemeral(
+        &self,
+        service: Service,
+        host: &str,
+        reuse_port: bool,
+    ) -> Option<u16> {
         let any = ListenAddress::Tcp(format!("{host}:0"));
         let socket = bind::bind(&any, reuse_port).ok()?;
         let port = socket.port()?;
@@ -191,7 +196,7 @@ impl Ports {
 /// [`StartError::Io`] names the address; [`StartError::Tls`], [`StartError::NoCertificate`].
 pub(crate) fn bind_all(
     config: &Config,
-    sides: &TlsSettings,
+    port_tls: &TlsSettings,
     limits: &ConnectionLimits,
     ports: &Ports,
 ) -> Result<Vec<Listener>, StartError> {
@@ -204,7 +209,7 @@ pub(crate) fn bind_all(
     ];
     // A single address and all addresses can have the same port if the single one is bound first.
     for (addresses, service) in groups {
-        for address in addresses.iter().filter(|address| !bind::is_everywhere(&address.place)) {
+        for address in addresses.iter().filter(|address| !bind::is_wildcard(&address.place)) {
             ports.listen(service, &address.place, config.reuse_port)?;
         }
     }
@@ -217,37 +222,37 @@ pub(crate) fn bind_all(
                 continue;
             }
             let tls = match addresses.iter().filter(same).any(|listen| listen.secure) {
-                true => Some(sides.acceptor(service).ok_or_else(|| StartError::NoCertificate {
-                    address: address.place.to_string(),
+                true => Some(port_tls.acceptor(service).ok_or_else(|| {
+                    StartError::NoCertificate { address: address.place.to_string() }
                 })?),
                 false => None,
             };
             let plain = addresses.iter().filter(same).any(|listen| !listen.secure);
             let endpoint = Arc::new(ListenEndpoint { service, plain, tls });
             let socket = ports.listen(service, &address.place, config.reuse_port)?;
-            bound.push(Listener { endpoint, socket, slots: limits.at(service) });
+            bound.push(Listener { endpoint, socket, permits: limits.for_service(service) });
         }
     }
     Ok(bound)
 }
 
-/// Accepts connections until the server stops. `hand_over` sends each of them to a thread.
+/// Accepts connections until the server stops. `dispatch` sends each of them to a thread.
 pub(crate) async fn accept(
     bound: Listener,
     mut stop: watch::Receiver<bool>,
-    hand_over: impl Fn(Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit),
+    dispatch: impl Fn(Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit),
 ) -> io::Result<()> {
-    let (endpoint, slots) = (bound.endpoint, bound.slots);
+    let (endpoint, slots) = (bound.endpoint, bound.permits);
     let accepting = async {
         match bound.socket {
             ListenSocket::Tcp(listener) => {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 loop {
-                    let slot = permit(&slots).await?;
+                    let slot = acquire_permit(&slots).await?;
                     match listener.accept().await {
                         Ok((stream, _)) => {
                             if let Ok(stream) = stream.into_std() {
-                                hand_over(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), slot);
+                                dispatch(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), slot);
                             }
                         }
                         Err(error) => pause_after(&error).await,
@@ -257,15 +262,11 @@ pub(crate) async fn accept(
             ListenSocket::Unix(listener) => {
                 let listener = tokio::net::UnixListener::from_std(listener)?;
                 loop {
-                    let slot = permit(&slots).await?;
+                    let slot = acquire_permit(&slots).await?;
                     match listener.accept().await {
                         Ok((stream, _)) => {
                             if let Ok(stream) = stream.into_std() {
-                                hand_over(
-                                    Arc::clone(&endpoint),
-                                    AcceptedStream::Unix(stream),
-                                    slot,
-                                );
+                                dispatch(Arc::clone(&endpoint), AcceptedStream::Unix(stream), slot);
                             }
                         }
                         Err(error) => pause_after(&error).await,
@@ -281,7 +282,7 @@ pub(crate) async fn accept(
 }
 
 /// Waits until one more connection is allowed. Further clients wait in the backlog.
-async fn permit(slots: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
+async fn acquire_permit(slots: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
     if slots.available_permits() == 0 {
         tracing::warn!("no open files are left for connections; new ones wait until others end");
     }
@@ -296,12 +297,12 @@ pub(crate) async fn serve(
     stop: watch::Receiver<bool>,
 ) {
     let info = |local, remote: Option<SocketAddr>| {
-        let requests = shared.clients.count_of(remote.map(|remote| remote.ip()));
+        let requests = shared.clients.counters_for(remote.map(|remote| remote.ip()));
         Rc::new(v3rpc::ConnectionInfo {
             local,
             remote,
             requests,
-            origins: etched_net::origin::Origins::default(),
+            origins: etched_net::origin::CallerResolver::default(),
             redirects: v3rpc::Redirects::default(),
             stop,
         })
@@ -312,7 +313,7 @@ pub(crate) async fn serve(
                 // Without this option, small responses wait for acknowledgements. A socket that refuses the option still
                 // works.
                 let _ = stream.set_nodelay(true);
-                let _ = probe(&stream);
+                let _ = set_keepalive(&stream);
                 #[cfg(target_os = "linux")]
                 if endpoint.service != Service::Http(PortKind::Peer) {
                     crate::memory_limit::limit_socket(&stream, shared.member.raft.budgets.limit);
@@ -338,7 +339,7 @@ pub(crate) async fn serve(
     }
 }
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The data of a connection before its first request.
 struct Connection {
@@ -355,14 +356,14 @@ struct Connection {
 
 impl Connection {
     /// Whether it comes from another member.
-    fn is_peers(&self) -> bool {
+    fn is_peer(&self) -> bool {
         self.service == Service::Http(PortKind::Peer)
     }
 
     /// Logs that the client uses TLS on an address without it. The client gets a response that is not TLS.
-    fn report_tls(&self) {
+    fn log_unexpected_tls(&self) {
         let remote = self.remote.map(|remote| remote.to_string()).unwrap_or_default();
-        let endpoint = if self.is_peers() { "peer" } else { "client" };
+        let endpoint = if self.is_peer() { "peer" } else { "client" };
         tracing::warn!(
             "remote-addr" = remote,
             error = "the client began a TLS handshake on an address without TLS: it uses https where this is http",
@@ -377,7 +378,7 @@ async fn accept_tls<S>(
     endpoint: Arc<ListenEndpoint>,
     stream: S,
     info: v3rpc::ConnectionRef,
-) -> Result<(), Failure>
+) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Peek + AsFd + 'static,
 {
@@ -443,30 +444,30 @@ async fn serve_connection<S>(
     shared: Arc<Api>,
     connection: Connection,
     stream: S,
-    socket_of: SocketOf<S>,
+    socket_of: SocketFdFn<S>,
     stop: watch::Receiver<bool>,
-) -> Result<(), Failure>
+) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    if connection.is_peers() {
-        let stream = Idle::for_writes(stream, shared.member.config.raft_write_timeout);
+    if connection.is_peer() {
+        let stream = IdleTimeout::for_writes(stream, shared.member.config.raft_write_timeout);
         return Box::pin(serve_stream(shared, connection, stream, None, stop)).await;
     }
     serve_stream(shared, connection, stream, Some(socket_of), stop).await
 }
 
 /// Finds the socket below a stream.
-type SocketOf<S> = fn(&S) -> BorrowedFd<'_>;
+type SocketFdFn<S> = fn(&S) -> BorrowedFd<'_>;
 
 /// `client_socket` is None for another member, whose buffers are not limited.
 async fn serve_stream<S>(
     shared: Arc<Api>,
     connection: Connection,
     stream: S,
-    client_socket: Option<SocketOf<S>>,
+    client_socket: Option<SocketFdFn<S>>,
     stop: watch::Receiver<bool>,
-) -> Result<(), Failure>
+) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
@@ -474,11 +475,11 @@ where
     let socket = gather_writes::BufferedSocket::new(stream);
     let begins_http2 = tokio::select! {
         begins = socket.begins_with(http2::PREFACE) => begins?,
-        () = end_of_silence(connection.service) => return Ok(()),
+        () = first_byte_timeout(connection.service) => return Ok(()),
         () = wait_for_stop(stop.clone()) => return Ok(()),
     };
     if !connection.secure && socket.first_byte() == Some(HANDSHAKE_RECORD) {
-        connection.report_tls();
+        connection.log_unexpected_tls();
     }
     let is_http2 = match connection.service {
         // Requests of members go to the transport, which uses hyper's types.
@@ -486,7 +487,7 @@ where
         Service::Grpc => true,
         // Go's server has HTTP/2 with TLS only.
         Service::Http(_) if !connection.secure => false,
-        Service::Everything | Service::Http(_) => begins_http2,
+        Service::GrpcAndHttp | Service::Http(_) => begins_http2,
     };
     if !is_http2 {
         let limited = client_socket.zip(shared.member.raft.budgets.limit);
@@ -502,7 +503,7 @@ where
                     .with_stream(|reader| limit_receive_buffer(socket_of(reader.stream()), limit));
             }
         };
-        return Box::pin(serve_by_hyper(shared, connection, socket, before_body, stop)).await;
+        return Box::pin(serve_with_hyper(shared, connection, socket, before_body, stop)).await;
     }
     if !matches!(connection.service, Service::Http(_)) {
         tokio::select! {
@@ -518,51 +519,51 @@ where
         keepalive,
         memory_limit: api.member.raft.budgets.limit,
     };
-    let answer = move |request| answer(Arc::clone(&shared), &connection, request);
-    let mut connection = http2::Connection::new(socket.handle(), remote, settings, answer);
+    let response = move |request| handle_http2(Arc::clone(&shared), &connection, request);
+    let mut connection = http2::Connection::new(socket.handle(), remote, settings, response);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
-        () = wait_for_stop(stop) => connection.end(),
+        () = wait_for_stop(stop) => connection.graceful_shutdown(),
     }
     let rest = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
     tokio::time::timeout(drain_timeout(&api, false), rest).await.unwrap_or(Ok(()))
 }
 
 /// On an address for HTTP only, the first byte of a client has the same timeout as the headers of a request.
-async fn end_of_silence(service: Service) {
+async fn first_byte_timeout(service: Service) {
     match service {
         Service::Http(_) => tokio::time::sleep(HEAD_TIMEOUT).await,
-        Service::Everything | Service::Grpc => std::future::pending().await,
+        Service::GrpcAndHttp | Service::Grpc => std::future::pending().await,
     }
 }
 
 /// Serves HTTP/1, and the connections of other members.
-async fn serve_by_hyper<S>(
+async fn serve_with_hyper<S>(
     shared: Arc<Api>,
     connection: Connection,
     socket: gather_writes::BufferedSocket<S>,
     before_body: impl Fn(&Request<hyper::body::Incoming>) + 'static,
     stop: watch::Receiver<bool>,
-) -> Result<(), Failure>
+) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let (ending, is_peers) = (Arc::clone(&shared), connection.is_peers());
+    let (ending, is_peers) = (Arc::clone(&shared), connection.is_peer());
     let builder = builder(&shared.member.config, &connection);
     let upgraded = connection.upgraded.clone();
-    let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
+    let response = service_fn(move |request: Request<hyper::body::Incoming>| {
         before_body(&request);
         let answering =
-            answer_http(Arc::clone(&shared), &connection, request.map(HttpRequestBody::Hyper));
+            handle_http(Arc::clone(&shared), &connection, request.map(HttpRequestBody::Hyper));
         async { Ok::<_, std::convert::Infallible>(answering.await) }
     });
-    let connection = builder.serve_connection(TokioIo::new(socket.handle()), answer);
+    let connection = builder.serve_connection(TokioIo::new(socket.handle()), response);
     let mut connection = pin!(connection);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, connection.as_mut()) => {
             return match upgraded.take() {
                 Some(call) if result.is_ok() => {
-                    let serving = exchange_messages(&ending, call, &socket, stop);
+                    let serving = serve_websocket(&ending, call, &socket, stop);
                     Box::pin(serving).await
                 }
                 _ => result,
@@ -588,12 +589,12 @@ fn drain_timeout(shared: &Api, is_peers: bool) -> Duration {
 }
 
 /// Serves a connection that has become a WebSocket. Its streams end when the server stops.
-async fn exchange_messages<S>(
+async fn serve_websocket<S>(
     shared: &Api,
     call: WebSocketCall,
     socket: &gather_writes::BufferedSocket<S>,
     stop: watch::Receiver<bool>,
-) -> Result<(), Failure>
+) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -615,7 +616,7 @@ async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
 
 fn builder(config: &Config, connection: &Connection) -> auto::Builder<LocalExecutor> {
     let mut builder = auto::Builder::new(LocalExecutor);
-    if !(connection.is_peers() && connection.secure) {
+    if !(connection.is_peer() && connection.secure) {
         builder = builder.http1_only();
     }
     builder
@@ -635,39 +636,47 @@ fn builder(config: &Config, connection: &Connection) -> auto::Builder<LocalExecu
 }
 
 /// Answers an HTTP/2 request.
-fn answer(
+fn handle_http2(
     shared: Arc<Api>,
     connection: &Connection,
     request: Request<RequestBody>,
 ) -> v3rpc::ResponseFuture {
     if !is_grpc(connection, &request) {
-        return answer_http(shared, connection, request.map(HttpRequestBody::Http2));
+        return handle_http(shared, connection, request.map(HttpRequestBody::Http2));
     }
     let name = connection.common_name.as_deref();
     let info = Rc::clone(&connection.info);
-    let alone = !(connection.secure && matches!(connection.service, Service::Everything));
-    v3rpc::serve(shared, info, name, alone, None, request.map(grpc::GrpcRequestBody::Connection))
+    let needs_host = !(connection.secure && matches!(connection.service, Service::GrpcAndHttp));
+    v3rpc::serve(
+        shared,
+        info,
+        name,
+        needs_host,
+        None,
+        request.map(grpc::GrpcRequestBody::Connection),
+    )
 }
 
-fn answer_http(
+fn handle_http(
     shared: Arc<Api>,
     connection: &Connection,
     request: Request<HttpRequestBody>,
 ) -> v3rpc::ResponseFuture {
     let port = match connection.service {
         Service::Http(port) => port,
-        Service::Everything | Service::Grpc => PortKind::Client,
+        Service::GrpcAndHttp | Service::Grpc => PortKind::Client,
     };
     let security = match &connection.common_name {
         _ if !connection.secure => ConnectionSecurity::Plain,
-        Some(name) if !name.is_empty() => ConnectionSecurity::TlsByName,
+        Some(name) if !name.is_empty() => ConnectionSecurity::TlsWithCommonName,
         _ => ConnectionSecurity::Tls,
     };
     let context = RequestContext {
         port,
         security,
         remote: connection.remote,
-        answering: (request.version() != Version::HTTP_2).then(|| connection.half_close.begin()),
+        pending_response: (request.version() != Version::HTTP_2)
+            .then(|| connection.half_close.begin()),
         upgraded: connection.upgraded.clone(),
     };
     Box::pin(etched_api::http::serve(shared, Rc::clone(&connection.info), context, request))
@@ -678,12 +687,12 @@ fn is_grpc<B>(connection: &Connection, request: &Request<B>) -> bool {
         Service::Http(_) => false,
         Service::Grpc => true,
         // With TLS, one HTTP/2 server has both gRPC and HTTP, and separates them as in etcd.
-        Service::Everything if connection.secure => {
+        Service::GrpcAndHttp if connection.secure => {
             let content_type = request.headers().get(CONTENT_TYPE);
             let bytes = content_type.map(http::HeaderValue::as_bytes).unwrap_or_default();
             bytes.windows(GRPC_TYPE.len()).any(|window| window == GRPC_TYPE)
         }
-        Service::Everything => true,
+        Service::GrpcAndHttp => true,
     }
 }
 
@@ -704,11 +713,11 @@ where
 
 /// Counts the open connections of a network thread.
 #[derive(Clone, Default)]
-pub(crate) struct Connections(Rc<()>);
+pub(crate) struct ConnectionCounter(Rc<()>);
 
-impl Connections {
+impl ConnectionCounter {
     /// Number of open connections.
-    pub(crate) fn open(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         Rc::strong_count(&self.0) - 1
     }
 }
@@ -729,10 +738,10 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let endpoint = Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None });
         let slots = Arc::new(Semaphore::new(1));
-        let bound = Listener { endpoint, socket: ListenSocket::Tcp(listener), slots };
+        let bound = Listener { endpoint, socket: ListenSocket::Tcp(listener), permits: slots };
         let (_stop, stopped) = watch::channel(false);
         let (sender, mut taken) = mpsc::unbounded_channel();
-        let hand_over = |_, stream, slot| sender.send((stream, slot)).expect("the test listens");
+        let dispatch = |_, stream, slot| sender.send((stream, slot)).expect("the test listens");
         let clients = async {
             let _both = [TcpStream::connect(address), TcpStream::connect(address)];
             let first = taken.recv().await;
@@ -742,7 +751,7 @@ mod tests {
             assert!(taken.recv().await.is_some());
         };
         tokio::select! {
-            result = accept(bound, stopped, hand_over) => result.expect("it goes on"),
+            result = accept(bound, stopped, dispatch) => result.expect("it goes on"),
             () = clients => {}
         }
     }
@@ -750,15 +759,16 @@ mod tests {
     #[test]
     fn files_are_left_for_the_log_whatever_connects() {
         for descriptors in [1024, 4096, 65_536, 1 << 20] {
-            let limits = ConnectionLimits::of(descriptors);
+            let limits = ConnectionLimits::from_fd_limit(descriptors);
             let all = [&limits.clients, &limits.metrics, &limits.peers];
             let connections: usize = all.iter().map(|slots| slots.available_permits()).sum();
             assert_eq!(connections as u64, descriptors - DESCRIPTORS_RESERVED);
         }
-        let clients = |descriptors| ConnectionLimits::of(descriptors).clients.available_permits();
+        let clients =
+            |descriptors| ConnectionLimits::from_fd_limit(descriptors).clients.available_permits();
         assert_eq!([0, 64, 128, 256, 512].map(clients), [1, 28, 56, 112, 266]);
         assert_eq!(
-            ConnectionLimits::of(u64::MAX).clients.available_permits(),
+            ConnectionLimits::from_fd_limit(u64::MAX).clients.available_permits(),
             Semaphore::MAX_PERMITS
         );
     }

@@ -17,15 +17,15 @@ const VERSION_BYTES: usize = 32;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lower one of the member's `own` limit and that of the process.
-fn lowest(own: Option<usize>) -> Option<Limit> {
+fn effective_limit(own: Option<usize>) -> Option<Limit> {
     let own = own.map(|value| Limit { value, source: "builder" });
-    own.into_iter().chain(etched_budgets::adopt().memory).min_by_key(|limit| limit.value)
+    own.into_iter().chain(etched_budgets::init_limits().memory).min_by_key(|limit| limit.value)
 }
 
 /// Chooses the budgets of a member, and lowers the settings of `config` that do not fit.
-pub(crate) fn adopt(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
-    let budgets = Budgets::within(lowest(own).map(|limit| limit.value));
-    for (name, value) in &etched_budgets::adopt().ignored {
+pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
+    let budgets = Budgets::for_limit(effective_limit(own).map(|limit| limit.value));
+    for (name, value) in &etched_budgets::init_limits().ignored {
         tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
     }
     config.cache_bytes = config.cache_bytes.min(budgets.cache.unwrap_or(usize::MAX));
@@ -39,18 +39,18 @@ pub(crate) fn report(
     own: Option<usize>,
     network_threads: usize,
 ) {
-    let limits = etched_budgets::adopt();
+    let limits = etched_budgets::init_limits();
     tracing::info!(
         "memory-limit-bytes" = budgets.limit,
-        "memory-limit-source" = lowest(own).map_or("none", |limit| limit.source),
+        "memory-limit-source" = effective_limit(own).map_or("none", |limit| limit.source),
         cores = limits.cores.value,
         "cores-source" = limits.cores.source,
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
-        "answers-bytes" = budgets.answers,
+        "answers-bytes" = budgets.responses,
         // Parts of that budget. Windows and whole responses of reads share theirs.
-        "windows-bytes" = budgets.read_answers(),
-        "whole-answers-bytes" = budgets.read_answers() + budgets.write_answers(),
+        "windows-bytes" = budgets.read_responses(),
+        "whole-answers-bytes" = budgets.read_responses() + budgets.write_responses(),
         "unsent-bytes" = budgets.unsent(),
         "unstored-bytes" = budgets.unstored,
         "cache-bytes" = config.cache_bytes,
@@ -88,11 +88,14 @@ pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
 }
 
 /// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.
-pub(crate) async fn watch_keys(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
+pub(crate) async fn monitor_key_memory(
+    shared: Arc<MemberState>,
+    mut stopped: watch::Receiver<bool>,
+) {
     let Some(limit) = shared.raft.budgets.limit else { return };
     let (mut warns_at, mut measured_keys, mut key_bytes) = (limit / 2, 0, 0);
     loop {
-        let keys = shared.reader.keys();
+        let keys = shared.reader.key_count();
         if keys > measured_keys + measured_keys / 4 {
             let reader = shared.reader.clone();
             let mean_length = tokio::task::spawn_blocking(move || {
@@ -107,7 +110,7 @@ pub(crate) async fn watch_keys(shared: Arc<MemberState>, mut stopped: watch::Rec
         let versions = usize::try_from(revisions).unwrap_or_default().saturating_sub(keys);
         let needed = keys * (key_bytes + KEY_BYTES) + versions.saturating_mul(VERSION_BYTES);
         if needed >= warns_at {
-            warn_of_keys(keys, needed, limit);
+            warn_key_memory(keys, needed, limit);
             warns_at = needed.saturating_add(needed / 4);
         }
         if tokio::time::timeout(CHECK_INTERVAL, stopped.wait_for(|stop| *stop)).await.is_ok() {
@@ -116,7 +119,7 @@ pub(crate) async fn watch_keys(shared: Arc<MemberState>, mut stopped: watch::Rec
     }
 }
 
-fn warn_of_keys(keys: usize, needed: usize, limit: usize) {
+fn warn_key_memory(keys: usize, needed: usize, limit: usize) {
     let amount = if needed >= limit { "more than" } else { "more than half of" };
     tracing::warn!(
         keys,

@@ -9,16 +9,16 @@ use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_datadir::exchange::Exchange;
 use etched_datadir::takeover;
-use etched_member::cluster::older_releases::{self, Situation};
-use etched_member::cluster::peer_versions::versions_of;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::cluster::older_releases::{self, ClusterConditions};
+use etched_member::cluster::peer_versions::fetch_versions;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::state::config::Config;
 use tokio::task::JoinSet;
 
 use crate::tls_settings::read_only_dialer;
 
 /// The time for the response of another member. One that does not answer does not prevent the start.
-fn wait(config: &Config) -> Duration {
+fn peer_timeout(config: &Config) -> Duration {
     config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), Duration::from_secs(10))
 }
 
@@ -91,13 +91,15 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
             .push("etchedutl migrate --in-place was interrupted: run it again".to_owned());
         return verdict;
     }
-    let Some((cluster, has_users)) = takeover::cluster_of(&config.paths()) else { return verdict };
+    let Some((cluster, has_users)) = takeover::read_etcd_cluster(&config.paths()) else {
+        return verdict;
+    };
     verdict.refused = refused_certificates(config);
     if cluster.members.len() < 2 || cluster.version_at_least(3, 7) || config.force_new_cluster {
         return verdict;
     }
     let has_alarm = !cluster.alarms.is_empty();
-    let own = Situation { has_users, has_alarm, max_learners: config.max_learners };
+    let own = ClusterConditions { has_users, has_alarm, max_learners: config.max_learners };
     let condition = older_releases::possible_refusal(&cluster.version, own);
     if step == MoveStep::Rehearsal || (step == MoveStep::Check && condition.is_none()) {
         return MoveVerdict { condition, ..verdict };
@@ -106,9 +108,10 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     let lacks_tls = config.peer_tls.info.is_empty()
         && config.peer_tls.auto_years.is_none()
         && urls.any(|url| url.starts_with("https://"));
-    let answers = releases(config, cluster.members.into_values()).unwrap_or_default();
-    let refusal =
-        answers.iter().find_map(|(name, release)| older_releases::check(name, release, own).err());
+    let responses = fetch_peer_releases(config, cluster.members.into_values()).unwrap_or_default();
+    let refusal = responses
+        .iter()
+        .find_map(|(name, release)| older_releases::check(name, release, own).err());
     verdict.refused.extend(refusal.map(|reason| reason.to_string()));
     MoveVerdict { condition: condition.filter(|_| lacks_tls), ..verdict }
 }
@@ -125,7 +128,7 @@ pub fn check_older_members(config: &Config) -> Result<(), String> {
 }
 
 /// The names and releases of the members that answer.
-fn releases(
+fn fetch_peer_releases(
     config: &Config,
     members: impl Iterator<Item = Member>,
 ) -> Option<Vec<(String, String)>> {
@@ -134,9 +137,9 @@ fn releases(
         let client = PeerClient::new(read_only_dialer(config).ok()?);
         let mut asked = JoinSet::new();
         for member in members.filter(|member| member.peer_urls != config.advertise_peer_urls) {
-            let (client, wait) = (client.clone(), wait(config));
+            let (client, wait) = (client.clone(), peer_timeout(config));
             asked.spawn(async move {
-                let versions = versions_of(&client, &member, wait).await?;
+                let versions = fetch_versions(&client, &member, wait).await?;
                 Some((member.name, versions.server))
             });
         }

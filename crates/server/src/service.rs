@@ -7,7 +7,7 @@ use etched_member::state::config::Config;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Service {
     /// gRPC and HTTP, told apart by the first bytes.
-    Everything,
+    GrpcAndHttp,
     /// gRPC only.
     Grpc,
     /// HTTP/1 only.
@@ -17,6 +17,6 @@ pub(crate) enum Service {
 impl Service {
     /// What the addresses for clients serve.
     pub(crate) fn for_clients(config: &Config) -> Self {
-        if config.client_http.is_empty() { Self::Everything } else { Self::Grpc }
+        if config.client_http.is_empty() { Self::GrpcAndHttp } else { Self::Grpc }
     }
 }

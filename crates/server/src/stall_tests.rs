@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched_apply::answer::Outcome;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
+use etched_apply::response::Outcome;
 use etched_cluster::initial::InitialMember;
 use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::state::event::{Event, Waiter};
@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot::{self, Receiver};
 
 use crate::listen::Ports;
-use crate::run::{Running, start_on};
+use crate::run::{RunningMember, start_on};
 
 /// Timeout for an event that usually comes soon. It is long, because the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -134,7 +134,7 @@ impl DiskFile for StallingFile {
 }
 
 struct Member {
-    handle: Running,
+    handle: RunningMember,
     disk: Arc<Gate>,
 }
 
@@ -146,10 +146,10 @@ impl Member {
     /// Proposes a write here.
     fn put(&self, key: &str) -> Receiver<Outcome> {
         let put = pb::PutRequest { key: key.to_owned().into(), ..pb::PutRequest::default() };
-        self.propose(Field::Put, &put)
+        self.propose(RequestKind::Put, &put)
     }
 
-    fn propose(&self, field: Field, message: &impl prost::Message) -> Receiver<Outcome> {
+    fn propose(&self, field: RequestKind, message: &impl prost::Message) -> Receiver<Outcome> {
         let id = self.shared().raft.next_id();
         let data = raft_request::encode_message(id, field, message);
         let (sender, receiver) = oneshot::channel();
@@ -170,7 +170,7 @@ struct Cluster {
     /// Index of the first leader in `members`.
     leader: usize,
     runtime: Runtime,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Cluster {
@@ -180,7 +180,7 @@ impl Cluster {
 
     /// Starts members with these settings and their own names and addresses.
     fn start_as(common: &Config) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let held = [(); 3].map(|()| Ports::for_peers());
         let name = |port: u16| format!("m{port}");
         let url = |port: u16| vec![format!("http://127.0.0.1:{port}")];
@@ -191,7 +191,7 @@ impl Cluster {
             .map(|(ports, port)| {
                 let config = Config {
                     name: name(port),
-                    data_dir: folder.path().join(name(port)),
+                    data_dir: directory.path().join(name(port)),
                     client: vec![Listen::plain("127.0.0.1:0")],
                     peer: vec![Listen::plain(&format!("127.0.0.1:{port}"))],
                     advertise_peer_urls: url(port),
@@ -220,7 +220,7 @@ impl Cluster {
             runtime.block_on(member.handle.ready());
         }
         let leader = members.iter().position(|member| member.shared().is_leader()).unwrap();
-        Self { members, leader, runtime, _folder: folder }
+        Self { members, leader, runtime, _directory: directory }
     }
 
     fn leader(&self) -> &Member {
@@ -278,7 +278,7 @@ fn a_leader_whose_disk_stalls_for_a_second_under_load_goes_on_leading_and_acknow
 fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer() {
     let cluster = Cluster::start();
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 2 };
-    let mut granted = cluster.leader().propose(Field::LeaseGrant, &grant);
+    let mut granted = cluster.leader().propose(RequestKind::LeaseGrant, &grant);
     assert!(cluster.is_done(&mut granted, PATIENCE));
     cluster.leader().disk.shut();
     let began = Instant::now();
@@ -322,7 +322,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
         lease.and_then(|lease| lease.remaining)
     };
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-    let mut granted = cluster.leader().propose(Field::LeaseGrant, &grant);
+    let mut granted = cluster.leader().propose(RequestKind::LeaseGrant, &grant);
     assert!(cluster.is_done(&mut granted, PATIENCE));
     let began = Instant::now();
     while left(cluster.leader()).expect("it leads") > 595 {

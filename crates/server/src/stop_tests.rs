@@ -10,12 +10,12 @@ use etched_member::state::config::{Config, Listen};
 use etched_wal::disk::RealDisk;
 
 use crate::listen::Ports;
-use crate::run::{Running, start_on};
+use crate::run::{RunningMember, start_on};
 
 /// Starts a member, and a connection with a request that never ends.
-pub(crate) fn with_a_slow_client(folder: &tempfile::TempDir) -> (Running, TcpStream) {
+pub(crate) fn with_a_slow_client(directory: &tempfile::TempDir) -> (RunningMember, TcpStream) {
     let config = Config {
-        data_dir: folder.path().join("data"),
+        data_dir: directory.path().join("data"),
         client: vec![Listen::plain("127.0.0.1:0")],
         peer: vec![Listen::plain("127.0.0.1:0")],
         network_threads: Some(1),
@@ -43,8 +43,8 @@ pub(crate) fn with_a_slow_client(folder: &tempfile::TempDir) -> (Running, TcpStr
 
 #[test]
 fn a_member_that_starts_anew_on_a_snapshot_does_not_wait_for_slow_clients() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (member, _client) = with_a_slow_client(&folder);
+    let directory = tempfile::tempdir().expect("a folder");
+    let (member, _client) = with_a_slow_client(&directory);
     let patience = member.shared.config.request_timeout();
     member.shared.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
     let began = Instant::now();

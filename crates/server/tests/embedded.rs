@@ -12,29 +12,29 @@ use etched_server::{Config, Handle, Listen, start, start_cluster};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Settings of the members `m0` to `m2`, whose log keeps few entries.
-fn cluster(folder: &Path) -> [Config; 3] {
+fn cluster(directory: &Path) -> [Config; 3] {
     ["m0", "m1", "m2"].map(|name| Config {
         name: name.to_owned(),
         metrics: vec![Listen::plain("127.0.0.1:0")],
         network_threads: Some(1),
         snapshot_catch_up_entries: 5,
         checkpoint_log_bytes: 2_000,
-        ..Config::in_directory(folder.join(name))
+        ..Config::in_directory(directory.join(name))
     })
 }
 
 /// The whole response to an HTTP request, or nothing while nobody answers.
 fn ask_at(address: &str, method: &str, path: &str, body: &str) -> String {
-    let mut answer = String::new();
-    let Ok(mut stream) = TcpStream::connect(address) else { return answer };
+    let mut response = String::new();
+    let Ok(mut stream) = TcpStream::connect(address) else { return response };
     let length = body.len();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
     if stream.write_all(request.as_bytes()).is_ok() {
-        let _ = stream.read_to_string(&mut answer);
+        let _ = stream.read_to_string(&mut response);
     }
-    answer
+    response
 }
 
 fn ask(member: &Handle, method: &str, path: &str, body: &str) -> String {
@@ -43,19 +43,19 @@ fn ask(member: &Handle, method: &str, path: &str, body: &str) -> String {
 
 fn put(member: &Handle, value: usize) {
     let body = format!(r#"{{"key":"a2V5","value":"{value:04}"}}"#);
-    let answer = ask(member, "POST", "/v3/kv/put", &body);
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = ask(member, "POST", "/v3/kv/put", &body);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 /// Asks until the response has `part`.
 fn wait_for(member: &Handle, (method, path, body): (&str, &str, &str), part: &str) -> String {
     let began = Instant::now();
     loop {
-        let answer = ask(member, method, path, body);
-        if answer.contains(part) {
-            return answer;
+        let response = ask(member, method, path, body);
+        if response.contains(part) {
+            return response;
         }
-        assert!(began.elapsed() < PATIENCE, "{path} has no {part}: {answer}");
+        assert!(began.elapsed() < PATIENCE, "{path} has no {part}: {response}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -64,8 +64,8 @@ const READ: (&str, &str, &str) = ("POST", "/v3/kv/range", r#"{"key":"a2V5"}"#);
 
 #[tokio::test]
 async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_removal() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let members = start_cluster(cluster(folder.path()));
+    let directory = tempfile::tempdir().expect("a folder");
+    let members = start_cluster(cluster(directory.path()));
     let mut members = members.unwrap_or_else(|error| panic!("{error}"));
     for member in &members {
         member.ready().await.expect("a member");
@@ -85,7 +85,7 @@ async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_remov
     // The drop has stopped the member, so its directory and its ports are free.
     let late = start(config).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(late.client_urls(), urls);
-    let answer = wait_for(&late, READ, "\"0299\"");
+    let response = wait_for(&late, READ, "\"0299\"");
     let sent = |member: &Handle| {
         let metrics = ask(member, "GET", "/metrics", "");
         let is_sent = |line: &str| {
@@ -97,22 +97,22 @@ async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_remov
     put(&members[0], 300);
     wait_for(&late, READ, "\"0300\"");
 
-    let id = answer.split("\"member_id\":\"").nth(1).and_then(|rest| rest.split('"').next());
+    let id = response.split("\"member_id\":\"").nth(1).and_then(|rest| rest.split('"').next());
     let removal = format!(r#"{{"ID":"{}"}}"#, id.expect("an answer has a header"));
     wait_for(&members[0], ("POST", "/v3/cluster/member/remove", &removal), "members");
     assert_eq!(tokio::time::timeout(PATIENCE, late.wait()).await, Ok(Ok(())));
     assert!(late.ready().await.is_err(), "it serves nobody any more");
     drop((late, members));
 
-    let again = start_cluster(cluster(folder.path()));
+    let again = start_cluster(cluster(directory.path()));
     let error = again.err().expect("the members would not find each other").to_string();
     assert!(error.contains("start it with the peer URLs of its first start"), "{error}");
 }
 
 #[test]
 fn members_of_a_cluster_need_names_of_their_own() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let configs = ["a", "b"].map(|name| Config::in_directory(folder.path().join(name)));
+    let directory = tempfile::tempdir().expect("a folder");
+    let configs = ["a", "b"].map(|name| Config::in_directory(directory.path().join(name)));
     let error = start_cluster(configs).err().expect("both are called default").to_string();
     assert!(error.contains("default"), "{error}");
 }
@@ -126,8 +126,9 @@ fn in_time<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
 
 #[test]
 fn members_of_a_cluster_need_directories_of_their_own() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = |name: &str| Config { name: name.into(), ..Config::in_directory(folder.path()) };
+    let directory = tempfile::tempdir().expect("a folder");
+    let config =
+        |name: &str| Config { name: name.into(), ..Config::in_directory(directory.path()) };
     let configs = ["a", "b"].map(config);
     let error = in_time(|| start_cluster(configs).err()).expect("one directory").to_string();
     assert!(error.contains("several members have the directory"), "{error}");
@@ -135,9 +136,9 @@ fn members_of_a_cluster_need_directories_of_their_own() {
 
 #[tokio::test]
 async fn a_member_that_fails_says_why_and_can_be_started_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = Config { log_segment_bytes: 64 << 10, ..Config::in_directory(folder.path()) };
-    let (log, away) = (config.paths().wal, folder.path().join("away"));
+    let directory = tempfile::tempdir().expect("a folder");
+    let config = Config { log_segment_bytes: 64 << 10, ..Config::in_directory(directory.path()) };
+    let (log, away) = (config.paths().wal, directory.path().join("away"));
     let member = start(config.clone()).unwrap_or_else(|error| panic!("{error}"));
     member.ready().await.expect("a member");
     put(&member, 1);
@@ -160,8 +161,8 @@ async fn a_member_that_fails_says_why_and_can_be_started_again() {
 
 #[tokio::test]
 async fn a_member_stops_at_once_although_its_clients_stay() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let member = start(Config::in_directory(folder.path())).unwrap_or_else(|e| panic!("{e}"));
+    let directory = tempfile::tempdir().expect("a folder");
+    let member = start(Config::in_directory(directory.path())).unwrap_or_else(|e| panic!("{e}"));
     member.ready().await.expect("a member");
     let mut watch = TcpStream::connect(&member.addresses()[0]).expect("a connection");
     let body = r#"{"create_request":{"key":"a2V5"}}"#;
@@ -188,7 +189,7 @@ fn is_running(thread: &Path) -> bool {
 
 /// What a process has: threads, open files, bytes of memory.
 fn possessions() -> [usize; 3] {
-    let list = |folder: &str| std::fs::read_dir(folder).expect("Linux has it").flatten();
+    let list = |directory: &str| std::fs::read_dir(directory).expect("Linux has it").flatten();
     let threads = list("/proc/self/task").filter(|thread| is_running(&thread.path())).count();
     let pages = std::fs::read_to_string("/proc/self/statm").expect("Linux has it");
     let pages = pages.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok());
@@ -214,8 +215,8 @@ fn members_that_have_stopped_leave_nothing_in_their_process() {
     let runtime = runtime.expect("a runtime");
     let mut times = Vec::new();
     let mut live = || {
-        let folder = tempfile::tempdir().expect("a folder");
-        let config = Config { unsafe_no_fsync: true, ..Config::in_directory(folder.path()) };
+        let directory = tempfile::tempdir().expect("a folder");
+        let config = Config { unsafe_no_fsync: true, ..Config::in_directory(directory.path()) };
         let began = Instant::now();
         let member = start(config).unwrap_or_else(|error| panic!("{error}"));
         runtime.block_on(member.ready()).expect("a member");

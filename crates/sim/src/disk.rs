@@ -42,9 +42,9 @@ struct Shared {
 pub(crate) enum StoreVolume {
     /// More is free than it can use.
     #[default]
-    Endless,
+    Unlimited,
     /// This many bytes are free, whatever the store writes.
-    Left(u64),
+    FixedFree(u64),
     /// The volume has this size, and only the store's file is on it.
     Size(u64),
 }
@@ -64,8 +64,8 @@ struct State {
     /// As `capacity`, but the store's file is on another disk.
     log_capacity: Option<u64>,
     store_volume: StoreVolume,
-    /// See [`SimDisk::take_unseen`].
-    taken_unseen: u64,
+    /// See [`SimDisk::set_hidden_usage`].
+    hidden_usage: u64,
     lacks_holes: bool,
     /// Reads, writes and syncs of the store's file.
     store_operations: u64,
@@ -110,8 +110,8 @@ impl SimDisk {
         state.locks.clear();
         match loss {
             Loss::Process => {}
-            Loss::Unsynced => state.tree.lose(None),
-            Loss::Torn(seed) => state.tree.lose(Some(Rng::new(seed))),
+            Loss::Unsynced => state.tree.power_cut(None),
+            Loss::Torn(seed) => state.tree.power_cut(Some(Rng::new(seed))),
         }
         drop(state);
         self.0.unlocked.notify_all();
@@ -123,8 +123,8 @@ impl SimDisk {
     }
 
     /// Reports this many free bytes to the store from now on. None is unlimited.
-    pub fn set_left_for_store(&self, bytes: Option<u64>) {
-        self.state().store_volume = bytes.map_or(StoreVolume::Endless, StoreVolume::Left);
+    pub fn set_store_free_bytes(&self, bytes: Option<u64>) {
+        self.state().store_volume = bytes.map_or(StoreVolume::Unlimited, StoreVolume::FixedFree);
     }
 
     /// From now on a store's file is alone on a volume of this size, which has holes and refuses writes when it is full.
@@ -133,12 +133,12 @@ impl SimDisk {
     }
 
     /// Simulates another program that uses this many bytes of the volume. They limit writes, but are reported as free.
-    pub fn take_unseen(&self, bytes: u64) {
-        self.state().taken_unseen = bytes;
+    pub fn set_hidden_usage(&self, bytes: u64) {
+        self.state().hidden_usage = bytes;
     }
 
     /// From now on that volume cannot make holes, as with NFS 3.
-    pub fn refuse_holes(&self) {
+    pub fn disable_hole_punching(&self) {
         self.state().lacks_holes = true;
     }
 
@@ -347,13 +347,13 @@ pub struct SimFile {
 
 impl SimFile {
     /// Makes this the handle of a store's file.
-    pub(crate) fn of_store(mut self) -> Self {
+    pub(crate) fn into_store_file(mut self) -> Self {
         self.is_store = true;
         self
     }
 
     /// Bytes that the file takes on the disk.
-    pub(crate) fn taken_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn allocated_bytes(&self) -> io::Result<u64> {
         self.with(|file| file.blocks.len() as u64 * BLOCK_BYTES)
     }
 
@@ -396,7 +396,7 @@ impl SimFile {
     pub fn has_a_name(&self) -> io::Result<bool> {
         let state = self.disk.state();
         state.check_alive(self.boot)?;
-        Ok(state.tree.is_named(self.id))
+        Ok(state.tree.is_linked(self.id))
     }
 }
 
@@ -419,7 +419,7 @@ impl DiskFile for SimFile {
                     .filter(|block| !file.blocks.contains(block))
                     .count();
                 let taken = (file.blocks.len() + new) as u64 * BLOCK_BYTES;
-                if new > 0 && taken + state.taken_unseen > size {
+                if new > 0 && taken + state.hidden_usage > size {
                     return Err(io::Error::from_raw_os_error(ENOSPC));
                 }
             }

@@ -34,7 +34,7 @@ pub(crate) struct Contents {
 impl Contents {
     pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) {
         let end = offset + bytes.len() as u64;
-        self.remember(offset, end);
+        self.save_durable_sectors(offset, end);
         self.grow(end);
         self.bytes[offset as usize..end as usize].copy_from_slice(bytes);
         self.reserved = self.reserved.max(end);
@@ -51,7 +51,7 @@ impl Contents {
     }
 
     pub(crate) fn set_len(&mut self, len: u64) {
-        self.remember(len, self.bytes.len() as u64);
+        self.save_durable_sectors(len, self.bytes.len() as u64);
         self.grow(len);
         self.bytes.truncate(len as usize);
         self.reserved = self.reserved.min(len);
@@ -75,7 +75,7 @@ impl Contents {
     }
 
     /// Simulates a power cut. All unsynced sectors are lost, or a random subset of them with `torn`.
-    pub(crate) fn lose(&mut self, mut torn: Option<&mut Rng>) {
+    pub(crate) fn power_cut(&mut self, mut torn: Option<&mut Rng>) {
         // Vary the share of surviving sectors: the extremes find other bugs than 50 % does.
         let percent = torn.as_mut().map_or(0, |rng| rng.pick(&[0, 10, 50, 90, 100]));
         let mut kept = || torn.as_mut().is_some_and(|rng| rng.chance(percent));
@@ -109,7 +109,7 @@ impl Contents {
     }
 
     /// Keeps the durable version of the sectors that hold bytes `from..until`.
-    fn remember(&mut self, from: u64, until: u64) {
+    fn save_durable_sectors(&mut self, from: u64, until: u64) {
         if from >= until {
             return;
         }
@@ -137,14 +137,14 @@ mod tests {
         file.write(0, b"durable");
         file.sync();
         file.write(3, b"xyz and more");
-        file.lose(None);
+        file.power_cut(None);
         assert_eq!(file.bytes, b"durable");
         file.set_len(2);
-        file.lose(None);
+        file.power_cut(None);
         assert_eq!(file.bytes, b"durable");
         file.set_len(2);
         file.sync();
-        file.lose(None);
+        file.power_cut(None);
         assert_eq!(file.bytes, b"du");
     }
 
@@ -157,7 +157,7 @@ mod tests {
         file.fail_sync();
         file.write(512, &[3; 512]);
         file.sync();
-        file.lose(None);
+        file.power_cut(None);
         assert_eq!(file.bytes, [[1; 512], [3; 512]].concat());
     }
 
@@ -169,7 +169,7 @@ mod tests {
             file.write(0, &[1; 1024]);
             file.sync();
             file.write(0, &[2; 1024]);
-            file.lose(Some(&mut Rng::new(seed)));
+            file.power_cut(Some(&mut Rng::new(seed)));
             let sectors: Vec<_> = file.bytes.chunks(512).collect();
             assert!(sectors.iter().all(|sector| sector.iter().all(|&byte| byte == sector[0])));
             first_lost_second_kept |= sectors[0][0] == 1 && sectors[1][0] == 2;

@@ -49,10 +49,10 @@ impl SimMedium {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn StorageBackend>> {
-        Ok(Box::new(SimBackend(self.disk.open(path, mode)?.of_store())))
+        Ok(Box::new(SimBackend(self.disk.open(path, mode)?.into_store_file())))
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         self.disk.sync_dir(self.main.parent().expect("the file lies in a folder"))
     }
 }
@@ -65,7 +65,7 @@ impl Medium for SimMedium {
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
         match self.open(&self.main, OpenMode::Write) {
             Ok(file) => {
-                self.sync_folder()?;
+                self.sync_directory()?;
                 Ok(Some(file))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -91,10 +91,10 @@ impl Medium for SimMedium {
 
     fn install_copy(&self) -> io::Result<()> {
         self.disk.rename(&self.copy, &self.main)?;
-        self.sync_folder()
+        self.sync_directory()
     }
 
-    fn punch(&self, ranges: &[std::ops::Range<u64>]) -> io::Result<()> {
+    fn punch_holes(&self, ranges: &[std::ops::Range<u64>]) -> io::Result<()> {
         match self.disk.store_volume() {
             StoreVolume::Size(_) => self.disk.open(&self.main, OpenMode::Write)?.punch(ranges),
             _ => Err(io::ErrorKind::Unsupported.into()),
@@ -104,14 +104,14 @@ impl Medium for SimMedium {
     fn space(&self) -> io::Result<DiskSpace> {
         let file = || self.disk.open(&self.main, OpenMode::Write);
         let (available, taken, total) = match self.disk.store_volume() {
-            StoreVolume::Endless => (1 << 40, 1 << 30, 1 << 40),
-            StoreVolume::Left(left) => (left, file()?.size()?, 1 << 40),
+            StoreVolume::Unlimited => (1 << 40, 1 << 30, 1 << 40),
+            StoreVolume::FixedFree(left) => (left, file()?.size()?, 1 << 40),
             StoreVolume::Size(size) => {
-                let taken = file()?.taken_bytes()?;
+                let taken = file()?.allocated_bytes()?;
                 (size.saturating_sub(taken), taken, size)
             }
         };
-        Ok(DiskSpace { available, taken, total })
+        Ok(DiskSpace { available, used: taken, total })
     }
 }
 
@@ -120,7 +120,7 @@ impl ReplacedFile for SimBackend {
         self.0.try_lock()
     }
 
-    fn has_a_name(&self) -> io::Result<bool> {
+    fn is_linked(&self) -> io::Result<bool> {
         self.0.has_a_name()
     }
 
@@ -128,7 +128,7 @@ impl ReplacedFile for SimBackend {
         self.0.size()
     }
 
-    fn cut(&self, length: u64) -> io::Result<()> {
+    fn truncate(&self, length: u64) -> io::Result<()> {
         self.0.set_len(length)
     }
 }

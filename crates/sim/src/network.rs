@@ -12,7 +12,7 @@ pub struct FaultRates {
     /// Percent of messages that are lost.
     pub loss: u64,
     /// Percent of messages that come twice.
-    pub twice: u64,
+    pub duplicate: u64,
     /// Steps that a message takes at most.
     pub delay: u64,
     /// Percent of messages that take ten times as long.
@@ -32,38 +32,49 @@ pub struct Packet<S> {
 #[derive(Debug)]
 pub struct Network<S> {
     /// The current fault rates.
-    pub weather: FaultRates,
+    pub faults: FaultRates,
     /// By time of arrival and number.
-    letters: BTreeMap<(u64, u64), Packet<S>>,
+    in_flight: BTreeMap<(u64, u64), Packet<S>>,
     sent: u64,
     /// From, to: nothing gets through.
-    cut: BTreeSet<(u64, u64)>,
+    blocked_links: BTreeSet<(u64, u64)>,
 }
 
 impl<S: Clone> Network<S> {
     /// Creates a network with no messages in flight.
     pub const fn new(weather: FaultRates) -> Self {
-        Self { weather, letters: BTreeMap::new(), sent: 0, cut: BTreeSet::new() }
+        Self {
+            faults: weather,
+            in_flight: BTreeMap::new(),
+            sent: 0,
+            blocked_links: BTreeSet::new(),
+        }
     }
 
-    /// Sends a packet, with `takes` steps of extra delay. Returns the step of its last arrival, or None if it is lost.
-    pub fn send(&mut self, letter: Packet<S>, step: u64, takes: u64, rng: &mut Rng) -> Option<u64> {
-        let FaultRates { loss, twice, delay, late } = self.weather;
+    /// Sends a packet, with `extra_delay` steps of extra delay. Returns the step of its last arrival, or None if it is lost.
+    pub fn send(
+        &mut self,
+        packet: Packet<S>,
+        step: u64,
+        extra_delay: u64,
+        rng: &mut Rng,
+    ) -> Option<u64> {
+        let FaultRates { loss, duplicate: twice, delay, late } = self.faults;
         if rng.chance(loss) {
             return None;
         }
         // A transport must never duplicate a ReadIndex request.
-        let may_double = letter.message.r#type() != MessageType::MsgReadIndex;
+        let may_double = packet.message.r#type() != MessageType::MsgReadIndex;
         let copies = 1 + usize::from(may_double && rng.chance(twice));
         let mut last = step;
         for _ in 0..copies {
-            let mut travels = 1 + rng.below_u64(delay + 1);
+            let mut latency = 1 + rng.below_u64(delay + 1);
             if rng.chance(late) {
-                travels *= 10;
+                latency *= 10;
             }
             self.sent += 1;
-            let arrives = step + takes + travels;
-            self.letters.insert((arrives, self.sent), letter.clone());
+            let arrives = step + extra_delay + latency;
+            self.in_flight.insert((arrives, self.sent), packet.clone());
             last = last.max(arrives);
         }
         Some(last)
@@ -71,39 +82,39 @@ impl<S: Clone> Network<S> {
 
     /// What arrives now.
     pub fn arrived(&mut self, step: u64) -> Vec<Packet<S>> {
-        let later = self.letters.split_off(&(step + 1, 0));
-        let due = std::mem::replace(&mut self.letters, later);
-        let cut = &self.cut;
+        let later = self.in_flight.split_off(&(step + 1, 0));
+        let due = std::mem::replace(&mut self.in_flight, later);
+        let cut = &self.blocked_links;
         let passes =
-            |letter: &Packet<S>| !cut.contains(&(letter.message.from(), letter.message.to()));
+            |packet: &Packet<S>| !cut.contains(&(packet.message.from(), packet.message.to()));
         due.into_values().filter(passes).collect()
     }
 
     /// Delivers the packet again at `step`, because its receiver is paused.
-    pub fn put_off(&mut self, letter: Packet<S>, step: u64) {
+    pub fn defer(&mut self, packet: Packet<S>, step: u64) {
         self.sent += 1;
-        self.letters.insert((step, self.sent), letter);
+        self.in_flight.insert((step, self.sent), packet);
     }
 
     /// Whether two can talk to each other now.
-    pub fn connects(&self, one: u64, other: u64) -> bool {
-        !self.cut.contains(&(one, other)) && !self.cut.contains(&(other, one))
+    pub fn is_connected(&self, one: u64, other: u64) -> bool {
+        !self.blocked_links.contains(&(one, other)) && !self.blocked_links.contains(&(other, one))
     }
 
     /// Drops all messages in flight, and ends a partition.
     pub fn clear(&mut self) {
-        self.letters.clear();
-        self.cut.clear();
+        self.in_flight.clear();
+        self.blocked_links.clear();
     }
 
     /// Ends a partition.
     pub fn heal(&mut self) {
-        self.cut.clear();
+        self.blocked_links.clear();
     }
 
     /// Replaces the partition by one of a random shape.
-    pub fn part(&mut self, ids: &[u64], rng: &mut Rng) {
-        self.cut.clear();
+    pub fn partition(&mut self, ids: &[u64], rng: &mut Rng) {
+        self.blocked_links.clear();
         let one = rng.pick(ids);
         let side: BTreeSet<u64> = ids.iter().copied().filter(|_| rng.chance(50)).collect();
         let shape = rng.below_u64(6);
@@ -123,7 +134,7 @@ impl<S: Clone> Network<S> {
                     _ => ids[(place + 1) % ids.len()] != to,
                 };
                 if is_cut {
-                    self.cut.insert((from, to));
+                    self.blocked_links.insert((from, to));
                 }
             }
         }

@@ -62,7 +62,7 @@ impl Dir {
         self.pending.clear();
     }
 
-    fn lose(&mut self, torn: Option<&mut Rng>) {
+    fn power_cut(&mut self, torn: Option<&mut Rng>) {
         let kept = torn.map_or(0, |rng| rng.below_u64(self.pending.len() as u64 + 1));
         for change in &self.pending[..kept as usize] {
             change.apply(&mut self.durable);
@@ -182,7 +182,7 @@ impl Tree {
     }
 
     /// Whether a directory has a name for it.
-    pub(crate) fn is_named(&self, id: Id) -> bool {
+    pub(crate) fn is_linked(&self, id: Id) -> bool {
         self.nodes.values().any(|node| match node {
             Node::Dir(dir) => dir.names.values().any(|named| *named == id),
             Node::File(_) => false,
@@ -205,11 +205,11 @@ impl Tree {
     }
 
     /// What is left after a power cut.
-    pub(crate) fn lose(&mut self, mut torn: Option<Rng>) {
+    pub(crate) fn power_cut(&mut self, mut torn: Option<Rng>) {
         for node in self.nodes.values_mut() {
             match node {
-                Node::File(contents) => contents.lose(torn.as_mut()),
-                Node::Dir(dir) => dir.lose(torn.as_mut()),
+                Node::File(contents) => contents.power_cut(torn.as_mut()),
+                Node::Dir(dir) => dir.power_cut(torn.as_mut()),
             }
         }
     }

@@ -85,7 +85,7 @@ impl Member {
         self.listed
             .client_ur_ls
             .iter()
-            .any(|own| printable(&Endpoint::read(own, false).to_string()) == url)
+            .any(|own| printable(&Endpoint::parse(own, false).to_string()) == url)
     }
 
     pub(crate) fn id(&self) -> u64 {

@@ -134,5 +134,5 @@ fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<End
     };
     let missing = list.members.iter().filter(|member| !is_found(member.id));
     let urls = missing.flat_map(|member| &member.client_ur_ls).take(PROBERS_MAX);
-    urls.map(|url| Endpoint::read(url, false)).collect()
+    urls.map(|url| Endpoint::parse(url, false)).collect()
 }

@@ -75,7 +75,8 @@ impl Prober {
                 reason.as_deref().map_or(Failure::Refused, |it| Failure::Other(printable(it)));
             self.update(|probe| (probe.failure, probe.has_responded) = (Some(failure), false));
             if let Some(reason) = reason
-                && let Some((reason, hint)) = self.client.tls_mistake(&self.endpoint, &reason).await
+                && let Some((reason, hint)) =
+                    self.client.diagnose_tls(&self.endpoint, &reason).await
             {
                 let failure = Failure::Tls(format!("{}; {hint}", printable(&reason)));
                 // Each further attempt would add a warning to the member's log.
@@ -110,9 +111,9 @@ impl Prober {
                 channel.adopt_login(login);
             }
             match self.status(channel).await {
-                Err(error @ Error::Lost(_)) => return Err(error),
-                Err(Error::LoggedOut(_)) => {}
-                Err(Error::Denied(_)) if has_user && channel.token.is_none() => {}
+                Err(error @ Error::Unavailable(_)) => return Err(error),
+                Err(Error::Unauthenticated(_)) => {}
+                Err(Error::PermissionDenied(_)) if has_user && channel.token.is_none() => {}
                 _ => break,
             }
             let reason = match has_user {
@@ -149,7 +150,7 @@ impl Prober {
     async fn status(&self, channel: &Channel) -> Result<(), Error> {
         let result = channel.maintenance().status(pb::StatusRequest {}).await.map_err(Error::from);
         let mut probe = self.probe.lock();
-        if !matches!(result, Err(Error::Lost(_))) {
+        if !matches!(result, Err(Error::Unavailable(_))) {
             (probe.has_responded, probe.failure) = (true, None);
         }
         let status = result?.into_inner();
@@ -165,7 +166,7 @@ impl Prober {
         loop {
             match self.timed(|probe| &mut probe.local, self.status(channel)).await {
                 Ok(()) => {}
-                Err(error @ Error::Lost(_)) => return error,
+                Err(error @ Error::Unavailable(_)) => return error,
                 // Some releases of etcd give the status only to root.
                 Err(_) => {
                     self.update(|probe| probe.local.error = None);

@@ -20,19 +20,19 @@ pub(crate) const REVISION_BYTES: usize = 16;
 /// CRC before the value of a row.
 const ROW_HEAD: usize = 4;
 const FLAG_TOMBSTONE: u8 = 1;
-const FLAG_PACKED: u8 = 2;
+const FLAG_COMPRESSED: u8 = 2;
 /// The record is in [`parts`](crate::parts). No other flag is set then.
 const FLAG_SPLIT: u8 = 4;
 /// Checksum, flags and number of parts before the rest of a split record.
 pub(crate) const SPLIT_HEAD: usize = 7;
 
 /// The table of etched's own rows. The other tables have the names of etcd's buckets.
-pub(crate) const OWN_TABLE: &str = "etched";
-/// Key of the format version in [`OWN_TABLE`].
+pub(crate) const INTERNAL_TABLE: &str = "etched";
+/// Key of the format version in [`INTERNAL_TABLE`].
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
-/// Key of [`State`] in [`OWN_TABLE`].
+/// Key of [`FileState`] in [`INTERNAL_TABLE`].
 pub(crate) const STATE_KEY: &[u8] = b"state";
-/// Key of [`IndexState`] in [`OWN_TABLE`].
+/// Key of [`IndexState`] in [`INTERNAL_TABLE`].
 pub(crate) const INDEX_KEY: &[u8] = b"index";
 
 /// redb's view of a [`Revision`] as a key. Revisions are never negative.
@@ -87,7 +87,7 @@ pub(crate) fn record_crc(revision: Revision, flags_and_bytes: &[u8]) -> u32 {
 }
 
 /// Writes the stored form of a record into `out`, which is emptied first.
-pub(crate) fn put_record(out: &mut Vec<u8>, revision: Revision, tombstone: bool, bytes: &[u8]) {
+pub(crate) fn encode_record(out: &mut Vec<u8>, revision: Revision, tombstone: bool, bytes: &[u8]) {
     out.clear();
     append_record(out, revision, RawRecord { tombstone, bytes });
 }
@@ -97,8 +97,8 @@ pub(crate) fn append_record(out: &mut Vec<u8>, revision: Revision, record: RawRe
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.push(if record.tombstone { FLAG_TOMBSTONE } else { 0 });
-    if packed::pack(out, record.bytes) {
-        out[start + 4] |= FLAG_PACKED;
+    if packed::compress(out, record.bytes) {
+        out[start + 4] |= FLAG_COMPRESSED;
     } else {
         out.extend_from_slice(record.bytes);
     }
@@ -107,7 +107,12 @@ pub(crate) fn append_record(out: &mut Vec<u8>, revision: Revision, record: RawRe
 }
 
 /// Replaces a stored record by the row that names its `count` parts, which have its bytes up to `end`.
-pub(crate) fn keep_rest(stored: &mut Vec<u8>, revision: Revision, count: u16, end: usize) {
+pub(crate) fn replace_with_split_row(
+    stored: &mut Vec<u8>,
+    revision: Revision,
+    count: u16,
+    end: usize,
+) {
     let [low, high] = count.to_le_bytes();
     stored.splice(..end, [0, 0, 0, 0, FLAG_SPLIT, low, high]);
     let crc = record_crc(revision, &stored[4..]);
@@ -115,8 +120,8 @@ pub(crate) fn keep_rest(stored: &mut Vec<u8>, revision: Revision, count: u16, en
 }
 
 /// The number of parts and the rest of a split record. None for any other row, also a damaged one, which
-/// [`record_of`] refuses.
-pub(crate) fn split_of(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
+/// [`decode_record`] refuses.
+pub(crate) fn decode_split_row(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
     let (&[crc @ .., FLAG_SPLIT, low, high], rest) = row.split_first_chunk::<SPLIT_HEAD>()? else {
         return None;
     };
@@ -129,7 +134,7 @@ pub(crate) fn split_of(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
 ///
 /// # Errors
 /// What is wrong with the record.
-pub(crate) fn record_of<'a>(
+pub(crate) fn decode_record<'a>(
     revision: Revision,
     stored: &'a [u8],
     buffer: &'a mut Vec<u8>,
@@ -142,14 +147,14 @@ pub(crate) fn record_of<'a>(
         return Err(bad("checksum mismatch"));
     }
     let (flags, bytes) = match rest.split_first() {
-        Some((&flags, bytes)) if flags <= FLAG_TOMBSTONE | FLAG_PACKED => (flags, bytes),
+        Some((&flags, bytes)) if flags <= FLAG_TOMBSTONE | FLAG_COMPRESSED => (flags, bytes),
         _ => return Err(bad("unknown flags")),
     };
     let tombstone = flags & FLAG_TOMBSTONE != 0;
-    if flags & FLAG_PACKED == 0 {
+    if flags & FLAG_COMPRESSED == 0 {
         return Ok((tombstone, bytes));
     }
-    let bytes = packed::unpack(bytes, buffer).ok_or_else(|| bad("damaged block"))?;
+    let bytes = packed::decompress(bytes, buffer).ok_or_else(|| bad("damaged block"))?;
     Ok((tombstone, bytes))
 }
 
@@ -161,7 +166,7 @@ fn row_crc(table: &str, key: &[u8], value: &[u8]) -> u32 {
 }
 
 /// The stored form of a row's value.
-pub(crate) fn row_value(table: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_row(table: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(ROW_HEAD + value.len());
     out.extend_from_slice(&row_crc(table, key, value).to_le_bytes());
     out.extend_from_slice(value);
@@ -172,7 +177,11 @@ pub(crate) fn row_value(table: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// What is wrong with the row.
-pub(crate) fn row_of<'a>(table: &str, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], String> {
+pub(crate) fn decode_row<'a>(
+    table: &str,
+    key: &[u8],
+    stored: &'a [u8],
+) -> Result<&'a [u8], String> {
     match stored.split_first_chunk::<ROW_HEAD>() {
         Some((crc, value)) if u32::from_le_bytes(*crc) == row_crc(table, key, value) => Ok(value),
         _ => Err(format!("checksum mismatch in table {table}, key {}", key.escape_ascii())),
@@ -181,7 +190,7 @@ pub(crate) fn row_of<'a>(table: &str, key: &[u8], stored: &'a [u8]) -> Result<&'
 
 /// The state of the file at one commit, from the row [`STATE_KEY`].
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct State {
+pub(crate) struct FileState {
     pub(crate) applied: Applied,
     pub(crate) conf_state: Option<ConfState>,
     pub(crate) counts: Counts,
@@ -196,7 +205,7 @@ pub(crate) struct State {
     pub(crate) received_bytes: u64,
 }
 
-impl State {
+impl FileState {
     /// Bytes of all live rows, with the place of each in its page.
     pub(crate) fn all_row_bytes(&self) -> u64 {
         let rows = self.counts.records + self.counts.rows.iter().sum::<u64>();
@@ -245,12 +254,12 @@ impl State {
 }
 
 /// Checks a row of a table, and returns its key and value.
-pub(crate) fn checked_row(
+pub(crate) fn decode_owned_row(
     table: Table,
     key: &[u8],
     stored: &[u8],
 ) -> Result<(Bytes, Bytes), String> {
-    let value = row_of(table.name(), key, stored)?;
+    let value = decode_row(table.name(), key, stored)?;
     Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
 }
 
@@ -272,13 +281,13 @@ mod tests {
     fn a_record_is_bound_to_its_revision_and_its_flags() {
         let (here, there) = (Revision { main: 7, sub: 0 }, Revision { main: 7, sub: 1 });
         let mut stored = Vec::new();
-        put_record(&mut stored, here, true, b"abc");
+        encode_record(&mut stored, here, true, b"abc");
         let buffer = &mut Vec::new();
-        assert_eq!(record_of(here, &stored, buffer), Ok((true, &b"abc"[..])));
-        assert!(record_of(there, &stored, buffer).is_err());
+        assert_eq!(decode_record(here, &stored, buffer), Ok((true, &b"abc"[..])));
+        assert!(decode_record(there, &stored, buffer).is_err());
         stored[4] = 0;
-        assert!(record_of(here, &stored, buffer).is_err());
-        assert!(record_of(here, &[], buffer).is_err());
+        assert!(decode_record(here, &stored, buffer).is_err());
+        assert!(decode_record(here, &[], buffer).is_err());
     }
 
     #[test]
@@ -286,34 +295,34 @@ mod tests {
         let (at, text) = (Revision { main: 7, sub: 0 }, b"value ".repeat(1000));
         for tombstone in [false, true] {
             let mut stored = Vec::new();
-            put_record(&mut stored, at, tombstone, &text);
+            encode_record(&mut stored, at, tombstone, &text);
             assert!(stored.len() < text.len() / 10);
-            assert_eq!(record_of(at, &stored, &mut Vec::new()), Ok((tombstone, &text[..])));
+            assert_eq!(decode_record(at, &stored, &mut Vec::new()), Ok((tombstone, &text[..])));
         }
     }
 
     #[test]
     fn a_row_is_bound_to_its_table_and_the_border_of_its_key() {
-        let stored = row_value("lease", b"ab", b"c");
-        assert_eq!(row_of("lease", b"ab", &stored), Ok(&b"c"[..]));
-        assert!(row_of("alarm", b"ab", &stored).is_err());
+        let stored = encode_row("lease", b"ab", b"c");
+        assert_eq!(decode_row("lease", b"ab", &stored), Ok(&b"c"[..]));
+        assert!(decode_row("alarm", b"ab", &stored).is_err());
         let moved = [&stored[..4], b"bc"].concat();
-        assert!(row_of("lease", b"a", &moved).is_err());
+        assert!(decode_row("lease", b"a", &moved).is_err());
     }
 
     #[test]
     fn a_state_reads_back_and_a_cut_one_does_not() {
-        let mut state = State {
+        let mut state = FileState {
             applied: Applied { index: 9, term: 2 },
             conf_state: Some(ConfState { voters: vec![1, 2], ..ConfState::default() }),
             record_bytes: 5,
             row_bytes: 6,
-            ..State::default()
+            ..FileState::default()
         };
         state.counts.rows[8] = 3;
         let bytes = state.encode();
-        assert_eq!(State::decode(&bytes), Some(state));
-        assert_eq!(State::decode(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(State::decode(&State::default().encode()), Some(State::default()));
+        assert_eq!(FileState::decode(&bytes), Some(state));
+        assert_eq!(FileState::decode(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(FileState::decode(&FileState::default().encode()), Some(FileState::default()));
     }
 }

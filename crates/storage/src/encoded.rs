@@ -14,25 +14,25 @@ pub struct EncodedCommit {
     pub(crate) commit: Commit,
     rows: Vec<u8>,
     /// Where each record lies in `rows`.
-    places: Vec<(Revision, Range<usize>)>,
+    ranges: Vec<(Revision, Range<usize>)>,
 }
 
 impl EncodedCommit {
     /// Compresses the records, and computes their checksums.
     pub fn new(commit: Commit) -> Self {
         let mut rows = Vec::with_capacity(commit.record_bytes() as usize);
-        let places = commit.records.iter().map(|(revision, record)| {
+        let ranges = commit.records.iter().map(|(revision, record)| {
             let start = rows.len();
             codec::append_record(&mut rows, *revision, record.raw());
             (*revision, start..rows.len())
         });
-        Self { places: places.collect(), rows, commit }
+        Self { ranges: ranges.collect(), rows, commit }
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = (Revision, NewRecord<'_>)> {
-        self.places
+        self.ranges
             .iter()
-            .map(|(revision, place)| (*revision, NewRecord::Encoded(&self.rows[place.clone()])))
+            .map(|(revision, range)| (*revision, NewRecord::Encoded(&self.rows[range.clone()])))
     }
 }
 
@@ -52,7 +52,9 @@ impl NewRecord<'_> {
     /// Replaces the contents of `out` by the stored form.
     pub(crate) fn encode(self, revision: Revision, out: &mut Vec<u8>) {
         match self {
-            Self::Plain { tombstone, bytes } => codec::put_record(out, revision, tombstone, bytes),
+            Self::Plain { tombstone, bytes } => {
+                codec::encode_record(out, revision, tombstone, bytes)
+            }
             Self::Encoded(row) => row.clone_into(out),
         }
     }

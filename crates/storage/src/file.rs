@@ -16,15 +16,15 @@ use redb::{
 };
 
 use crate::{
-    codec::{self, FORMAT_KEY, INDEX_KEY, OWN_TABLE, RevisionKey, STATE_KEY, State},
+    codec::{self, FORMAT_KEY, FileState, INDEX_KEY, INTERNAL_TABLE, RevisionKey, STATE_KEY},
     device::{Device, EarlySyncs},
     encoded::NewRecord,
     error::{Error, Result},
-    guard::Guard,
+    guard::ErrorGuard,
     index_state::IndexState,
     medium::Medium,
-    page_count::Pages,
-    pages::{CheckedPages, PageChecker, UnchangedPages, as_writer},
+    page_count::PageUsage,
+    pages::{ChecksummedBackend, PageChecker, UnchangedPages, as_writer},
     parts::{self, PARTS},
     trees,
     types::{Durability, FORMAT_VERSION, Options, Table},
@@ -33,10 +33,10 @@ use crate::{
 /// Records, under the name of etcd's bucket.
 pub(crate) const RECORDS: TableDefinition<'static, RevisionKey, &[u8]> =
     TableDefinition::new("key");
-const OWN: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new(OWN_TABLE);
+const INTERNAL: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new(INTERNAL_TABLE);
 
 /// The redb table behind `table`.
-pub(crate) const fn rows_of(
+pub(crate) const fn table_definition(
     table: Table,
 ) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
     TableDefinition::new(table.name())
@@ -53,7 +53,7 @@ pub(crate) struct OpenFile {
     db: Option<Database>,
     writes_stopped: Arc<AtomicBool>,
     pub(crate) pages: PageChecker,
-    pub(crate) guard: Arc<Guard>,
+    pub(crate) guard: Arc<ErrorGuard>,
     pub(crate) device: Option<Arc<Device>>,
     /// None if the file is synced inside of transactions.
     early_syncs: Option<EarlySyncs>,
@@ -69,20 +69,20 @@ impl OpenFile {
     /// Opens the main file of `medium`, and reads its format and state. None if there is no such file.
     pub(crate) fn open(
         medium: &dyn Medium,
-        guard: &Arc<Guard>,
+        guard: &Arc<ErrorGuard>,
         options: &Options,
-    ) -> Result<Option<(Arc<Self>, u32, State)>> {
+    ) -> Result<Option<(Arc<Self>, u32, FileState)>> {
         let Some(backend) = medium.open_main().map_err(|error| guard.io("open it", error))? else {
             return Ok(None);
         };
         guard.run(|| {
-            let file = recognise(guard, backend.as_ref())
-                .and_then(|()| match options.sums {
+            let file = check_magic(guard, backend.as_ref())
+                .and_then(|()| match options.checksums {
                     // This process has just written the file.
                     Some(_) => Ok(UnchangedPages::default()),
                     None => verify(guard, backend.as_ref(), !medium.is_read_only()),
                 })
-                .and_then(|pages| Self::on(medium, backend, guard, options, pages));
+                .and_then(|pages| Self::from_backend(medium, backend, guard, options, pages));
             if !medium
                 .is_main()
                 .map_err(|error| guard.io("look whether it is there still", error))?
@@ -92,7 +92,7 @@ impl OpenFile {
                 return Err(Error::InUse { file: guard.file() });
             }
             let file = file?;
-            let (format, state) = file.read_own()?;
+            let (format, state) = file.read_internal_table()?;
             Ok(Some((Arc::new(file), format, state)))
         })
     }
@@ -100,7 +100,7 @@ impl OpenFile {
     /// Makes an empty file at the place of the copy, with every table in it.
     pub(crate) fn create(
         medium: &dyn Medium,
-        guard: &Arc<Guard>,
+        guard: &Arc<ErrorGuard>,
         options: &Options,
     ) -> Result<Arc<Self>> {
         let backend = medium.create_copy().map_err(|error| match error.kind() {
@@ -109,24 +109,25 @@ impl OpenFile {
         })?;
         guard.run(|| {
             // A file gets its name only when all of it is on the disk.
-            let options = Options { outlasts_full_disk: false, ..options.clone() };
-            let file = Self::on(medium, backend, guard, &options, UnchangedPages::default())?;
-            file.write(Durability::Checkpoint, |writing| {
-                writing.open_table(RECORDS)?;
+            let options = Options { survives_full_disk: false, ..options.clone() };
+            let file =
+                Self::from_backend(medium, backend, guard, &options, UnchangedPages::default())?;
+            file.write(Durability::Checkpoint, |write_txn| {
+                write_txn.open_table(RECORDS)?;
                 for table in Table::ALL {
-                    writing.open_table(rows_of(table))?;
+                    write_txn.open_table(table_definition(table))?;
                 }
-                put_format(writing)?;
-                put_state(writing, &State::default())
+                put_format(write_txn)?;
+                put_state(write_txn, &FileState::default())
             })?;
             Ok(Arc::new(file))
         })
     }
 
-    fn on(
+    fn from_backend(
         medium: &dyn Medium,
         backend: Box<dyn StorageBackend>,
-        guard: &Arc<Guard>,
+        guard: &Arc<ErrorGuard>,
         options: &Options,
         unchanged: UnchangedPages,
     ) -> Result<Self> {
@@ -138,7 +139,8 @@ impl OpenFile {
         let unsynced_bytes =
             if early_syncs.is_some() { usize::MAX } else { options.unsynced_bytes };
         let options = &Options { unsynced_bytes, ..options.clone() };
-        let backend = CheckedPages::new(backend, Arc::clone(&writes_stopped), options, unchanged);
+        let backend =
+            ChecksummedBackend::new(backend, Arc::clone(&writes_stopped), options, unchanged);
         let pages = backend.checker();
         let db = Database::builder()
             .set_cache_size(options.cache_bytes)
@@ -158,16 +160,16 @@ impl OpenFile {
         self.db.as_ref().expect("the database is there until the drop")
     }
 
-    /// Runs `fill` in one write transaction. Call inside [`Guard::run`].
+    /// Runs `fill` in one write transaction. Call inside [`ErrorGuard::run`].
     pub(crate) fn write<T>(
         &self,
         durability: Durability,
         fill: impl FnOnce(&WriteTransaction) -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
-        as_writer(|| self.write_now(durability, fill))
+        as_writer(|| self.run_write_txn(durability, fill))
     }
 
-    fn write_now<T>(
+    fn run_write_txn<T>(
         &self,
         durability: Durability,
         fill: impl FnOnce(&WriteTransaction) -> std::result::Result<T, redb::Error>,
@@ -182,35 +184,35 @@ impl OpenFile {
         }
         hit(Failpoint::BeforeStartDbTxn);
         let begun = self.db().begin_write();
-        let mut writing = begun.map_err(|error| guard.redb("begin a write", error))?;
+        let mut write_txn = begun.map_err(|error| guard.redb("begin a write", error))?;
         hit(Failpoint::AfterStartDbTxn);
         let durable = match durability {
             Durability::Buffered => redb::Durability::None,
             Durability::Checkpoint => redb::Durability::Immediate,
         };
-        let set = writing.set_durability(durable);
+        let set = write_txn.set_durability(durable);
         set.map_err(|error| guard.redb("begin a write", error))?;
         // Otherwise a start after a crash would have to read the whole file.
-        writing.set_quick_repair(durability == Durability::Checkpoint);
-        let value = fill(&writing).map_err(|error| guard.redb("write", error))?;
+        write_txn.set_quick_repair(durability == Durability::Checkpoint);
+        let value = fill(&write_txn).map_err(|error| guard.redb("write", error))?;
         hit(Failpoint::BeforeCommit);
-        writing.commit().map_err(|error| guard.redb("commit", error))?;
+        write_txn.commit().map_err(|error| guard.redb("commit", error))?;
         hit(Failpoint::AfterCommit);
         Ok(value)
     }
 
     /// Counts the pages of the last checkpoint.
-    pub(crate) fn count_pages(&self) -> Result<Pages> {
+    pub(crate) fn count_pages(&self) -> Result<PageUsage> {
         let counted = self.pages.medium().and_then(|medium| trees::count(&*medium));
         counted.map_err(|error| self.guard.redb("read", redb::Error::Io(error)))
     }
 
     /// Called when a new file has become the main file.
-    pub(crate) fn installed(&self, options: &Options) {
+    pub(crate) fn on_installed(&self, options: &Options) {
         let file = self.pages.medium().expect("redb has the file until the drop");
         assert!(!file.has_backlog(), "a file gets its name only when it is complete");
-        if options.outlasts_full_disk {
-            file.keep_backlog();
+        if options.survives_full_disk {
+            file.enable_backlog();
         }
     }
 
@@ -221,16 +223,16 @@ impl OpenFile {
 
     /// Can be upgraded until redb has closed the file, which happens after the last [`View`](crate::view::View) of it
     /// is dropped.
-    pub(crate) fn in_use(&self) -> Weak<AtomicBool> {
+    pub(crate) fn liveness_handle(&self) -> Weak<AtomicBool> {
         Arc::downgrade(&self.writes_stopped)
     }
 
     /// Reads the rows of etched's own table. The format comes first, because the other rows depend on it.
-    fn read_own(&self) -> Result<(u32, State)> {
+    fn read_internal_table(&self) -> Result<(u32, FileState)> {
         let guard = &self.guard;
         let failed = |error: redb::Error| guard.redb("read", error);
-        let reading = self.db().begin_read().map_err(|error| failed(error.into()))?;
-        let own = match reading.open_table(OWN) {
+        let read_txn = self.db().begin_read().map_err(|error| failed(error.into()))?;
+        let own = match read_txn.open_table(INTERNAL) {
             Ok(own) => own,
             Err(TableError::TableDoesNotExist(_)) => {
                 let what = "a redb file of another program".to_owned();
@@ -242,7 +244,7 @@ impl OpenFile {
             let Some(stored) = own.get(key).map_err(|error| failed(error.into()))? else {
                 return Ok(None);
             };
-            let value = codec::row_of(OWN_TABLE, key, stored.value());
+            let value = codec::decode_row(INTERNAL_TABLE, key, stored.value());
             Ok(Some(value.map_err(|what| guard.damaged(what))?.to_vec()))
         };
         let row =
@@ -254,7 +256,7 @@ impl OpenFile {
             let file = guard.file();
             return Err(Error::TooNew { file, found: format, known: FORMAT_VERSION });
         }
-        let state = State::decode(&row(STATE_KEY)?);
+        let state = FileState::decode(&row(STATE_KEY)?);
         let mut state = state.ok_or_else(|| guard.damaged("the state row does not parse"))?;
         if let Some(row) = optional(INDEX_KEY)? {
             let index = IndexState::decode(&row);
@@ -278,7 +280,7 @@ impl Drop for OpenFile {
 }
 
 /// Refuses files of other programs. redb would call them damaged.
-fn recognise(guard: &Guard, backend: &dyn StorageBackend) -> Result<()> {
+fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<()> {
     let read = |error| guard.io("read", error);
     let length = backend.len().map_err(read)?;
     let mut head = [0; 20];
@@ -301,7 +303,7 @@ fn recognise(guard: &Guard, backend: &dyn StorageBackend) -> Result<()> {
 /// Returns no pages unless the file is opened `for_writing`. A tool that only reads can then still get the whole records
 /// of a damaged page.
 fn verify(
-    guard: &Guard,
+    guard: &ErrorGuard,
     backend: &dyn StorageBackend,
     for_writing: bool,
 ) -> Result<UnchangedPages> {
@@ -328,22 +330,22 @@ fn verify(
 }
 
 /// Writes the format version, so that older versions of etched refuse the file.
-pub(crate) fn put_format(writing: &WriteTransaction) -> std::result::Result<(), redb::Error> {
-    let value = codec::row_value(OWN_TABLE, FORMAT_KEY, &FORMAT_VERSION.to_le_bytes());
-    writing.open_table(OWN)?.insert(FORMAT_KEY, value.as_slice())?;
+pub(crate) fn put_format(write_txn: &WriteTransaction) -> std::result::Result<(), redb::Error> {
+    let value = codec::encode_row(INTERNAL_TABLE, FORMAT_KEY, &FORMAT_VERSION.to_le_bytes());
+    write_txn.open_table(INTERNAL)?.insert(FORMAT_KEY, value.as_slice())?;
     Ok(())
 }
 
 /// Writes the state row, and that of the saved index if there has ever been one.
 pub(crate) fn put_state(
-    writing: &WriteTransaction,
-    state: &State,
+    write_txn: &WriteTransaction,
+    state: &FileState,
 ) -> std::result::Result<(), redb::Error> {
-    let value = codec::row_value(OWN_TABLE, STATE_KEY, &state.encode());
-    let mut own = writing.open_table(OWN)?;
+    let value = codec::encode_row(INTERNAL_TABLE, STATE_KEY, &state.encode());
+    let mut own = write_txn.open_table(INTERNAL)?;
     own.insert(STATE_KEY, value.as_slice())?;
     if state.index != IndexState::default() {
-        let value = codec::row_value(OWN_TABLE, INDEX_KEY, &state.index.encode());
+        let value = codec::encode_row(INTERNAL_TABLE, INDEX_KEY, &state.index.encode());
         own.insert(INDEX_KEY, value.as_slice())?;
     }
     Ok(())
@@ -353,11 +355,11 @@ pub(crate) fn put_state(
 ///
 /// This uses redb's cursor, which fills the pages and searches only once for all records.
 pub(crate) fn append_records<'a>(
-    writing: &WriteTransaction,
-    state: &mut State,
+    write_txn: &WriteTransaction,
+    state: &mut FileState,
     records: impl Iterator<Item = (Revision, NewRecord<'a>)>,
 ) -> std::result::Result<(), redb::Error> {
-    let mut table = writing.open_table(RECORDS)?;
+    let mut table = write_txn.open_table(RECORDS)?;
     let mut end = table.upper_bound_mut(Unbounded::<Revision>)?;
     let mut append = |revision, row: &[u8]| {
         state.counts.records += 1;
@@ -372,7 +374,7 @@ pub(crate) fn append_records<'a>(
         append(revision, &stored)?;
     }
     if records.peek().is_some() {
-        let mut table = writing.open_table(PARTS)?;
+        let mut table = write_txn.open_table(PARTS)?;
         let mut end = table.upper_bound_mut(Unbounded::<parts::PartKey>)?;
         for (revision, record) in records {
             record.encode(revision, &mut stored);
@@ -391,21 +393,21 @@ pub(crate) fn append_records<'a>(
 
 /// Changes rows in order, and updates their counts.
 pub(crate) fn change_rows<'a>(
-    writing: &WriteTransaction,
-    state: &mut State,
+    write_txn: &WriteTransaction,
+    state: &mut FileState,
     rows: impl Iterator<Item = (Table, &'a [u8], Option<&'a [u8]>)>,
 ) -> std::result::Result<(), redb::Error> {
     let mut open: [Option<redb::Table<'_, &[u8], &[u8]>>; Table::ALL.len()] = Default::default();
     for (table, key, value) in rows {
-        let slot = &mut open[table.place()];
+        let slot = &mut open[table.ordinal()];
         let rows = match slot {
             Some(rows) => rows,
-            None => slot.insert(writing.open_table(rows_of(table))?),
+            None => slot.insert(write_txn.open_table(table_definition(table))?),
         };
-        let count = &mut state.counts.rows[table.place()];
+        let count = &mut state.counts.rows[table.ordinal()];
         let old = match value {
             Some(value) => {
-                let stored = codec::row_value(table.name(), key, value);
+                let stored = codec::encode_row(table.name(), key, value);
                 *count += 1;
                 state.row_bytes += (key.len() + stored.len()) as u64;
                 rows.insert(key, stored.as_slice())?

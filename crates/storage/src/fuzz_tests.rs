@@ -4,7 +4,7 @@ use etched_fuzz::{Target, outcome, shape};
 use etched_mvcc::Revision;
 use etched_proto::raftpb::ConfState;
 
-use crate::codec::{State, put_record, record_crc, record_of, row_of, row_value};
+use crate::codec::{FileState, decode_record, decode_row, encode_record, encode_row, record_crc};
 use crate::types::Applied;
 
 /// Tests each input as it is, and with a correct checksum. Without a correct one, nothing after it is read.
@@ -12,34 +12,37 @@ use crate::types::Applied;
 fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
     let at = Revision { main: 7, sub: 1 };
     let (mut put, mut tombstone, mut packed) = (Vec::new(), Vec::new(), Vec::new());
-    put_record(&mut put, at, false, b"abc");
-    put_record(&mut tombstone, at, true, b"abc");
-    put_record(&mut packed, at, false, &b"abc".repeat(300));
-    let seeds = [put, tombstone, packed, row_value("lease", b"key", b"value")];
+    encode_record(&mut put, at, false, b"abc");
+    encode_record(&mut tombstone, at, true, b"abc");
+    encode_record(&mut packed, at, false, &b"abc".repeat(300));
+    let seeds = [put, tombstone, packed, encode_row("lease", b"key", b"value")];
     // A block of LZ4 can have 255 times its bytes when unpacked. This test has three copies, one of them with space for
     // the largest result.
     Target::new(env!("CARGO_MANIFEST_DIR"), "rows").seeds(seeds).memory(64 << 10, 800).run(
         |input| {
-            if let Ok(value) = row_of("lease", b"key", input) {
-                assert_eq!(row_value("lease", b"key", value), input);
+            if let Ok(value) = decode_row("lease", b"key", input) {
+                assert_eq!(encode_row("lease", b"key", value), input);
                 return 1;
             }
             let plain = record(at, input);
             let Some((_, rest)) = input.split_first_chunk::<4>() else { return plain };
-            assert_eq!(row_of("lease", b"key", &row_value("lease", b"key", rest)).ok(), Some(rest));
+            assert_eq!(
+                decode_row("lease", b"key", &encode_row("lease", b"key", rest)).ok(),
+                Some(rest)
+            );
             record(at, &[&record_crc(at, rest).to_le_bytes()[..], rest].concat())
         },
     );
 }
 
 fn record(at: Revision, stored: &[u8]) -> u64 {
-    match record_of(at, stored, &mut Vec::new()) {
+    match decode_record(at, stored, &mut Vec::new()) {
         Ok((tombstone, bytes)) => {
             // A record can have several packed forms, and another version of etched may have packed it when this one
             // does not.
             let (mut again, mut space) = (Vec::new(), Vec::new());
-            put_record(&mut again, at, tombstone, bytes);
-            assert_eq!(record_of(at, &again, &mut space), Ok((tombstone, bytes)));
+            encode_record(&mut again, at, tombstone, bytes);
+            assert_eq!(decode_record(at, &again, &mut space), Ok((tombstone, bytes)));
             shape(&[2, usize::from(tombstone), bytes.len()])
         }
         Err(what) => outcome(&what),
@@ -50,15 +53,15 @@ fn record(at: Revision, stored: &[u8]) -> u64 {
 #[test]
 fn fuzzed_states_read_back() {
     let conf_state = ConfState { voters: vec![1, 2], ..ConfState::default() };
-    let state = State {
+    let state = FileState {
         applied: Applied { index: 9, term: 2 },
         conf_state: Some(conf_state),
-        ..State::default()
+        ..FileState::default()
     };
-    let seeds = [state.encode(), State::default().encode()];
+    let seeds = [state.encode(), FileState::default().encode()];
     Target::new(env!("CARGO_MANIFEST_DIR"), "states").seeds(seeds).run(|input| {
-        let Some(state) = State::decode(input) else { return 0 };
-        assert_eq!(State::decode(&state.encode()), Some(state.clone()));
+        let Some(state) = FileState::decode(input) else { return 0 };
+        assert_eq!(FileState::decode(&state.encode()), Some(state.clone()));
         shape(&[1, state.conf_state.map_or(0, |conf_state| conf_state.voters.len())])
     });
 }

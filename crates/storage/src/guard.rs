@@ -2,7 +2,7 @@
 //!
 //! redb trusts its pages: a damaged one may make it panic. While a call into redb runs, the thread
 //! carries the path of the file; a panic is caught here when panics unwind, and where they abort
-//! (release), the panic hook of the program asks [`panic_line`] for the line to print.
+//! (release), the panic hook of the program asks [`describe_panic`] for the line to print.
 
 use std::{
     any::Any,
@@ -15,19 +15,19 @@ use std::{
 use crate::error::{Error, Result};
 
 thread_local! {
-    static INSIDE: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
+    static CURRENT_FILE: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
 /// The line for the operator when `panic` came out of a call into the database file on this thread,
 /// or none when it came from elsewhere.
 ///
 /// For the panic hook of a program built with `panic = "abort"`: print the line and exit.
-pub fn panic_line(panic: &PanicHookInfo<'_>) -> Option<String> {
-    let file = INSIDE.try_with(|inside| inside.borrow().clone()).ok()??;
-    Some(panicked(&file, panic.payload()).to_string())
+pub fn describe_panic(panic: &PanicHookInfo<'_>) -> Option<String> {
+    let file = CURRENT_FILE.try_with(|inside| inside.borrow().clone()).ok()??;
+    Some(panic_error(&file, panic.payload()).to_string())
 }
 
-fn panicked(file: &str, payload: &(dyn Any + Send)) -> Error {
+fn panic_error(file: &str, payload: &(dyn Any + Send)) -> Error {
     let text = payload
         .downcast_ref::<String>()
         .map(String::as_str)
@@ -40,22 +40,22 @@ fn panicked(file: &str, payload: &(dyn Any + Send)) -> Error {
 
 /// Converts the failures of one file into errors with its path, and remembers the first one.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct ErrorGuard {
     file: Arc<str>,
-    first: OnceLock<String>,
+    first_failure: OnceLock<String>,
     /// The first failure that shows wrong or unreadable bytes.
     pub(crate) damage: OnceLock<String>,
     /// Set if a write or a sync has failed on a full volume.
-    pub(crate) lacked_space: OnceLock<()>,
+    pub(crate) out_of_space: OnceLock<()>,
 }
 
-impl Guard {
+impl ErrorGuard {
     pub(crate) fn new(file: &str) -> Self {
         Self {
             file: file.into(),
-            first: OnceLock::new(),
+            first_failure: OnceLock::new(),
             damage: OnceLock::new(),
-            lacked_space: OnceLock::new(),
+            out_of_space: OnceLock::new(),
         }
     }
 
@@ -65,41 +65,44 @@ impl Guard {
 
     /// Runs `call`, which goes into redb, and makes a panic in it an error.
     pub(crate) fn run<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
-        let before = INSIDE.replace(Some(Arc::clone(&self.file)));
+        let before = CURRENT_FILE.replace(Some(Arc::clone(&self.file)));
         let result = catch_unwind(AssertUnwindSafe(call));
-        INSIDE.set(before);
-        result.unwrap_or_else(|payload| Err(self.noted(panicked(&self.file, payload.as_ref()))))
+        CURRENT_FILE.set(before);
+        result.unwrap_or_else(|payload| {
+            Err(self.record_failure(panic_error(&self.file, payload.as_ref())))
+        })
     }
 
     pub(crate) fn damaged(&self, what: impl Into<String>) -> Error {
-        self.noted(Error::Damaged { file: self.file(), what: what.into() })
+        self.record_failure(Error::Damaged { file: self.file(), what: what.into() })
     }
 
     pub(crate) fn io(&self, action: &'static str, source: io::Error) -> Error {
         if is_full(&source) {
             if source.kind() != io::ErrorKind::FileTooLarge {
-                self.lacked_space.get_or_init(|| ());
+                self.out_of_space.get_or_init(|| ());
             }
-            return self.noted(Error::NoSpace { file: self.file(), usable: false });
+            return self.record_failure(Error::NoSpace { file: self.file(), usable: false });
         }
         if source.kind() == io::ErrorKind::UnexpectedEof {
             return self.damaged("it is cut short");
         }
-        self.noted(Error::Io { file: self.file(), action, source })
+        self.record_failure(Error::Io { file: self.file(), action, source })
     }
 
     /// The error of a call that has not touched the file, which stays in use.
-    pub(crate) fn harmless(&self, action: &'static str, source: io::Error) -> Error {
+    pub(crate) fn nonfatal_io(&self, action: &'static str, source: io::Error) -> Error {
         Error::Io { file: self.file(), action, source }
     }
 
     /// Fails if any earlier call has failed, because the state of the file is then unknown.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.first.get().is_some() { Err(self.stopped()) } else { Ok(()) }
+        if self.first_failure.get().is_some() { Err(self.stopped()) } else { Ok(()) }
     }
 
     fn stopped(&self) -> Error {
-        let first = self.first.get().map_or("redb refuses to go on", String::as_str).to_owned();
+        let first =
+            self.first_failure.get().map_or("redb refuses to go on", String::as_str).to_owned();
         Error::Stopped { file: self.file(), first }
     }
 
@@ -115,7 +118,8 @@ impl Guard {
             redb::Error::PreviousIo
             | redb::Error::DatabaseClosed
             | redb::Error::LockPoisoned(_) => {
-                let first = self.first.get().map_or("a read failed", String::as_str).to_owned();
+                let first =
+                    self.first_failure.get().map_or("a read failed", String::as_str).to_owned();
                 Error::Stopped { file, first }
             }
             redb::Error::UpgradeRequired(version) => Error::Foreign {
@@ -127,8 +131,8 @@ impl Guard {
         }
     }
 
-    fn noted(&self, error: Error) -> Error {
-        self.first.get_or_init(|| error.to_string());
+    fn record_failure(&self, error: Error) -> Error {
+        self.first_failure.get_or_init(|| error.to_string());
         if error.is_damage() {
             self.damage.get_or_init(|| error.to_string());
         }
@@ -149,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_panic_inside_becomes_one_line_with_the_path() {
-        let guard = Guard::new("some/db");
+        let guard = ErrorGuard::new("some/db");
         let error = guard.run::<()>(|| panic!("two\n  lines")).unwrap_err();
         let line = "database file some/db is damaged: redb gave up: two lines";
         assert_eq!(error.to_string(), line);
@@ -159,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_told_from_other_failures() {
-        let guard = Guard::new("some/db");
+        let guard = ErrorGuard::new("some/db");
         let full = redb::Error::Io(io::ErrorKind::StorageFull.into());
         assert!(guard.redb("write", full).is_no_space());
         let other = redb::Error::Io(io::ErrorKind::PermissionDenied.into());

@@ -6,7 +6,7 @@ use etched_mvcc::Revision;
 
 /// One index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Index {
+pub(crate) struct IndexExtent {
     /// It has the changes up to this revision.
     pub(crate) through: Revision,
     pub(crate) blocks: Range<u64>,
@@ -24,9 +24,9 @@ pub(crate) struct IndexState {
     pub(crate) bytes: u64,
     /// Grows with each record that is added or removed while there is an index.
     pub(crate) changed: u64,
-    pub(crate) saved: Option<Index>,
+    pub(crate) saved: Option<IndexExtent>,
     /// This is not in the file: after a crash, its blocks are stale.
-    pub(crate) saving: Option<Index>,
+    pub(crate) saving: Option<IndexExtent>,
 }
 
 impl IndexState {
@@ -34,7 +34,7 @@ impl IndexState {
         let [blocks, removals] = &self.rows;
         let mut numbers =
             vec![blocks.start, blocks.end, removals.start, removals.end, self.bytes, self.changed];
-        if let Some(Index { through, blocks, first_removals, changed }) = &self.saved {
+        if let Some(IndexExtent { through, blocks, first_removals, changed }) = &self.saved {
             numbers.extend([through.main, through.sub].map(i64::cast_unsigned));
             numbers.extend([blocks.start, blocks.end, *first_removals, *changed]);
         }
@@ -50,7 +50,7 @@ impl IndexState {
             [] => None,
             [main, sub, first, end, first_removals, changed] if first <= end => {
                 let through = Revision { main: main.cast_signed(), sub: sub.cast_signed() };
-                Some(Index { through, blocks: first..end, first_removals, changed })
+                Some(IndexExtent { through, blocks: first..end, first_removals, changed })
             }
             _ => return None,
         };

@@ -9,9 +9,9 @@ use redb::{ReadOnlyTable, ReadableDatabase};
 use crate::codec;
 use crate::error::Result;
 use crate::file::OpenFile;
-use crate::guard::Guard;
-use crate::index_state::Index;
-use crate::saved_index::{INDEX, Kind, TABLE};
+use crate::guard::ErrorGuard;
+use crate::index_state::IndexExtent;
+use crate::saved_index::{INDEX, RowKind, TABLE};
 use crate::view::View;
 
 /// The saved index of one commit. A [`View`] does not open this table, so damage in it stops no other reader.
@@ -19,7 +19,7 @@ pub(crate) struct IndexView {
     // This field comes before `view`, because a table must be dropped before redb closes the database.
     pub(crate) table: IndexTable,
     pub(crate) view: Arc<View>,
-    pub(crate) index: Index,
+    pub(crate) index: IndexExtent,
 }
 
 /// Table `key_index` at one commit.
@@ -29,25 +29,25 @@ impl IndexTable {
     pub(crate) fn open(file: &OpenFile) -> Result<Self> {
         let failed = |error: redb::Error| file.guard.redb("read", error);
         file.guard.run(|| {
-            let reading = file.db().begin_read().map_err(|error| failed(error.into()))?;
-            reading.open_table(INDEX).map(Self).map_err(|error| failed(error.into()))
+            let read_txn = file.db().begin_read().map_err(|error| failed(error.into()))?;
+            read_txn.open_table(INDEX).map(Self).map_err(|error| failed(error.into()))
         })
     }
 
-    pub(crate) fn row(&self, guard: &Guard, kind: Kind, number: u64) -> Result<Vec<u8>> {
+    pub(crate) fn row(&self, guard: &ErrorGuard, kind: RowKind, number: u64) -> Result<Vec<u8>> {
         let key = kind.key(number);
         guard.run(|| {
             let found = self.0.get(key.as_slice()).map_err(|error| guard.redb("read", error))?;
             let stored =
                 found.ok_or_else(|| guard.damaged("a row of table key_index is missing"))?;
-            let value = codec::row_of(TABLE, &key, stored.value());
+            let value = codec::decode_row(TABLE, &key, stored.value());
             value.map(<[u8]>::to_vec).map_err(|what| guard.damaged(what))
         })
     }
 }
 
 impl IndexView {
-    fn row(&self, kind: Kind, number: u64) -> Result<Vec<u8>> {
+    fn row(&self, kind: RowKind, number: u64) -> Result<Vec<u8>> {
         self.table.row(self.view.guard(), kind, number)
     }
 }
@@ -58,14 +58,14 @@ impl SavedIndex for IndexView {
     }
 
     fn block(&self, number: u64) -> std::result::Result<Vec<u8>, RecordsError> {
-        Ok(self.row(Kind::Block, self.index.blocks.start + number)?)
+        Ok(self.row(RowKind::Block, self.index.blocks.start + number)?)
     }
 
     fn removed(&self) -> std::result::Result<Vec<Revision>, RecordsError> {
         let mut removed = Vec::new();
-        let end = self.view.index_state().rows[Kind::Removals as usize].end;
+        let end = self.view.index_state().rows[RowKind::Removals as usize].end;
         for number in self.index.first_removals..end {
-            let row = self.row(Kind::Removals, number)?;
+            let row = self.row(RowKind::Removals, number)?;
             let (mut left, mut main) = (&row[..], 0_i64);
             while !left.is_empty() {
                 let (Ok(step), Ok(sub)) = (decode_varint(&mut left), decode_varint(&mut left))

@@ -82,15 +82,15 @@ mod view;
 pub use device::Device;
 pub use encoded::EncodedCommit;
 pub use error::{Error, Result};
-pub use guard::panic_line;
+pub use guard::describe_panic;
 pub use margin::release_margin;
 pub use medium::{DiskSpace, Medium, ReplacedFile};
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;
-pub use retired::Retired;
+pub use retired::RetiredFile;
 pub use storage::{COMMIT_BYTES, Defragmentation, IndexStatus, IndexWriter, Storage, record_bytes};
 pub use types::{
-    Applied, BlockChecksums, CheckedPart, Commit, Counts, Durability, FORMAT_VERSION, Margin,
+    Applied, BlockChecksums, CheckProgress, Commit, Counts, Durability, FORMAT_VERSION, Margin,
     OpenedState, Options, Sizes, Table,
 };
 pub use view::View;

@@ -11,7 +11,7 @@ use std::path::Path;
 pub(crate) const LOG_FILE_BYTES: u64 = 5 << 20;
 
 /// Bytes that the file at `path` takes on the disk.
-pub(crate) fn bytes(path: &Path) -> u64 {
+pub(crate) fn allocated_bytes(path: &Path) -> u64 {
     std::fs::metadata(path).map_or(0, |file| file.blocks() * 512)
 }
 
@@ -19,10 +19,10 @@ pub(crate) fn bytes(path: &Path) -> u64 {
 pub(crate) fn resize(path: &Path, wanted: u64, creates: bool) -> io::Result<()> {
     let file =
         OpenOptions::new().write(true).create(creates).truncate(false).mode(0o600).open(path)?;
-    let owned = bytes(path);
-    if wanted < owned {
+    let allocated = allocated_bytes(path);
+    if wanted < allocated {
         // Only a file that gets shorter surely loses blocks. Some file systems free them only at the sync.
-        file.set_len(owned)?;
+        file.set_len(allocated)?;
         file.set_len(wanted)?;
         return file.sync_all();
     }
@@ -35,9 +35,9 @@ pub(crate) fn resize(path: &Path, wanted: u64, creates: bool) -> io::Result<()> 
 /// Frees a part of the [margin's file](crate::Options::margin_file), for a start that lacks space. Returns whether
 /// anything was freed.
 pub fn release_margin(path: &Path) -> bool {
-    let owned = bytes(path);
-    if owned > 0 {
-        let _ = resize(path, owned.saturating_sub(LOG_FILE_BYTES), false);
+    let allocated = allocated_bytes(path);
+    if allocated > 0 {
+        let _ = resize(path, allocated.saturating_sub(LOG_FILE_BYTES), false);
     }
-    bytes(path) < owned
+    allocated_bytes(path) < allocated
 }

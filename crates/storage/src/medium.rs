@@ -26,7 +26,7 @@ pub struct DiskSpace {
     /// Free for new data; `u64::MAX` if the medium does not know.
     pub available: u64,
     /// Used by the main file.
-    pub taken: u64,
+    pub used: u64,
     /// Size of the whole medium.
     pub total: u64,
 }
@@ -46,7 +46,7 @@ pub trait ReplacedFile: Debug + Send {
     ///
     /// # Errors
     /// The operating system's.
-    fn has_a_name(&self) -> io::Result<bool>;
+    fn is_linked(&self) -> io::Result<bool>;
 
     /// Its length in bytes.
     ///
@@ -58,7 +58,7 @@ pub trait ReplacedFile: Debug + Send {
     ///
     /// # Errors
     /// The operating system's.
-    fn cut(&self, length: u64) -> io::Result<()>;
+    fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
 impl ReplacedFile for File {
@@ -67,7 +67,7 @@ impl ReplacedFile for File {
         crate::only_handle::is_only_handle(self)
     }
 
-    fn has_a_name(&self) -> io::Result<bool> {
+    fn is_linked(&self) -> io::Result<bool> {
         Ok(self.metadata()?.nlink() > 0)
     }
 
@@ -75,7 +75,7 @@ impl ReplacedFile for File {
         Ok(self.metadata()?.len())
     }
 
-    fn cut(&self, length: u64) -> io::Result<()> {
+    fn truncate(&self, length: u64) -> io::Result<()> {
         self.set_len(length)
     }
 }
@@ -139,7 +139,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     fn install_copy(&self) -> io::Result<()>;
 
     /// After [`install_copy`](Self::install_copy) has failed: whether the main path certainly still names the old file.
-    fn is_unreplaced(&self) -> bool {
+    fn is_old_file_in_place(&self) -> bool {
         false
     }
 
@@ -147,7 +147,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The operating system's. Not every file system has holes.
-    fn punch(&self, _ranges: &[Range<u64>]) -> io::Result<()> {
+    fn punch_holes(&self, _ranges: &[Range<u64>]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -198,12 +198,12 @@ impl FileMedium {
         }
     }
 
-    fn folder(&self) -> &Path {
+    fn directory(&self) -> &Path {
         directory(&self.main)
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
-        File::open(self.folder())?.sync_all()
+    fn sync_directory(&self) -> io::Result<()> {
+        File::open(self.directory())?.sync_all()
     }
 }
 
@@ -219,7 +219,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn identity(file: &Metadata) -> (u64, u64) {
+fn file_id(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
@@ -235,8 +235,8 @@ impl Medium for FileMedium {
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
         let opened = OpenOptions::new().read(true).write(true).open(&self.main);
         let Some(file) = if_present(opened)? else { return Ok(None) };
-        self.sync_folder()?;
-        let opened = Some(identity(&file.metadata()?));
+        self.sync_directory()?;
+        let opened = Some(file_id(&file.metadata()?));
         (*lock(&self.opened), *lock(&self.current)) = (opened, opened);
         self.device.backend(file).map(Some)
     }
@@ -248,7 +248,7 @@ impl Medium for FileMedium {
     fn is_main(&self) -> io::Result<bool> {
         let opened = *lock(&self.opened);
         let main = if_present(std::fs::metadata(&self.main))?;
-        Ok(main.map(|main| identity(&main)) == opened)
+        Ok(main.map(|main| file_id(&main)) == opened)
     }
 
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
@@ -276,23 +276,22 @@ impl Medium for FileMedium {
 
     fn install_copy(&self) -> io::Result<()> {
         // An error before the rename costs only the copy.
-        let (folder, copy) = (File::open(self.folder())?, std::fs::metadata(&self.copy)?);
+        let (directory, copy) = (File::open(self.directory())?, std::fs::metadata(&self.copy)?);
         std::fs::rename(&self.copy, &self.main)?;
-        folder.sync_all()?;
-        *lock(&self.current) = Some(identity(&copy));
+        directory.sync_all()?;
+        *lock(&self.current) = Some(file_id(&copy));
         Ok(())
     }
 
-    fn is_unreplaced(&self) -> bool {
-        std::fs::metadata(&self.main)
-            .is_ok_and(|main| Some(identity(&main)) == *lock(&self.current))
+    fn is_old_file_in_place(&self) -> bool {
+        std::fs::metadata(&self.main).is_ok_and(|main| Some(file_id(&main)) == *lock(&self.current))
     }
 
     #[cfg(target_os = "linux")]
-    fn punch(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+    fn punch_holes(&self, ranges: &[Range<u64>]) -> io::Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
         let file = OpenOptions::new().write(true).open(&self.main)?;
-        if Some(identity(&file.metadata()?)) != *lock(&self.current) {
+        if Some(file_id(&file.metadata()?)) != *lock(&self.current) {
             return Err(io::Error::other("another file has its name"));
         }
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -309,7 +308,7 @@ impl Medium for FileMedium {
     }
 
     fn reserved(&self) -> u64 {
-        let bytes = self.margin.as_deref().map_or(0, margin::bytes);
+        let bytes = self.margin.as_deref().map_or(0, margin::allocated_bytes);
         if bytes > 0 {
             self.had_margin.get_or_init(|| ());
         }
@@ -317,22 +316,22 @@ impl Medium for FileMedium {
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        let disk = rustix::fs::statvfs(self.folder())?;
+        let disk = rustix::fs::statvfs(self.directory())?;
         let taken =
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         let reserved = self.reserved();
         Ok(match bytes(disk.f_blocks) {
             // ramfs and some FUSE file systems report no size.
-            0 => DiskSpace { available: u64::MAX, taken, total: u64::MAX },
+            0 => DiskSpace { available: u64::MAX, used: taken, total: u64::MAX },
             total => {
                 let blocks = etched_budgets::Blocks {
                     total: disk.f_blocks,
                     free: disk.f_bfree,
                     available: disk.f_bavail,
                 };
-                let available = bytes(blocks.usable_in(self.folder())).saturating_add(reserved);
-                DiskSpace { available, taken, total }
+                let available = bytes(blocks.usable_in(self.directory())).saturating_add(reserved);
+                DiskSpace { available, used: taken, total }
             }
         })
     }
@@ -344,8 +343,8 @@ mod tests {
 
     #[test]
     fn a_file_that_was_replaced_while_it_was_opened_is_not_the_main_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let medium = FileMedium::new(&folder.path().join("db"));
+        let directory = tempfile::tempdir().expect("a folder");
+        let medium = FileMedium::new(&directory.path().join("db"));
         drop(medium.create_copy().expect("a copy"));
         medium.install_copy().expect("in its place");
         let opened = medium.open_main().expect("readable").expect("there");
@@ -358,11 +357,11 @@ mod tests {
 
     #[test]
     fn a_deleted_margin_is_made_again_only_after_the_next_open() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let margin = folder.path().join("margin");
+        let directory = tempfile::tempdir().expect("a folder");
+        let margin = directory.path().join("margin");
         let open = || FileMedium {
             margin: Some(margin.clone()),
-            ..FileMedium::new(&folder.path().join("db"))
+            ..FileMedium::new(&directory.path().join("db"))
         };
         std::fs::write(&margin, [1; 8192]).expect("written");
         let medium = open();

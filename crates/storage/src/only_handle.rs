@@ -19,15 +19,15 @@ pub(crate) fn is_only_handle(file: &File) -> io::Result<bool> {
     // If another process opens the file between the two calls (even a file without a name can be opened below /proc),
     // the kernel sends a signal. The default one would end this process, so a signal is chosen that is ignored by
     // default.
-    control(file, F_SETSIG, SIGURG)?;
-    match control(file, F_SETLEASE, F_WRLCK) {
-        Ok(()) => control(file, F_SETLEASE, F_UNLCK).map(|()| true),
+    fcntl_int(file, F_SETSIG, SIGURG)?;
+    match fcntl_int(file, F_SETLEASE, F_WRLCK) {
+        Ok(()) => fcntl_int(file, F_SETLEASE, F_UNLCK).map(|()| true),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn control(file: &File, command: c_int, argument: c_int) -> io::Result<()> {
+fn fcntl_int(file: &File, command: c_int, argument: c_int) -> io::Result<()> {
     // SAFETY: The commands above take a number and touch no memory; the descriptor is open as long as `file` is.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } {
         -1 => Err(io::Error::last_os_error()),

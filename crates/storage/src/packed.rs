@@ -8,31 +8,33 @@ use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 /// Shorter records are not packed, because many of them share a page anyway.
 const BYTES_MIN: usize = 512;
 /// A record is packed only if it gets shorter by at least this part (an eighth).
-const SAVED_PART: usize = 8;
+const MIN_SAVING_DIVISOR: usize = 8;
 /// Bytes of the record's length, which comes before its block.
-const HEAD: usize = 4;
+const LENGTH_BYTES: usize = 4;
 /// An LZ4 block decompresses to at most this many times its length.
-const GROWTH_MAX: usize = 255;
+const RATIO_MAX: usize = 255;
 
 /// Appends the packed form to `out`. If that does not save enough, returns false and leaves `out` unchanged.
-pub(crate) fn pack(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
+pub(crate) fn compress(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
     let Some(length) = u32::try_from(bytes.len()).ok().filter(|_| bytes.len() >= BYTES_MIN) else {
         return false;
     };
     let start = out.len();
     out.extend_from_slice(&length.to_le_bytes());
-    out.resize(start + HEAD + get_maximum_output_size(bytes.len()), 0);
-    let packed = compress_into(bytes, &mut out[start + HEAD..]).map(|block| HEAD + block);
-    let worth = packed.ok().filter(|packed| *packed <= bytes.len() - bytes.len() / SAVED_PART);
+    out.resize(start + LENGTH_BYTES + get_maximum_output_size(bytes.len()), 0);
+    let packed =
+        compress_into(bytes, &mut out[start + LENGTH_BYTES..]).map(|block| LENGTH_BYTES + block);
+    let worth =
+        packed.ok().filter(|packed| *packed <= bytes.len() - bytes.len() / MIN_SAVING_DIVISOR);
     out.truncate(start + worth.unwrap_or(0));
     worth.is_some()
 }
 
 /// Unpacks a record into `buffer`.
-pub(crate) fn unpack<'a>(packed: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
-    let (length, block) = packed.split_first_chunk::<HEAD>()?;
+pub(crate) fn decompress<'a>(packed: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    let (length, block) = packed.split_first_chunk::<LENGTH_BYTES>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-    if length > block.len().saturating_mul(GROWTH_MAX) {
+    if length > block.len().saturating_mul(RATIO_MAX) {
         return None;
     }
     if buffer.len() < length {
@@ -50,7 +52,7 @@ mod tests {
 
     fn packed(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = b"before".to_vec();
-        let worth = pack(&mut out, bytes);
+        let worth = compress(&mut out, bytes);
         assert_eq!(&out[..6], b"before");
         assert_eq!(out.len() > 6, worth);
         worth.then(|| out.split_off(6))
@@ -62,8 +64,8 @@ mod tests {
         let packed = packed(&text).expect("it repeats");
         assert!(packed.len() < text.len() / 4);
         let mut buffer = vec![7; 10_000];
-        assert_eq!(unpack(&packed, &mut buffer), Some(&text[..]));
-        assert_eq!(unpack(&packed, &mut Vec::new()), Some(&text[..]));
+        assert_eq!(decompress(&packed, &mut buffer), Some(&text[..]));
+        assert_eq!(decompress(&packed, &mut Vec::new()), Some(&text[..]));
     }
 
     #[test]
@@ -79,7 +81,7 @@ mod tests {
     fn a_block_that_claims_more_than_it_can_hold_takes_no_memory() {
         let claims = [&u32::MAX.to_le_bytes()[..], &[0; 100]].concat();
         let mut buffer = Vec::new();
-        assert_eq!(unpack(&claims, &mut buffer), None);
+        assert_eq!(decompress(&claims, &mut buffer), None);
         assert_eq!(buffer.capacity(), 0);
     }
 }

@@ -3,55 +3,63 @@
 //! A count reads a fortieth of the file. It is due when a sixteenth of the store has changed. A row takes at most twice
 //! its bytes, so the measure is wrong by at most that sixteenth.
 
-const CHANGED_PART: u64 = 16;
+const RECOUNT_DIVISOR: u64 = 16;
 /// Less change is not worth a count.
 const CHANGED_BYTES_MIN: u64 = 256 << 10;
 /// The overhead of densely filled pages is the bytes of their rows divided by this.
-const USUAL_PART: u64 = 24;
+const OVERHEAD_DIVISOR: u64 = 24;
 
 /// The pages of our tables.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Pages {
+pub(crate) struct PageUsage {
     pub(crate) bytes: u64,
     /// Bytes that a copy would save by filling the leaves better. This comes from a sample.
-    pub(crate) loose: u64,
+    pub(crate) reclaimable: u64,
 }
 
 /// The last count. It is not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PageCount {
     /// Bytes of the pages that rows did not occupy. None before the first count.
-    unfilled: Option<u64>,
+    overhead: Option<u64>,
     /// The part of them that a copy would fill.
-    loose: u64,
+    reclaimable: u64,
     /// Bytes of the rows that were added since, plus those of the rows that were removed.
     pub(crate) changed: u64,
 }
 
 /// The bytes that `rows` bytes of rows take in densely filled pages.
-pub(crate) const fn well_filled(rows: u64) -> u64 {
-    rows + rows / USUAL_PART
+pub(crate) const fn dense_bytes(rows: u64) -> u64 {
+    rows + rows / OVERHEAD_DIVISOR
 }
 
 impl PageCount {
-    pub(crate) const fn new(pages: Pages, rows: u64) -> Self {
-        Self { unfilled: Some(pages.bytes.saturating_sub(rows)), loose: pages.loose, changed: 0 }
+    pub(crate) const fn new(pages: PageUsage, rows: u64) -> Self {
+        Self {
+            overhead: Some(pages.bytes.saturating_sub(rows)),
+            reclaimable: pages.reclaimable,
+            changed: 0,
+        }
     }
 
     /// Bytes of the pages in use, if the rows now have `rows` bytes.
     pub(crate) fn in_use(self, rows: u64) -> u64 {
         // redb merges a leaf of which less than a third is left.
-        self.unfilled.map_or(well_filled(rows), |unfilled| rows + unfilled.min(3 * rows))
+        self.overhead.map_or(dense_bytes(rows), |overhead| rows + overhead.min(3 * rows))
     }
 
     /// The same for a copy of the file.
-    pub(crate) fn in_a_copy(self, rows: u64) -> u64 {
-        self.in_use(rows).saturating_sub(self.loose).max(rows)
+    pub(crate) fn after_defragment(self, rows: u64) -> u64 {
+        self.in_use(rows).saturating_sub(self.reclaimable).max(rows)
     }
 
     /// The changed bytes if a count is due, and otherwise 0.
-    pub(crate) fn overdue(self, rows: u64) -> u64 {
-        let changed = if self.unfilled.is_some() { self.changed } else { rows };
-        if changed > CHANGED_BYTES_MIN.max(self.in_use(rows) / CHANGED_PART) { changed } else { 0 }
+    pub(crate) fn overdue_bytes(self, rows: u64) -> u64 {
+        let changed = if self.overhead.is_some() { self.changed } else { rows };
+        if changed > CHANGED_BYTES_MIN.max(self.in_use(rows) / RECOUNT_DIVISOR) {
+            changed
+        } else {
+            0
+        }
     }
 }

@@ -66,7 +66,7 @@ pub(crate) fn split(
         count = count.checked_add(1).expect("a record has less than 2 GiB");
         end += length;
     }
-    codec::keep_rest(stored, revision, count, end);
+    codec::replace_with_split_row(stored, revision, count, end);
     assert!(stored.len() <= ROW_BYTES_MAX, "the rest of a record fits into one page");
     Ok((end + usize::from(count) * PART_HEAD_BYTES) as u64)
 }

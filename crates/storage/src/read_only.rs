@@ -165,28 +165,28 @@ impl Overlay {
         self.written.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self) -> RwLockWriteGuard<'_, Written> {
+    fn written_mut(&self) -> RwLockWriteGuard<'_, Written> {
         self.written.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads from the file at `offset`; bytes from `visible_bytes` on are zeros.
     fn read_file(&self, visible_bytes: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let there = visible_bytes.saturating_sub(offset).min(out.len() as u64) as usize;
-        let (there, behind) = out.split_at_mut(there);
-        behind.fill(0);
-        if there.is_empty() { Ok(()) } else { self.file.read(offset, there) }
+        let visible = visible_bytes.saturating_sub(offset).min(out.len() as u64) as usize;
+        let (visible, beyond) = out.split_at_mut(visible);
+        beyond.fill(0);
+        if visible.is_empty() { Ok(()) } else { self.file.read(offset, visible) }
     }
 }
 
 /// Splits `length` bytes at `offset` by block. Yields the block's number, the offset in it, and the range in the bytes.
-fn pieces(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
+fn split_by_block(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
-        let inside = (at % BLOCK) as usize;
-        let piece = done..length.min(done + BLOCK as usize - inside);
+        let block_offset = (at % BLOCK) as usize;
+        let piece = done..length.min(done + BLOCK as usize - block_offset);
         done = piece.end;
-        (!piece.is_empty()).then_some((at / BLOCK, inside, piece))
+        (!piece.is_empty()).then_some((at / BLOCK, block_offset, piece))
     })
 }
 
@@ -203,9 +203,10 @@ impl StorageBackend for Overlay {
         self.read_file(written.visible_bytes, offset, out)?;
         let (first, end) = (offset / BLOCK, (offset + out.len() as u64).div_ceil(BLOCK));
         if written.blocks.range(first..end).next().is_some() {
-            for (block, inside, piece) in pieces(offset, out.len()) {
+            for (block, block_offset, piece) in split_by_block(offset, out.len()) {
                 if let Some(bytes) = written.blocks.get(&block) {
-                    out[piece.clone()].copy_from_slice(&bytes[inside..inside + piece.len()]);
+                    out[piece.clone()]
+                        .copy_from_slice(&bytes[block_offset..block_offset + piece.len()]);
                 }
             }
         }
@@ -213,7 +214,7 @@ impl StorageBackend for Overlay {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        let mut written = self.change();
+        let mut written = self.written_mut();
         if length < written.length {
             written.visible_bytes = written.visible_bytes.min(length);
             drop(written.blocks.split_off(&length.div_ceil(BLOCK)));
@@ -230,15 +231,15 @@ impl StorageBackend for Overlay {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut written = self.change();
-        for (block, inside, piece) in pieces(offset, data.len()) {
+        let mut written = self.written_mut();
+        for (block, block_offset, piece) in split_by_block(offset, data.len()) {
             if !written.blocks.contains_key(&block) {
                 let mut bytes = vec![0; BLOCK as usize].into_boxed_slice();
                 self.read_file(written.visible_bytes, block * BLOCK, &mut bytes)?;
                 written.blocks.insert(block, bytes);
             }
             let bytes = written.blocks.get_mut(&block).expect("it was put there");
-            bytes[inside..inside + piece.len()].copy_from_slice(&data[piece]);
+            bytes[block_offset..block_offset + piece.len()].copy_from_slice(&data[piece]);
         }
         Ok(())
     }
@@ -284,8 +285,8 @@ mod tests {
     #[test]
     fn a_file_that_a_kill_left_is_read_and_stays_as_it_is() {
         use crate::{Commit, Durability, Options, Storage, Table, types::Applied};
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("db");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
         let (storage, _) = Storage::open(&path, Options::default()).unwrap();
         let commit = |index: u64| Commit {
             applied: Applied { index, term: 1 },
@@ -294,7 +295,7 @@ mod tests {
         };
         storage.commit(&commit(1), Durability::Checkpoint).unwrap();
         storage.commit(&commit(2), Durability::Buffered).unwrap();
-        let killed = folder.path().join("killed");
+        let killed = directory.path().join("killed");
         std::fs::copy(&path, &killed).unwrap();
         let before = std::fs::read(&killed).unwrap();
         let (read, boot) = Storage::open_read_only(&killed, Options::default()).unwrap();
@@ -304,7 +305,7 @@ mod tests {
         assert!(matches!(again, Err(crate::Error::InUse { .. })));
         drop(read);
         assert!(before == std::fs::read(&killed).unwrap());
-        let missing = Storage::open_read_only(&folder.path().join("none"), Options::default());
+        let missing = Storage::open_read_only(&directory.path().join("none"), Options::default());
         assert!(matches!(missing, Err(crate::Error::Missing { .. })));
     }
 
@@ -345,8 +346,8 @@ mod tests {
     #[test]
     fn a_file_that_takes_no_writes_is_read_while_nobody_serves_it() {
         use crate::{Error, Options, Storage};
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("db");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
         let open =
             || Storage::open_on(Arc::new(OnDiscs(ReadOnlyMedium::new(&path))), Options::default());
         let (server, made) = Storage::open(&path, Options::default()).unwrap();

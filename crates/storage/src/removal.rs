@@ -16,7 +16,7 @@ use etched_mvcc::Revision;
 use redb::{ReadableTable, Table, WriteTransaction};
 
 use crate::{
-    codec::{self, REVISION_BYTES, RevisionKey, State},
+    codec::{self, FileState, REVISION_BYTES, RevisionKey},
     file::RECORDS,
     pages::BLOCK,
     parts::{self, PARTS, ROW_BYTES_MAX},
@@ -36,26 +36,26 @@ type Records<'a> = Table<'a, RevisionKey, &'static [u8]>;
 /// Removes records, and subtracts them from the counts in `state`. Skips records that do not exist. Only revisions that
 /// ascend leave full pages.
 pub(crate) fn remove_records(
-    writing: &WriteTransaction,
-    state: &mut State,
+    write_txn: &WriteTransaction,
+    state: &mut FileState,
     mut revisions: &[Revision],
 ) -> Result<(), redb::Error> {
-    let mut table = writing.open_table(RECORDS)?;
+    let mut table = write_txn.open_table(RECORDS)?;
     let mean_bytes = state.record_bytes / state.counts.records.max(1);
-    let near = GAP_BYTES as u64 / mean_bytes.max(1);
-    let (mut run, mut of_parts) = (Run::default(), None);
+    let gap_max = GAP_BYTES as u64 / mean_bytes.max(1);
+    let (mut run, mut parts_table) = (Run::default(), None);
     while !revisions.is_empty() {
-        let count = run.read(&table, revisions, near)?;
+        let count = run.read(&table, revisions, gap_max)?;
         revisions = &revisions[count..];
         run.write(&mut table)?;
         for removed in &run.removed {
             let mut bytes = (REVISION_BYTES + removed.row_bytes) as u64;
             if let Some(count) = removed.parts {
-                let of_parts = match &mut of_parts {
+                let parts_table = match &mut parts_table {
                     Some(opened) => opened,
-                    None => of_parts.insert(writing.open_table(PARTS)?),
+                    None => parts_table.insert(write_txn.open_table(PARTS)?),
                 };
-                bytes += parts::remove(of_parts, removed.revision, count)?;
+                bytes += parts::remove(parts_table, removed.revision, count)?;
             }
             state.counts.records = state.counts.records.saturating_sub(1);
             state.record_bytes = state.record_bytes.saturating_sub(bytes);
@@ -82,12 +82,12 @@ struct Run {
 
 impl Run {
     /// Reads the run that begins with the first of `revisions`. Returns how many of them it covers, at least one. It
-    /// does not look for a revision that is more than `near` ahead, because that would read pages in vain.
+    /// does not look for a revision that is more than `gap_max` ahead, because that would read pages in vain.
     fn read(
         &mut self,
         table: &Records<'_>,
         revisions: &[Revision],
-        near: u64,
+        gap_max: u64,
     ) -> Result<usize, redb::StorageError> {
         self.removed.clear();
         self.kept.clear();
@@ -97,10 +97,11 @@ impl Run {
             let (key, value) = row?;
             let (revision, value, wanted) = (key.value(), value.value(), revisions[count]);
             if revision == wanted {
-                let parts = codec::split_of(revision, value).map(|(count, _)| count);
+                let parts = codec::decode_split_row(revision, value).map(|(count, _)| count);
                 self.removed.push(Removed { revision, row_bytes: value.len(), parts });
                 (count, gap_bytes, kept) = (count + 1, 0, self.kept.len());
-                if revisions.get(count).is_none_or(|next| next.main.abs_diff(wanted.main) > near) {
+                if revisions.get(count).is_none_or(|next| next.main.abs_diff(wanted.main) > gap_max)
+                {
                     break;
                 }
                 continue;

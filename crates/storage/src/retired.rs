@@ -15,48 +15,48 @@ use crate::medium::ReplacedFile;
 /// A file that a defragmentation replaced. If this is dropped early, the system frees the whole file at once, after its
 /// last reader has closed it.
 #[derive(Debug)]
-pub struct Retired {
+pub struct RetiredFile {
     /// None if there is no more space to free.
     file: Option<Box<dyn ReplacedFile>>,
     /// Alive as long as redb has the file open.
     readers: Weak<AtomicBool>,
     /// It was found that no other process has it open.
-    is_ours: bool,
+    is_exclusive: bool,
 }
 
-impl Retired {
+impl RetiredFile {
     pub(crate) const fn new(
         file: Option<Box<dyn ReplacedFile>>,
         readers: Weak<AtomicBool>,
     ) -> Self {
-        Self { file, readers, is_ours: false }
+        Self { file, readers, is_exclusive: false }
     }
 
     /// Whether this process or another one still reads it, or could.
-    pub fn is_read(&self) -> bool {
+    pub fn has_readers(&self) -> bool {
         let is_open =
             || self.file.as_ref().is_some_and(|file| !file.is_only_handle().unwrap_or(true));
-        self.readers.strong_count() > 0 || !self.is_ours && is_open()
+        self.readers.strong_count() > 0 || !self.is_exclusive && is_open()
     }
 
     /// Frees about `bytes`. Returns false if there is no more to do. Does nothing while the file [is
-    /// read](Self::is_read).
+    /// read](Self::has_readers).
     pub fn shrink(&mut self, bytes: u64) -> bool {
         let Some(file) = &self.file else { return false };
-        if self.is_read() {
+        if self.has_readers() {
             return true;
         }
         // A file that still has a name is not cut, nor one for which the system cannot say whether it is open
         // elsewhere.
         let may_be_cut =
-            || file.is_only_handle().unwrap_or(false) && !file.has_a_name().unwrap_or(true);
-        if !std::mem::replace(&mut self.is_ours, true) && !may_be_cut() {
+            || file.is_only_handle().unwrap_or(false) && !file.is_linked().unwrap_or(true);
+        if !std::mem::replace(&mut self.is_exclusive, true) && !may_be_cut() {
             self.file = None;
             return false;
         }
         let length = file.length().unwrap_or(0).saturating_sub(bytes);
         // After an error, the system frees the space when the file is closed, but all at once.
-        let more = length > 0 && file.cut(length).is_ok();
+        let more = length > 0 && file.truncate(length).is_ok();
         if !more {
             self.file = None;
         }
@@ -71,15 +71,15 @@ mod tests {
 
     #[test]
     fn a_replaced_file_that_somebody_linked_keeps_its_bytes() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (name, link) = (folder.path().join("db"), folder.path().join("kept"));
+        let directory = tempfile::tempdir().expect("a folder");
+        let (name, link) = (directory.path().join("db"), directory.path().join("kept"));
         let (storage, _) = Storage::open(&name, Options::default()).unwrap();
         std::fs::hard_link(&name, &link).unwrap();
         let before = std::fs::metadata(&link).unwrap().len();
         let mut copy = storage.begin_defragment().unwrap();
         while copy.step(1 << 20).unwrap() {}
         let mut old = copy.finish(|| true).unwrap();
-        assert!(!old.is_read() && !old.shrink(4096));
+        assert!(!old.has_readers() && !old.shrink(4096));
         assert_eq!(std::fs::metadata(&link).unwrap().len(), before);
     }
 
@@ -88,16 +88,16 @@ mod tests {
     struct AsOnMacos(std::fs::File);
 
     impl ReplacedFile for AsOnMacos {
-        fn has_a_name(&self) -> std::io::Result<bool> {
-            self.0.has_a_name()
+        fn is_linked(&self) -> std::io::Result<bool> {
+            self.0.is_linked()
         }
 
         fn length(&self) -> std::io::Result<u64> {
             self.0.length()
         }
 
-        fn cut(&self, length: u64) -> std::io::Result<()> {
-            self.0.cut(length)
+        fn truncate(&self, length: u64) -> std::io::Result<()> {
+            self.0.truncate(length)
         }
     }
 
@@ -106,8 +106,8 @@ mod tests {
         let backup = tempfile::tempfile().unwrap();
         backup.set_len(10_000).unwrap();
         let file = AsOnMacos(backup.try_clone().unwrap());
-        let mut old = Retired::new(Some(Box::new(file)), Weak::new());
-        assert!(!old.is_read() && !old.shrink(4096) && old.file.is_none());
+        let mut old = RetiredFile::new(Some(Box::new(file)), Weak::new());
+        assert!(!old.has_readers() && !old.shrink(4096) && old.file.is_none());
         assert_eq!(backup.length().unwrap(), 10_000);
     }
 
@@ -116,8 +116,8 @@ mod tests {
     fn a_replaced_file_that_is_being_copied_keeps_its_bytes_until_the_copy_is_done() {
         use std::io::Read as _;
 
-        let folder = tempfile::tempdir().expect("a folder");
-        let name = folder.path().join("db");
+        let directory = tempfile::tempdir().expect("a folder");
+        let name = directory.path().join("db");
         let (storage, _) = Storage::open(&name, Options::default()).unwrap();
         let whole = std::fs::read(&name).unwrap();
         let mut backup = std::fs::File::open(&name).unwrap();
@@ -127,27 +127,27 @@ mod tests {
         while copy.step(1 << 20).unwrap() {}
         let mut old = copy.finish(|| true).unwrap();
         for _ in 0..3 {
-            assert!(old.is_read() && old.shrink(4096));
+            assert!(old.has_readers() && old.shrink(4096));
         }
         backup.read_to_end(&mut copied).unwrap();
         assert!(copied == whole, "{} of {} bytes", copied.len(), whole.len());
         drop(backup);
-        assert!(!old.is_read() && old.shrink(4096), "its room comes back in steps");
+        assert!(!old.has_readers() && old.shrink(4096), "its room comes back in steps");
         assert_eq!(old.file.as_ref().unwrap().length().unwrap(), whole.len() as u64 - 4096);
     }
 
     #[test]
     #[cfg(target_os = "linux")]
     fn a_replaced_file_is_cut_to_nothing_once_its_last_reader_has_gone() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (storage, _) = Storage::open(&folder.path().join("db"), Options::default()).unwrap();
+        let directory = tempfile::tempdir().expect("a folder");
+        let (storage, _) = Storage::open(&directory.path().join("db"), Options::default()).unwrap();
         let reader = storage.view();
         let mut copy = storage.begin_defragment().unwrap();
         while copy.step(1 << 20).unwrap() {}
         let mut old = copy.finish(|| true).unwrap();
-        let length = |old: &Retired| old.file.as_ref().map(|file| file.length().unwrap());
+        let length = |old: &RetiredFile| old.file.as_ref().map(|file| file.length().unwrap());
         let before = length(&old).expect("a file");
-        assert!(old.is_read() && old.shrink(4096));
+        assert!(old.has_readers() && old.shrink(4096));
         assert_eq!(length(&old), Some(before));
         drop(reader);
         assert!(old.shrink(4096));

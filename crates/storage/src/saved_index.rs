@@ -25,12 +25,12 @@ const RECORD_COST: u64 = 256;
 
 /// The kinds of rows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum RowKind {
     Block = 0,
     Removals = 1,
 }
 
-impl Kind {
+impl RowKind {
     pub(crate) fn key(self, number: u64) -> [u8; 9] {
         let mut key = [self as u8; 9];
         key[1..].copy_from_slice(&number.to_be_bytes());
@@ -40,9 +40,9 @@ impl Kind {
 
 impl IndexState {
     /// Notes that a commit has added `added` records and removed these. Together they have `bytes`.
-    pub(crate) fn note(
+    pub(crate) fn record_commit(
         &mut self,
-        writing: &WriteTransaction,
+        write_txn: &WriteTransaction,
         added: usize,
         removed: &[Revision],
         bytes: u64,
@@ -55,67 +55,67 @@ impl IndexState {
             encode_varint(sub.cast_unsigned(), &mut row);
             last = *main;
         }
-        if row.is_empty() { Ok(()) } else { self.append(writing, Kind::Removals, &row) }
+        if row.is_empty() { Ok(()) } else { self.append(write_txn, RowKind::Removals, &row) }
     }
 
     pub(crate) fn append(
         &mut self,
-        writing: &WriteTransaction,
-        kind: Kind,
+        write_txn: &WriteTransaction,
+        kind: RowKind,
         value: &[u8],
     ) -> Result<(), redb::Error> {
         let key = kind.key(self.rows[kind as usize].end);
-        let stored = codec::row_value(TABLE, &key, value);
-        writing.open_table(INDEX)?.insert(key.as_slice(), stored.as_slice())?;
+        let stored = codec::encode_row(TABLE, &key, value);
+        write_txn.open_table(INDEX)?.insert(key.as_slice(), stored.as_slice())?;
         self.rows[kind as usize].end += 1;
         self.bytes += (key.len() + stored.len()) as u64;
         Ok(())
     }
 
     /// The rows of this kind that come before those of any index.
-    fn stale(&self, kind: Kind) -> Range<u64> {
+    fn stale(&self, kind: RowKind) -> Range<u64> {
         let Range { start, end } = self.rows[kind as usize];
         match (self.saved.as_ref().or(self.saving.as_ref()), kind) {
             (None, _) => start..end,
-            (Some(oldest), Kind::Block) => start..oldest.blocks.start,
-            (Some(oldest), Kind::Removals) => start..oldest.first_removals,
+            (Some(oldest), RowKind::Block) => start..oldest.blocks.start,
+            (Some(oldest), RowKind::Removals) => start..oldest.first_removals,
         }
     }
 
     /// The blocks of an interrupted save, after those of the saved index.
     fn interrupted(&self) -> Range<u64> {
-        let end = self.rows[Kind::Block as usize].end;
+        let end = self.rows[RowKind::Block as usize].end;
         self.saved.as_ref().filter(|_| self.saving.is_none()).map_or(end, |saved| saved.blocks.end)
             ..end
     }
 
     pub(crate) fn has_stale_rows(&self) -> bool {
         !self.interrupted().is_empty()
-            || !self.stale(Kind::Block).is_empty()
-            || !self.stale(Kind::Removals).is_empty()
+            || !self.stale(RowKind::Block).is_empty()
+            || !self.stale(RowKind::Removals).is_empty()
     }
 
-    /// Removes up to `most` stale rows of each kind.
+    /// Removes up to `limit` stale rows of each kind.
     pub(crate) fn remove_stale(
         &mut self,
-        writing: &WriteTransaction,
-        most: usize,
+        write_txn: &WriteTransaction,
+        limit: usize,
     ) -> Result<(), redb::Error> {
-        let mut table = writing.open_table(INDEX)?;
+        let mut table = write_txn.open_table(INDEX)?;
         let mut removed = 0;
         let mut remove = |key: [u8; 9]| -> Result<(), redb::Error> {
             removed += table.remove(key.as_slice())?.map_or(0, |old| key.len() + old.value().len());
             Ok(())
         };
-        for kind in [Kind::Block, Kind::Removals] {
-            for number in self.stale(kind).take(most) {
+        for kind in [RowKind::Block, RowKind::Removals] {
+            for number in self.stale(kind).take(limit) {
                 remove(kind.key(number))?;
                 self.rows[kind as usize].start = number + 1;
             }
         }
-        for number in self.interrupted().rev().take(most) {
-            remove(Kind::Block.key(number))?;
-            self.rows[Kind::Block as usize].end = number;
+        for number in self.interrupted().rev().take(limit) {
+            remove(RowKind::Block.key(number))?;
+            self.rows[RowKind::Block as usize].end = number;
         }
         self.bytes = self.bytes.saturating_sub(removed as u64);
         Ok(())

@@ -21,12 +21,12 @@ use etched_mvcc::{RawRecord, Revision, VisitPart};
 
 use crate::{
     error::Result,
-    view::{Misses, View},
+    view::{GapCheck, View},
 };
 
 /// Main revisions that a thread claims at a time. A thread may still have this many to read after the others have
 /// ended.
-const CLAIM: i64 = 1024;
+const CLAIM_REVISIONS: i64 = 1024;
 
 /// A range of main revisions for one thread.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,11 +43,11 @@ impl Range {
 }
 
 /// The ranges that each thread still has to read.
-struct Plan {
+struct WorkRanges {
     ranges: Mutex<Vec<Range>>,
 }
 
-impl Plan {
+impl WorkRanges {
     fn new(threads: usize, all: Range) -> Self {
         let mut ranges = vec![Range::default(); threads];
         ranges[0] = all;
@@ -65,13 +65,13 @@ impl Plan {
         if ranges[thread].left() > 0 {
             return Some(ranges[thread]);
         }
-        let most = (0..ranges.len()).max_by_key(|&other| ranges[other].left())?;
-        let (left, until) = (ranges[most].left(), ranges[most].until);
-        if left < 2 * CLAIM {
+        let largest = (0..ranges.len()).max_by_key(|&other| ranges[other].left())?;
+        let (left, until) = (ranges[largest].left(), ranges[largest].until);
+        if left < 2 * CLAIM_REVISIONS {
             return None;
         }
         let middle = until - left / 2;
-        ranges[most].until = middle;
+        ranges[largest].until = middle;
         ranges[thread] = Range { claimed: middle, until };
         Some(ranges[thread])
     }
@@ -83,7 +83,7 @@ impl Plan {
         if main >= range.until {
             return None;
         }
-        range.claimed = main.saturating_add(CLAIM).min(range.until);
+        range.claimed = main.saturating_add(CLAIM_REVISIONS).min(range.until);
         Some(range.claimed)
     }
 
@@ -118,9 +118,9 @@ impl View {
         start: Revision,
         parts: &mut [&mut VisitPart<'_>],
     ) -> Result<Option<u64>> {
-        let (first, last) = self.ends()?;
+        let (first, last) = self.first_and_last()?;
         let all = Range { claimed: first.main.max(start.main), until: last.main.saturating_add(1) };
-        let plan = &Plan::new(parts.len(), all);
+        let plan = &WorkRanges::new(parts.len(), all);
         let read = thread::scope(|scope| {
             let (first, others) = parts.split_first_mut().expect("a scan has a part");
             let others = others.iter_mut().zip(1..);
@@ -143,7 +143,7 @@ impl View {
     /// Runs one thread. Returns the number of its records, and whether its part has not stopped the scan.
     fn read(
         &self,
-        plan: &Plan,
+        plan: &WorkRanges,
         start: Revision,
         thread: usize,
         part: &mut VisitPart<'_>,
@@ -152,8 +152,8 @@ impl View {
         while let Some(Range { claimed: from, until }) = plan.next(thread) {
             let (from, until) = (Revision::start_of(from).max(start), Revision::start_of(until));
             let mut claimed = from.main;
-            let read = self.scan_with(Misses::Counted, from, until, &mut |revision,
-                                                                          record: RawRecord<
+            let read = self.scan_with(GapCheck::ByCount, from, until, &mut |revision,
+                                                                            record: RawRecord<
                 '_,
             >| {
                 if revision.main >= claimed {
@@ -184,11 +184,14 @@ mod tests {
 
     #[test]
     fn a_thread_without_work_takes_half_of_what_is_left_and_none_of_what_is_claimed() {
-        let plan = Plan::new(2, Range { claimed: 2, until: 10 * CLAIM });
-        assert_eq!(plan.next(0).map(|range| range.until), Some(10 * CLAIM));
-        assert_eq!(plan.claim(0, 2 * CLAIM), Some(3 * CLAIM));
+        let plan = WorkRanges::new(2, Range { claimed: 2, until: 10 * CLAIM_REVISIONS });
+        assert_eq!(plan.next(0).map(|range| range.until), Some(10 * CLAIM_REVISIONS));
+        assert_eq!(plan.claim(0, 2 * CLAIM_REVISIONS), Some(3 * CLAIM_REVISIONS));
         let taken = plan.next(1).expect("there is enough");
-        assert_eq!((taken.claimed, taken.until), (6 * CLAIM + CLAIM / 2, 10 * CLAIM));
+        assert_eq!(
+            (taken.claimed, taken.until),
+            (6 * CLAIM_REVISIONS + CLAIM_REVISIONS / 2, 10 * CLAIM_REVISIONS)
+        );
         assert_eq!(plan.claim(0, taken.claimed), None);
         assert_eq!(plan.claim(0, taken.claimed - 1), Some(taken.claimed));
         plan.done(0);

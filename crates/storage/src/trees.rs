@@ -18,7 +18,7 @@ use std::io;
 use redb::StorageBackend;
 use twox_hash::XxHash3_128;
 
-use crate::page_count::Pages;
+use crate::page_count::PageUsage;
 
 /// Bytes of the smallest page.
 pub(crate) const BLOCK: usize = 4096;
@@ -39,8 +39,8 @@ const FILE_FORMAT: u8 = 3;
 /// The first byte in the description of a table whose values contain no further trees.
 const PLAIN_TABLE: u8 = 3;
 /// Places in a commit: whether a tree has a root, and that root.
-const OUR_TABLES: (usize, usize) = (1, 8);
-const REDBS_TABLES: (usize, usize) = (2, 40);
+const USER_TABLES: (usize, usize) = (1, 8);
+const SYSTEM_TABLES: (usize, usize) = (2, 40);
 /// Places in the description of a table: whether it has a root, and that root; the widths of its keys and values.
 const TABLE_ROOT: (usize, usize) = (9, 10);
 const KEY_WIDTH: usize = 42;
@@ -52,15 +52,15 @@ const BRANCH: u8 = 2;
 
 /// The table of records, and redb's table of pages that only older readers still need.
 const RECORDS: &[u8] = b"key";
-const PAGES_OF_READERS: &[u8] = b"data_pages_unreachable";
+const UNREACHABLE_PAGES: &[u8] = b"data_pages_unreachable";
 /// The tables of redb whose meaning is known. Another one, such as that of savepoints, may keep further pages in use.
 const KNOWN_TABLES: [&[u8]; 4] =
-    [PAGES_OF_READERS, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
+    [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
 /// A count samples one pair of adjacent leaves for every this many leaves of records.
 const SAMPLE_LEAVES: u64 = 127;
 
 /// Which of its two commits a header names.
-pub(crate) fn slot(header: &[u8]) -> Option<bool> {
+pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
     header.get(FLAGS).map(|flags| flags & SECOND_COMMIT != 0)
 }
 
@@ -72,14 +72,19 @@ pub(crate) fn slot(header: &[u8]) -> Option<bool> {
 pub(crate) fn verify(
     file: &dyn StorageBackend,
     allocator: bool,
-    found: &mut dyn FnMut(u64, PageSum),
+    found: &mut dyn FnMut(u64, PageChecksum),
 ) -> io::Result<()> {
     let mut with_sum = |page: Page| {
         if let Some(sum) = page.sum {
             found(page.offset / BLOCK as u64, sum);
         }
     };
-    walk_file(file, if allocator { Extent::Trees } else { Extent::Ours }, &mut with_sum).map(drop)
+    walk_file(
+        file,
+        if allocator { WalkScope::AllTables } else { WalkScope::UserTables },
+        &mut with_sum,
+    )
+    .map(drop)
 }
 
 /// For each block, whether the last checkpoint or a reader of an older commit needs it. None if that is not known.
@@ -88,29 +93,29 @@ pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bo
     let mut mark = |page: Page| {
         used[page.offset as usize / BLOCK..][..page.bytes as usize / BLOCK].fill(true);
     };
-    Ok(walk_file(file, Extent::Everything, &mut mark)?.then(|| {
+    Ok(walk_file(file, WalkScope::Everything, &mut mark)?.then(|| {
         used[0] = true;
         used
     }))
 }
 
 /// Counts the pages of our tables at the last checkpoint.
-pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<Pages> {
-    let (mut pages, mut leaves, mut before) = (Pages::default(), 0_u64, None);
-    walk_file(file, Extent::Ours, &mut |page| {
+pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<PageUsage> {
+    let (mut pages, mut leaves, mut before) = (PageUsage::default(), 0_u64, None);
+    walk_file(file, WalkScope::UserTables, &mut |page| {
         pages.bytes += page.bytes;
         if page.has_records {
             leaves += 1;
             let before = before.replace(page).filter(|_| leaves.is_multiple_of(SAMPLE_LEAVES));
-            let loose = before.and_then(|before| loose_bytes(file, before, page));
-            pages.loose += SAMPLE_LEAVES * loose.unwrap_or(0) as u64;
+            let loose = before.and_then(|before| reclaimable_bytes(file, before, page));
+            pages.reclaimable += SAMPLE_LEAVES * loose.unwrap_or(0) as u64;
         }
     })?;
     Ok(pages)
 }
 
 /// Bytes of `leaf` that a copy would fill with rows of the `next` one. None after damage, which other reads report.
-fn loose_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Option<usize> {
+fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Option<usize> {
     let read = |page: Page| {
         let mut bytes = vec![0; page.bytes as usize];
         file.read(page.offset, &mut bytes).ok()?;
@@ -118,17 +123,17 @@ fn loose_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Option<usiz
     };
     let (widths, leaf, next) = (leaf.sum?.widths, read(leaf)?, read(next)?);
     let (gap, head) = (leaf.len() - used_bytes(&leaf, widths)?, 4 + widths.key?);
-    let first_row = head + number::<4>(&next, 4)?.checked_sub(4 + head * keys(&next))?;
+    let first_row = head + read_le::<4>(&next, 4)?.checked_sub(4 + head * key_count(&next))?;
     // A row of several pages is from an older format. A copy splits it into parts.
     Some(if leaf.len() > BLOCK { gap.saturating_sub(BLOCK / 2) } else { gap - gap % first_row })
 }
 
 /// The pages that a walk finds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Extent {
-    Ours,
+enum WalkScope {
+    UserTables,
     /// Also those of redb's tables.
-    Trees,
+    AllTables,
     /// Also those of older readers. The walk fails unless it finds all pages.
     Everything,
 }
@@ -137,7 +142,7 @@ enum Extent {
 struct Page {
     offset: u64,
     bytes: u64,
-    sum: Option<PageSum>,
+    sum: Option<PageChecksum>,
     /// Whether it is a leaf of the table of records, and not the first one.
     has_records: bool,
 }
@@ -145,7 +150,7 @@ struct Page {
 /// Returns false if it may not have found all pages.
 fn walk_file(
     file: &dyn StorageBackend,
-    extent: Extent,
+    extent: WalkScope,
     found: &mut dyn FnMut(Page),
 ) -> io::Result<bool> {
     let (mut header, length) = ([0; BLOCK], file.len()?);
@@ -156,19 +161,19 @@ fn walk_file(
         // redb refuses such a file, or verifies all of it and makes new lists of free pages.
         return Ok(false);
     }
-    let count = |at| number::<4>(&header, at).expect("it is in the header") as u64;
+    let count = |at| read_le::<4>(&header, at).expect("it is in the header") as u64;
     let (head_pages, data_pages) = (count(REGION_HEAD_PAGES), count(REGION_DATA_PAGES));
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
     let is_known = header[FLAGS] & !(SECOND_COMMIT | NEEDS_RECOVERY) == TWO_PHASES
         && (commit[0], count(PAGE_BYTES), head_pages) == (FILE_FORMAT, BLOCK as u64, 0);
-    if extent == Extent::Everything && !is_known {
+    if extent == WalkScope::Everything && !is_known {
         return Ok(false);
     }
     let (found, is_known) = (RefCell::new(found), Cell::new(is_known));
-    let trees = Trees { file, length, head_pages, data_pages, extent, found, is_known };
-    trees.tables(root(commit, OUR_TABLES), Leaves::First(None))?;
-    if extent != Extent::Ours {
-        trees.tables(root(commit, REDBS_TABLES), Leaves::All)?;
+    let trees = TreeWalker { file, length, head_pages, data_pages, extent, found, is_known };
+    trees.tables(root(commit, USER_TABLES), Leaves::First(None))?;
+    if extent != WalkScope::UserTables {
+        trees.tables(root(commit, SYSTEM_TABLES), Leaves::All)?;
     }
     Ok(trees.is_known.get())
 }
@@ -195,7 +200,7 @@ struct Widths {
 
 /// What is needed to verify a page later.
 #[derive(Clone, Copy)]
-pub(crate) struct PageSum {
+pub(crate) struct PageChecksum {
     /// The lowest bits of redb's checksum.
     checksum: u32,
     /// The page has two to the power of this many blocks.
@@ -203,12 +208,12 @@ pub(crate) struct PageSum {
     widths: Widths,
 }
 
-impl PageSum {
+impl PageChecksum {
     /// A byte for a width that is not fixed.
     const VARIES: u8 = u8::MAX;
 
     /// None if a width does not fit into a byte. That is so in no table of ours.
-    fn of(child: Child, widths: Widths) -> Option<Self> {
+    fn new(child: Child, widths: Widths) -> Option<Self> {
         let fits = widths.key.max(widths.value) < Some(Self::VARIES.into());
         fits.then_some(Self { checksum: child.checksum as u32, order: child.order(), widths })
     }
@@ -245,33 +250,33 @@ enum Leaves {
     First(Option<usize>),
 }
 
-struct Trees<'f> {
+struct TreeWalker<'f> {
     file: &'f dyn StorageBackend,
     length: u64,
     /// Pages of a region: before its data, and of its data.
     head_pages: u64,
     data_pages: u64,
-    extent: Extent,
+    extent: WalkScope,
     found: RefCell<&'f mut dyn FnMut(Page)>,
     /// Whether the header, and all tables so far, have a known form.
     is_known: Cell<bool>,
 }
 
-impl Trees<'_> {
+impl TreeWalker<'_> {
     /// Verifies a tree of tables, and each table in it.
     fn tables(&self, tree: Option<Child>, leaves: Leaves) -> io::Result<()> {
         let Some(tree) = tree else { return Ok(()) };
         self.walk(tree, 0, (&[], Widths::default()), &mut Leaves::All, &mut |leaf| {
             for (name, table) in rows(leaf) {
                 let Some(root) = root(table, TABLE_ROOT) else { continue };
-                let is_redbs = matches!(leaves, Leaves::All);
-                if table[0] != PLAIN_TABLE || is_redbs && !KNOWN_TABLES.contains(&name) {
+                let is_system = matches!(leaves, Leaves::All);
+                if table[0] != PLAIN_TABLE || is_system && !KNOWN_TABLES.contains(&name) {
                     self.is_known.set(false);
                 }
-                let width = |at| flagged(table, at).then(|| number::<4>(table, at + 1)).flatten();
+                let width = |at| flagged(table, at).then(|| read_le::<4>(table, at + 1)).flatten();
                 let widths = Widths { key: width(KEY_WIDTH), value: width(VALUE_WIDTH) };
-                let needs_all = self.extent == Extent::Everything;
-                let mut visit = |leaf: &[u8]| match needs_all && name == PAGES_OF_READERS {
+                let needs_all = self.extent == WalkScope::Everything;
+                let mut visit = |leaf: &[u8]| match needs_all && name == UNREACHABLE_PAGES {
                     true => self.listed_pages(leaf, widths),
                     false => Ok(()),
                 };
@@ -289,16 +294,16 @@ impl Trees<'_> {
     fn listed_pages(&self, leaf: &[u8], widths: Widths) -> io::Result<()> {
         let bad =
             || io::Error::new(io::ErrorKind::InvalidData, "a list of freed pages does not parse");
-        let mut start = 4 + (4 + widths.key.ok_or_else(bad)?) * keys(leaf);
-        for row in 0..keys(leaf) {
-            let list = number::<2>(leaf, start)
+        let mut start = 4 + (4 + widths.key.ok_or_else(bad)?) * key_count(leaf);
+        for row in 0..key_count(leaf) {
+            let list = read_le::<2>(leaf, start)
                 .and_then(|count| leaf.get(start + 2..start + 2 + 8 * count));
             for page in list.ok_or_else(bad)?.as_chunks().0 {
                 let (offset, bytes) =
                     self.locate(Child { page: u64::from_le_bytes(*page), checksum: 0 })?;
                 self.found.borrow_mut()(Page { offset, bytes, sum: None, has_records: false });
             }
-            start = number::<4>(leaf, 4 + 4 * row).ok_or_else(bad)?;
+            start = read_le::<4>(leaf, 4 + 4 * row).ok_or_else(bad)?;
         }
         Ok(())
     }
@@ -313,7 +318,7 @@ impl Trees<'_> {
     ) -> io::Result<()> {
         let (offset, bytes) = self.locate(child)?;
         let is_skipped = matches!(*leaves, Leaves::First(Some(known)) if known == depth);
-        let (sum, has_records) = (PageSum::of(child, widths), is_skipped && table == RECORDS);
+        let (sum, has_records) = (PageChecksum::new(child, widths), is_skipped && table == RECORDS);
         self.found.borrow_mut()(Page { offset, bytes, sum, has_records });
         if is_skipped {
             return Ok(());
@@ -359,7 +364,7 @@ fn checksum(page: &[u8], widths: Widths) -> Option<u128> {
 }
 
 /// A little-endian number of at most four bytes.
-fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<usize> {
+fn read_le<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<usize> {
     let digits = bytes.get(at..at + BYTES)?.iter().rev();
     Some(digits.fold(0, |number, digit| number << 8 | usize::from(*digit)))
 }
@@ -380,23 +385,23 @@ fn root(bytes: &[u8], (flag, at): (usize, usize)) -> Option<Child> {
 }
 
 /// The number of keys in a page.
-fn keys(page: &[u8]) -> usize {
-    number::<2>(page, 2).unwrap_or(0)
+fn key_count(page: &[u8]) -> usize {
+    read_le::<2>(page, 2).unwrap_or(0)
 }
 
 /// A branch has 8 bytes of head, the checksums of its children, and then their numbers.
 fn children(branch: &[u8]) -> impl Iterator<Item = Child> {
-    let count = keys(branch) + 1;
+    let count = key_count(branch) + 1;
     (0..count).filter_map(move |nth| child(branch, 8 + 16 * count + 8 * nth, 8 + 16 * nth))
 }
 
 /// The keys and values of a leaf without fixed widths. It has 4 bytes of head, the ends of its keys, and the ends of its
 /// values.
 fn rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let count = keys(leaf);
+    let count = key_count(leaf);
     let field = move |nth: usize| {
-        let start = if nth == 0 { 4 + 8 * count } else { number::<4>(leaf, 4 * nth)? };
-        leaf.get(start..number::<4>(leaf, 4 + 4 * nth)?)
+        let start = if nth == 0 { 4 + 8 * count } else { read_le::<4>(leaf, 4 * nth)? };
+        leaf.get(start..read_le::<4>(leaf, 4 + 4 * nth)?)
     };
     (0..count).filter_map(move |nth| field(nth).zip(field(count + nth)))
 }
@@ -404,12 +409,12 @@ fn rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 /// The bytes of a page that its checksum covers: up to the last key of a branch, or the last value of a leaf. The ends of
 /// keys and values are listed unless they have a fixed width.
 fn used_bytes(page: &[u8], widths: Widths) -> Option<usize> {
-    let count = keys(page);
+    let count = key_count(page);
     let last = count.checked_sub(1)?;
     let list = |width: Option<usize>| if width.is_some() { 0 } else { 4 * count };
     let end = |list_at: usize, start: usize, width: Option<usize>| match width {
         Some(width) => Some(start + width * count),
-        None => number::<4>(page, list_at + 4 * last),
+        None => read_le::<4>(page, list_at + 4 * last),
     };
     match page[0] {
         BRANCH => {

@@ -74,7 +74,7 @@ impl Table {
         }
     }
 
-    pub(crate) const fn place(self) -> usize {
+    pub(crate) const fn ordinal(self) -> usize {
         self as usize
     }
 }
@@ -150,8 +150,8 @@ pub struct Counts {
 
 impl Counts {
     /// Number of rows in `table`.
-    pub const fn of(&self, table: Table) -> u64 {
-        self.rows[table.place()]
+    pub const fn rows_in(&self, table: Table) -> u64 {
+        self.rows[table.ordinal()]
     }
 }
 
@@ -191,7 +191,7 @@ pub struct Sizes {
 
 /// How far a check of the file's pages has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CheckedPart {
+pub struct CheckProgress {
     /// The offset at which the check continues.
     pub end: u64,
     /// The offset at which it is complete.
@@ -221,10 +221,10 @@ pub struct Options {
     /// time. For filling a file that nobody uses yet. Default false.
     pub write_behind: bool,
     /// The known checksums of this file. Default none: the open reads redb's own.
-    pub sums: Option<BlockChecksums>,
+    pub checksums: Option<BlockChecksums>,
     /// Keep writes that find no space in memory. The caller must ask
     /// [`Storage::has_backlog`](crate::Storage::has_backlog) before it relies on a checkpoint. Default false.
-    pub outlasts_full_disk: bool,
+    pub survives_full_disk: bool,
     /// A file on the same volume, in which such a store keeps its margin from other programs. Default none.
     pub margin_file: Option<PathBuf>,
 }
@@ -236,8 +236,8 @@ impl Default for Options {
             create: true,
             unsynced_bytes: 1 << 20,
             write_behind: false,
-            sums: None,
-            outlasts_full_disk: false,
+            checksums: None,
+            survives_full_disk: false,
             margin_file: None,
         }
     }

@@ -16,10 +16,10 @@ use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart}
 use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableError};
 
 use crate::{
-    codec::{self, RevisionKey, State},
+    codec::{self, FileState, RevisionKey},
     error::{Error, Result},
-    file::{OpenFile, RECORDS, rows_of},
-    guard::Guard,
+    file::{OpenFile, RECORDS, table_definition},
+    guard::ErrorGuard,
     index_state::IndexState,
     parts::{self, PARTS, PartKey},
     prefetch,
@@ -28,7 +28,7 @@ use crate::{
 
 /// If two revisions are at most this far apart, the records between them are read too, even if they are small: to pass
 /// a row costs a twentieth of a look-up.
-const NEAR_MAX: i64 = 20;
+const SCAN_GAP_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
 const PAGE_BYTES: u64 = 4096;
@@ -39,11 +39,11 @@ const RECORDS_PER_MISS: usize = 16;
 
 /// How a scan finds out that it has missed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Misses {
+pub(crate) enum GapCheck {
     /// By a look-up for each leaf.
-    Searched,
+    PerLeaf,
     /// The caller reads all records, and counts them.
-    Counted,
+    ByCount,
 }
 
 /// Memory for a record that is not in its page as it is. One is used for many records.
@@ -59,9 +59,9 @@ pub struct View {
     records: ReadOnlyTable<RevisionKey, &'static [u8]>,
     parts: Option<ReadOnlyTable<PartKey, &'static [u8]>>,
     rows: Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>,
-    state: State,
-    /// As [`Records::near`] has it.
-    near: i64,
+    state: FileState,
+    /// As [`Records::scan_gap_max`] has it.
+    scan_gap_max: i64,
     file: Arc<OpenFile>,
 }
 
@@ -73,17 +73,17 @@ impl std::fmt::Debug for View {
 
 impl OpenFile {
     /// Makes a view of the last write.
-    pub(crate) fn view(self: &Arc<Self>, state: State) -> Result<View> {
+    pub(crate) fn view(self: &Arc<Self>, state: FileState) -> Result<View> {
         self.guard.run(|| {
             let failed = |error: redb::Error| self.guard.redb("read", error);
-            let reading = self.db().begin_read().map_err(|error| failed(error.into()))?;
-            let records = reading.open_table(RECORDS).map_err(|error| failed(error.into()))?;
+            let read_txn = self.db().begin_read().map_err(|error| failed(error.into()))?;
+            let records = read_txn.open_table(RECORDS).map_err(|error| failed(error.into()))?;
             let mut rows = Vec::with_capacity(Table::ALL.len());
             for table in Table::ALL {
-                let opened = reading.open_table(rows_of(table));
+                let opened = read_txn.open_table(table_definition(table));
                 rows.push(opened.map_err(|error| failed(error.into()))?);
             }
-            let parts = match reading.open_table(PARTS) {
+            let parts = match read_txn.open_table(PARTS) {
                 Err(TableError::TableDoesNotExist(_)) => None,
                 opened => Some(opened.map_err(|error| failed(error.into()))?),
             };
@@ -98,7 +98,7 @@ impl View {
         records: ReadOnlyTable<RevisionKey, &'static [u8]>,
         parts: Option<ReadOnlyTable<PartKey, &'static [u8]>>,
         rows: Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>,
-        state: State,
+        state: FileState,
         file: Arc<OpenFile>,
     ) -> Result<Self> {
         let failed = |error| file.guard.redb("read", error);
@@ -111,10 +111,10 @@ impl View {
             return Err(file.guard.damaged(what));
         }
         let near = near(&state);
-        Ok(Self { records, parts, rows, state, near, file })
+        Ok(Self { records, parts, rows, state, scan_gap_max: near, file })
     }
 
-    pub(crate) fn guard(&self) -> &Guard {
+    pub(crate) fn guard(&self) -> &ErrorGuard {
         &self.file.guard
     }
 
@@ -164,7 +164,7 @@ impl View {
         self.file.pages.preload(offset, buffer)
     }
 
-    /// The record that a row of table `key` stands for. Call inside [`Guard::run`].
+    /// The record that a row of table `key` stands for. Call inside [`ErrorGuard::run`].
     fn record<'a>(
         &self,
         revision: Revision,
@@ -172,7 +172,7 @@ impl View {
         Buffers { joined, unpacked }: &'a mut Buffers,
     ) -> Result<RawRecord<'a>> {
         let guard = &self.file.guard;
-        if let Some((count, rest)) = codec::split_of(revision, stored) {
+        if let Some((count, rest)) = codec::decode_split_row(revision, stored) {
             let read = self.parts.as_ref().map(|table| parts::read(table, revision, count, joined));
             if read.transpose().map_err(|error| guard.redb("read", error))? != Some(true) {
                 let Revision { main, sub } = revision;
@@ -181,7 +181,7 @@ impl View {
             joined.extend_from_slice(rest);
             stored = joined;
         }
-        let record = codec::record_of(revision, stored, unpacked);
+        let record = codec::decode_record(revision, stored, unpacked);
         let (tombstone, bytes) = record.map_err(|what| guard.damaged(what))?;
         Ok(RawRecord { tombstone, bytes })
     }
@@ -197,7 +197,7 @@ impl View {
         until: Revision,
         visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.scan_with(Misses::Searched, from, until, visit)
+        self.scan_with(GapCheck::PerLeaf, from, until, visit)
     }
 
     /// As [`scan`](Self::scan), for all records. It is faster, but notices a missed record only at its end.
@@ -210,7 +210,7 @@ impl View {
     ) -> Result<()> {
         let (mut count, mut flow) = (0, ControlFlow::Continue(()));
         let (from, until) = (Revision::start_of(0), Revision::start_of(i64::MAX));
-        self.scan_with(Misses::Counted, from, until, &mut |revision, record| {
+        self.scan_with(GapCheck::ByCount, from, until, &mut |revision, record| {
             (count, flow) = (count + 1, visit(revision, record));
             flow
         })?;
@@ -224,7 +224,7 @@ impl View {
     /// walk has left. For the same reason, the walk begins one record before `from` and ends one after the last.
     pub(crate) fn scan_with(
         &self,
-        misses: Misses,
+        gap_check: GapCheck,
         from: Revision,
         until: Revision,
         visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
@@ -235,7 +235,7 @@ impl View {
         let guard = &self.file.guard;
         guard.run(|| {
             let failed = |error| guard.redb("read", error);
-            let mut last = self.before(Excluded(from))?;
+            let mut last = self.last_before(Excluded(from))?;
             let start = last.map_or(Unbounded, Excluded);
             let (mut last_end, mut buffers) = (None, Buffers::default());
             for row in self.records.range::<Revision>((start, Unbounded)).map_err(failed)? {
@@ -248,7 +248,7 @@ impl View {
                 }
                 // The values of a leaf lie next to each other in memory.
                 let Range { start, end } = stored.as_ptr_range();
-                if misses == Misses::Searched && last_end.replace(end) != Some(start) {
+                if gap_check == GapCheck::PerLeaf && last_end.replace(end) != Some(start) {
                     self.check_before(Excluded(revision), last)?;
                 }
                 if revision >= until {
@@ -263,18 +263,18 @@ impl View {
         })
     }
 
-    /// The highest record below `end`. Call inside [`Guard::run`].
-    fn before(&self, end: Bound<Revision>) -> Result<Option<Revision>> {
+    /// The highest record below `end`. Call inside [`ErrorGuard::run`].
+    fn last_before(&self, end: Bound<Revision>) -> Result<Option<Revision>> {
         let failed = |error| self.file.guard.redb("read", error);
         let row = self.records.range::<Revision>((Unbounded, end)).map_err(failed)?.next_back();
         Ok(row.transpose().map_err(failed)?.map(|(key, _)| key.value()))
     }
 
-    fn check_before(&self, end: Bound<Revision>, met: Option<Revision>) -> Result<()> {
-        if self.before(end)? == met {
+    fn check_before(&self, end: Bound<Revision>, last_seen: Option<Revision>) -> Result<()> {
+        if self.last_before(end)? == last_seen {
             return Ok(());
         }
-        let Revision { main, sub } = met.unwrap_or_default();
+        let Revision { main, sub } = last_seen.unwrap_or_default();
         Err(self.file.guard.damaged(format!("a scan misses records after {main}.{sub}")))
     }
 
@@ -323,7 +323,7 @@ impl View {
         guard.run(|| {
             let (mut first, mut buffers) = (0, Buffers::default());
             while first < revisions.len() {
-                let run = run_length(&revisions[first..], self.near);
+                let run = run_length(&revisions[first..], self.scan_gap_max);
                 let visit = &mut |place, record: RawRecord<'_>| visit(first + place, record);
                 self.visit_run(&revisions[first..first + run], &mut buffers, visit)?;
                 first += run;
@@ -362,7 +362,7 @@ impl View {
                 (place, passed) = (place + 1, 0);
             }
             // One revision may have any number of records.
-            if let (true, Some(next)) = (passed > self.near, revisions.get(place)) {
+            if let (true, Some(next)) = (passed > self.scan_gap_max, revisions.get(place)) {
                 rows = self.records.range(*next..=*last).map_err(failed)?;
                 passed = 0;
             }
@@ -378,11 +378,11 @@ impl View {
         let guard = &self.file.guard;
         guard.run(|| {
             let failed = |error| guard.redb("read", error);
-            let expected = self.state.counts.of(table);
+            let expected = self.state.counts.rows_in(table);
             let mut rows: Vec<(Bytes, Bytes)> = Vec::new();
-            for row in self.rows[table.place()].iter().map_err(failed)? {
+            for row in self.rows[table.ordinal()].iter().map_err(failed)? {
                 let (key, stored) = row.map_err(failed)?;
-                let row = codec::checked_row(table, key.value(), stored.value());
+                let row = codec::decode_owned_row(table, key.value(), stored.value());
                 let row = row.map_err(|what| guard.damaged(what))?;
                 if rows.last().is_some_and(|(last, _)| *last >= row.0) {
                     let name = table.name();
@@ -425,7 +425,7 @@ impl View {
     }
 
     /// The lowest and the highest record; the same when there is none.
-    pub(crate) fn ends(&self) -> Result<(Revision, Revision)> {
+    pub(crate) fn first_and_last(&self) -> Result<(Revision, Revision)> {
         let guard = &self.file.guard;
         guard.run(|| {
             let failed = |error| guard.redb("read", error);
@@ -453,9 +453,9 @@ fn run_length(revisions: &[Revision], near: i64) -> usize {
 
 /// The largest gap between revisions for which a scan is cheaper than a lookup. A scan reads every page on its way and
 /// a lookup reads one, so this is about the number of average records in one and a half pages.
-fn near(state: &State) -> i64 {
+fn near(state: &FileState) -> i64 {
     let mean = state.record_bytes / state.counts.records.max(1) + ROW_BYTES;
-    i64::try_from(PAGE_BYTES * 3 / 2 / mean).unwrap_or(NEAR_MAX).clamp(1, NEAR_MAX)
+    i64::try_from(PAGE_BYTES * 3 / 2 / mean).unwrap_or(SCAN_GAP_MAX).clamp(1, SCAN_GAP_MAX)
 }
 
 impl Records for View {
@@ -467,8 +467,8 @@ impl Records for View {
         });
     }
 
-    fn near(&self) -> i64 {
-        self.near
+    fn scan_gap_max(&self) -> i64 {
+        self.scan_gap_max
     }
 
     fn visit_sorted(

@@ -53,7 +53,7 @@ impl Replayed {
                 }
             }
             Step::Install => self.main = self.copy.take(),
-            Step::SyncFolder => self.durable = self.main,
+            Step::SyncDirectory => self.durable = self.main,
             Step::Discard => self.copy = None,
         }
     }
@@ -146,7 +146,7 @@ fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
     let mut old = copy.finish(|| true).expect("there is room");
     let (until, after) = (medium.steps(), workload.model.clone());
     written.push(Written { from, until, durable: true, after });
-    assert!(!old.is_read());
+    assert!(!old.has_readers());
     while old.shrink(30_000) {}
     assert!(medium.steps() > until + 2, "the old file is cut in steps");
     written

@@ -61,7 +61,7 @@ fn quiet_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let usual = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| match etched_storage::panic_line(panic) {
+        std::panic::set_hook(Box::new(move |panic| match etched_storage::describe_panic(panic) {
             Some(line) => assert!(line.contains("memory/db") && !line.contains('\n')),
             None => usual(panic),
         }));
@@ -327,8 +327,8 @@ fn a_file_that_passes_the_start_with_a_flipped_bit_outside_its_records_loses_non
 #[test]
 fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
     let (bytes, model) = with_branches();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     // A list has a key of 16 bytes, its length, and places for 200 or 400 pages. This finds the end of the first list.
     let ends = pages_of(&bytes, 1).filter_map(|page| {
         let end = u32::from_le_bytes(*bytes[page + 4..].first_chunk()?) as usize;
@@ -353,8 +353,8 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
     let is_small = |page: &usize| bytes[page + 2] > 1 && has_records(&bytes[*page..], &model);
     let leaves: Vec<usize> = pages_of(&bytes, 1).filter(is_small).collect();
     let keys: Vec<Revision> = model.records.keys().copied().collect();
-    let (mut failed, folder) = (0, tempfile::tempdir().unwrap());
-    let path = folder.path().join("db");
+    let (mut failed, directory) = (0, tempfile::tempdir().unwrap());
+    let path = directory.path().join("db");
     for (nth, page) in leaves.iter().enumerate().step_by(leaves.len() / 12) {
         let mut bytes = bytes.clone();
         let other = leaves[(nth + leaves.len() / 2) % leaves.len()];
@@ -431,8 +431,8 @@ fn what_another_program_wrote_is_called_foreign_and_left_alone() {
 
 #[test]
 fn a_redb_file_of_another_program_is_foreign() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     drop(redb::Database::create(&path).unwrap());
     let error = Storage::open(&path, Default::default()).unwrap_err();
     assert!(matches!(error, Error::Foreign { .. }), "{error}");

@@ -39,8 +39,8 @@ fn at(index: u64) -> Commit {
 
 #[test]
 fn a_new_file_says_so_and_is_empty() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     let (storage, boot) = open(&path);
     assert!(boot.created);
     assert_eq!(
@@ -56,17 +56,17 @@ fn a_new_file_says_so_and_is_empty() {
 
 #[test]
 fn a_missing_file_is_not_made_when_the_log_needs_it() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let options = Options { create: false, ..Options::default() };
-    let error = Storage::open(&folder.path().join("db"), options).unwrap_err();
+    let error = Storage::open(&directory.path().join("db"), options).unwrap_err();
     assert!(matches!(error, Error::Missing { .. }), "{error}");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
 #[test]
 fn everything_committed_comes_back_after_a_reopen() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     let mut workload = Workload::new(21);
     for _ in 0..3 {
         let (storage, boot) = open(&path);
@@ -318,7 +318,7 @@ fn a_removal_writes_at_most_a_page_for_each_record() {
 
 #[test]
 fn any_list_of_removals_leaves_exactly_the_other_records() {
-    let mut random = Rng::of_run("any_list_of_removals_leaves_exactly_the_other_records");
+    let mut random = Rng::for_test("any_list_of_removals_leaves_exactly_the_other_records");
     for _ in 0..30 {
         let (usual, subs) = (random.pick(&[30, 600, 1500]), random.pick(&[1, 3, 500]));
         let length = |_| match random.below(30) {
@@ -353,8 +353,8 @@ fn any_list_of_removals_leaves_exactly_the_other_records() {
 
 #[test]
 fn a_second_open_is_refused_until_the_first_is_gone() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     let first = open(&path).0;
     let error = Storage::open(&path, Options::default()).unwrap_err();
     assert!(matches!(error, Error::InUse { .. }), "{error}");
@@ -364,8 +364,8 @@ fn a_second_open_is_refused_until_the_first_is_gone() {
 
 #[test]
 fn a_copy_another_process_is_making_is_left_alone_and_a_stale_one_goes() {
-    let folder = tempfile::tempdir().unwrap();
-    let (path, copy) = (folder.path().join("db"), folder.path().join("db.new"));
+    let directory = tempfile::tempdir().unwrap();
+    let (path, copy) = (directory.path().join("db"), directory.path().join("db.new"));
     std::fs::write(&copy, "half").unwrap();
     let held = std::fs::File::open(&copy).unwrap();
     held.try_lock().unwrap();
@@ -380,8 +380,8 @@ fn a_copy_another_process_is_making_is_left_alone_and_a_stale_one_goes() {
 
 #[test]
 fn a_folder_that_is_missing_or_a_folder_at_the_place_of_the_file_is_one_line() {
-    let folder = tempfile::tempdir().unwrap();
-    for path in [folder.path().join("none/db"), folder.path().to_owned()] {
+    let directory = tempfile::tempdir().unwrap();
+    for path in [directory.path().join("none/db"), directory.path().to_owned()] {
         let line = Storage::open(&path, Options::default()).unwrap_err().to_string();
         assert!(line.contains(path.to_str().unwrap()) && !line.contains('\n'), "{line}");
     }
@@ -405,8 +405,8 @@ fn call_it(path: &Path, format: u32) {
 
 #[test]
 fn a_newer_format_is_refused_and_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     drop(open(&path));
     call_it(&path, FORMAT_VERSION + 1);
     let error = Storage::open(&path, Options::default()).unwrap_err();
@@ -416,8 +416,8 @@ fn a_newer_format_is_refused_and_named() {
 
 #[test]
 fn a_file_of_the_first_format_gets_the_present_one_with_what_older_builds_cannot_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     drop(open(&path));
     call_it(&path, 1);
     let (storage, boot) = open(&path);
@@ -437,8 +437,8 @@ fn a_file_of_the_first_format_gets_the_present_one_with_what_older_builds_cannot
 
 #[test]
 fn large_records_that_repeat_take_a_part_of_their_bytes_and_are_read_whole_every_way() {
-    let folder = tempfile::tempdir().unwrap();
-    let (storage, _) = open(&folder.path().join("db"));
+    let directory = tempfile::tempdir().unwrap();
+    let (storage, _) = open(&directory.path().join("db"));
     let object = |main: i64| {
         let text = format!("{{\"name\":\"SETTING_{main}\",\"value\":\"v\"}},").repeat(150);
         (Revision { main, sub: 0 }, Record { tombstone: false, bytes: text.into() })
@@ -515,8 +515,8 @@ fn records_of_each_length_around_the_end_of_a_page_are_read_whole_every_way() {
 #[test]
 fn a_part_that_is_missing_or_belongs_to_another_record_is_damage() {
     for is_missing in [true, false] {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("db");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
         let commit = Commit { records: noise([5000; 2].into_iter()), ..at(1) };
         open(&path).0.commit(&commit, Durability::Checkpoint).unwrap();
         let db = redb::Database::open(&path).unwrap();
@@ -538,8 +538,8 @@ fn a_part_that_is_missing_or_belongs_to_another_record_is_damage() {
 
 #[test]
 fn a_row_lost_behind_our_back_is_found_at_open() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     let (storage, _) = open(&path);
     let mut commit = at(1);
     commit.rows.push((Table::Auth, "authEnabled".into(), Some("1".into())));
@@ -558,8 +558,8 @@ fn a_row_lost_behind_our_back_is_found_at_open() {
 
 #[test]
 fn defragmentation_shrinks_the_file_and_keeps_everything_also_for_readers_of_the_old_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
     let (storage, _) = open(&path);
     let mut workload = Workload::new(31);
     workload.fill(&storage, 10, 300);
@@ -575,7 +575,7 @@ fn defragmentation_shrinks_the_file_and_keeps_everything_also_for_readers_of_the
     workload.model.expect(&storage);
     workload.fill(&storage, 1, 10);
     drop((view, storage));
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     workload.model.expect(&open(&path).0);
 }
 

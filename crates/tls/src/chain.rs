@@ -7,7 +7,7 @@
 //! ```
 //! Go's rules are etcd's. Where webpki is stricter (no CA as a leaf, RSA from 2048 bits) it stays so and COMPAT.md says
 //! it; where Go is stricter, what webpki leaves out is looked at here. Some certificates are rewritten first, see
-//! [`Converted`]. Host names are not compared here.
+//! [`NormalizedChain`]. Host names are not compared here.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use webpki::{
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::time::ASN1Time;
 
-use crate::converted::Converted;
+use crate::converted::NormalizedChain;
 use crate::go_errors::bad_certificate;
 use crate::roots::{self, Roots};
 use crate::{extensions, policies};
@@ -62,7 +62,7 @@ impl Purpose {
         }
     }
 
-    fn missing(self) -> webpki::Error {
+    fn missing_usage_error(self) -> webpki::Error {
         let context = RequiredEkuNotFoundContext { required: self.usage(), present: Vec::new() };
         webpki::Error::RequiredEkuNotFoundContext(context)
     }
@@ -77,14 +77,14 @@ pub(crate) fn verify(
     now: UnixTime,
 ) -> Result<(), RustlsError> {
     let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
-    extensions::check(&parsed).map_err(error_of)?;
+    extensions::check(&parsed).map_err(to_rustls_error)?;
     if roots.contains(leaf) {
         return verify_trusted_leaf(&parsed, purpose, now);
     }
-    let sent = Converted::new(std::iter::once(leaf).chain(intermediates));
+    let sent = NormalizedChain::new(std::iter::once(leaf).chain(intermediates));
     let algorithms = sent.algorithms(algorithms);
     let algorithms: Vec<_> = algorithms.iter().map(|one| one as _).collect();
-    let leaf = EndEntityCert::try_from(&sent.chain[0]).map_err(error_of)?;
+    let leaf = EndEntityCert::try_from(&sent.chain[0]).map_err(to_rustls_error)?;
     // webpki has no error for this.
     let has_invalid_policies = Cell::new(false);
     let issuers = |path: &VerifiedPath<'_>| {
@@ -109,7 +109,7 @@ pub(crate) fn verify(
         leaf.verify_for_usage(&algorithms, anchors, rest, now, purpose, None, Some(&issuers));
     path.map(drop).map_err(|error| match has_invalid_policies.get() {
         true => bad_certificate("x509: no valid chains built: invalid policies".into()),
-        false => error_of(error),
+        false => to_rustls_error(error),
     })
 }
 
@@ -127,7 +127,7 @@ fn check_root<'a>(
     if issuers_max.is_some_and(|most| path.intermediate_certificates().count() > most as usize) {
         return Err(webpki::Error::PathLenConstraintViolated);
     }
-    if purpose.is_allowed(&parsed) { Ok(parsed) } else { Err(purpose.missing()) }
+    if purpose.is_allowed(&parsed) { Ok(parsed) } else { Err(purpose.missing_usage_error()) }
 }
 
 /// A certificate that the CA file names needs no signature, only to be valid and for the purpose.
@@ -143,7 +143,7 @@ fn verify_trusted_leaf(
 
 /// Whether a certificate is valid now.
 pub(crate) fn check_time(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), RustlsError> {
-    check_validity(parsed, now).map_err(error_of)
+    check_validity(parsed, now).map_err(to_rustls_error)
 }
 
 fn check_validity(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), webpki::Error> {
@@ -184,12 +184,12 @@ impl ExtendedKeyUsageValidator for Purpose {
             }
             none = false;
         }
-        if none { Ok(()) } else { Err(self.missing()) }
+        if none { Ok(()) } else { Err(self.missing_usage_error()) }
     }
 }
 
 /// Converts an error of webpki to the rustls error that selects the matching alert.
-pub(crate) fn error_of(error: webpki::Error) -> RustlsError {
+pub(crate) fn to_rustls_error(error: webpki::Error) -> RustlsError {
     use webpki::Error as E;
     let reason = match error {
         E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },

@@ -21,7 +21,7 @@ use crate::credentials::{Credentials, Expected};
 use crate::reloadable::Reloadable;
 use crate::roots::Roots;
 use crate::server::locked;
-use crate::verifier::Allowed;
+use crate::verifier::AllowedNames;
 use crate::{Error, Identity, Report, TlsInfo, converted, suites, system_roots};
 
 /// The TLS settings for outgoing connections: the client certificate, and the rules for verifying servers.
@@ -31,14 +31,14 @@ pub struct Client {
     system: Option<Vec<PathBuf>>,
     /// The name that certificates of servers must have; None is the host in the URL.
     server_name: Option<ServerName<'static>>,
-    allowed: Allowed,
+    allowed: AllowedNames,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
-    current: Mutex<Current>,
+    current: Mutex<LoadedConfig>,
 }
 
 /// The state that was last loaded from the files.
-struct Current {
+struct LoadedConfig {
     credentials: Credentials,
     /// The CAs of the system. They are many, so they are read only for the first connection with TLS.
     system: Option<Reloadable<Arc<Roots>>>,
@@ -46,33 +46,33 @@ struct Current {
     config: Option<Arc<ClientConfig>>,
 }
 
-impl std::fmt::Debug for Current {
+impl std::fmt::Debug for LoadedConfig {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.write_str("Current")
     }
 }
 
 impl Client {
-    /// Reads all files. With `takes_all`, the chain and host name of a server are not verified: as in etcd, members
+    /// Reads all files. With `skip_verify`, the chain and host name of a server are not verified: as in etcd, members
     /// with generated certificates cannot know each other's certificates.
     ///
     /// # Errors
     /// [`Error`]: the first file that cannot be used.
-    pub fn new(info: &TlsInfo, takes_all: bool) -> Result<Self, Error> {
+    pub fn new(info: &TlsInfo, skip_verify: bool) -> Result<Self, Error> {
         let provider = suites::provider(info)?;
         let own = match info.client_pair()? {
             Some(pair) => Some(pair),
             None if info.is_empty() => None,
             None => Some(info.pair()?),
         };
-        let trusted = info.trusted_ca_file.as_deref().filter(|_| !takes_all);
-        let system = (trusted.is_none() && !takes_all).then(system_roots::places);
+        let trusted = info.trusted_ca_file.as_deref().filter(|_| !skip_verify);
+        let system = (trusted.is_none() && !skip_verify).then(system_roots::search_paths);
         let credentials = Credentials::new(info, own, trusted, Purpose::Client, &provider)?;
-        let (allowed, versions) = (Allowed::new(info), suites::versions(info));
+        let (allowed, versions) = (AllowedNames::new(info), suites::versions(info));
         // Versions and cipher suites that do not fit together are refused now, and not at the first connection.
         ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)?;
-        let current = Mutex::new(Current { credentials, system: None, config: None });
+        let current = Mutex::new(LoadedConfig { credentials, system: None, config: None });
         Ok(Self { system, server_name: None, allowed, provider, versions, current })
     }
 
@@ -87,7 +87,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`]: it is not a name.
-    pub fn expecting(mut self, name: &str) -> Result<Self, Error> {
+    pub fn with_server_name(mut self, name: &str) -> Result<Self, Error> {
         let invalid = |error| RustlsError::General(format!("server name {name:?}: {error}"));
         let name = ServerName::try_from(name.trim_end_matches('.').to_owned());
         self.server_name = Some(name.map_err(invalid)?);
@@ -127,7 +127,7 @@ impl Client {
         Ok(Arc::clone(current.config.insert(config)))
     }
 
-    fn build(&self, current: &Current) -> Result<Arc<ClientConfig>, Error> {
+    fn build(&self, current: &LoadedConfig) -> Result<Arc<ClientConfig>, Error> {
         let system = current.system.as_ref().map(Reloadable::value);
         let verifier = ServerVerifier {
             roots: current.credentials.roots().or(system).cloned(),
@@ -139,7 +139,7 @@ impl Client {
             .with_protocol_versions(&self.versions)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match current.credentials.own().cloned() {
+        let mut config = match current.credentials.certified_key().cloned() {
             Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
             None => builder.with_no_client_auth(),
         };
@@ -156,7 +156,7 @@ struct ServerVerifier {
     roots: Option<Arc<Roots>>,
     /// Takes the place of the name in the URL.
     server_name: Option<ServerName<'static>>,
-    allowed: Allowed,
+    allowed: AllowedNames,
     provider: Arc<CryptoProvider>,
 }
 
@@ -175,10 +175,12 @@ impl ServerCertVerifier for ServerVerifier {
         let algorithms = self.provider.signature_verification_algorithms.all;
         chain::verify(roots, end_entity, intermediates, Purpose::Server, algorithms, now)?;
         // Go accepts more names than webpki does, such as `*.etcd`. The error of webpki lists the names.
-        if !Identity::of(end_entity).is_ok_and(|names| names.is_for(&server_name.to_str())) {
-            webpki::EndEntityCert::try_from(&*converted::readable(end_entity))
+        if !Identity::from_der(end_entity)
+            .is_ok_and(|names| names.matches_host(&server_name.to_str()))
+        {
+            webpki::EndEntityCert::try_from(&*converted::normalize(end_entity))
                 .and_then(|leaf| leaf.verify_is_valid_for_subject_name(server_name))
-                .map_err(chain::error_of)?;
+                .map_err(chain::to_rustls_error)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -190,7 +192,7 @@ impl ServerCertVerifier for ServerVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, &converted::readable(cert), dss, algorithms)
+        verify_tls12_signature(message, &converted::normalize(cert), dss, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -200,7 +202,7 @@ impl ServerCertVerifier for ServerVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, &converted::readable(cert), dss, algorithms)
+        verify_tls13_signature(message, &converted::normalize(cert), dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -23,7 +23,7 @@ const CRITICAL: [u8; 3] = [1, 1, 0xff];
 
 /// Certificates in forms that webpki can read.
 #[derive(Debug, Default)]
-pub(crate) struct Converted {
+pub(crate) struct NormalizedChain {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     parts: Vec<SignedPart>,
 }
@@ -35,7 +35,7 @@ struct SignedPart {
     original: Vec<u8>,
 }
 
-impl Converted {
+impl NormalizedChain {
     pub(crate) fn new<'a>(chain: impl Iterator<Item = &'a CertificateDer<'a>>) -> Self {
         let mut all = Self::default();
         for certificate in chain {
@@ -100,7 +100,7 @@ fn with_uncritical_policies(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
 }
 
 /// The certificate in a form that webpki can read, to get its key or its names.
-pub(crate) fn readable<'a>(certificate: &'a CertificateDer<'a>) -> Cow<'a, CertificateDer<'a>> {
+pub(crate) fn normalize<'a>(certificate: &'a CertificateDer<'a>) -> Cow<'a, CertificateDer<'a>> {
     rewrite(certificate).map_or(Cow::Borrowed(certificate), |(der, _)| Cow::Owned(der))
 }
 

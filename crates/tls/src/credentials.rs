@@ -14,10 +14,10 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::chain::{self, Purpose};
 use crate::expiry::{Expiry, Report};
-use crate::files::Pair;
+use crate::files::KeyPair;
 use crate::reloadable::Reloadable;
 use crate::roots::Roots;
-use crate::verifier::Allowed;
+use crate::verifier::AllowedNames;
 use crate::{Error, Identity, TlsInfo, files, go_errors};
 
 const INCOMPLETE: &str = "the file has an incomplete or malformed PEM block";
@@ -32,16 +32,16 @@ pub struct Expected {
 }
 
 pub(crate) struct Credentials {
-    pub(crate) rules: Rules,
-    pair: Option<(PathBuf, PathBuf, Reloadable<Pair>)>,
+    pub(crate) rules: RenewalPolicy,
+    pair: Option<(PathBuf, PathBuf, Reloadable<KeyPair>)>,
     roots: Option<(PathBuf, Reloadable<Arc<Roots>>)>,
 }
 
 /// What changed files are judged by.
-pub(crate) struct Rules {
+pub(crate) struct RenewalPolicy {
     pub(crate) expected: Expected,
     purpose: Purpose,
-    allowed: Allowed,
+    allowed: AllowedNames,
     provider: Arc<CryptoProvider>,
 }
 
@@ -55,19 +55,19 @@ impl Credentials {
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, Error> {
         let pair = own.map(|(cert, key)| {
-            let pair = Reloadable::new(&[cert, key], || files::pair(cert, key, provider));
+            let pair = Reloadable::new(&[cert, key], || files::load_key_pair(cert, key, provider));
             pair.map(|pair| (cert.to_owned(), key.to_owned(), pair))
         });
         let roots = trusted.map(|path| {
             let roots = Reloadable::new(&[path], || Roots::load(path).map(Arc::new));
             roots.map(|roots| (path.to_owned(), roots))
         });
-        let (allowed, provider) = (Allowed::new(info), Arc::clone(provider));
-        let rules = Rules { expected: Expected::default(), purpose, allowed, provider };
+        let (allowed, provider) = (AllowedNames::new(info), Arc::clone(provider));
+        let rules = RenewalPolicy { expected: Expected::default(), purpose, allowed, provider };
         Ok(Self { rules, pair: pair.transpose()?, roots: roots.transpose()? })
     }
 
-    pub(crate) fn own(&self) -> Option<&Arc<CertifiedKey>> {
+    pub(crate) fn certified_key(&self) -> Option<&Arc<CertifiedKey>> {
         self.pair.as_ref().map(|(.., pair)| &pair.value().certified)
     }
 
@@ -76,9 +76,9 @@ impl Credentials {
     }
 
     /// Logs the faults of the files with which a server starts.
-    pub(crate) fn warn_of_faults(&self) {
+    pub(crate) fn log_faults(&self) {
         if let Some((cert, _, pair)) = &self.pair
-            && let Some(error) = time_fault(&pair.value().certified.cert[0])
+            && let Some(error) = validity_error(&pair.value().certified.cert[0])
         {
             tracing::warn!(path = %cert.display(), error, "clients will refuse the certificate of this server");
         }
@@ -105,7 +105,7 @@ impl Credentials {
             let own = self.pair.as_ref().map(|(cert, key, pair)| (&**cert, &**key, pair.value()));
             changed |= roots.refresh(|| {
                 let new = Roots::load(path)?;
-                match rules.fault_of_roots(&old, &new, own) {
+                match rules.roots_regression(&old, &new, own) {
                     Some(reason) => Err(unfit(path, reason.to_owned())),
                     None => Ok(Arc::new(new)),
                 }
@@ -118,8 +118,8 @@ impl Credentials {
             let old = pair.value().clone();
             let roots = self.roots.as_ref().map(|(_, roots)| &**roots.value());
             changed |= pair.refresh(|| {
-                let new = files::pair(cert, key, &rules.provider)?;
-                match rules.fault_of_pair(&old, &new, roots) {
+                let new = files::load_key_pair(cert, key, &rules.provider)?;
+                match rules.pair_regression(&old, &new, roots) {
                     Some(reason) => Err(unfit(cert, reason)),
                     None => Ok(new),
                 }
@@ -129,9 +129,9 @@ impl Credentials {
     }
 
     pub(crate) fn report(&self) -> Report {
-        let chain = self.own().into_iter().flat_map(|own| &own.cert);
+        let chain = self.certified_key().into_iter().flat_map(|own| &own.cert);
         Report {
-            own: chain.filter_map(Expiry::of).min(),
+            own: chain.filter_map(Expiry::from_der).min(),
             authorities: self.roots().map(|roots| roots.expiries()).unwrap_or_default(),
             callers: Vec::new(),
             has_refused_files: self.pair.as_ref().is_some_and(|(.., pair)| pair.has_failed())
@@ -140,12 +140,12 @@ impl Credentials {
     }
 }
 
-impl Rules {
-    fn fault_of_roots(
+impl RenewalPolicy {
+    fn roots_regression(
         &self,
         old: &Roots,
         new: &Roots,
-        own: Option<(&Path, &Path, &Pair)>,
+        own: Option<(&Path, &Path, &KeyPair)>,
     ) -> Option<&'static str> {
         let now = UnixTime::now();
         if !old.has_valid(now) {
@@ -166,65 +166,75 @@ impl Rules {
             return Some("each CA of the file has expired or is not yet valid");
         }
         let (cert, key, pair) = own.filter(|_| self.expected.is_mutual)?;
-        let trusts = |roots, chain: &[_]| self.distrust(roots, chain).is_none();
+        let trusts = |roots, chain: &[_]| self.verification_error(roots, chain).is_none();
         let in_use = &pair.certified.cert;
         let fits = !trusts(old, in_use)
             || trusts(new, in_use)
-            || files::pair(cert, key, &self.provider).is_ok_and(|renewed| {
+            || files::load_key_pair(cert, key, &self.provider).is_ok_and(|renewed| {
                 trusts(new, &renewed.certified.cert)
-                    && self.fault_of_pair(pair, &renewed, Some(new)).is_none()
+                    && self.pair_regression(pair, &renewed, Some(new)).is_none()
             });
         (!fits).then_some("no CA of the file has signed the certificate of this member")
     }
 
-    fn fault_of_pair(&self, old: &Pair, new: &Pair, roots: Option<&Roots>) -> Option<String> {
-        if old == new || time_fault(&old.certified.cert[0]).is_some() {
+    fn pair_regression(
+        &self,
+        old: &KeyPair,
+        new: &KeyPair,
+        roots: Option<&Roots>,
+    ) -> Option<String> {
+        if old == new || validity_error(&old.certified.cert[0]).is_some() {
             return None;
         }
         let mut faults = self.faults(old, roots).into_iter().zip(self.faults(new, roots));
         faults
             .find_map(|(old, new)| new.filter(|_| old.is_none()))
-            .or_else(|| self.lost_issuer(old, new, roots))
+            .or_else(|| self.missing_intermediate(old, new, roots))
     }
 
     /// The CAs of clients are unknown. But if they were sent an intermediate CA so far, they need it for the renewal too.
-    fn lost_issuer(&self, old: &Pair, new: &Pair, roots: Option<&Roots>) -> Option<String> {
+    fn missing_intermediate(
+        &self,
+        old: &KeyPair,
+        new: &KeyPair,
+        roots: Option<&Roots>,
+    ) -> Option<String> {
         let chain = &new.certified.cert;
         let ((old_issuer, was_sent), (issuer, is_sent)) =
             (issuer(&old.certified.cert)?, issuer(chain)?);
         let is_lost = issuer == old_issuer
             && was_sent
             && !is_sent
-            && roots.is_none_or(|roots| self.distrust(roots, chain).is_some());
+            && roots.is_none_or(|roots| self.verification_error(roots, chain).is_some());
         is_lost.then(|| "the file lacks a valid certificate of the intermediate CA".to_owned())
     }
 
     /// The result of each check, in a fixed order.
-    fn faults(&self, pair: &Pair, roots: Option<&Roots>) -> [Option<String>; 6] {
+    fn faults(&self, pair: &KeyPair, roots: Option<&Roots>) -> [Option<String>; 6] {
         let Expected { hosts, is_mutual } = &self.expected;
         let (chain, leaf) = (&pair.certified.cert, &pair.certified.cert[0]);
         let has_usage =
             X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| self.purpose.is_allowed(&leaf));
-        let has_host =
-            Identity::of(leaf).is_ok_and(|names| hosts.iter().any(|host| names.is_for(host)));
+        let has_host = Identity::from_der(leaf)
+            .is_ok_and(|names| hosts.iter().any(|host| names.matches_host(host)));
         let is_allowed = !is_mutual || self.allowed.check(leaf).is_ok();
         [
             (pair.broken_blocks > 0).then(|| INCOMPLETE.to_owned()),
-            time_fault(leaf),
+            validity_error(leaf),
             (!has_usage)
                 .then(|| format!("the certificate lacks the usage {}", self.purpose.name())),
             (!has_host).then(|| format!("the certificate is not valid for {}", hosts.join(" or "))),
             (!is_allowed).then(|| "the certificate has none of the allowed names".to_owned()),
-            roots.filter(|_| *is_mutual).and_then(|roots| self.distrust(roots, chain)),
+            roots.filter(|_| *is_mutual).and_then(|roots| self.verification_error(roots, chain)),
         ]
     }
 
     /// Why a member with these CAs would refuse the chain.
-    fn distrust(&self, roots: &Roots, chain: &[CertificateDer<'_>]) -> Option<String> {
+    fn verification_error(&self, roots: &Roots, chain: &[CertificateDer<'_>]) -> Option<String> {
         let Some((leaf, rest)) = chain.split_first() else { return Some(INCOMPLETE.to_owned()) };
         let algorithms = self.provider.signature_verification_algorithms.all;
         let verified = chain::verify(roots, leaf, rest, self.purpose, algorithms, UnixTime::now());
-        verified.err().map(|error| go_errors::reason(&error))
+        verified.err().map(|error| go_errors::describe_error(&error))
     }
 }
 
@@ -240,7 +250,7 @@ fn issuer(chain: &[CertificateDer<'_>]) -> Option<(Vec<u8>, bool)> {
     Some((name, is_sent))
 }
 
-fn time_fault(certificate: &CertificateDer<'_>) -> Option<String> {
+fn validity_error(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    chain::check_time(&parsed, UnixTime::now()).err().map(|error| go_errors::reason(&error))
+    chain::check_time(&parsed, UnixTime::now()).err().map(|error| go_errors::describe_error(&error))
 }

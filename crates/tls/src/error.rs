@@ -46,7 +46,7 @@ pub enum Error {
         known: String,
     },
     /// A file cannot be read or written.
-    #[error("open {}: {}", path.display(), reason(source))]
+    #[error("open {}: {}", path.display(), go_io_error_text(source))]
     File {
         /// The file.
         path: PathBuf,
@@ -97,7 +97,7 @@ pub enum Error {
 }
 
 /// What went wrong with a file, in the words of Go: `no such file or directory`.
-fn reason(error: &io::Error) -> String {
+fn go_io_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut letters = text.chars();

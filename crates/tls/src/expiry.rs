@@ -16,10 +16,10 @@ use crate::{Identity, go_errors};
 /// Seconds of a day.
 pub(crate) const DAY: i64 = 86_400;
 /// Warnings begin this many seconds before an expiry. Tools that renew certificates usually do so 30 days before it.
-const NOTICE: i64 = 28 * DAY;
+const WARNING_PERIOD: i64 = 28 * DAY;
 /// A certificate with at most this lifetime is assumed to be renewed automatically. Warnings about it begin in the last
 /// quarter of its lifetime.
-const SHORT_LIFE: i64 = 3 * DAY;
+const SHORT_LIFETIME: i64 = 3 * DAY;
 /// Characters of a name. The rest is cut off.
 const NAME_MAX: usize = 64;
 /// Callers that are remembered. With one more, the one that expires last is forgotten.
@@ -53,12 +53,12 @@ pub struct Report {
 
 impl Expiry {
     /// None if the certificate does not parse.
-    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        X509Certificate::from_der(certificate).ok().map(|(_, parsed)| Self::in_parsed(&parsed))
+    pub fn from_der(certificate: &CertificateDer<'_>) -> Option<Self> {
+        X509Certificate::from_der(certificate).ok().map(|(_, parsed)| Self::from_parsed(&parsed))
     }
 
-    pub(crate) fn in_parsed(parsed: &X509Certificate<'_>) -> Self {
-        let identity = Identity::in_parsed(parsed).unwrap_or_default();
+    pub(crate) fn from_parsed(parsed: &X509Certificate<'_>) -> Self {
+        let identity = Identity::from_parsed(parsed).unwrap_or_default();
         let subject = parsed.subject();
         let groups = subject.iter_organizational_unit().chain(subject.iter_organization());
         let groups = groups.filter_map(|name| Some(name.as_str().ok()?.to_owned()));
@@ -80,13 +80,13 @@ impl Expiry {
 
     /// Whether it is time to warn.
     pub fn is_near(&self) -> bool {
-        self.left() < if self.life <= SHORT_LIFE { self.life / 4 } else { NOTICE }
+        self.left() < if self.life <= SHORT_LIFETIME { self.life / 4 } else { WARNING_PERIOD }
     }
 
     /// The time in UTC, as RFC 3339 writes it.
     pub fn date(&self) -> String {
         let seconds = u64::try_from(self.time).unwrap_or(0);
-        go_errors::date(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
+        go_errors::format_rfc3339(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
     }
 }
 
@@ -109,7 +109,7 @@ pub struct Presence(Arc<()>);
 /// The last accepted certificate of each name, and those with which other addresses are still connected. A connection
 /// can last for months, so distant expiries are kept too.
 #[derive(Debug, Default)]
-pub(crate) struct Callers(Vec<Caller>);
+pub(crate) struct CallerCertificates(Vec<Caller>);
 
 #[derive(Debug)]
 struct Caller {
@@ -121,22 +121,22 @@ struct Caller {
 }
 
 impl Caller {
-    fn counts(&self) -> bool {
+    fn is_relevant(&self) -> bool {
         self.is_last || Arc::strong_count(&self.presence.0) > 1
     }
 }
 
-impl Callers {
-    pub(crate) fn add(&mut self, expiry: Expiry, address: Option<IpAddr>) -> Presence {
+impl CallerCertificates {
+    pub(crate) fn insert(&mut self, expiry: Expiry, address: Option<IpAddr>) -> Presence {
         let is_same = |known: &Caller| known.address == address && known.expiry.name == expiry.name;
         let before = self.0.iter().position(is_same).map(|at| self.0.swap_remove(at));
         let presence = before.map(|known| known.presence).unwrap_or_default();
         self.0.retain_mut(|known| {
             known.is_last &= known.expiry.name != expiry.name;
-            known.counts()
+            known.is_relevant()
         });
         // A short-lived certificate is often made for one job, and is meant to expire.
-        if expiry.life > SHORT_LIFE || expiry.is_near() {
+        if expiry.life > SHORT_LIFETIME || expiry.is_near() {
             self.0.push(Caller { expiry, address, presence: presence.clone(), is_last: true });
         }
         if self.0.len() > CALLERS_MAX {
@@ -147,7 +147,7 @@ impl Callers {
     }
 
     pub(crate) fn near_expiry(&mut self) -> Vec<Expiry> {
-        self.0.retain(|known| known.counts() && known.expiry.left() > -DAY);
+        self.0.retain(|known| known.is_relevant() && known.expiry.left() > -DAY);
         earliest(self.0.iter().map(|known| &known.expiry).filter(|expiry| expiry.is_near()))
     }
 }

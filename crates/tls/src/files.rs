@@ -20,13 +20,13 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// A chain of at least one certificate, with its key. Two pairs are equal if their chains are.
 #[derive(Clone)]
-pub(crate) struct Pair {
+pub(crate) struct KeyPair {
     pub(crate) certified: Arc<CertifiedKey>,
     /// Blocks of the chain's file that were ignored because they are malformed.
     pub(crate) broken_blocks: usize,
 }
 
-impl PartialEq for Pair {
+impl PartialEq for KeyPair {
     fn eq(&self, other: &Self) -> bool {
         self.certified.cert == other.certified.cert
     }
@@ -43,20 +43,20 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 /// The certificates of a PEM file, in its order; other blocks are passed over.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    Ok(blocks(&read(path)?).0)
+pub(crate) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    Ok(parse_pem_certificates(&read(path)?).0)
 }
 
 /// The certificates of a PEM text, and the number of malformed blocks. Go passes over these too.
-pub(crate) fn blocks(text: &[u8]) -> (Vec<CertificateDer<'static>>, usize) {
+pub(crate) fn parse_pem_certificates(text: &[u8]) -> (Vec<CertificateDer<'static>>, usize) {
     const BEGIN: &[u8] = b"-----BEGIN";
     let begins = |at: &usize| {
         (*at == 0 || matches!(text[at - 1], b'\n' | b'\r')) && text[*at..].starts_with(BEGIN)
     };
-    let borders: Vec<usize> = (0..text.len()).filter(begins).chain([text.len()]).collect();
+    let boundaries: Vec<usize> = (0..text.len()).filter(begins).chain([text.len()]).collect();
     let is_hidden = text.strip_prefix(BYTE_ORDER_MARK).is_some_and(|rest| rest.starts_with(BEGIN));
     let (mut certificates, mut broken) = (Vec::new(), usize::from(is_hidden));
-    for block in borders.windows(2) {
+    for block in boundaries.windows(2) {
         match CertificateDer::pem_slice_iter(&text[block[0]..block[1]]).next() {
             Some(Ok(certificate)) => certificates.push(certificate),
             Some(Err(_)) => broken += 1,
@@ -67,8 +67,8 @@ pub(crate) fn blocks(text: &[u8]) -> (Vec<CertificateDer<'static>>, usize) {
 }
 
 /// The first key in the text of a PEM file, as DER. Of a certificate it is the public key.
-pub fn key_in(text: &[u8]) -> Option<Vec<u8>> {
-    let (block, _) = Pem::read(Cursor::new(without_blanks(text))).ok()?;
+pub fn key_from_pem(text: &[u8]) -> Option<Vec<u8>> {
+    let (block, _) = Pem::read(Cursor::new(strip_whitespace(text))).ok()?;
     match block.parse_x509() {
         Ok(certificate) => Some(certificate.public_key().raw.to_vec()),
         Err(_) => Some(block.contents),
@@ -76,7 +76,7 @@ pub fn key_in(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The text of a PEM file without its byte order mark, indents, and blanks between the letters of its content.
-pub(crate) fn without_blanks(text: &[u8]) -> Vec<u8> {
+pub(crate) fn strip_whitespace(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let line = |line: &[u8]| match line.trim_ascii_start() {
         border if border.starts_with(b"-----") => border.to_vec(),
@@ -86,13 +86,17 @@ pub(crate) fn without_blanks(text: &[u8]) -> Vec<u8> {
 }
 
 /// A chain with its key, checked to belong together.
-pub(crate) fn pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<Pair, Error> {
+pub(crate) fn load_key_pair(
+    cert: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<KeyPair, Error> {
     let refused = |reason: &str| Error::Pair {
         cert: cert.to_owned(),
         key: key.to_owned(),
         reason: reason.to_owned(),
     };
-    let (chain, broken_blocks) = blocks(&read(cert)?);
+    let (chain, broken_blocks) = parse_pem_certificates(&read(cert)?);
     if chain.is_empty() {
         return Err(refused("failed to find any PEM data in certificate input"));
     }
@@ -101,11 +105,11 @@ pub(crate) fn pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result
         .map_err(|_| refused("failed to find any PEM data in key input"))?;
     let load = provider.key_provider.load_private_key(secret);
     let key = load.map_err(|_| refused(&why_unsupported(&chain[0])))?;
-    let readable = converted::readable(&chain[0]).into_owned().into_owned();
+    let readable = converted::normalize(&chain[0]).into_owned().into_owned();
     match CertifiedKey::new(vec![readable], Arc::clone(&key)).keys_match() {
         // The pair is also accepted if rustls cannot tell whether the keys match.
         Ok(()) | Err(RustlsError::InconsistentKeys(InconsistentKeys::Unknown)) => {
-            Ok(Pair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
+            Ok(KeyPair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
         }
         Err(RustlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err(refused("private key does not match public key"))
@@ -145,8 +149,8 @@ mod tests {
             "\u{feff}-----BEGIN PUBLIC KEY-----\nAAECAwQF\n-----END PUBLIC KEY-----\n",
             "of the tests\n-----BEGIN PUBLIC KEY-----\nAAECAwQF\n-----END PUBLIC KEY-----\n",
         ] {
-            assert_eq!(key_in(text.as_bytes()), Some(vec![0, 1, 2, 3, 4, 5]), "{text:?}");
+            assert_eq!(key_from_pem(text.as_bytes()), Some(vec![0, 1, 2, 3, 4, 5]), "{text:?}");
         }
-        assert_eq!(key_in(b"AAECAwQF"), None);
+        assert_eq!(key_from_pem(b"AAECAwQF"), None);
     }
 }

@@ -10,13 +10,13 @@ use rustls::server::Acceptor;
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use crate::revoked::Revoked;
+use crate::revoked::RevocationList;
 use crate::roots::Roots;
 use crate::tests::revocation_list;
-use crate::verifier::{Allowed, Revocation, Verifier};
-use crate::{Hello, Identity, TlsInfo, files, reason};
+use crate::verifier::{AllowedNames, ClientVerifier, Revocation};
+use crate::{Hello, Identity, TlsInfo, describe_error, files};
 
-const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
+const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 
 struct Chain {
     root: rcgen::Certificate,
@@ -55,13 +55,13 @@ fn chain() -> Chain {
 #[test]
 fn fuzzed_chains_of_clients_are_good_or_refused() {
     let made = chain();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ca.pem");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("ca.pem");
     std::fs::write(&path, made.root.pem()).unwrap();
-    let verifier = Verifier {
+    let verifier = ClientVerifier {
         roots: Arc::new(Roots::load(&path).unwrap()),
-        revocation: Revocation::Listed(Arc::new(Revoked::default())),
-        allowed: Allowed::new(&TlsInfo {
+        revocation: Revocation::Listed(Arc::new(RevocationList::default())),
+        allowed: AllowedNames::new(&TlsInfo {
             allowed_hostname: vec!["x.b".to_owned()],
             ..TlsInfo::default()
         }),
@@ -74,12 +74,12 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
     let (leaf, between, root) = (made.leaf.der(), made.intermediate.der(), made.root.der());
     let seeds = [seed(leaf, between), seed(root, between), seed(between, root)];
     let mut taken = 0;
-    Target::new(FOLDER, "chains").seeds(seeds).memory(256 << 10, 64).run(|input| {
+    Target::new(DIRECTORY, "chains").seeds(seeds).memory(256 << 10, 64).run(|input| {
         let Some((length, rest)) = input.split_first_chunk::<2>() else { return 0 };
         let length = usize::from(u16::from_be_bytes(*length)).min(rest.len());
         let (sent, next) = rest.split_at(length);
         let (sent, next) = (CertificateDer::from(sent), CertificateDer::from(next));
-        let identity = Identity::of(&sent);
+        let identity = Identity::from_der(&sent);
         match verifier.verify_client_cert(&sent, std::slice::from_ref(&next), UnixTime::now()) {
             Ok(_) => {
                 taken += 1;
@@ -94,7 +94,9 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
                 );
                 1
             }
-            Err(error) => outcome(&reason(&error)) ^ shape(&[usize::from(identity.is_ok())]),
+            Err(error) => {
+                outcome(&describe_error(&error)) ^ shape(&[usize::from(identity.is_ok())])
+            }
         }
     });
     assert!(taken > 0);
@@ -112,7 +114,7 @@ fn fuzzed_first_messages_are_shown_without_a_name_or_not_at_all() {
         ClientConnection::new(Arc::new(config), "a.example".try_into().unwrap()).unwrap();
     let mut seed = Vec::new();
     client.write_tls(&mut seed).unwrap();
-    Target::new(FOLDER, "hellos").seeds([seed]).memory(256 << 10, 64).run(|input| {
+    Target::new(DIRECTORY, "hellos").seeds([seed]).memory(256 << 10, 64).run(|input| {
         let Some(hello) = Hello::read(input) else { return 0 };
         let mut acceptor = Acceptor::default();
         acceptor.read_tls(&mut &hello.records()[..]).unwrap();
@@ -131,8 +133,8 @@ fn fuzzed_first_messages_are_shown_without_a_name_or_not_at_all() {
 #[test]
 fn fuzzed_files_are_read_or_refused() {
     let made = chain();
-    let folder = tempfile::tempdir().unwrap();
-    let (path, cert) = (folder.path().join("file"), folder.path().join("cert.pem"));
+    let directory = tempfile::tempdir().unwrap();
+    let (path, cert) = (directory.path().join("file"), directory.path().join("cert.pem"));
     std::fs::write(&cert, made.leaf.pem()).unwrap();
     let provider = aws_lc_rs::default_provider();
     let seeds = [
@@ -142,17 +144,19 @@ fn fuzzed_files_are_read_or_refused() {
     ];
     let words =
         ["-----BEGIN CERTIFICATE-----\n", "-----END CERTIFICATE-----\n", "-----BEGIN ", "\n", "="];
-    Target::new(FOLDER, "files").seeds(seeds).words(&words).memory(256 << 10, 64).run(|input| {
-        let Some((which, content)) = input.split_first() else { return 0 };
-        std::fs::write(&path, content).unwrap();
-        let result = match which % 3 {
-            0 => Roots::load(&path).map(|roots| roots.subjects().len()),
-            1 => Revoked::load(&path).map(|list| usize::from(list.contains(&[1]))),
-            _ => files::pair(&cert, &path, &provider).map(|_| 2),
-        };
-        match result {
-            Ok(count) => shape(&[1, usize::from(*which % 3), count]),
-            Err(error) => outcome(error.to_string().rsplit(": ").next().unwrap_or_default()),
-        }
-    });
+    Target::new(DIRECTORY, "files").seeds(seeds).dictionary(&words).memory(256 << 10, 64).run(
+        |input| {
+            let Some((which, content)) = input.split_first() else { return 0 };
+            std::fs::write(&path, content).unwrap();
+            let result = match which % 3 {
+                0 => Roots::load(&path).map(|roots| roots.subjects().len()),
+                1 => RevocationList::load(&path).map(|list| usize::from(list.contains(&[1]))),
+                _ => files::load_key_pair(&cert, &path, &provider).map(|_| 2),
+            };
+            match result {
+                Ok(count) => shape(&[1, usize::from(*which % 3), count]),
+                Err(error) => outcome(error.to_string().rsplit(": ").next().unwrap_or_default()),
+            }
+        },
+    );
 }

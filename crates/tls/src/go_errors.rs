@@ -10,7 +10,7 @@ use rustls::{
 };
 use time::OffsetDateTime;
 
-use crate::hello::Offer;
+use crate::hello::ClientOffer;
 
 /// First bytes of requests that browsers, curl and HTTP libraries send without TLS.
 const METHODS: [&[u8]; 8] =
@@ -22,7 +22,7 @@ const FIRST_RECORDS: [u8; 2] = [22, 21];
 
 /// The protocol of a client that does not use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PlainClient {
+pub enum PlaintextProtocol {
     /// HTTP/1.
     Http1,
     /// HTTP/2, like gRPC.
@@ -31,9 +31,9 @@ pub enum PlainClient {
     Unknown,
 }
 
-impl PlainClient {
+impl PlaintextProtocol {
     /// Recognizes the protocol by the first bytes of a connection. None for TLS.
-    pub fn read(first: &[u8]) -> Option<Self> {
+    pub fn detect(first: &[u8]) -> Option<Self> {
         let kind = first.first()?;
         if FIRST_RECORDS.contains(kind) {
             return None;
@@ -48,19 +48,19 @@ impl PlainClient {
 }
 
 /// Why a server refused a client that began with the bytes `first`.
-pub fn refusal(error: &RustlsError, first: &[u8]) -> String {
+pub fn describe_rejection(error: &RustlsError, first: &[u8]) -> String {
     const NO_TLS: &str = "tls: first record does not look like a TLS handshake";
-    match PlainClient::read(first) {
-        Some(PlainClient::Http1) => {
+    match PlaintextProtocol::detect(first) {
+        Some(PlaintextProtocol::Http1) => {
             return format!("{NO_TLS}: the client sent an HTTP request without TLS");
         }
-        Some(PlainClient::Http2) => {
+        Some(PlaintextProtocol::Http2) => {
             return format!("{NO_TLS}: the client speaks gRPC or HTTP/2 without TLS");
         }
-        Some(PlainClient::Unknown) => return NO_TLS.to_owned(),
+        Some(PlaintextProtocol::Unknown) => return NO_TLS.to_owned(),
         None => {}
     }
-    let Some(offer) = Offer::read(first) else { return reason(error) };
+    let Some(offer) = ClientOffer::parse(first) else { return describe_error(error) };
     match error {
         RustlsError::NoApplicationProtocol => {
             format!(
@@ -68,13 +68,13 @@ pub fn refusal(error: &RustlsError, first: &[u8]) -> String {
                 offer.protocols
             )
         }
-        RustlsError::PeerIncompatible(problem) => incompatible(problem, &offer),
-        other => reason(other),
+        RustlsError::PeerIncompatible(problem) => describe_incompatibility(problem, &offer),
+        other => describe_error(other),
     }
 }
 
 /// Says what the client did not offer. rustls checks the extensions of a client before its versions.
-fn incompatible(problem: &PeerIncompatible, offer: &Offer) -> String {
+fn describe_incompatibility(problem: &PeerIncompatible, offer: &ClientOffer) -> String {
     use PeerIncompatible as P;
     const TLS_1_2: u16 = 0x0303;
     let is_old = offer.versions.iter().all(|version| *version < TLS_1_2);
@@ -107,35 +107,39 @@ fn hex(numbers: &[u16]) -> String {
 }
 
 /// Marks an error of [`bad_certificate`]. No host has this name.
-const OWN_REASON: &str = "reason.invalid";
+const CUSTOM_REASON_MARKER: &str = "reason.invalid";
 
 /// Refuses a certificate for a reason of our own, with the alert that Go sends: "bad certificate". rustls chooses the
 /// alert by the error, and of the errors with that alert only this one has a place for a text.
 pub(crate) fn bad_certificate(reason: String) -> RustlsError {
-    let expected = ServerName::try_from(OWN_REASON).expect("it is a name");
+    let expected = ServerName::try_from(CUSTOM_REASON_MARKER).expect("it is a name");
     CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
 }
 
 /// Why a handshake failed, on either side.
-pub fn reason(error: &RustlsError) -> String {
+pub fn describe_error(error: &RustlsError) -> String {
     match error {
         RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
             expected,
             presented,
-        }) if expected.to_str() == OWN_REASON => presented.concat(),
+        }) if expected.to_str() == CUSTOM_REASON_MARKER => presented.concat(),
         RustlsError::NoCertificatesPresented => {
             "tls: client didn't provide a certificate".to_owned()
         }
         RustlsError::InvalidCertificate(CertificateError::Other(OtherError(reason))) => {
             match reason.downcast_ref::<webpki::Error>() {
-                Some(reason) => format!("tls: failed to verify certificate: {}", path(reason)),
+                Some(reason) => {
+                    format!("tls: failed to verify certificate: {}", describe_path_error(reason))
+                }
                 None => reason.to_string(),
             }
         }
         RustlsError::InvalidCertificate(problem) => {
-            format!("tls: failed to verify certificate: {}", certificate(problem))
+            format!("tls: failed to verify certificate: {}", describe_certificate_error(problem))
         }
-        RustlsError::AlertReceived(alert) => format!("remote error: tls: {}", alerted(*alert)),
+        RustlsError::AlertReceived(alert) => {
+            format!("remote error: tls: {}", describe_alert(*alert))
+        }
         RustlsError::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "tls: first record does not look like a TLS handshake".to_owned()
         }
@@ -145,9 +149,9 @@ pub fn reason(error: &RustlsError) -> String {
 }
 
 /// Says what is wrong with the chain to a CA.
-fn path(problem: &webpki::Error) -> String {
+fn describe_path_error(problem: &webpki::Error) -> String {
     use webpki::Error as E;
-    let words = match problem {
+    let message = match problem {
         E::PathLenConstraintViolated => "x509: too many intermediates for path length constraint",
         E::NameConstraintViolation => {
             "x509: a root or intermediate certificate is not authorized to sign for this name"
@@ -156,17 +160,25 @@ fn path(problem: &webpki::Error) -> String {
         E::UnsupportedCriticalExtension => "x509: unhandled critical extension",
         other => return format!("x509: {other}"),
     };
-    words.to_owned()
+    message.to_owned()
 }
 
-fn certificate(problem: &CertificateError) -> String {
+fn describe_certificate_error(problem: &CertificateError) -> String {
     const OUT_OF_TIME: &str = "x509: certificate has expired or is not yet valid";
     match problem {
         CertificateError::ExpiredContext { time, not_after } => {
-            format!("{OUT_OF_TIME}: current time {} is after {}", date(*time), date(*not_after))
+            format!(
+                "{OUT_OF_TIME}: current time {} is after {}",
+                format_rfc3339(*time),
+                format_rfc3339(*not_after)
+            )
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!("{OUT_OF_TIME}: current time {} is before {}", date(*time), date(*not_before))
+            format!(
+                "{OUT_OF_TIME}: current time {} is before {}",
+                format_rfc3339(*time),
+                format_rfc3339(*not_before)
+            )
         }
         CertificateError::Expired | CertificateError::NotValidYet => OUT_OF_TIME.to_owned(),
         CertificateError::UnknownIssuer => {
@@ -176,7 +188,7 @@ fn certificate(problem: &CertificateError) -> String {
             "x509: certificate specifies an incompatible key usage".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let (wanted, names) = (expected.to_str(), names(presented));
+            let (wanted, names) = (expected.to_str(), format_names(presented));
             match names.is_empty() {
                 true => format!(
                     "x509: certificate is not valid for any names, but wanted to match {wanted}"
@@ -193,7 +205,7 @@ fn certificate(problem: &CertificateError) -> String {
 }
 
 /// The names of a certificate, which come as `DnsName("a")` and `IpAddress(127.0.0.1)`.
-fn names(presented: &[String]) -> String {
+fn format_names(presented: &[String]) -> String {
     let mut text = String::new();
     for name in presented {
         let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
@@ -205,7 +217,7 @@ fn names(presented: &[String]) -> String {
 }
 
 /// A time in UTC as RFC 3339 has it.
-pub(crate) fn date(time: UnixTime) -> String {
+pub(crate) fn format_rfc3339(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return seconds.to_string() };
     let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
@@ -214,9 +226,9 @@ pub(crate) fn date(time: UnixTime) -> String {
 }
 
 /// The text for an alert of the other side.
-fn alerted(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     use AlertDescription as A;
-    let words = match alert {
+    let message = match alert {
         A::CloseNotify => "close notify",
         A::UnexpectedMessage => "unexpected message",
         A::BadRecordMac => "bad record MAC",
@@ -246,7 +258,7 @@ fn alerted(alert: AlertDescription) -> String {
         A::NoApplicationProtocol => "no application protocol",
         other => return format!("alert({})", u8::from(other)),
     };
-    words.to_owned()
+    message.to_owned()
 }
 
 #[cfg(test)]
@@ -258,14 +270,14 @@ mod tests {
     #[test]
     fn what_is_no_tls_is_told_apart() {
         for (first, is) in [
-            (&b"GET / HTTP/1.1\r\n"[..], Some(PlainClient::Http1)),
-            (b"DELETE /v3", Some(PlainClient::Http1)),
-            (b"PRI * HTTP/2.0\r\n", Some(PlainClient::Http2)),
-            (b"\0\x01", Some(PlainClient::Unknown)),
+            (&b"GET / HTTP/1.1\r\n"[..], Some(PlaintextProtocol::Http1)),
+            (b"DELETE /v3", Some(PlaintextProtocol::Http1)),
+            (b"PRI * HTTP/2.0\r\n", Some(PlaintextProtocol::Http2)),
+            (b"\0\x01", Some(PlaintextProtocol::Unknown)),
             (b"\x16\x03\x01", None),
             (b"", None),
         ] {
-            assert_eq!(PlainClient::read(first), is, "{first:?}");
+            assert_eq!(PlaintextProtocol::detect(first), is, "{first:?}");
         }
     }
 
@@ -280,7 +292,7 @@ mod tests {
             expected: "c".try_into().expect("a name"),
             presented: vec!["DnsName(\"a\")".to_owned(), "IpAddress(127.0.0.1)".to_owned()],
         };
-        for (error, words) in [
+        for (error, message) in [
             (
                 RustlsError::InvalidCertificate(expired),
                 "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: \
@@ -299,7 +311,7 @@ mod tests {
                 "remote error: tls: alert(99)",
             ),
         ] {
-            assert_eq!(reason(&error), words);
+            assert_eq!(describe_error(&error), message);
         }
     }
 }

@@ -20,18 +20,18 @@ use rustls::crypto::{CipherSuiteCommon, CryptoProvider, aws_lc_rs};
 use rustls::{SupportedCipherSuite, Tls12CipherSuite, Tls13CipherSuite};
 
 /// The content type of a handshake record, and the largest size of a record.
-const RECORD: u8 = 22;
+const HANDSHAKE_RECORD: u8 = 22;
 const RECORD_BYTES_MAX: usize = 1 << 14;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
 /// The kind of an entry in the list of server names.
 const HOST_NAME: u8 = 0;
-const PROTOCOLS: [u8; 2] = [0, 16];
+const ALPN: [u8; 2] = [0, 16];
 const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
 /// TLS 1.2, 1.1 and 1.0: what a client may offer that has no list of versions.
 const VERSIONS: [u16; 3] = [0x0303, 0x0302, 0x0301];
 /// An extension number that is reserved for private use, so rustls ignores it.
-const UNKNOWN: [u8; 2] = [0xff, 0xfe];
+const PRIVATE_EXTENSION: [u8; 2] = [0xff, 0xfe];
 
 /// A ClientHello as it was sent, and a copy for rustls in which the server name is hidden.
 #[derive(Debug)]
@@ -44,10 +44,10 @@ pub struct Hello {
 impl Hello {
     /// Reads the message out of the first bytes of a connection; None when it names no server.
     pub fn read(connection: &[u8]) -> Option<Arc<Self>> {
-        let sent = message(connection)?;
+        let sent = reassemble_client_hello(connection)?;
         let (at, name) = server_name(&sent)?;
         let mut shown = sent.clone();
-        shown[at..at + UNKNOWN.len()].copy_from_slice(&UNKNOWN);
+        shown[at..at + PRIVATE_EXTENSION.len()].copy_from_slice(&PRIVATE_EXTENSION);
         Some(Arc::new(Self { sent, shown, name }))
     }
 
@@ -60,20 +60,20 @@ impl Hello {
     pub fn records(&self) -> Vec<u8> {
         let length = u16::try_from(self.shown.len()).expect("a message that fits a record");
         let [high, low] = length.to_be_bytes();
-        [&[RECORD, 3, 1, high, low][..], &self.shown].concat()
+        [&[HANDSHAKE_RECORD, 3, 1, high, low][..], &self.shown].concat()
     }
 
     /// Runs `begin`, which starts the handshake with a configuration made for this client. Meanwhile the transcript
     /// hash gets the original ClientHello in place of the rewritten one.
     pub fn while_hashed<T>(self: &Arc<Self>, begin: impl FnOnce() -> T) -> T {
-        HASHED.set(Some(Arc::clone(self)));
+        CURRENT_HELLO.set(Some(Arc::clone(self)));
         let begun = begin();
-        HASHED.set(None);
+        CURRENT_HELLO.set(None);
         begun
     }
 
     /// Replaces the rewritten ClientHello at the start of a transcript with the original.
-    pub(crate) fn as_sent<'a>(&self, messages: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn original_transcript<'a>(&self, messages: &'a [u8]) -> Cow<'a, [u8]> {
         match messages.strip_prefix(&self.shown[..]) {
             Some(rest) => Cow::Owned([&self.sent, rest].concat()),
             None => Cow::Borrowed(messages),
@@ -82,46 +82,46 @@ impl Hello {
 }
 
 /// Reassembles the ClientHello from its records. None unless they hold exactly that message.
-fn message(connection: &[u8]) -> Option<Vec<u8>> {
+fn reassemble_client_hello(connection: &[u8]) -> Option<Vec<u8>> {
     let (mut message, mut rest) = (Vec::new(), connection);
-    while let [RECORD, _, _, high, low, more @ ..] = rest {
-        let (payload, behind) = more.split_at_checked(number(&[*high, *low]))?;
+    while let [HANDSHAKE_RECORD, _, _, high, low, more @ ..] = rest {
+        let (payload, tail) = more.split_at_checked(parse_big_endian(&[*high, *low]))?;
         message.extend_from_slice(payload);
-        rest = behind;
+        rest = tail;
     }
     let [CLIENT_HELLO, length @ ..] = &message[..] else { return None };
-    let whole = number(length.get(..3)?) + 4 == message.len();
+    let whole = parse_big_endian(length.get(..3)?) + 4 == message.len();
     (whole && rest.is_empty() && message.len() <= RECORD_BYTES_MAX).then_some(message)
 }
 
 /// Where the extension with the server's name begins, and the name.
 fn server_name(message: &[u8]) -> Option<(usize, String)> {
-    let (_suites, extensions) = suites(message)?;
-    let (at, content) = extension(message, extensions, SERVER_NAME)?;
+    let (_suites, extensions) = suites_and_extensions(message)?;
+    let (at, content) = find_extension(message, extensions, SERVER_NAME)?;
     let later = message.get(at + SERVER_NAME.len() + 2 + content.len()..)?;
-    if extension(message, later, SERVER_NAME).is_some() {
+    if find_extension(message, later, SERVER_NAME).is_some() {
         // TLS forbids a second one. If the first were hidden, rustls could not refuse the message.
         return None;
     }
     // Only a list of exactly one host name is hidden. rustls judges any other list.
-    let ([HOST_NAME, entry @ ..], []) = vector(content, 2)? else { return None };
-    let (name @ [_, ..], []) = vector(entry, 2)? else { return None };
+    let ([HOST_NAME, entry @ ..], []) = split_length_prefixed(content, 2)? else { return None };
+    let (name @ [_, ..], []) = split_length_prefixed(entry, 2)? else { return None };
     Some((at, String::from_utf8_lossy(name).into_owned()))
 }
 
 /// The cipher suites, and all extensions.
-fn suites(message: &[u8]) -> Option<(&[u8], &[u8])> {
+fn suites_and_extensions(message: &[u8]) -> Option<(&[u8], &[u8])> {
     // Type and length, version, random bytes.
     let rest = message.get(4 + 2 + 32..)?;
-    let (_session, rest) = vector(rest, 1)?;
-    let (suites, rest) = vector(rest, 2)?;
-    let (_compressions, rest) = vector(rest, 1)?;
-    let extensions = if rest.is_empty() { rest } else { vector(rest, 2)?.0 };
+    let (_session, rest) = split_length_prefixed(rest, 1)?;
+    let (suites, rest) = split_length_prefixed(rest, 2)?;
+    let (_compressions, rest) = split_length_prefixed(rest, 1)?;
+    let extensions = if rest.is_empty() { rest } else { split_length_prefixed(rest, 2)?.0 };
     Some((suites, extensions))
 }
 
 /// Where the extension of this kind begins in the message, and what it holds.
-fn extension<'a>(
+fn find_extension<'a>(
     message: &[u8],
     mut extensions: &'a [u8],
     wanted: [u8; 2],
@@ -129,113 +129,114 @@ fn extension<'a>(
     let end = message.len();
     while let Some((kind, rest)) = extensions.split_first_chunk::<2>() {
         let at = end - extensions.len();
-        let (content, behind) = vector(rest, 2)?;
+        let (content, tail) = split_length_prefixed(rest, 2)?;
         if *kind == wanted {
             return Some((at, content));
         }
-        extensions = behind;
+        extensions = tail;
     }
     None
 }
 
 /// The versions, cipher suites and protocols that a client offers, for the message about a failed handshake.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Offer {
+pub(crate) struct ClientOffer {
     pub(crate) versions: Vec<u16>,
     pub(crate) suites: Vec<u16>,
     pub(crate) protocols: Vec<String>,
 }
 
-impl Offer {
+impl ClientOffer {
     /// Reads it out of the first bytes of a connection.
-    pub(crate) fn read(connection: &[u8]) -> Option<Self> {
-        let message = message(connection)?;
-        let (suites, extensions) = suites(&message)?;
+    pub(crate) fn parse(connection: &[u8]) -> Option<Self> {
+        let message = reassemble_client_hello(connection)?;
+        let (suites, extensions) = suites_and_extensions(&message)?;
         let list = |kind, length| {
-            let (_, content) = extension(&message, extensions, kind)?;
-            Some(vector(content, length)?.0)
+            let (_, content) = find_extension(&message, extensions, kind)?;
+            Some(split_length_prefixed(content, length)?.0)
         };
         let versions = match list(SUPPORTED_VERSIONS, 1) {
-            Some(versions) => numbers(versions),
+            Some(versions) => parse_u16_list(versions),
             // The highest one, and all below it.
             None => {
-                let highest = number(message.get(4..6)?) as u16;
+                let highest = parse_big_endian(message.get(4..6)?) as u16;
                 VERSIONS.into_iter().filter(|version| *version <= highest).collect()
             }
         };
         let mut protocols = Vec::new();
-        let mut rest = list(PROTOCOLS, 2).unwrap_or_default();
-        while let Some((protocol, behind)) = vector(rest, 1) {
+        let mut rest = list(ALPN, 2).unwrap_or_default();
+        while let Some((protocol, tail)) = split_length_prefixed(rest, 1) {
             protocols.push(String::from_utf8_lossy(protocol).into_owned());
-            rest = behind;
+            rest = tail;
         }
-        Some(Self { versions, suites: numbers(suites), protocols })
+        Some(Self { versions, suites: parse_u16_list(suites), protocols })
     }
 }
 
-fn numbers(bytes: &[u8]) -> Vec<u16> {
+fn parse_u16_list(bytes: &[u8]) -> Vec<u16> {
     bytes.as_chunks::<2>().0.iter().map(|pair| u16::from_be_bytes(*pair)).collect()
 }
 
 /// Splits off a vector whose length prefix has `length` bytes. Returns its content and the remaining bytes.
-fn vector(bytes: &[u8], length: usize) -> Option<(&[u8], &[u8])> {
+fn split_length_prefixed(bytes: &[u8], length: usize) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_at_checked(length)?;
-    rest.split_at_checked(number(length))
+    rest.split_at_checked(parse_big_endian(length))
 }
 
-fn number(bytes: &[u8]) -> usize {
+fn parse_big_endian(bytes: &[u8]) -> usize {
     bytes.iter().fold(0, |number, byte| number << 8 | usize::from(*byte))
 }
 
 thread_local! {
     /// The message that is being hashed.
-    static HASHED: RefCell<Option<Arc<Hello>>> = const { RefCell::new(None) };
+    static CURRENT_HELLO: RefCell<Option<Arc<Hello>>> = const { RefCell::new(None) };
 }
 
 /// A copy of the provider whose transcript hashes get a [`Hello`] as it was sent.
-pub(crate) fn provider(usual: &CryptoProvider) -> CryptoProvider {
+pub(crate) fn provider(base: &CryptoProvider) -> CryptoProvider {
     /// Built once, because rustls needs `'static` cipher suites.
-    static SUITES: LazyLock<Vec<SupportedCipherSuite>> =
-        LazyLock::new(|| aws_lc_rs::ALL_CIPHER_SUITES.iter().copied().map(hashing).collect());
-    let suites = usual
+    static SUITES: LazyLock<Vec<SupportedCipherSuite>> = LazyLock::new(|| {
+        aws_lc_rs::ALL_CIPHER_SUITES.iter().copied().map(with_transcript_hash).collect()
+    });
+    let suites = base
         .cipher_suites
         .iter()
         .filter_map(|wanted| SUITES.iter().find(|suite| suite.suite() == wanted.suite()).copied());
-    CryptoProvider { cipher_suites: suites.collect(), ..usual.clone() }
+    CryptoProvider { cipher_suites: suites.collect(), ..base.clone() }
 }
 
-fn hashing(suite: SupportedCipherSuite) -> SupportedCipherSuite {
-    let common = |usual: &CipherSuiteCommon| CipherSuiteCommon {
-        suite: usual.suite,
-        hash_provider: Box::leak(Box::new(SentHash(usual.hash_provider))),
-        confidentiality_limit: usual.confidentiality_limit,
+fn with_transcript_hash(suite: SupportedCipherSuite) -> SupportedCipherSuite {
+    let common = |base: &CipherSuiteCommon| CipherSuiteCommon {
+        suite: base.suite,
+        hash_provider: Box::leak(Box::new(TranscriptHash(base.hash_provider))),
+        confidentiality_limit: base.confidentiality_limit,
     };
     match suite {
-        SupportedCipherSuite::Tls12(usual) => {
+        SupportedCipherSuite::Tls12(base) => {
             SupportedCipherSuite::Tls12(Box::leak(Box::new(Tls12CipherSuite {
-                common: common(&usual.common),
-                prf_provider: usual.prf_provider,
-                kx: usual.kx,
-                sign: usual.sign,
-                aead_alg: usual.aead_alg,
+                common: common(&base.common),
+                prf_provider: base.prf_provider,
+                kx: base.kx,
+                sign: base.sign,
+                aead_alg: base.aead_alg,
             })))
         }
-        SupportedCipherSuite::Tls13(usual) => {
+        SupportedCipherSuite::Tls13(base) => {
             SupportedCipherSuite::Tls13(Box::leak(Box::new(Tls13CipherSuite {
-                common: common(&usual.common),
-                hkdf_provider: usual.hkdf_provider,
-                aead_alg: usual.aead_alg,
+                common: common(&base.common),
+                hkdf_provider: base.hkdf_provider,
+                aead_alg: base.aead_alg,
                 quic: None,
             })))
         }
     }
 }
 
-struct SentHash(&'static dyn Hash);
+struct TranscriptHash(&'static dyn Hash);
 
-impl Hash for SentHash {
+impl Hash for TranscriptHash {
     fn start(&self) -> Box<dyn Context> {
-        Box::new(SentContext(self.0.start()))
+        Box::new(TranscriptContext(self.0.start()))
     }
 
     fn hash(&self, data: &[u8]) -> Output {
@@ -251,9 +252,9 @@ impl Hash for SentHash {
     }
 }
 
-struct SentContext(Box<dyn Context>);
+struct TranscriptContext(Box<dyn Context>);
 
-impl Context for SentContext {
+impl Context for TranscriptContext {
     fn fork_finish(&self) -> Output {
         self.0.fork_finish()
     }
@@ -267,7 +268,7 @@ impl Context for SentContext {
     }
 
     fn update(&mut self, data: &[u8]) {
-        HASHED.with_borrow(|hello| match hello {
+        CURRENT_HELLO.with_borrow(|hello| match hello {
             Some(hello) if hello.shown == data => self.0.update(&hello.sent),
             _ => self.0.update(data),
         });

@@ -24,12 +24,12 @@ impl Identity {
     ///
     /// # Errors
     /// [`Error::Malformed`].
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, Error> {
+    pub fn from_der(certificate: &CertificateDer<'_>) -> Result<Self, Error> {
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| Error::Malformed)?;
-        Self::in_parsed(&parsed)
+        Self::from_parsed(&parsed)
     }
 
-    pub(crate) fn in_parsed(parsed: &X509Certificate<'_>) -> Result<Self, Error> {
+    pub(crate) fn from_parsed(parsed: &X509Certificate<'_>) -> Result<Self, Error> {
         // As in Go, the last common name counts. One that is not a string is treated as empty.
         let common_name = parsed.subject().iter_common_name().last();
         let mut identity = Self {
@@ -43,7 +43,9 @@ impl Identity {
         for name in names.map(|extension| &extension.value.general_names).into_iter().flatten() {
             match name {
                 GeneralName::DNSName(name) => identity.dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => identity.ip_addresses.push(address(bytes)?),
+                GeneralName::IPAddress(bytes) => {
+                    identity.ip_addresses.push(parse_ip_address(bytes)?)
+                }
                 _ => {}
             }
         }
@@ -51,7 +53,7 @@ impl Identity {
     }
 
     /// Whether the certificate is for `host`, a name or an address. The common name does not count, as in Go.
-    pub fn is_for(&self, host: &str) -> bool {
+    pub fn matches_host(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
             return self
@@ -71,7 +73,7 @@ impl Identity {
     }
 }
 
-fn address(bytes: &[u8]) -> Result<IpAddr, Error> {
+fn parse_ip_address(bytes: &[u8]) -> Result<IpAddr, Error> {
     if let Ok(four) = <[u8; 4]>::try_from(bytes) {
         return Ok(four.into());
     }
@@ -123,7 +125,7 @@ mod tests {
                 Err(_) => identity.dns_names.push((*name).to_owned()),
             }
         }
-        identity.is_for(host)
+        identity.matches_host(host)
     }
 
     #[test]

@@ -55,7 +55,9 @@ impl TlsInfo {
     pub(crate) fn pair(&self) -> Result<(&Path, &Path), Error> {
         match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => Ok((cert, key)),
-            (cert, key) => Err(Error::HalfPair { key: shown(key), cert: shown(cert) }),
+            (cert, key) => {
+                Err(Error::HalfPair { key: display_path(key), cert: display_path(cert) })
+            }
         }
     }
 
@@ -64,27 +66,33 @@ impl TlsInfo {
         match (&self.client_cert_file, &self.client_key_file) {
             (Some(cert), Some(key)) => Ok(Some((cert, key))),
             (None, None) => Ok(None),
-            (cert, key) => Err(Error::HalfClientPair { key: shown(key), cert: shown(cert) }),
+            (cert, key) => {
+                Err(Error::HalfClientPair { key: display_path(key), cert: display_path(cert) })
+            }
         }
     }
 
     /// Whether clients must show a certificate.
-    pub(crate) fn asks_clients(&self) -> bool {
+    pub(crate) fn requires_client_cert(&self) -> bool {
         self.client_cert_auth || self.trusted_ca_file.is_some()
     }
 }
 
 impl fmt::Display for TlsInfo {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (cert, key) = (shown(&self.cert_file), shown(&self.key_file));
-        write!(out, "cert = {cert}, key = {key}, client-cert={}, ", shown(&self.client_cert_file))?;
-        write!(out, "client-key={}, ", shown(&self.client_key_file))?;
-        write!(out, "trusted-ca = {}, ", shown(&self.trusted_ca_file))?;
+        let (cert, key) = (display_path(&self.cert_file), display_path(&self.key_file));
+        write!(
+            out,
+            "cert = {cert}, key = {key}, client-cert={}, ",
+            display_path(&self.client_cert_file)
+        )?;
+        write!(out, "client-key={}, ", display_path(&self.client_key_file))?;
+        write!(out, "trusted-ca = {}, ", display_path(&self.trusted_ca_file))?;
         write!(out, "client-cert-auth = {}, ", self.client_cert_auth)?;
-        write!(out, "crl-file = {}", shown(&self.crl_file))
+        write!(out, "crl-file = {}", display_path(&self.crl_file))
     }
 }
 
-fn shown(path: &Option<PathBuf>) -> String {
+fn display_path(path: &Option<PathBuf>) -> String {
     path.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
 }

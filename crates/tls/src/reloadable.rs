@@ -2,7 +2,7 @@
 //!
 //! It is checked at each handshake. To look at size, times and inode of a file takes a microsecond and needs neither a
 //! thread nor notifications. Two changes within a short time may leave the same times. So the files are read at each
-//! check until [`FRESH`] has passed since their last change was seen. After that, the result is kept, good or bad, so a
+//! check until [`TIMESTAMP_GRANULARITY`] has passed since their last change was seen. After that, the result is kept, good or bad, so a
 //! broken file is not parsed at each handshake.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -12,19 +12,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crate::Error;
 
 /// Time in which two changes of a file may leave the same time stamp, generously.
-const FRESH: Duration = Duration::from_secs(2);
+const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(2);
 /// Pause after a failure that may pass without a change of the file: it could not be read, or does not work yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A value and the files it came from.
 pub(crate) struct Reloadable<T> {
     paths: Vec<PathBuf>,
-    seen: Vec<Stamp>,
+    seen: Vec<FileStamp>,
     /// When the current stamps were first seen.
     since: Instant,
-    again: Reread,
+    reread: Reread,
     /// The files that failed last, so that their failure is logged once.
-    failure: Option<Vec<Stamp>>,
+    failure: Option<Vec<FileStamp>>,
     value: T,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Reloadable<T> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reread {
     /// At the next check, because the content may have changed without a change of the stamps.
-    AtOnce,
+    Immediately,
     /// Not before.
     After(Instant),
     /// Never: equal stamps mean equal content.
@@ -42,23 +42,23 @@ enum Reread {
 /// A point in time on both clocks. File times are compared with the wall clock, and waits use the monotonic clock.
 #[derive(Debug, Clone, Copy)]
 struct Moment {
-    clock: SystemTime,
-    passed: Instant,
+    wall_clock: SystemTime,
+    monotonic: Instant,
 }
 
 impl Moment {
     fn now() -> Self {
-        Self { clock: SystemTime::now(), passed: Instant::now() }
+        Self { wall_clock: SystemTime::now(), monotonic: Instant::now() }
     }
 }
 
 /// The metadata that reveals a change of a file. None if the file does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Stamp(Option<Seen>);
+struct FileStamp(Option<FileMetadata>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Seen {
-    place: (u64, u64),
+struct FileMetadata {
+    file_id: (u64, u64),
     bytes: u64,
     modified: (i64, i64),
     /// The ctime, which copying a file does not preserve. It lies in the future if the clock was set back, or if a file
@@ -66,11 +66,11 @@ struct Seen {
     changed: (i64, i64),
 }
 
-impl Stamp {
-    fn of(path: &Path) -> Self {
+impl FileStamp {
+    fn from_path(path: &Path) -> Self {
         let meta = std::fs::metadata(path).ok();
-        Self(meta.map(|meta| Seen {
-            place: (meta.dev(), meta.ino()),
+        Self(meta.map(|meta| FileMetadata {
+            file_id: (meta.dev(), meta.ino()),
             bytes: meta.len(),
             modified: (meta.mtime(), meta.mtime_nsec()),
             changed: (meta.ctime(), meta.ctime_nsec()),
@@ -78,12 +78,12 @@ impl Stamp {
     }
 
     /// Whether the last change is old enough that another change would produce a different stamp.
-    fn is_old(&self, clock: SystemTime) -> bool {
+    fn is_settled(&self, wall_clock: SystemTime) -> bool {
         let Some(seen) = &self.0 else { return true };
-        let now = clock.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = wall_clock.duration_since(UNIX_EPOCH).unwrap_or_default();
         let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(seen.changed.0);
         // The age is in whole seconds, so the strict comparison makes up for the truncation.
-        u64::try_from(age).is_ok_and(|age| age > FRESH.as_secs())
+        u64::try_from(age).is_ok_and(|age| age > TIMESTAMP_GRANULARITY.as_secs())
     }
 }
 
@@ -102,14 +102,14 @@ impl<T: PartialEq> Reloadable<T> {
         now: Moment,
     ) -> Result<Self, Error> {
         let mut watched = Reloadable::unread(paths, (), now);
-        watched.seen = watched.look();
-        watched.again = watched.when_read(now);
-        Ok(watched.with(load()?))
+        watched.seen = watched.stat_files();
+        watched.reread = watched.next_reread(now);
+        Ok(watched.with_value(load()?))
     }
 
     /// A value to begin with, for files that are still to be read.
-    pub(crate) fn starting_with(value: T, paths: &[&Path]) -> Self {
-        Reloadable::unread(paths, (), Moment::now()).with(value)
+    pub(crate) fn with_initial_value(value: T, paths: &[&Path]) -> Self {
+        Reloadable::unread(paths, (), Moment::now()).with_value(value)
     }
 
     pub(crate) fn value(&self) -> &T {
@@ -118,13 +118,13 @@ impl<T: PartialEq> Reloadable<T> {
 
     /// Whether the files have changed since the last check.
     pub(crate) fn has_changed(&self) -> bool {
-        self.look() != self.seen
+        self.stat_files() != self.seen
     }
 
     /// Lets the next check read files again that have failed.
     pub(crate) fn retry(&mut self) {
         if self.has_failed() {
-            self.again = Reread::AtOnce;
+            self.reread = Reread::Immediately;
         }
     }
 
@@ -142,26 +142,26 @@ impl<T: PartialEq> Reloadable<T> {
 
     fn refresh_at(&mut self, load: impl FnOnce() -> Result<T, Error>, now: Moment) -> bool {
         // Taken before the files are read, so that the next check notices a change during the reading.
-        let seen = self.look();
+        let seen = self.stat_files();
         if seen != self.seen {
-            (self.seen, self.since, self.again) = (seen, now.passed, Reread::AtOnce);
+            (self.seen, self.since, self.reread) = (seen, now.monotonic, Reread::Immediately);
         }
-        match self.again {
-            Reread::AtOnce => {}
-            Reread::After(time) if now.passed >= time => {}
+        match self.reread {
+            Reread::Immediately => {}
+            Reread::After(time) if now.monotonic >= time => {}
             Reread::After(_) | Reread::OnChange => return false,
         }
         let loaded = load();
-        self.again = match &loaded {
+        self.reread = match &loaded {
             Err(Error::File { .. } | Error::Unfit { .. }) => {
-                Reread::After(now.passed + RETRY_INTERVAL)
+                Reread::After(now.monotonic + RETRY_INTERVAL)
             }
-            _ => self.when_read(now),
+            _ => self.next_reread(now),
         };
-        self.take(loaded)
+        self.apply_load_result(loaded)
     }
 
-    fn take(&mut self, loaded: Result<T, Error>) -> bool {
+    fn apply_load_result(&mut self, loaded: Result<T, Error>) -> bool {
         match loaded {
             Ok(value) => {
                 self.failure = None;
@@ -194,27 +194,28 @@ impl<T> Reloadable<T> {
         Self {
             paths,
             seen: Vec::new(),
-            since: now.passed,
-            again: Reread::AtOnce,
+            since: now.monotonic,
+            reread: Reread::Immediately,
             failure: None,
             value,
         }
     }
 
-    fn with<U>(self, value: U) -> Reloadable<U> {
-        let Self { paths, seen, since, again, failure, .. } = self;
-        Reloadable { paths, seen, since, again, failure, value }
+    fn with_value<U>(self, value: U) -> Reloadable<U> {
+        let Self { paths, seen, since, reread, failure, .. } = self;
+        Reloadable { paths, seen, since, reread, failure, value }
     }
 
-    fn look(&self) -> Vec<Stamp> {
-        self.paths.iter().map(|path| Stamp::of(path)).collect()
+    fn stat_files(&self) -> Vec<FileStamp> {
+        self.paths.iter().map(|path| FileStamp::from_path(path)).collect()
     }
 
     /// When to reread files that have just been read.
-    fn when_read(&self, now: Moment) -> Reread {
-        let seen_for = now.passed.saturating_duration_since(self.since);
-        let settled = seen_for > FRESH || self.seen.iter().all(|stamp| stamp.is_old(now.clock));
-        if settled { Reread::OnChange } else { Reread::AtOnce }
+    fn next_reread(&self, now: Moment) -> Reread {
+        let seen_for = now.monotonic.saturating_duration_since(self.since);
+        let settled = seen_for > TIMESTAMP_GRANULARITY
+            || self.seen.iter().all(|stamp| stamp.is_settled(now.wall_clock));
+        if settled { Reread::OnChange } else { Reread::Immediately }
     }
 
     fn names(&self) -> String {
@@ -236,8 +237,8 @@ mod tests {
 
     #[test]
     fn a_changed_file_is_read_again_and_a_broken_one_is_not_taken() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
         std::fs::write(&path, "one").unwrap();
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         assert!(!watched.refresh(|| text(&path)));
@@ -255,15 +256,15 @@ mod tests {
 
     /// So long after now, by both clocks.
     fn later(seconds: u64) -> Moment {
-        let (now, passed) = (Moment::now(), Duration::from_secs(seconds));
-        Moment { clock: now.clock + passed, passed: now.passed + passed }
+        let (now, monotonic) = (Moment::now(), Duration::from_secs(seconds));
+        Moment { wall_clock: now.wall_clock + monotonic, monotonic: now.monotonic + monotonic }
     }
 
     fn file(content: &str) -> (tempfile::TempDir, PathBuf) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
         std::fs::write(&path, content).unwrap();
-        (folder, path)
+        (directory, path)
     }
 
     fn date(path: &Path, time: SystemTime) {
@@ -276,14 +277,14 @@ mod tests {
 
     #[test]
     fn an_old_file_is_read_once() {
-        let (_folder, path) = file("one");
+        let (_directory, path) = file("one");
         let mut watched = Reloadable::new_at(&[&path], || text(&path), later(60)).unwrap();
         assert!(!watched.refresh_at(never, later(60)));
     }
 
     #[test]
     fn a_file_of_today_is_read_until_another_change_would_show() {
-        let (_folder, path) = file("one");
+        let (_directory, path) = file("one");
         date(&path, SystemTime::now() - Duration::from_secs(60));
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         let mut reads = 0;
@@ -301,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_file_from_the_future_is_not_read_for_ever() {
-        let (_folder, path) = file("one");
+        let (_directory, path) = file("one");
         date(&path, SystemTime::now() + Duration::from_secs(1 << 20));
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         watched.refresh_at(|| text(&path), later(10));
@@ -312,10 +313,10 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_set_back_does_not_make_files_new_for_ever() {
-        let (_folder, path) = file("one");
+        let (_directory, path) = file("one");
         let back = |seconds| {
             let moment = later(seconds);
-            Moment { clock: moment.clock - Duration::from_secs(1 << 20), ..moment }
+            Moment { wall_clock: moment.wall_clock - Duration::from_secs(1 << 20), ..moment }
         };
         let mut watched = Reloadable::new_at(&[&path], || text(&path), back(0)).unwrap();
         watched.refresh_at(|| text(&path), back(10));
@@ -324,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_broken_file_is_parsed_once_until_it_changes() {
-        let (_folder, path) = file("one");
+        let (_directory, path) = file("one");
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         std::fs::write(&path, "broken").unwrap();
         assert!(!watched.refresh_at(|| text(&path), later(10)));
@@ -335,7 +336,7 @@ mod tests {
 
     #[test]
     fn a_file_that_could_not_be_read_is_tried_again_after_a_pause() {
-        let (_folder, path) = file("one");
+        let (_directory, path) = file("one");
         let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         std::fs::write(&path, "another").unwrap();
         let refused = || {
@@ -344,7 +345,7 @@ mod tests {
         };
         let (first, soon) = (later(10), later(10));
         assert!(!watched.refresh_at(refused, first));
-        assert!(!watched.refresh_at(never, Moment { passed: first.passed, ..soon }));
+        assert!(!watched.refresh_at(never, Moment { monotonic: first.monotonic, ..soon }));
         assert!(watched.refresh_at(|| text(&path), later(12)));
     }
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use crate::{Error, Identity};
 
 /// DNS and the hosts file, as far as they are needed.
-pub trait Lookup {
+pub trait Resolver {
     /// Names of an address.
     ///
     /// # Errors
@@ -29,13 +29,13 @@ pub trait Lookup {
 pub fn check_remote(
     identity: &Identity,
     remote: IpAddr,
-    lookup: &impl Lookup,
+    lookup: &impl Resolver,
 ) -> Result<(), Error> {
     let remote = remote.to_canonical();
     if identity.dns_names.is_empty() && identity.ip_addresses.is_empty() {
         return Ok(());
     }
-    if identity.is_for(&remote.to_string()) {
+    if identity.matches_host(&remote.to_string()) {
         return Ok(());
     }
     if identity.dns_names.is_empty() {
@@ -44,8 +44,8 @@ pub fn check_remote(
         return Err(Error::Remote(format!("x509: certificate is valid for {have}, not {remote}")));
     }
     let mut failure = None;
-    if by_reverse(identity, remote, lookup, &mut failure)
-        || by_name(identity, remote, lookup, &mut failure)
+    if matches_reverse_lookup(identity, remote, lookup, &mut failure)
+        || matches_forward_lookup(identity, remote, lookup, &mut failure)
     {
         return Ok(());
     }
@@ -56,10 +56,10 @@ pub fn check_remote(
 }
 
 /// Whether a reverse lookup of the address gives a name of the certificate. A wildcard matches subdomains of any depth.
-fn by_reverse(
+fn matches_reverse_lookup(
     identity: &Identity,
     remote: IpAddr,
-    lookup: &impl Lookup,
+    lookup: &impl Resolver,
     failure: &mut Option<std::io::Error>,
 ) -> bool {
     let names = lookup.names(remote).unwrap_or_else(|error| {
@@ -76,10 +76,10 @@ fn by_reverse(
 }
 
 /// One of the certificate's names has the address.
-fn by_name(
+fn matches_forward_lookup(
     identity: &Identity,
     remote: IpAddr,
-    lookup: &impl Lookup,
+    lookup: &impl Resolver,
     failure: &mut Option<std::io::Error>,
 ) -> bool {
     let names = identity.dns_names.iter().filter(|name| !name.starts_with("*."));
@@ -102,7 +102,7 @@ mod tests {
     /// 10.0.0.1 is `a.b.example`, and `a.b.example` and `alias.example` are 10.0.0.1.
     struct Book;
 
-    impl Lookup for Book {
+    impl Resolver for Book {
         fn names(&self, address: IpAddr) -> std::io::Result<Vec<String>> {
             if address.to_string() == HERE {
                 Ok(vec!["a.b.example.".into()])

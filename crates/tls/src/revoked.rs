@@ -14,9 +14,9 @@ use crate::{Error, files};
 
 /// Serial numbers without leading zeros.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Revoked(HashSet<Box<[u8]>>);
+pub(crate) struct RevocationList(HashSet<Box<[u8]>>);
 
-impl Revoked {
+impl RevocationList {
     /// The serial numbers of a list in DER, or of all lists in a PEM file.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         let bytes = files::read(path)?;
@@ -32,18 +32,18 @@ impl Revoked {
             return Err("x509: trailing data after crl");
         }
         let serials = list.iter_revoked_certificates();
-        Ok(Self(serials.map(|entry| trimmed(entry.raw_serial()).into()).collect()))
+        Ok(Self(serials.map(|entry| trim_leading_zeros(entry.raw_serial()).into()).collect()))
     }
 
     /// None if the text has no list. One malformed list fails the whole file, because its certificates would be accepted.
     fn from_pem(text: &[u8]) -> Result<Option<Self>, &'static str> {
         const BEGIN: &[u8] = b"-----BEGIN X509 CRL";
-        let text = files::without_blanks(text);
+        let text = files::strip_whitespace(text);
         // The parser would skip a list that is cut short, or that does not begin at the start of a line.
         let starts = (0..text.len()).filter(|at| text[*at..].starts_with(BEGIN));
-        let borders: Vec<usize> = starts.chain([text.len()]).collect();
+        let boundaries: Vec<usize> = starts.chain([text.len()]).collect();
         let mut all = None::<Self>;
-        for block in borders.windows(2) {
+        for block in boundaries.windows(2) {
             let der = CertificateRevocationListDer::from_pem_slice(&text[block[0]..block[1]])
                 .map_err(|_| "x509: malformed PEM block in crl")?;
             all.get_or_insert_default().0.extend(Self::from_der(&der)?.0);
@@ -52,12 +52,12 @@ impl Revoked {
     }
 
     pub(crate) fn contains(&self, serial: &[u8]) -> bool {
-        self.0.contains(trimmed(serial))
+        self.0.contains(trim_leading_zeros(serial))
     }
 }
 
 /// A serial number without leading zeros.
-pub(crate) fn trimmed(serial: &[u8]) -> &[u8] {
+pub(crate) fn trim_leading_zeros(serial: &[u8]) -> &[u8] {
     let zeros = serial.iter().take_while(|byte| **byte == 0).count();
     &serial[zeros..]
 }

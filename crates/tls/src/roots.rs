@@ -10,7 +10,7 @@ use crate::expiry::{self, DAY, Expiry};
 use crate::{Error, extensions, files};
 
 /// Seconds after which an expired CA is no longer reported, if the file has a valid one. Bundles often keep old CAs.
-const FORGOTTEN_AFTER: i64 = 7 * DAY;
+const EXPIRED_REPORT_PERIOD: i64 = 7 * DAY;
 
 /// Certificates that a CA file trusts.
 #[derive(Debug, Default)]
@@ -41,9 +41,9 @@ impl PartialEq for Roots {
 impl Roots {
     /// The certificates of a PEM file; one that cannot be parsed refuses all, as in etcd.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
-        let (certificates, broken_blocks) = files::blocks(&files::read(path)?);
+        let (certificates, broken_blocks) = files::parse_pem_certificates(&files::read(path)?);
         let count = certificates.len();
-        let all = Self { broken_blocks, ..Self::of_readable(certificates.into_iter()) };
+        let all = Self { broken_blocks, ..Self::from_parsable(certificates.into_iter()) };
         if all.roots.len() < count {
             let reason = Error::Malformed.to_string();
             return Err(Error::Content { path: path.to_owned(), reason });
@@ -52,11 +52,13 @@ impl Roots {
     }
 
     /// Trusts those of the certificates that can be parsed.
-    pub(crate) fn of_readable(certificates: impl Iterator<Item = CertificateDer<'static>>) -> Self {
+    pub(crate) fn from_parsable(
+        certificates: impl Iterator<Item = CertificateDer<'static>>,
+    ) -> Self {
         let mut all = Self::default();
         for der in certificates {
             let Ok((_, parsed)) = X509Certificate::from_der(&der) else { continue };
-            let expiry = Expiry::in_parsed(&parsed);
+            let expiry = Expiry::from_parsed(&parsed);
             let anchor = is_authority(&parsed).then(|| {
                 extensions::check(&parsed).and_then(|()| webpki::anchor_from_trusted_cert(&der))
             });
@@ -118,7 +120,7 @@ impl Roots {
             let extends =
                 |other: &Root| other.expiry.time > root.expiry.time && other.anchor == root.anchor;
             let is_extended = root.anchor.is_some() && self.roots.iter().any(extends);
-            !is_extended && (!has_valid || root.expiry.left() > -FORGOTTEN_AFTER)
+            !is_extended && (!has_valid || root.expiry.left() > -EXPIRED_REPORT_PERIOD)
         };
         expiry::earliest(self.roots.iter().filter(matters).map(|root| &root.expiry))
     }

@@ -23,22 +23,22 @@ const YEAR_DAYS: i64 = 365;
 /// Longest validity in years; beyond, the end would not fit a certificate's time.
 const YEARS_MAX: u64 = 1000;
 
-/// The certificate in `folder`, for these hosts; made when there is none, or when its expiry is near.
+/// The certificate in `directory`, for these hosts; made when there is none, or when its expiry is near.
 ///
 /// # Errors
 /// [`Error::ValidityZero`], or what stands in the way of making it.
-pub fn self_signed(folder: &Path, hosts: &[String], years: u64) -> Result<TlsInfo, Error> {
+pub fn self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<TlsInfo, Error> {
     if years == 0 {
         return Err(Error::ValidityZero);
     }
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(folder)
-        .map_err(|source| Error::File { path: folder.to_owned(), source })?;
-    let folder = std::path::absolute(folder)
-        .map_err(|source| Error::File { path: folder.to_owned(), source })?;
-    let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
+        .create(directory)
+        .map_err(|source| Error::File { path: directory.to_owned(), source })?;
+    let directory = std::path::absolute(directory)
+        .map_err(|source| Error::File { path: directory.to_owned(), source })?;
+    let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
     let expiry = expiry(&cert)?.filter(|_| key.exists());
     if expiry.as_ref().is_none_or(Expiry::is_near) {
         match generate(&cert, &key, hosts, years.min(YEARS_MAX)) {
@@ -65,7 +65,11 @@ fn expiry(cert: &Path) -> Result<Option<Expiry>, Error> {
     }
     let malformed =
         || Error::Content { path: cert.to_owned(), reason: Error::Malformed.to_string() };
-    files::certificates(cert)?.first().and_then(Expiry::of).map(Some).ok_or_else(malformed)
+    files::load_certificates(cert)?
+        .first()
+        .and_then(Expiry::from_der)
+        .map(Some)
+        .ok_or_else(malformed)
 }
 
 fn generate(cert: &Path, key: &Path, hosts: &[String], years: u64) -> Result<(), Error> {
@@ -78,8 +82,8 @@ fn generate(cert: &Path, key: &Path, hosts: &[String], years: u64) -> Result<(),
     );
     let pair = KeyPair::generate().map_err(failed)?;
     let certificate = parameters(hosts, now, end)?.self_signed(&pair).map_err(failed)?;
-    let new_key = write_beside(key, 0o600, &pair.serialize_pem())?;
-    let new_cert = write_beside(cert, 0o644, &certificate.pem())?;
+    let new_key = write_temp_file(key, 0o600, &pair.serialize_pem())?;
+    let new_cert = write_temp_file(cert, 0o644, &certificate.pem())?;
     // The certificate comes last. After a crash before that, the next start makes both again.
     for (new, path) in [(new_key, key), (new_cert, cert)] {
         std::fs::rename(new, path)
@@ -128,7 +132,7 @@ fn parameters(
 }
 
 /// Writes a temporary file that is to replace `path`, so that a crash leaves no half of a file.
-fn write_beside(path: &Path, mode: u32, text: &str) -> Result<PathBuf, Error> {
+fn write_temp_file(path: &Path, mode: u32, text: &str) -> Result<PathBuf, Error> {
     let failed = |source| Error::File { path: path.to_owned(), source };
     let temporary = PathBuf::from(format!("{}.tmp", path.display()));
     let mut file = OpenOptions::new()

@@ -12,10 +12,10 @@ use rustls::{ServerConfig, SupportedProtocolVersion};
 
 use crate::chain::Purpose;
 use crate::credentials::{Credentials, Expected};
-use crate::expiry::{Callers, Expiry, Presence, Report};
+use crate::expiry::{CallerCertificates, Expiry, Presence, Report};
 use crate::reloadable::Reloadable;
-use crate::revoked::Revoked;
-use crate::verifier::{Allowed, Revocation, Verifier};
+use crate::revoked::RevocationList;
+use crate::verifier::{AllowedNames, ClientVerifier, Revocation};
 use crate::{Error, Hello, TlsInfo, files, hello, suites};
 
 /// One side's certificate and rules.
@@ -24,18 +24,18 @@ pub struct Server {
     info: TlsInfo,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
-    current: Mutex<Current>,
-    callers: Mutex<Callers>,
+    current: Mutex<LoadedConfig>,
+    callers: Mutex<CallerCertificates>,
 }
 
 /// The state that was last loaded from the files.
-struct Current {
+struct LoadedConfig {
     credentials: Credentials,
-    revoked: Option<Reloadable<Option<Arc<Revoked>>>>,
+    revoked: Option<Reloadable<Option<Arc<RevocationList>>>>,
     config: Arc<ServerConfig>,
 }
 
-impl std::fmt::Debug for Current {
+impl std::fmt::Debug for LoadedConfig {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.write_str("Current")
     }
@@ -51,7 +51,7 @@ impl Server {
         let own = Some(info.pair()?);
         let provider = suites::provider(&info)?;
         if let Some((cert, key)) = info.client_pair()? {
-            files::pair(cert, key, &provider)?;
+            files::load_key_pair(cert, key, &provider)?;
         }
         if !info.allowed_cn.is_empty() && !info.allowed_hostname.is_empty() {
             let (cns, hostnames) = (info.allowed_cn.clone(), info.allowed_hostname.clone());
@@ -65,10 +65,10 @@ impl Server {
         let versions = suites::versions(&info);
         let trusted = info.trusted_ca_file.as_deref();
         let credentials = Credentials::new(&info, own, trusted, Purpose::Server, &provider)?;
-        credentials.warn_of_faults();
-        let revoked = info.crl_file.as_deref().map(first_list);
+        credentials.log_faults();
+        let revoked = info.crl_file.as_deref().map(load_initial_crl);
         let config = build(&info, &provider, &versions, (&credentials, revoked.as_ref()), None)?;
-        let current = Mutex::new(Current { credentials, revoked, config });
+        let current = Mutex::new(LoadedConfig { credentials, revoked, config });
         Ok(Self { info, provider, versions, current, callers: Mutex::default() })
     }
 
@@ -112,8 +112,8 @@ impl Server {
 
     /// Remembers the certificate of an accepted caller, for [`Self::report`].
     pub fn note_caller(&self, certificate: &CertificateDer<'_>, from: Option<IpAddr>) -> Presence {
-        Expiry::of(certificate)
-            .map(|expiry| locked(&self.callers).add(expiry, from))
+        Expiry::from_der(certificate)
+            .map(|expiry| locked(&self.callers).insert(expiry, from))
             .unwrap_or_default()
     }
 
@@ -132,10 +132,10 @@ impl Server {
         &self.info
     }
 
-    fn refresh(&self, current: &mut Current) -> bool {
+    fn refresh(&self, current: &mut LoadedConfig) -> bool {
         let mut changed = current.credentials.refresh();
         if let (Some(path), Some(revoked)) = (&self.info.crl_file, &mut current.revoked) {
-            changed |= revoked.refresh(|| load_list(path));
+            changed |= revoked.refresh(|| load_crl(path));
         }
         changed
     }
@@ -147,18 +147,18 @@ pub(crate) fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A list that cannot be read at the start does not keep the server from starting.
-fn first_list(path: &Path) -> Reloadable<Option<Arc<Revoked>>> {
-    Reloadable::new(&[path], || load_list(path)).unwrap_or_else(|error| {
+fn load_initial_crl(path: &Path) -> Reloadable<Option<Arc<RevocationList>>> {
+    Reloadable::new(&[path], || load_crl(path)).unwrap_or_else(|error| {
         tracing::error!(%error, "no CRL: every client certificate is refused until it is there");
-        Reloadable::starting_with(None, &[path])
+        Reloadable::with_initial_value(None, &[path])
     })
 }
 
-fn load_list(path: &Path) -> Result<Option<Arc<Revoked>>, Error> {
-    Ok(Some(Arc::new(Revoked::load(path)?)))
+fn load_crl(path: &Path) -> Result<Option<Arc<RevocationList>>, Error> {
+    Ok(Some(Arc::new(RevocationList::load(path)?)))
 }
 
-type Parts<'a> = (&'a Credentials, Option<&'a Reloadable<Option<Arc<Revoked>>>>);
+type Parts<'a> = (&'a Credentials, Option<&'a Reloadable<Option<Arc<RevocationList>>>>);
 
 fn build(
     info: &TlsInfo,
@@ -169,22 +169,23 @@ fn build(
 ) -> Result<Arc<ServerConfig>, Error> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(versions)?;
-    let verifier: Arc<dyn rustls::server::danger::ClientCertVerifier> = if info.asks_clients() {
-        Arc::new(Verifier {
-            roots: credentials.roots().cloned().unwrap_or_default(),
-            revocation: match revoked.map(Reloadable::value) {
-                None => Revocation::Unchecked,
-                Some(None) => Revocation::Unknown,
-                Some(Some(list)) => Revocation::Listed(Arc::clone(list)),
-            },
-            allowed: Allowed::new(info),
-            algorithms: provider.signature_verification_algorithms,
-            hello: hello.cloned(),
-        })
-    } else {
-        WebPkiClientVerifier::no_client_auth()
-    };
-    let own = credentials.own().expect("a server is made with a certificate");
+    let verifier: Arc<dyn rustls::server::danger::ClientCertVerifier> =
+        if info.requires_client_cert() {
+            Arc::new(ClientVerifier {
+                roots: credentials.roots().cloned().unwrap_or_default(),
+                revocation: match revoked.map(Reloadable::value) {
+                    None => Revocation::Unchecked,
+                    Some(None) => Revocation::Unknown,
+                    Some(Some(list)) => Revocation::Listed(Arc::clone(list)),
+                },
+                allowed: AllowedNames::new(info),
+                algorithms: provider.signature_verification_algorithms,
+                hello: hello.cloned(),
+            })
+        } else {
+            WebPkiClientVerifier::no_client_auth()
+        };
+    let own = credentials.certified_key().expect("a server is made with a certificate");
     let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(own)));
     let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -12,7 +12,7 @@ pub fn shared_ca(client: &TlsInfo, peer: &TlsInfo) -> Option<String> {
     if !peer.allowed_cn.is_empty() || !peer.allowed_hostname.is_empty() {
         return None;
     }
-    let read = |info: &TlsInfo| files::certificates(info.trusted_ca_file.as_ref()?).ok();
+    let read = |info: &TlsInfo| files::load_certificates(info.trusted_ca_file.as_ref()?).ok();
     let (client_cas, peer_cas) = (read(client)?, read(peer)?);
     let peer_cas: Vec<_> = peer_cas.iter().filter_map(|der| parse(der)).collect();
     let mut parsed = client_cas.iter().filter_map(|der| parse(der));

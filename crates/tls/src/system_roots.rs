@@ -15,25 +15,25 @@ const FILES: [&str; 5] = [
     "/etc/ssl/cert.pem",
 ];
 /// All files of these directories are used too, unless `SSL_CERT_DIR` names others.
-const FOLDERS: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
+const DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
 /// Files that are read in one directory. Further ones are ignored.
 const FILES_MAX: usize = 4096;
 
 /// The file and the directories.
-pub(crate) fn places() -> Vec<PathBuf> {
+pub(crate) fn search_paths() -> Vec<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let file = variable("SSL_CERT_FILE").map(PathBuf::from);
     let file = file.or_else(|| FILES.iter().map(PathBuf::from).find(|path| path.exists()));
-    let folders = variable("SSL_CERT_DIR").unwrap_or_else(|| FOLDERS.into());
-    file.into_iter().chain(std::env::split_paths(&folders)).collect()
+    let directories = variable("SSL_CERT_DIR").unwrap_or_else(|| DIRECTORIES.into());
+    file.into_iter().chain(std::env::split_paths(&directories)).collect()
 }
 
 /// The CAs in these places. What cannot be read is left out.
 pub(crate) fn load(places: &[PathBuf]) -> Roots {
     let files = places.iter().flat_map(|place| files_in(place)).filter(|path| path.is_file());
-    let all = files.flat_map(|path| files::certificates(&path).unwrap_or_default());
+    let all = files.flat_map(|path| files::load_certificates(&path).unwrap_or_default());
     let distinct: BTreeSet<Vec<u8>> = all.map(|certificate| certificate.to_vec()).collect();
-    Roots::of_readable(distinct.into_iter().map(Into::into))
+    Roots::from_parsable(distinct.into_iter().map(Into::into))
 }
 
 fn files_in(place: &Path) -> Vec<PathBuf> {

@@ -16,16 +16,16 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::chain::{self, Purpose};
 use crate::go_errors::bad_certificate;
-use crate::revoked::{self, Revoked};
+use crate::revoked::{self, RevocationList};
 use crate::roots::Roots;
 use crate::{Hello, Identity, TlsInfo, converted};
 
 /// Verifies client certificates against the CAs, CRL and allowed names that were current when it was built.
 #[derive(Debug)]
-pub(crate) struct Verifier {
+pub(crate) struct ClientVerifier {
     pub(crate) roots: Arc<Roots>,
     pub(crate) revocation: Revocation,
-    pub(crate) allowed: Allowed,
+    pub(crate) allowed: AllowedNames,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
     /// The original ClientHello, if rustls was given a rewritten one.
     pub(crate) hello: Option<Arc<Hello>>,
@@ -33,12 +33,12 @@ pub(crate) struct Verifier {
 
 /// The names of which a valid certificate must have one. An empty list allows any name.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Allowed {
+pub(crate) struct AllowedNames {
     common_names: Vec<String>,
     hostnames: Vec<String>,
 }
 
-impl Allowed {
+impl AllowedNames {
     pub(crate) fn new(info: &TlsInfo) -> Self {
         Self { common_names: info.allowed_cn.clone(), hostnames: info.allowed_hostname.clone() }
     }
@@ -48,11 +48,11 @@ impl Allowed {
             return Ok(());
         }
         let encoding = |_| RustlsError::InvalidCertificate(CertificateError::BadEncoding);
-        let identity = Identity::of(certificate).map_err(encoding)?;
+        let identity = Identity::from_der(certificate).map_err(encoding)?;
         let named =
             self.common_names.is_empty() || self.common_names.contains(&identity.common_name);
-        let hosted =
-            self.hostnames.is_empty() || self.hostnames.iter().any(|host| identity.is_for(host));
+        let hosted = self.hostnames.is_empty()
+            || self.hostnames.iter().any(|host| identity.matches_host(host));
         if named && hosted { Ok(()) } else { Err(NotAllowed::Name.into()) }
     }
 }
@@ -63,7 +63,7 @@ pub(crate) enum Revocation {
     /// No CRL is configured.
     Unchecked,
     /// The certificates on this list are revoked.
-    Listed(Arc<Revoked>),
+    Listed(Arc<RevocationList>),
     /// There is a CRL, but it was never readable: who is revoked is unknown.
     Unknown,
 }
@@ -76,7 +76,7 @@ enum NotAllowed {
     #[error("transport: certificate serial {0} revoked")]
     Revoked(String),
     #[error("the certificate revocation list cannot be read")]
-    NoList,
+    UnreadableCrl,
 }
 
 impl From<NotAllowed> for RustlsError {
@@ -85,19 +85,20 @@ impl From<NotAllowed> for RustlsError {
     }
 }
 
-impl Verifier {
+impl ClientVerifier {
     /// Every certificate that the client sent is looked up, as in etcd.
     fn check_revoked(&self, sent: &[&CertificateDer<'_>]) -> Result<(), NotAllowed> {
         let list = match &self.revocation {
             Revocation::Unchecked => return Ok(()),
-            Revocation::Unknown => return Err(NotAllowed::NoList),
+            Revocation::Unknown => return Err(NotAllowed::UnreadableCrl),
             Revocation::Listed(list) => list,
         };
         for der in sent {
             // A certificate that cannot be parsed might be revoked, so it is refused.
-            let (_, parsed) = X509Certificate::from_der(der).map_err(|_| NotAllowed::NoList)?;
+            let (_, parsed) =
+                X509Certificate::from_der(der).map_err(|_| NotAllowed::UnreadableCrl)?;
             if list.contains(parsed.raw_serial()) {
-                let serial = revoked::trimmed(parsed.raw_serial());
+                let serial = revoked::trim_leading_zeros(parsed.raw_serial());
                 let digits = serial.iter().map(|byte| format!("{byte:02x}"));
                 return Err(NotAllowed::Revoked(digits.collect()));
             }
@@ -106,7 +107,7 @@ impl Verifier {
     }
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.roots.subjects()
     }
@@ -132,10 +133,10 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         // The client has signed all messages; with TLS 1.3 only their hash.
         let message = match &self.hello {
-            Some(hello) => hello.as_sent(message),
+            Some(hello) => hello.original_transcript(message),
             None => message.into(),
         };
-        let certificate = converted::readable(certificate);
+        let certificate = converted::normalize(certificate);
         verify_tls12_signature(&message, &certificate, signature, &self.algorithms)
     }
 
@@ -145,7 +146,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        let certificate = converted::readable(certificate);
+        let certificate = converted::normalize(certificate);
         verify_tls13_signature(message, &certificate, signature, &self.algorithms)
     }
 

@@ -16,8 +16,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 use etched_transport::{
-    Body, Config, Dialer, IO_TIMEOUT, Idle, MessageRefused, Raft, SnapshotBody, SnapshotRefused,
-    SnapshotSource, Transport,
+    Body, Config, Dialer, IO_TIMEOUT, IdleTimeout, MessageRefused, Raft, SnapshotBody,
+    SnapshotRefused, SnapshotSource, Transport,
 };
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -37,7 +37,7 @@ struct Inbox(mpsc::UnboundedSender<Message>);
 
 impl Raft for Inbox {
     fn process(&self, message: Message) -> Result<(), MessageRefused> {
-        self.0.send(message).map_err(|_| MessageRefused::Because("it has ended".to_owned()))
+        self.0.send(message).map_err(|_| MessageRefused::Other("it has ended".to_owned()))
     }
 
     fn is_id_removed(&self, _id: u64) -> bool {
@@ -56,7 +56,7 @@ impl Raft for Inbox {
         println!("snapshot {id:x} {sent}");
     }
 
-    fn removed(&self, _: u64) {
+    fn report_removed(&self, _: u64) {
         println!("removed");
     }
 
@@ -105,8 +105,8 @@ impl Member {
             Ok(MessageType::MsgPreVote) => vec![self.granted(MessageType::MsgPreVoteResp, term)],
             Ok(MessageType::MsgVote) => vec![self.granted(MessageType::MsgVoteResp, term)],
             Ok(MessageType::MsgHeartbeat) => {
-                let answer = self.message(MessageType::MsgHeartbeatResp);
-                vec![Message { context: message.context, ..answer }]
+                let response = self.message(MessageType::MsgHeartbeatResp);
+                vec![Message { context: message.context, ..response }]
             }
             Ok(MessageType::MsgApp) => vec![self.append(message)],
             Ok(MessageType::MsgSnap) => vec![self.restore(&message)],
@@ -118,9 +118,9 @@ impl Member {
             Ok(MessageType::MsgAppResp) if self.leads => self.acknowledged(&message),
             Ok(MessageType::MsgProp) if self.leads => self.propose(message.entries),
             Ok(MessageType::MsgReadIndex) if self.leads => {
-                let answer = self.message(MessageType::MsgReadIndexResp);
+                let response = self.message(MessageType::MsgReadIndexResp);
                 let index = Some(self.commit);
-                vec![Message { index, entries: message.entries, ..answer }]
+                vec![Message { index, entries: message.entries, ..response }]
             }
             _ => Vec::new(),
         }
@@ -153,22 +153,22 @@ impl Member {
     /// A leader's append: taken if the log reaches as far and agrees there.
     fn append(&mut self, message: Message) -> Message {
         let index = message.index.unwrap_or_default();
-        let mut answer = self.message(MessageType::MsgAppResp);
+        let mut response = self.message(MessageType::MsgAppResp);
         if index > self.last() || self.term_at(index) != message.log_term.unwrap_or_default() {
             let hint = index.min(self.last());
-            answer.index = Some(index);
-            answer.reject = Some(true);
-            answer.reject_hint = Some(hint);
-            answer.log_term = Some(self.term_at(hint));
-            return answer;
+            response.index = Some(index);
+            response.reject = Some(true);
+            response.reject_hint = Some(hint);
+            response.log_term = Some(self.term_at(hint));
+            return response;
         }
         if !message.entries.is_empty() {
             self.log.truncate(usize::try_from(index).expect("no longer than the log"));
             self.log.extend(message.entries);
         }
         self.commit = message.commit.unwrap_or_default().min(self.last());
-        answer.index = Some(self.last());
-        answer
+        response.index = Some(self.last());
+        response
     }
 
     /// What a snapshot covers is from now on there as entries without content.
@@ -275,7 +275,7 @@ fn send_snapshot(member: &Member, transport: &Transport) {
         .send_snapshot(message, SnapshotSource { size: Some(PIECES * PIECE_BYTES as u64), chunks });
 }
 
-async fn answer(transport: &Transport, request: Request<Incoming>) -> Response<Body> {
+async fn respond(transport: &Transport, request: Request<Incoming>) -> Response<Body> {
     let version = br#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
     if request.uri().path() == "/version" {
         return Response::new(Body::Full(Some(Bytes::from_static(version))));
@@ -285,8 +285,8 @@ async fn answer(transport: &Transport, request: Request<Incoming>) -> Response<B
 
 async fn serve(stream: TcpStream, transport: Arc<Transport>) {
     let service =
-        service_fn(|request| async { Ok::<_, Infallible>(answer(&transport, request).await) });
-    let io = TokioIo::new(Idle::for_writes(stream, IO_TIMEOUT));
+        service_fn(|request| async { Ok::<_, Infallible>(respond(&transport, request).await) });
+    let io = TokioIo::new(IdleTimeout::for_writes(stream, IO_TIMEOUT));
     if let Err(error) =
         hyper::server::conn::http1::Builder::new().serve_connection(io, service).await
     {

@@ -21,18 +21,18 @@ pub struct ClientTls {
 
 impl ClientTls {
     /// Does the handshake with `host`.
-    pub(crate) async fn connect<S>(&self, host: &str, stream: S) -> io::Result<Secured<S>>
+    pub(crate) async fn connect<S>(&self, host: &str, stream: S) -> io::Result<TlsConnection<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let connected = TlsConnector::from((self.config)()?).connect(name, stream).await;
-        let stream = connected.map_err(|error| described(error, self.reason))?;
-        Ok(Secured { stream, reason: self.reason })
+        let stream = connected.map_err(|error| describe_tls_error(error, self.reason))?;
+        Ok(TlsConnection { stream, reason: self.reason })
     }
 }
 
-fn described(error: io::Error, reason: fn(&rustls::Error) -> String) -> io::Error {
+fn describe_tls_error(error: io::Error, reason: fn(&rustls::Error) -> String) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(refused) => io::Error::new(error.kind(), reason(refused)),
         None => error,
@@ -41,23 +41,25 @@ fn described(error: io::Error, reason: fn(&rustls::Error) -> String) -> io::Erro
 
 /// A connection after its handshake. With TLS 1.3, a client learns only at its first read that its certificate was
 /// refused.
-pub(crate) struct Secured<S> {
+pub(crate) struct TlsConnection<S> {
     stream: TlsStream<S>,
     reason: fn(&rustls::Error) -> String,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Secured<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsConnection<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let reason = self.reason;
-        Pin::new(&mut self.stream).poll_read(cx, buf).map_err(|error| described(error, reason))
+        Pin::new(&mut self.stream)
+            .poll_read(cx, buf)
+            .map_err(|error| describe_tls_error(error, reason))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Secured<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsConnection<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

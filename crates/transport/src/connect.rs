@@ -20,7 +20,7 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 use crate::client_tls::ClientTls;
-use crate::idle::Idle;
+use crate::idle::IdleTimeout;
 use crate::request_body::RequestBody;
 use crate::resolver::Resolver;
 use crate::routes::Routes;
@@ -28,14 +28,14 @@ use crate::url::{Address, PeerUrl};
 use crate::{Error, tcp};
 
 /// Idle connections that are kept to one URL.
-const KEPT_MAX: usize = 16;
+const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// A connection, whatever its transport.
 pub(crate) trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
 
-type Boxed = Box<dyn AsyncStream>;
-pub(crate) type Connection = http1::Connection<TokioIo<Idle<Boxed>>, RequestBody>;
+type BoxedStream = Box<dyn AsyncStream>;
+pub(crate) type Connection = http1::Connection<TokioIo<IdleTimeout<BoxedStream>>, RequestBody>;
 
 /// How connections to members are made.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ pub struct Dialer {
     pub(crate) local: Option<IpAddr>,
     /// Clones of a dialer share it.
     pub(crate) resolver: Arc<Resolver>,
-    pub(crate) kept: Arc<IdleConnections>,
+    pub(crate) pool: Arc<IdleConnections>,
     pub(crate) routes: Arc<Routes>,
 }
 
@@ -79,7 +79,7 @@ impl IdleConnections {
             !kept.is_empty()
         });
         let kept = all.entry(url.to_owned()).or_default();
-        if kept.len() < KEPT_MAX {
+        if kept.len() < IDLE_CONNECTIONS_MAX {
             kept.push((sender, Instant::now()));
         }
     }
@@ -93,7 +93,7 @@ impl Dialer {
             tls,
             local: None,
             resolver: Arc::default(),
-            kept: Arc::default(),
+            pool: Arc::default(),
             routes: Arc::default(),
         }
     }
@@ -123,7 +123,8 @@ impl Dialer {
     ) -> Result<(SendRequest<RequestBody>, Connection, Option<SocketAddr>), Error> {
         let socket = tokio::time::timeout(self.timeout, self.socket(url, address)).await;
         let (socket, address) = socket.map_err(|_| Error::Timeout("dial"))??;
-        let (sender, connection) = http1::handshake(TokioIo::new(Idle::new(socket, idle))).await?;
+        let (sender, connection) =
+            http1::handshake(TokioIo::new(IdleTimeout::new(socket, idle))).await?;
         Ok((sender, connection, address))
     }
 
@@ -131,29 +132,29 @@ impl Dialer {
         &self,
         url: &PeerUrl,
         address: Option<SocketAddr>,
-    ) -> io::Result<(Boxed, Option<SocketAddr>)> {
+    ) -> io::Result<(BoxedStream, Option<SocketAddr>)> {
         match &url.address {
             Address::Tcp { host, port } => {
                 let addresses = match address {
                     Some(address) => vec![address],
-                    None => self.resolver.find(host, *port).await?,
+                    None => self.resolver.resolve(host, *port).await?,
                 };
                 let stream = tcp::connect(self.local, addresses, self.timeout).await?;
                 stream.set_nodelay(true)?;
                 let address = stream.peer_addr()?;
-                Ok((self.secured(url, stream).await?, Some(address)))
+                Ok((self.wrap_tls(url, stream).await?, Some(address)))
             }
             Address::Unix(path) => {
-                Ok((self.secured(url, UnixStream::connect(path).await?).await?, None))
+                Ok((self.wrap_tls(url, UnixStream::connect(path).await?).await?, None))
             }
         }
     }
 
-    async fn secured(
+    async fn wrap_tls(
         &self,
         url: &PeerUrl,
         stream: impl AsyncStream + 'static,
-    ) -> io::Result<Boxed> {
+    ) -> io::Result<BoxedStream> {
         if !url.secure {
             return Ok(Box::new(stream));
         }

@@ -94,8 +94,10 @@ fn is_plain(message: &Message) -> bool {
 
 fn fuzz(kind: StreamType, name: &'static str) {
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), name).seeds([seed(kind)]);
-    target.words(&[1_u64.to_be_bytes(), u64::MAX.to_be_bytes()]).memory(MEMORY.0, MEMORY.1).run(
-        |input| {
+    target
+        .dictionary(&[1_u64.to_be_bytes(), u64::MAX.to_be_bytes()])
+        .memory(MEMORY.0, MEMORY.1)
+        .run(|input| {
             let whole = decode(kind, input, input.len().max(1));
             assert_eq!(whole, decode(kind, input, 3), "it depends on the pieces");
             if whole.plain {
@@ -106,8 +108,7 @@ fn fuzz(kind: StreamType, name: &'static str) {
                 "" => shape(&[whole.messages, usize::from(whole.plain)]),
                 error => outcome(error),
             }
-        },
-    );
+        });
 }
 
 #[test]

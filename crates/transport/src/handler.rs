@@ -76,28 +76,28 @@ impl http_body::Body for Body {
 }
 
 /// The part of [`POSTED_BYTES_MAX`] that one body uses.
-struct Share<'a> {
-    of: &'a AtomicU64,
+struct BodyPermit<'a> {
+    total: &'a AtomicU64,
     bytes: u64,
 }
 
-impl Share<'_> {
+impl BodyPermit<'_> {
     /// Grows to the size of a body; false if the limit does not allow it.
-    fn covers(&mut self, size: u64) -> bool {
+    fn try_grow(&mut self, size: u64) -> bool {
         let more = size.saturating_sub(SMALL_BYTES).saturating_sub(self.bytes);
         self.bytes += more;
-        self.of.fetch_add(more, Ordering::Relaxed) + more <= POSTED_BYTES_MAX
+        self.total.fetch_add(more, Ordering::Relaxed) + more <= POSTED_BYTES_MAX
     }
 }
 
-impl Drop for Share<'_> {
+impl Drop for BodyPermit<'_> {
     fn drop(&mut self) {
-        self.of.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 /// The response to a request; an error ends the request early.
-type Answer = Result<Response<Body>, Response<Body>>;
+type HandlerResult = Result<Response<Body>, Response<Body>>;
 
 impl Transport {
     /// Whether [`Self::serve`] answers requests for a path.
@@ -116,44 +116,44 @@ impl Transport {
     ) -> Result<Option<HeaderValue>, Response<Body>> {
         let Some(recipient) = headers.get(identity::RECIPIENT) else { return Ok(None) };
         let own = identity::header_value(self.local.config.cluster_id, self.local.config.id);
-        let history = wire::text(headers, &wire::HISTORY);
+        let history = wire::header_str(headers, &wire::HISTORY);
         if recipient == own
             && (history.is_empty() || self.local.raft.accepts_history(0, history, ""))
         {
             return Ok(Some(own));
         }
-        Err(self.of_cluster(text(StatusCode::MISDIRECTED_REQUEST, "this is another member")))
+        Err(self.with_cluster_id(text(StatusCode::MISDIRECTED_REQUEST, "this is another member")))
     }
 
     /// Answers a request of a peer, which came from `remote` (for metrics). HTTP/1.1: the body of a stream's
     /// answer is written as messages arrive, and ends when the peer disconnects or is removed.
     ///
-    /// Wrap connections in [`Idle::for_writes`](crate::Idle::for_writes), so that they end when a peer stops reading.
+    /// Wrap connections in [`IdleTimeout::for_writes`](crate::IdleTimeout::for_writes), so that they end when a peer stops reading.
     pub async fn serve(&self, remote: &str, request: Request<Incoming>) -> Response<Body> {
-        let answer = match request.uri().path() {
-            "/raft" => self.take_message(remote, request).await,
+        let response = match request.uri().path() {
+            "/raft" => self.receive_message(remote, request).await,
             snapshot::PATH | snapshot::ROWS_PATH => self.receive_snapshot(remote, request).await,
-            probe::PATH => Ok(probed(request.headers())),
-            "/raft/stream" => Ok(to_streams(request.method())),
+            probe::PATH => Ok(probe_response(request.headers())),
+            "/raft/stream" => Ok(redirect_to_streams(request.method())),
             path if path.starts_with(STREAMS) => self.open_stream(&request),
             _ => Ok(text(StatusCode::NOT_FOUND, "404 page not found")),
         };
-        answer.unwrap_or_else(|refused| refused)
+        response.unwrap_or_else(|refused| refused)
     }
 
-    async fn take_message(&self, remote: &str, request: Request<Incoming>) -> Answer {
+    async fn receive_message(&self, remote: &str, request: Request<Incoming>) -> HandlerResult {
         self.check(&request, Method::POST)?;
-        self.remember(request.headers());
+        self.add_sender_as_remote(request.headers());
         // A new member asks for no stream before it has got its snapshot.
-        let sender = wire::parse_id(wire::text(request.headers(), &wire::SERVER_FROM));
+        let sender = wire::parse_id(wire::header_str(request.headers(), &wire::SERVER_FROM));
         if let Some(peer) = sender.and_then(|id| self.peer(id)) {
-            note_format(&peer, request.headers());
+            record_snapshot_format(&peer, request.headers());
         }
         let bad = |reason| {
             self.metrics().count_bad_request(remote);
-            self.of_cluster(text(StatusCode::BAD_REQUEST, reason))
+            self.with_cluster_id(text(StatusCode::BAD_REQUEST, reason))
         };
-        let body = self.read(request.into_body()).await.ok_or("error reading raft message");
+        let body = self.read_body(request.into_body()).await.ok_or("error reading raft message");
         let (body, _share) = body.map_err(bad)?;
         let size = body.len();
         let message = parse_message(body).map_err(|error| {
@@ -175,19 +175,20 @@ impl Transport {
             if error == MessageRefused::Full {
                 self.metrics().peer(from).received_failures.add(1);
             }
-            self.of_cluster(not_processed())
+            self.with_cluster_id(not_processed())
         })?;
-        Ok(self.of_cluster(done()))
+        Ok(self.with_cluster_id(no_content()))
     }
 
     /// Reads a complete body, and returns it with its share of [`POSTED_BYTES_MAX`].
-    async fn read(&self, mut body: Incoming) -> Option<(Bytes, Share<'_>)> {
-        let (mut whole, mut share) = (BytesMut::new(), Share { of: &self.posted, bytes: 0 });
+    async fn read_body(&self, mut body: Incoming) -> Option<(Bytes, BodyPermit<'_>)> {
+        let (mut whole, mut share) =
+            (BytesMut::new(), BodyPermit { total: &self.posted_bytes, bytes: 0 });
         while let Some(bytes) =
             snapshot::next_chunk(&mut body, self.local.config.read_timeout).await.ok()?
         {
             let size = (whole.len() + bytes.len()) as u64;
-            if size > MESSAGE_BYTES_MAX || !share.covers(size) {
+            if size > MESSAGE_BYTES_MAX || !share.try_grow(size) {
                 return None;
             }
             whole.extend_from_slice(&bytes);
@@ -195,11 +196,11 @@ impl Transport {
         Some((whole.freeze(), share))
     }
 
-    async fn receive_snapshot(&self, remote: &str, request: Request<Incoming>) -> Answer {
+    async fn receive_snapshot(&self, remote: &str, request: Request<Incoming>) -> HandlerResult {
         let began = Instant::now();
         self.check(&request, Method::POST)
             .inspect_err(|_| self.metrics().unknown_snapshots.add(1))?;
-        self.remember(request.headers());
+        self.add_sender_as_remote(request.headers());
         let are_rows = request.uri().path() == snapshot::ROWS_PATH;
         let received = snapshot::receive(&self.local, request.into_body(), are_rows).await;
         let (message, body) = received.map_err(|error| {
@@ -215,8 +216,8 @@ impl Transport {
             let reason = "wrong raft message type";
             return Err(self.refuse_snapshot(from, StatusCode::BAD_REQUEST, reason));
         }
-        let _receiving = metrics.snapshot_receive.inflight.count_while_held();
-        let said = |what: &str| {
+        let _receiving = metrics.snapshot_receive.inflight.track_in_flight();
+        let log_progress = |what: &str| {
             tracing::info!(
                 "local-member-id" = %Hex(self.local.config.id),
                 "remote-snapshot-sender-id" = %Hex(from),
@@ -225,7 +226,7 @@ impl Transport {
                 "{what}"
             );
         };
-        said("receiving database snapshot");
+        log_progress("receiving database snapshot");
         let taken = match self.local.check(&message) {
             Ok(()) => self.local.raft.receive_snapshot(message, body).await,
             Err(refused) => Err(SnapshotRefused::Process(refused.to_string())),
@@ -234,8 +235,8 @@ impl Transport {
             self.refuse_snapshot(from, StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
         })?;
         metrics.snapshot_receive.succeeded(began.elapsed());
-        said("received and saved database snapshot");
-        Ok(self.of_cluster(done()))
+        log_progress("received and saved database snapshot");
+        Ok(self.with_cluster_id(no_content()))
     }
 
     fn refuse_snapshot(&self, from: u64, status: StatusCode, reason: &str) -> Response<Body> {
@@ -246,27 +247,27 @@ impl Transport {
             error = reason,
             "failed to receive a database snapshot"
         );
-        self.of_cluster(text(status, reason))
+        self.with_cluster_id(text(status, reason))
     }
 
-    fn open_stream(&self, request: &Request<Incoming>) -> Answer {
-        let of_member = |mut answer: Response<Body>| {
+    fn open_stream(&self, request: &Request<Incoming>) -> HandlerResult {
+        let with_member_headers = |mut response: Response<Body>| {
             let version = self.local.headers.version.clone();
-            answer.headers_mut().insert(wire::SERVER_VERSION, version);
-            self.of_cluster(answer)
+            response.headers_mut().insert(wire::SERVER_VERSION, version);
+            self.with_cluster_id(response)
         };
         if let Err(refused) = self.check(request, Method::GET) {
             return Err(match refused.status() {
                 StatusCode::METHOD_NOT_ALLOWED => refused,
-                _ => of_member(refused),
+                _ => with_member_headers(refused),
             });
         }
         match self.find_stream(request) {
             Ok((peer, kind)) => {
                 let stream = Box::new(RaftStream(peer.attach(kind)));
-                Ok(of_member(Response::new(Body::Stream(stream))))
+                Ok(with_member_headers(Response::new(Body::Stream(stream))))
             }
-            Err((status, reason)) => Err(of_member(text(status, reason))),
+            Err((status, reason)) => Err(with_member_headers(text(status, reason))),
         }
     }
 
@@ -275,10 +276,10 @@ impl Transport {
         &self,
         request: &Request<Incoming>,
     ) -> Result<(Arc<Peer>, StreamType), (StatusCode, &'static str)> {
-        let (folder, id) = request.uri().path().rsplit_once('/').unwrap_or_default();
+        let (directory, id) = request.uri().path().rsplit_once('/').unwrap_or_default();
         let kind = [StreamType::MsgApp, StreamType::Message]
             .into_iter()
-            .find(|kind| folder.strip_prefix(STREAMS) == Some(kind.path()))
+            .find(|kind| directory.strip_prefix(STREAMS) == Some(kind.path()))
             .ok_or((StatusCode::NOT_FOUND, "invalid path"))?;
         let from = wire::parse_id(id).ok_or((StatusCode::NOT_FOUND, "invalid from"))?;
         let refuse = |status, reason, to: &str| {
@@ -291,18 +292,18 @@ impl Transport {
             );
             Err((status, reason))
         };
-        let to = wire::text(request.headers(), &wire::RAFT_TO);
+        let to = wire::header_str(request.headers(), &wire::RAFT_TO);
         if self.local.raft.is_id_removed(from) {
             return refuse(StatusCode::GONE, "removed member", to);
         }
         let Some(peer) = self.peer(from) else {
-            self.remember_as(from, request.headers());
+            self.add_remote_from_headers(from, request.headers());
             return refuse(StatusCode::NOT_FOUND, "error sender not found", to);
         };
         if to != Hex(self.local.config.id).to_string() {
             return refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch", to);
         }
-        note_format(&peer, request.headers());
+        record_snapshot_format(&peer, request.headers());
         Ok((peer, kind))
     }
 
@@ -315,18 +316,18 @@ impl Transport {
             return Err(refused);
         }
         wire::check(&self.local, request.headers())
-            .map_err(|reason| self.of_cluster(text(StatusCode::PRECONDITION_FAILED, reason)))
+            .map_err(|reason| self.with_cluster_id(text(StatusCode::PRECONDITION_FAILED, reason)))
     }
 
     /// Remembers the URLs of a sender, so that it can be answered before this member knows that it joined.
-    fn remember(&self, headers: &HeaderMap) {
-        if let Some(from) = wire::parse_id(wire::text(headers, &wire::SERVER_FROM)) {
-            self.remember_as(from, headers);
+    fn add_sender_as_remote(&self, headers: &HeaderMap) {
+        if let Some(from) = wire::parse_id(wire::header_str(headers, &wire::SERVER_FROM)) {
+            self.add_remote_from_headers(from, headers);
         }
     }
 
-    fn remember_as(&self, from: u64, headers: &HeaderMap) {
-        let urls = wire::text(headers, &wire::PEER_URLS);
+    fn add_remote_from_headers(&self, from: u64, headers: &HeaderMap) {
+        let urls = wire::header_str(headers, &wire::PEER_URLS);
         // A removed member must not push out one that is joining.
         if urls.is_empty() || self.local.raft.is_id_removed(from) {
             return;
@@ -337,65 +338,65 @@ impl Transport {
         }
     }
 
-    fn of_cluster(&self, mut answer: Response<Body>) -> Response<Body> {
+    fn with_cluster_id(&self, mut response: Response<Body>) -> Response<Body> {
         let id = self.local.headers.cluster_id.clone();
-        answer.headers_mut().insert(wire::CLUSTER_ID, id);
-        answer
+        response.headers_mut().insert(wire::CLUSTER_ID, id);
+        response
     }
 }
 
 /// Notes whether a request of `peer` says that it accepts snapshots as rows.
-fn note_format(peer: &Peer, headers: &HeaderMap) {
-    let takes_rows = wire::text(headers, &wire::ACCEPTS) == wire::ROWS;
-    peer.link.takes_rows.store(takes_rows, Ordering::Relaxed);
+fn record_snapshot_format(peer: &Peer, headers: &HeaderMap) {
+    let takes_rows = wire::header_str(headers, &wire::ACCEPTS) == wire::ROWS;
+    peer.link.accepts_rows.store(takes_rows, Ordering::Relaxed);
 }
 
-fn done() -> Response<Body> {
-    let mut answer = Response::new(Body::Full(None));
-    *answer.status_mut() = StatusCode::NO_CONTENT;
-    answer
+fn no_content() -> Response<Body> {
+    let mut response = Response::new(Body::Full(None));
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
 }
 
 /// The response to a message that raft rejects. It closes the connection, as etcd does. A removed member gets it too:
 /// etcd 3.7.1 never sends its 403 for that case, because it tests for an interface that its error does not implement.
 fn not_processed() -> Response<Body> {
-    let mut answer = text(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message");
-    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    answer
+    let mut response = text(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message");
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
 }
 
-fn probed(request: &HeaderMap) -> Response<Body> {
-    let mut answer = Response::new(Body::Full(Some(probe::answer().into())));
+fn probe_response(request: &HeaderMap) -> Response<Body> {
+    let mut response = Response::new(Body::Full(Some(probe::response_body().into())));
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-    answer.headers_mut().insert(CONTENT_TYPE, plain);
+    response.headers_mut().insert(CONTENT_TYPE, plain);
     if let Some(padding) = request.get(probe::PADDING) {
-        answer.headers_mut().insert(probe::PADDING, padding.clone());
+        response.headers_mut().insert(probe::PADDING, padding.clone());
     }
-    answer
+    response
 }
 
 /// Redirects a directory path without its trailing slash, as Go's HTTP server does.
-fn to_streams(method: &Method) -> Response<Body> {
-    let mut answer = Response::new(Body::Full(None));
+fn redirect_to_streams(method: &Method) -> Response<Body> {
+    let mut response = Response::new(Body::Full(None));
     if matches!(*method, Method::GET | Method::HEAD) {
         let link = "<a href=\"/raft/stream/\">Temporary Redirect</a>.\n\n";
-        *answer.body_mut() = Body::Full(Some(Bytes::from_static(link.as_bytes())));
+        *response.body_mut() = Body::Full(Some(Bytes::from_static(link.as_bytes())));
         let html = HeaderValue::from_static("text/html; charset=utf-8");
-        answer.headers_mut().insert(CONTENT_TYPE, html);
+        response.headers_mut().insert(CONTENT_TYPE, html);
     }
-    *answer.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    answer.headers_mut().insert(LOCATION, HeaderValue::from_static(STREAMS));
-    answer
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    response.headers_mut().insert(LOCATION, HeaderValue::from_static(STREAMS));
+    response
 }
 
 /// A plain text response as Go's helper makes it.
 fn text(status: StatusCode, reason: &str) -> Response<Body> {
-    let mut answer = Response::new(Body::Full(Some(Bytes::from(format!("{reason}\n")))));
-    *answer.status_mut() = status;
-    let headers = answer.headers_mut();
+    let mut response = Response::new(Body::Full(Some(Bytes::from(format!("{reason}\n")))));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
-    answer
+    response
 }
 
 #[cfg(test)]
@@ -405,14 +406,14 @@ mod tests {
     #[test]
     fn bodies_share_what_all_may_have_and_give_it_back() {
         let all = AtomicU64::new(0);
-        let mut large = Share { of: &all, bytes: 0 };
-        assert!(large.covers(SMALL_BYTES) && all.load(Ordering::Relaxed) == 0);
-        assert!(large.covers(SMALL_BYTES + 10) && large.covers(SMALL_BYTES + POSTED_BYTES_MAX));
-        let mut other = Share { of: &all, bytes: 0 };
-        assert!(other.covers(SMALL_BYTES), "a small one is always taken");
-        assert!(!other.covers(SMALL_BYTES + 1));
+        let mut large = BodyPermit { total: &all, bytes: 0 };
+        assert!(large.try_grow(SMALL_BYTES) && all.load(Ordering::Relaxed) == 0);
+        assert!(large.try_grow(SMALL_BYTES + 10) && large.try_grow(SMALL_BYTES + POSTED_BYTES_MAX));
+        let mut other = BodyPermit { total: &all, bytes: 0 };
+        assert!(other.try_grow(SMALL_BYTES), "a small one is always taken");
+        assert!(!other.try_grow(SMALL_BYTES + 1));
         drop(large);
-        assert!(other.covers(SMALL_BYTES + 1));
+        assert!(other.try_grow(SMALL_BYTES + 1));
         drop(other);
         assert_eq!(all.load(Ordering::Relaxed), 0);
     }

@@ -10,7 +10,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use crate::Error;
-use crate::wire::{CLUSTER_ID, HISTORY, parse_id, text};
+use crate::wire::{CLUSTER_ID, HISTORY, header_str, parse_id};
 
 /// The ids of the cluster and the member that a request is for.
 pub(crate) const RECIPIENT: HeaderName = HeaderName::from_static("x-etched-to");
@@ -58,7 +58,7 @@ impl Recipient {
         known: Option<Proof>,
     ) -> Result<Option<Proof>, Error> {
         let (headers, own) = (response.headers(), header_value(self.cluster_id, self.member_id));
-        if parse_id(text(headers, &CLUSTER_ID)).is_some_and(|id| id != self.cluster_id) {
+        if parse_id(header_str(headers, &CLUSTER_ID)).is_some_and(|id| id != self.cluster_id) {
             return Err(Error::ClusterIdMismatch);
         }
         let named = headers.get(RESPONDER);

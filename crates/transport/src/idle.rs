@@ -11,34 +11,34 @@ use tokio::time::{Instant, Sleep};
 /// etcd's default for `--raft-read-timeout` and `--raft-write-timeout`, and the smallest value that both flags accept.
 pub const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection that fails with [`io::ErrorKind::TimedOut`] when a read or a write has waited for `limit` and no
+/// A connection that fails with [`io::ErrorKind::TimedOut`] when a read or a write has waited for `timeout` and no
 /// byte moved in either direction in that time.
 ///
 /// If a peer disappears without closing its connection, the kernel keeps the connection for a quarter of an hour.
 #[derive(Debug)]
-pub struct Idle<S> {
+pub struct IdleTimeout<S> {
     io: S,
-    limit: Duration,
-    reads: bool,
-    moved: Instant,
+    timeout: Duration,
+    limits_reads: bool,
+    last_activity: Instant,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Idle<S> {
+impl<S> IdleTimeout<S> {
     /// Limits reads and writes.
     pub fn new(io: S, limit: Duration) -> Self {
-        Self { io, limit, reads: true, moved: Instant::now(), timer: None }
+        Self { io, timeout: limit, limits_reads: true, last_activity: Instant::now(), timer: None }
     }
 
     /// Limits only writes. For accepted connections: the reader of a stream sends nothing, and a request may take long.
     pub fn for_writes(io: S, limit: Duration) -> Self {
-        Self { reads: false, ..Self::new(io, limit) }
+        Self { limits_reads: false, ..Self::new(io, limit) }
     }
 
     /// Called when the connection is not ready.
-    fn wait<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    fn poll_timeout<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         loop {
-            let due = self.moved + self.limit;
+            let due = self.last_activity + self.timeout;
             let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
             ready!(timer.as_mut().poll(cx));
             if due <= Instant::now() {
@@ -48,27 +48,27 @@ impl<S> Idle<S> {
         }
     }
 
-    fn wrote<T>(
+    fn track_write<T>(
         &mut self,
         cx: &mut Context<'_>,
         polled: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if polled.is_pending() {
             // A connection that was only read may be silent for long. The time counts from the first write that waits.
-            if !self.reads && self.timer.is_none() {
-                self.moved = Instant::now();
+            if !self.limits_reads && self.timer.is_none() {
+                self.last_activity = Instant::now();
             }
-            return self.wait(cx);
+            return self.poll_timeout(cx);
         }
-        self.moved = Instant::now();
-        if !self.reads {
+        self.last_activity = Instant::now();
+        if !self.limits_reads {
             self.timer = None;
         }
         polled
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Idle<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for IdleTimeout<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -76,18 +76,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for Idle<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let polled = Pin::new(&mut this.io).poll_read(cx, buf);
-        if !this.reads {
+        if !this.limits_reads {
             return polled;
         }
         if polled.is_pending() {
-            return this.wait(cx);
+            return this.poll_timeout(cx);
         }
-        this.moved = Instant::now();
+        this.last_activity = Instant::now();
         polled
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Idle<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for IdleTimeout<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -95,7 +95,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Idle<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let polled = Pin::new(&mut this.io).poll_write(cx, buf);
-        this.wrote(cx, polled)
+        this.track_write(cx, polled)
     }
 
     fn poll_write_vectored(
@@ -105,7 +105,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Idle<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let polled = Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
-        this.wrote(cx, polled)
+        this.track_write(cx, polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -115,7 +115,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Idle<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         match Pin::new(&mut this.io).poll_flush(cx) {
-            Poll::Pending => this.wrote(cx, Poll::Pending),
+            Poll::Pending => this.track_write(cx, Poll::Pending),
             done => done,
         }
     }
@@ -123,7 +123,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Idle<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         match Pin::new(&mut this.io).poll_shutdown(cx) {
-            Poll::Pending => this.wrote(cx, Poll::Pending),
+            Poll::Pending => this.track_write(cx, Poll::Pending),
             done => done,
         }
     }
@@ -139,7 +139,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_connection_ends_and_one_that_speaks_does_not() {
         let (mut far, near) = tokio::io::duplex(64);
-        let mut near = Idle::new(near, LIMIT);
+        let mut near = IdleTimeout::new(near, LIMIT);
         for _ in 0..3 {
             tokio::time::advance(LIMIT - Duration::from_secs(1)).await;
             far.write_all(b"x").await.unwrap();
@@ -153,7 +153,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_accepted_connection_may_be_silent_but_must_take_what_it_gets() {
         let (mut far, near) = tokio::io::duplex(2);
-        let mut near = Idle::for_writes(near, LIMIT);
+        let mut near = IdleTimeout::for_writes(near, LIMIT);
         let silent = tokio::time::timeout(LIMIT * 10, near.read_u8()).await;
         assert!(silent.is_err(), "still waiting");
         near.write_all(b"ab").await.unwrap();

@@ -18,24 +18,24 @@ pub(crate) struct Link {
     pub(crate) status: Status,
     pub(crate) metrics: Arc<PeerMetrics>,
     /// Whether a snapshot is being sent.
-    pub(crate) sends_snapshot: AtomicBool,
+    pub(crate) snapshot_in_flight: AtomicBool,
     /// Whether the peer accepts snapshots as rows, by its last message or request for a stream.
-    pub(crate) takes_rows: AtomicBool,
+    pub(crate) accepts_rows: AtomicBool,
     /// Open streams, in both directions.
     streams: AtomicUsize,
 }
 
 /// Counts a stream while it is open.
-pub(crate) struct OpenStream(Arc<Link>);
+pub(crate) struct StreamGuard(Arc<Link>);
 
-impl OpenStream {
+impl StreamGuard {
     pub(crate) fn new(link: &Arc<Link>) -> Self {
         link.streams.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(link))
     }
 }
 
-impl Drop for OpenStream {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.0.streams.fetch_sub(1, Ordering::Relaxed);
     }
@@ -48,7 +48,16 @@ impl Link {
         let (local, picker) = (Arc::clone(local), Picker::new(urls));
         let (sends_snapshot, takes_rows) = (AtomicBool::new(false), AtomicBool::new(false));
         let streams = AtomicUsize::new(0);
-        Arc::new(Self { id, local, picker, status, metrics, sends_snapshot, takes_rows, streams })
+        Arc::new(Self {
+            id,
+            local,
+            picker,
+            status,
+            metrics,
+            snapshot_in_flight: sends_snapshot,
+            accepts_rows: takes_rows,
+            streams,
+        })
     }
 
     pub(crate) fn has_streams(&self) -> bool {
@@ -56,13 +65,13 @@ impl Link {
     }
 
     /// Reports that a connection to `url` failed.
-    pub(crate) fn failed(&self, url: &PeerUrl, source: &str, action: &str, error: &Error) {
+    pub(crate) fn report_failure(&self, url: &PeerUrl, source: &str, action: &str, error: &Error) {
         self.picker.unreachable(url);
         self.status.deactivate(source, action, error);
     }
 
     /// Reports a message that was dropped because its queue was full.
-    pub(crate) fn dropped(&self, kind: i32) {
+    pub(crate) fn report_dropped(&self, kind: i32) {
         tracing::warn!(
             "message-type" = kind_name(kind),
             "local-member-id" = %Hex(self.local.config.id),

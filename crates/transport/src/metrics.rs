@@ -16,11 +16,11 @@ const IDS_MAX: usize = 256;
 const ADDRESSES_MAX: usize = 256;
 
 /// Upper bounds in seconds of [`PeerMetrics::round_trips`]: 16 from 0.1 ms on, each twice the one before.
-pub const ROUND_TRIP_BUCKETS: [f64; 16] = doubled(0.0001);
-/// Upper bounds in seconds of [`Snapshots::seconds`]: 10 from 0.1 s on, each twice the one before.
-pub const SNAPSHOT_BUCKETS: [f64; 10] = doubled(0.1);
+pub const ROUND_TRIP_BUCKETS: [f64; 16] = exponential_buckets(0.0001);
+/// Upper bounds in seconds of [`SnapshotMetrics::seconds`]: 10 from 0.1 s on, each twice the one before.
+pub const SNAPSHOT_BUCKETS: [f64; 10] = exponential_buckets(0.1);
 
-const fn doubled<const N: usize>(first: f64) -> [f64; N] {
+const fn exponential_buckets<const N: usize>(first: f64) -> [f64; N] {
     let mut bounds = [first; N];
     let mut at = 1;
     while at < N {
@@ -34,7 +34,7 @@ const fn doubled<const N: usize>(first: f64) -> [f64; N] {
 #[derive(Debug, Default)]
 pub struct Metrics {
     peers: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
-    others: Arc<PeerMetrics>,
+    overflow: Arc<PeerMetrics>,
     bad_requests: Mutex<BTreeMap<String, u64>>,
     /// Snapshots that were refused before their sender was known: `snapshot_receive_failures` of
     /// `UNKNOWN_SNAPSHOT_SENDER`.
@@ -46,7 +46,7 @@ impl Metrics {
     pub fn peer(&self, id: u64) -> Arc<PeerMetrics> {
         let mut peers = self.peers.lock();
         if peers.len() >= IDS_MAX && !peers.contains_key(&id) {
-            return Arc::clone(&self.others);
+            return Arc::clone(&self.overflow);
         }
         Arc::clone(peers.entry(id).or_default())
     }
@@ -92,20 +92,20 @@ pub struct PeerMetrics {
     /// `peer_round_trip_time_seconds`, smoothed before it is observed, as in etcd.
     pub round_trips: Histogram<16>,
     /// `snapshot_send_...`.
-    pub snapshot_send: Snapshots,
+    pub snapshot_send: SnapshotMetrics,
     /// `snapshot_receive_...`.
-    pub snapshot_receive: Snapshots,
+    pub snapshot_receive: SnapshotMetrics,
 }
 
 impl PeerMetrics {
-    pub(crate) fn new_round_trip(&self, time: Duration) {
+    pub(crate) fn observe_round_trip(&self, time: Duration) {
         self.round_trips.observe(time, &ROUND_TRIP_BUCKETS);
     }
 }
 
 /// What is counted of snapshots in one direction.
 #[derive(Debug, Default)]
-pub struct Snapshots {
+pub struct SnapshotMetrics {
     /// `..._success`.
     pub success: Counter,
     /// `..._failures`.
@@ -116,7 +116,7 @@ pub struct Snapshots {
     pub seconds: Histogram<10>,
 }
 
-impl Snapshots {
+impl SnapshotMetrics {
     pub(crate) fn succeeded(&self, time: Duration) {
         self.success.add(1);
         self.seconds.observe(time, &SNAPSHOT_BUCKETS);
@@ -143,11 +143,11 @@ impl Counter {
 pub struct Gauge(AtomicI64);
 
 /// The value of a gauge that was never set.
-const NEVER: i64 = i64::MIN;
+const UNSET: i64 = i64::MIN;
 
 impl Default for Gauge {
     fn default() -> Self {
-        Self(AtomicI64::new(NEVER))
+        Self(AtomicI64::new(UNSET))
     }
 }
 
@@ -157,15 +157,15 @@ impl Gauge {
     }
 
     /// Increments the gauge until the returned guard is dropped.
-    pub(crate) fn count_while_held(&self) -> impl Drop + use<'_> {
-        let _ = self.0.compare_exchange(NEVER, 0, Ordering::Relaxed, Ordering::Relaxed);
+    pub(crate) fn track_in_flight(&self) -> impl Drop + use<'_> {
+        let _ = self.0.compare_exchange(UNSET, 0, Ordering::Relaxed, Ordering::Relaxed);
         self.0.fetch_add(1, Ordering::Relaxed);
         GaugeGuard(self)
     }
 
     /// The current value; None if it was never set.
     pub fn value(&self) -> Option<i64> {
-        Some(self.0.load(Ordering::Relaxed)).filter(|value| *value != NEVER)
+        Some(self.0.load(Ordering::Relaxed)).filter(|value| *value != UNSET)
     }
 }
 
@@ -195,7 +195,7 @@ impl<const N: usize> Default for Histogram<N> {
 
 /// The values of a histogram at one moment.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Observed<const N: usize> {
+pub struct HistogramSnapshot<const N: usize> {
     /// Observations at or below each bound.
     pub cumulative: [u64; N],
     /// All of them.
@@ -207,21 +207,21 @@ pub struct Observed<const N: usize> {
 impl<const N: usize> Histogram<N> {
     fn observe(&self, time: Duration, bounds: &[f64; N]) {
         let seconds = time.as_secs_f64();
-        let place = bounds.iter().position(|bound| seconds <= *bound);
-        let count = place.map_or(&self.above, |place| &self.counts[place]);
+        let bucket = bounds.iter().position(|bound| seconds <= *bound);
+        let count = bucket.map_or(&self.above, |bucket| &self.counts[bucket]);
         count.fetch_add(1, Ordering::Relaxed);
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
     }
 
     /// What was observed so far.
-    pub fn observed(&self) -> Observed<N> {
+    pub fn snapshot(&self) -> HistogramSnapshot<N> {
         let mut sum = 0;
-        let cumulative = std::array::from_fn(|place| {
-            sum += self.counts[place].load(Ordering::Relaxed);
+        let cumulative = std::array::from_fn(|bucket| {
+            sum += self.counts[bucket].load(Ordering::Relaxed);
             sum
         });
-        Observed {
+        HistogramSnapshot {
             cumulative,
             count: sum + self.above.load(Ordering::Relaxed),
             sum: Duration::from_nanos(self.nanoseconds.load(Ordering::Relaxed)).as_secs_f64(),
@@ -237,9 +237,9 @@ mod tests {
     fn a_histogram_counts_what_is_at_or_below_each_bound() {
         let peer = PeerMetrics::default();
         for microseconds in [50, 100, 150, 4_000_000] {
-            peer.new_round_trip(Duration::from_micros(microseconds));
+            peer.observe_round_trip(Duration::from_micros(microseconds));
         }
-        let observed = peer.round_trips.observed();
+        let observed = peer.round_trips.snapshot();
         assert_eq!(observed.cumulative[..3], [2, 3, 3]);
         assert_eq!((observed.cumulative[15], observed.count), (3, 4));
         assert!((observed.sum - 4.0003).abs() < 1e-9);
@@ -261,7 +261,7 @@ mod tests {
     fn a_gauge_is_there_from_its_first_value_on() {
         let gauge = Gauge::default();
         assert_eq!(gauge.value(), None);
-        let one = gauge.count_while_held();
+        let one = gauge.track_in_flight();
         assert_eq!(gauge.value(), Some(1));
         drop(one);
         assert_eq!(gauge.value(), Some(0));

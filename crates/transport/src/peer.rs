@@ -51,10 +51,10 @@ impl Peer {
         let mut slot = Some(message);
         let mut offered = QueueResult::Down;
         if kind == MessageType::MsgApp as i32 {
-            offered = self.msgapp.offer(&mut slot);
+            offered = self.msgapp.try_enqueue(&mut slot);
         }
         if offered == QueueResult::Down {
-            offered = self.message.offer(&mut slot);
+            offered = self.message.try_enqueue(&mut slot);
         }
         let sent = match (offered, slot) {
             (QueueResult::Queued, _) => true,
@@ -62,13 +62,13 @@ impl Peer {
             _ => false,
         };
         if !sent {
-            self.link.dropped(kind);
+            self.link.report_dropped(kind);
         }
     }
 
     /// Sends one snapshot at a time: if a second one arrived first, the first would take the peer back.
     pub(crate) fn send_snapshot(&self, message: Message, source: SnapshotSource) {
-        if self.link.sends_snapshot.swap(true, Ordering::Relaxed) {
+        if self.link.snapshot_in_flight.swap(true, Ordering::Relaxed) {
             self.link.local.raft.report_snapshot(self.link.id, false);
             return;
         }
@@ -119,7 +119,7 @@ impl Remote {
     pub(crate) fn send(&self, message: Message) {
         let kind = wire::kind(&message);
         if self.pipeline.try_send(message).is_err() {
-            self.link.dropped(kind);
+            self.link.report_dropped(kind);
         }
     }
 }

@@ -28,7 +28,7 @@ pub const PIPELINE_QUEUE_MAX: usize = 64;
 
 /// The idle timeout of a pooled connection. etcd's peer port closes it after five seconds, and one round trip counts
 /// towards that time.
-const KEPT_FOR: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The name in etcd's log.
 const NAME: &str = "pipeline";
@@ -40,14 +40,14 @@ pub(crate) async fn run(link: Arc<Link>, mut queue: mpsc::Receiver<Message>) {
         tokio::select! {
             Some(_) = posts.join_next() => {}
             Some(message) = queue.recv(), if posts.len() < WORKERS => {
-                posts.spawn(one(Arc::clone(&link), Arc::clone(&idle), message));
+                posts.spawn(send_one(Arc::clone(&link), Arc::clone(&idle), message));
             }
             else => return,
         }
     }
 }
 
-async fn one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message) {
+async fn send_one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message) {
     let url = link.picker.pick();
     let size = message.encoded_len();
     match post(&link, &idle, &url, &message).await {
@@ -58,9 +58,9 @@ async fn one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message) {
         Err(error) => {
             // If the URL has a host name, only the stream reader can confirm which member has reported the removal.
             if matches!(error, Error::Removed) && url.host().parse::<std::net::IpAddr>().is_ok() {
-                link.local.raft.removed(link.id);
+                link.local.raft.report_removed(link.id);
             }
-            link.failed(&url, NAME, "write", &error);
+            link.report_failure(&url, NAME, "write", &error);
             link.local.raft.report_unreachable(link.id);
             link.metrics.sent_failures.add(1);
         }
@@ -75,7 +75,7 @@ async fn post(
 ) -> Result<(), Error> {
     let local = &link.local;
     let name = url.to_string();
-    let mut sender = match idle.take(&name, KEPT_FOR) {
+    let mut sender = match idle.take(&name, IDLE_TIMEOUT) {
         Some(sender) => sender,
         None => {
             let (sender, connection) =
@@ -91,7 +91,7 @@ async fn post(
     let request = wire::post(local, url, "/raft", "application/protobuf", body);
     let response = send(&mut sender, request).await?;
     if response.status() != StatusCode::NO_CONTENT {
-        return Err(wire::refusal(local, link.id, response).await);
+        return Err(wire::error_from_response(local, link.id, response).await);
     }
     idle.put(&name, sender);
     Ok(())

@@ -26,12 +26,12 @@ pub(crate) const PATH: &str = "/raft/probing";
 /// The time between two probes is this much shorter than the read timeout, so that the connection stays open.
 const MARGIN: Duration = Duration::from_secs(1);
 /// How often the results are reported, for a healthy peer and for another one; as in etcd.
-const REPORT_EVERY: Duration = Duration::from_secs(30);
-const REPORT_UNHEALTHY_EVERY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Clocks may differ by this much without a warning.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
 /// Bytes of a response.
-const ANSWER_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// A new sample has the weight `1 / SMOOTHING` in the smoothed round-trip time.
 const SMOOTHING: u32 = 8;
 
@@ -56,7 +56,7 @@ pub(crate) async fn run(link: Arc<Link>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     let mut results = ProbeResults::default();
-    let mut report_at = Instant::now() + REPORT_UNHEALTHY_EVERY;
+    let mut report_at = Instant::now() + UNHEALTHY_REPORT_INTERVAL;
     loop {
         ticks.tick().await;
         let target = target(&link, "", true);
@@ -74,20 +74,20 @@ async fn probe(
     timeout: Duration,
     results: &mut ProbeResults,
 ) -> Result<(), Error> {
-    let mut channel = kept_or_new(dialer, target, timeout).await?;
-    let answered = tokio::time::timeout(timeout, one(&mut channel, results)).await;
+    let mut channel = reuse_or_connect(dialer, target, timeout).await?;
+    let answered = tokio::time::timeout(timeout, probe_once(&mut channel, results)).await;
     answered.map_err(|_| Error::Timeout("probe"))??;
-    dialer.keep(channel);
+    dialer.return_to_pool(channel);
     Ok(())
 }
 
-async fn one(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Result<(), Error> {
+async fn probe_once(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Result<(), Error> {
     let began = Instant::now();
     let response = channel.send(request()).await?;
     if response.status() != StatusCode::OK {
         return Err(Error::Status(response.status()));
     }
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
     let their_time = parse(&body.map_err(|_| Error::Probe)?.to_bytes()).ok_or(Error::Probe)?;
     results.healthy = true;
     results.error = None;
@@ -98,21 +98,21 @@ async fn one(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Result<()
 }
 
 /// Sends a large probe, and reports how long the response took, or None after an error. A timeout is not reported.
-pub(crate) async fn large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
+pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
     let (dialer, began) = (&link.local.config.dialer, Instant::now());
     // Uses its own pool, because a dropped large packet blocks its connection forever. Such loss also breaks the
     // streams, so no proof of identity is required.
     let (target, timeout) = (target(&link, "large", false), 2 * dialer.timeout);
     let probing = async {
-        let mut channel = kept_or_new(dialer, &target, timeout).await?;
+        let mut channel = reuse_or_connect(dialer, &target, timeout).await?;
         let mut request = request();
         let padding = HeaderValue::from_bytes(&[b'x'; PADDING_BYTES]).expect("letters");
         request.headers_mut().insert(PADDING, padding);
         request.headers_mut().insert(wire::SERVER_FROM, link.local.headers.id.clone());
         // Each status shows that the request has arrived.
         let body = channel.send(request).await?.into_body();
-        Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|_| Error::Probe)?;
-        dialer.keep(channel);
+        Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|_| Error::Probe)?;
+        dialer.return_to_pool(channel);
         Ok::<_, Error>(())
     };
     match tokio::time::timeout(timeout, probing).await {
@@ -127,7 +127,7 @@ fn target(link: &Link, pool: &'static str, needs_proof: bool) -> Target {
     Target { url: link.picker.pick(), recipient: Some(recipient), pool }
 }
 
-async fn kept_or_new<'t>(
+async fn reuse_or_connect<'t>(
     dialer: &Dialer,
     target: &'t Target,
     timeout: Duration,
@@ -145,15 +145,15 @@ fn request() -> Request<Bytes> {
 }
 
 /// The response to a probe.
-pub(crate) fn answer() -> String {
+pub(crate) fn response_body() -> String {
     let now = OffsetDateTime::now_utc().format(&Rfc3339).expect("this year has four digits");
     format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")
 }
 
 fn parse(body: &Bytes) -> Option<OffsetDateTime> {
-    let answer: serde_json::Value = serde_json::from_slice(body).ok()?;
-    answer.get("OK")?.as_bool().filter(|ok| *ok)?;
-    OffsetDateTime::parse(answer.get("Now")?.as_str()?, &Rfc3339).ok()
+    let response: serde_json::Value = serde_json::from_slice(body).ok()?;
+    response.get("OK")?.as_bool().filter(|ok| *ok)?;
+    OffsetDateTime::parse(response.get("Now")?.as_str()?, &Rfc3339).ok()
 }
 
 /// Logs what is wrong and records the round trip, if it is time for a report.
@@ -162,7 +162,7 @@ fn report(link: &Link, results: &ProbeResults, at: &mut Instant) {
     if now < *at {
         return;
     }
-    *at = now + if results.healthy { REPORT_EVERY } else { REPORT_UNHEALTHY_EVERY };
+    *at = now + if results.healthy { REPORT_INTERVAL } else { UNHEALTHY_REPORT_INTERVAL };
     let error = results.error.as_ref().map(ToString::to_string);
     if !results.healthy {
         tracing::warn!(
@@ -181,7 +181,7 @@ fn report(link: &Link, results: &ProbeResults, at: &mut Instant) {
             "prober found high clock drift"
         );
     }
-    link.metrics.new_round_trip(results.round_trip);
+    link.metrics.observe_round_trip(results.round_trip);
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn an_answer_says_the_time_in_the_words_of_go() {
-        let ours = Bytes::from(answer());
+        let ours = Bytes::from(response_body());
         let age = OffsetDateTime::now_utc() - parse(&ours).unwrap();
         assert!(age.whole_seconds() < 60);
         let gos =

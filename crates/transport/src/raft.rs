@@ -47,7 +47,7 @@ pub trait Raft: Send + Sync + 'static {
     fn report_snapshot(&self, id: u64, sent: bool);
 
     /// The member `by` says that this one was removed from the cluster for good. May be called many times.
-    fn removed(&self, by: u64);
+    fn report_removed(&self, by: u64);
 
     /// Keeps a database that a leader sends, then hands its MsgSnap to raft. The message has a snapshot with
     /// metadata, is addressed to this member, and its sender was not removed.
@@ -77,7 +77,7 @@ pub enum MessageRefused {
     Full,
     /// The message is not allowed, or raft has stopped.
     #[error("{0}")]
-    Because(String),
+    Other(String),
 }
 
 /// A snapshot that was not taken.

@@ -23,12 +23,12 @@ use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
 use crate::{Error, IO_TIMEOUT};
 
-/// Bytes of a response to [`Dialer::ask`]: as many as a response to a client may have, because a follower passes on the
+/// Bytes of a response to [`Dialer::request`]: as many as a response to a client may have, because a follower passes on the
 /// keys of a lease. A larger one is an error.
-pub const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 /// Receiving this many bytes of a response extends the deadline by one second. A large response can then arrive over a
 /// link of one megabit per second.
-const ANSWER_BYTES_PER_SECOND: u32 = 100_000;
+const RESPONSE_BYTES_PER_SECOND: u32 = 100_000;
 
 /// Where a request goes.
 pub(crate) struct Target {
@@ -90,9 +90,9 @@ impl Dialer {
     /// Sends a request on a connection of its own. The request's URI is a path; this function adds the Host header.
     ///
     /// # Errors
-    /// No response began within `timeout`, or it came too slowly, or it had more than [`ANSWER_BYTES_MAX`] bytes, or it is
+    /// No response began within `timeout`, or it came too slowly, or it had more than [`RESPONSE_BYTES_MAX`] bytes, or it is
     /// not from the [`Recipient`]. The member may have carried out the request nevertheless.
-    pub async fn ask(
+    pub async fn request(
         &self,
         url: &str,
         mut request: Request<Bytes>,
@@ -100,16 +100,16 @@ impl Dialer {
     ) -> Result<Response<Bytes>, Error> {
         let (target, deadline) = (Target::new(url, &mut request)?, Instant::now() + timeout);
         // `timeout` ends before the idle time of the connection does.
-        let mut channel = before(deadline, self.open(&target, timeout + IO_TIMEOUT)).await?;
-        whole(before(deadline, channel.send(request)).await?, deadline).await
+        let mut channel = with_deadline(deadline, self.open(&target, timeout + IO_TIMEOUT)).await?;
+        collect_body(with_deadline(deadline, channel.send(request)).await?, deadline).await
     }
 
-    /// As [`Self::ask`], but reuses a connection and keeps it for the next request. If the connection turns out to be
+    /// As [`Self::request`], but reuses a connection and keeps it for the next request. If the connection turns out to be
     /// closed, the request is sent a second time, so it may arrive twice.
     ///
     /// # Errors
-    /// As [`Self::ask`].
-    pub async fn ask_again(
+    /// As [`Self::request`].
+    pub async fn request_idempotent(
         &self,
         url: &str,
         mut request: Request<Bytes>,
@@ -124,7 +124,7 @@ impl Dialer {
                     Ok(Err(_)) => {}
                     Err(_) => {
                         // If the member is only slow, the next request has a new connection and all its time.
-                        self.kept.close(&target.key(channel.proof));
+                        self.pool.close(&target.key(channel.proof));
                         return Err(Error::Timeout("request"));
                     }
                 }
@@ -132,10 +132,10 @@ impl Dialer {
             let mut channel = self.open(&target, timeout + IO_TIMEOUT).await?;
             Ok((channel.send(request).await?, channel))
         };
-        let (begun, channel) = before(deadline, asking).await?;
-        let answer = whole(begun, deadline).await?;
-        self.keep(channel);
-        Ok(answer)
+        let (begun, channel) = with_deadline(deadline, asking).await?;
+        let response = collect_body(begun, deadline).await?;
+        self.return_to_pool(channel);
+        Ok(response)
     }
 
     /// Connects where the recipient's stream is open, or else to the URL.
@@ -165,7 +165,7 @@ impl Dialer {
     /// Takes an idle connection, also after a long pause, because it may be impossible to make another one.
     pub(crate) fn reuse<'t>(&self, target: &'t Target) -> Option<Channel<'t>> {
         let take = |proof| {
-            let sender = self.kept.take(&target.key(proof), Duration::MAX)?;
+            let sender = self.pool.take(&target.key(proof), Duration::MAX)?;
             Some(Channel {
                 target,
                 sender,
@@ -181,14 +181,14 @@ impl Dialer {
     }
 
     /// Keeps a connection whose response has been read.
-    pub(crate) fn keep(&self, Channel { target, sender, proof, .. }: Channel<'_>) {
+    pub(crate) fn return_to_pool(&self, Channel { target, sender, proof, .. }: Channel<'_>) {
         if proof.is_some() || target.recipient.is_none() {
-            self.kept.put(&target.key(proof), sender);
+            self.pool.put(&target.key(proof), sender);
         }
     }
 }
 
-async fn before<T>(
+async fn with_deadline<T>(
     deadline: Instant,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
@@ -196,15 +196,20 @@ async fn before<T>(
 }
 
 /// Reads the body of a response. Its bytes move the deadline.
-async fn whole(begun: Response<Incoming>, mut deadline: Instant) -> Result<Response<Bytes>, Error> {
+async fn collect_body(
+    begun: Response<Incoming>,
+    mut deadline: Instant,
+) -> Result<Response<Bytes>, Error> {
     let ((head, mut body), mut all) = (begun.into_parts(), BytesMut::new());
-    while let Some(frame) = before(deadline, async { Ok(body.frame().await.transpose()?) }).await? {
+    while let Some(frame) =
+        with_deadline(deadline, async { Ok(body.frame().await.transpose()?) }).await?
+    {
         let Ok(bytes) = frame.into_data() else { continue };
-        if all.len() + bytes.len() > ANSWER_BYTES_MAX {
+        if all.len() + bytes.len() > RESPONSE_BYTES_MAX {
             return Err(io::Error::other("the answer is too large").into());
         }
         all.extend_from_slice(&bytes);
-        deadline += Duration::from_secs(bytes.len() as u64) / ANSWER_BYTES_PER_SECOND;
+        deadline += Duration::from_secs(bytes.len() as u64) / RESPONSE_BYTES_PER_SECOND;
     }
     Ok(Response::from_parts(head, all.freeze()))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! dial ──> is there a look-up of this name? no: start one on a new thread
-//!            └──> its response, or after PATIENCE the last known addresses
+//!            └──> its response, or after FALLBACK_TIMEOUT the last known addresses
 //! ```
 //! A look-up can take as long as the name servers like, also after the connection attempt has ended. The runtime has
 //! few threads for blocking work, and they also serve large reads. So each look-up has a thread of its own, and there
@@ -20,34 +20,34 @@ use tokio::time::{Instant, timeout_at};
 
 /// A dial waits until a look-up has taken this long, and then uses the addresses that an earlier look-up has found. Later
 /// dials do not wait for the same look-up again.
-const PATIENCE: Duration = Duration::from_millis(500);
+const FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Names that are remembered. A further name replaces all those that are not being looked up; it is refused if there
 /// are none.
 const NAMES_MAX: usize = 256;
 
 /// The addresses of a name, or the reason why it has none.
-type Answer = Result<Vec<SocketAddr>, Arc<io::Error>>;
+type LookupResult = Result<Vec<SocketAddr>, Arc<io::Error>>;
 /// A function that looks up a name: the system's, or a test's.
-type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// Looks up names and remembers their addresses.
 pub(crate) struct Resolver {
-    known: Mutex<HashMap<String, Name>>,
-    look_up: Box<LookUp>,
+    cache: Mutex<HashMap<String, CacheEntry>>,
+    look_up: Box<LookupFn>,
 }
 
 #[derive(Default)]
-struct Name {
+struct CacheEntry {
     /// The addresses that the last successful look-up found.
-    found: Vec<SocketAddr>,
-    looking: Option<Looking>,
+    addresses: Vec<SocketAddr>,
+    in_flight: Option<PendingLookup>,
 }
 
 /// A look-up that has not ended yet.
 #[derive(Clone)]
-struct Looking {
+struct PendingLookup {
     began: Instant,
-    answer: watch::Receiver<Option<Answer>>,
+    response: watch::Receiver<Option<LookupResult>>,
 }
 
 impl Default for Resolver {
@@ -61,14 +61,14 @@ impl Resolver {
     pub(crate) fn new(
         look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
-        Self { known: Mutex::default(), look_up: Box::new(look_up) }
+        Self { cache: Mutex::default(), look_up: Box::new(look_up) }
     }
 
     /// The addresses of `host`, which is a name or an address itself.
     ///
     /// # Errors
     /// No look-up has found it.
-    pub(crate) async fn find(
+    pub(crate) async fn resolve(
         self: &Arc<Self>,
         host: &str,
         port: u16,
@@ -76,16 +76,16 @@ impl Resolver {
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
-        let (known, Looking { began, mut answer }) = self.begin(host)?;
+        let (known, PendingLookup { began, mut response }) = self.start_lookup(host)?;
         let answered = async {
             // The sender is dropped without a result only if the thread panicked.
-            answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone())
+            response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone())
         };
-        let answer = match known.is_empty() {
+        let response = match known.is_empty() {
             true => answered.await,
-            false => timeout_at(began + PATIENCE, answered).await.ok().flatten(),
+            false => timeout_at(began + FALLBACK_TIMEOUT, answered).await.ok().flatten(),
         };
-        let mut found = match answer {
+        let mut found = match response {
             Some(Ok(found)) => found,
             _ if !known.is_empty() => known,
             Some(Err(error)) => return Err(io::Error::other(error)),
@@ -95,49 +95,52 @@ impl Resolver {
         Ok(found)
     }
 
-    /// Whether `host` has this address now. Unlike [`Self::find`], this never answers from an earlier look-up.
-    pub(crate) async fn confirms(self: &Arc<Self>, host: &str, address: IpAddr) -> bool {
+    /// Whether `host` has this address now. Unlike [`Self::resolve`], this never answers from an earlier look-up.
+    pub(crate) async fn resolves_to(self: &Arc<Self>, host: &str, address: IpAddr) -> bool {
         if host.parse::<IpAddr>().is_ok() {
             return true;
         }
-        let Ok((_, Looking { mut answer, .. })) = self.begin(host) else { return false };
-        let answer = answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone());
-        matches!(answer, Some(Ok(found)) if found.iter().any(|found| found.ip() == address))
+        let Ok((_, PendingLookup { mut response, .. })) = self.start_lookup(host) else {
+            return false;
+        };
+        let response =
+            response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
+        matches!(response, Some(Ok(found)) if found.iter().any(|found| found.ip() == address))
     }
 
     /// Starts the look-up of a name, or joins the one in flight. Also returns the addresses that are known.
-    fn begin(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, Looking)> {
-        let mut known = self.known.lock();
+    fn start_lookup(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, PendingLookup)> {
+        let mut known = self.cache.lock();
         if known.len() >= NAMES_MAX && !known.contains_key(host) {
-            known.retain(|_, name| name.looking.is_some());
+            known.retain(|_, name| name.in_flight.is_some());
             if known.len() >= NAMES_MAX {
                 return Err(io::Error::other("too many names are being looked up"));
             }
         }
         let name = known.entry(host.to_owned()).or_default();
-        if let Some(looking) = &name.looking {
-            return Ok((name.found.clone(), looking.clone()));
+        if let Some(looking) = &name.in_flight {
+            return Ok((name.addresses.clone(), looking.clone()));
         }
-        let (told, answer) = watch::channel(None);
+        let (sender, response) = watch::channel(None);
         let (resolver, host) = (Arc::clone(self), host.to_owned());
         let look = move || {
             let found = (resolver.look_up)(&host);
-            resolver.end(&host, &found);
+            resolver.finish_lookup(&host, &found);
             // There may be no receiver any more: a dial that timed out has dropped it.
-            let _ = told.send(Some(found.map_err(Arc::new)));
+            let _ = sender.send(Some(found.map_err(Arc::new)));
         };
         std::thread::Builder::new().name("peer-names".to_owned()).spawn(look)?;
-        let looking = Looking { began: Instant::now(), answer };
-        name.looking = Some(looking.clone());
-        Ok((name.found.clone(), looking))
+        let looking = PendingLookup { began: Instant::now(), response };
+        name.in_flight = Some(looking.clone());
+        Ok((name.addresses.clone(), looking))
     }
 
     /// Remembers the addresses for later look-ups that fail.
-    fn end(&self, host: &str, found: &io::Result<Vec<SocketAddr>>) {
-        if let Some(name) = self.known.lock().get_mut(host) {
-            name.looking = None;
+    fn finish_lookup(&self, host: &str, found: &io::Result<Vec<SocketAddr>>) {
+        if let Some(name) = self.cache.lock().get_mut(host) {
+            name.in_flight = None;
             if let Ok(found) = found {
-                name.found.clone_from(found);
+                name.addresses.clone_from(found);
             }
         }
     }
@@ -158,17 +161,17 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(60);
 
     /// A resolver that takes each response from a queue, and waits while the queue is empty.
-    fn with_queued_answers()
+    fn with_queued_responses()
     -> (mpsc::Sender<io::Result<Vec<SocketAddr>>>, mpsc::Receiver<()>, Resolver) {
-        let (answer, answers) = mpsc::channel();
+        let (response, responses) = mpsc::channel();
         let (begins, begun) = mpsc::channel();
-        let answers = Mutex::new(answers);
+        let responses = Mutex::new(responses);
         let resolver = Resolver::new(move |_| {
             // The test may have ended.
             let _ = begins.send(());
-            answers.lock().recv().unwrap_or_else(|_| Err(io::Error::other("the test is over")))
+            responses.lock().recv().unwrap_or_else(|_| Err(io::Error::other("the test is over")))
         });
-        (answer, begun, resolver)
+        (response, begun, resolver)
     }
 
     fn run<T>(work: impl Future<Output = T>) -> T {
@@ -182,9 +185,9 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let url = PeerUrl::parse(&format!("http://peer.test:{}", address.port())).unwrap();
-            let (answer, begun, resolver) = with_queued_answers();
+            let (response, begun, resolver) = with_queued_responses();
             let dialer = Dialer { resolver: Arc::new(resolver), ..Dialer::new(WAIT, None) };
-            answer.send(Ok(vec![address])).unwrap();
+            response.send(Ok(vec![address])).unwrap();
             for _ in 0..10 {
                 // Only the first look-up is answered.
                 assert!(dialer.dial(&url, WAIT).await.is_ok());
@@ -197,19 +200,19 @@ mod tests {
     #[test]
     fn a_name_is_looked_up_for_each_dial_and_its_last_addresses_serve_when_that_fails() {
         run(async {
-            let (answer, _begun, resolver) = with_queued_answers();
+            let (response, _begun, resolver) = with_queued_responses();
             let resolver = Arc::new(resolver);
             let at = |last: u8| SocketAddr::from(([10, 0, 0, last], 0));
             let gone = || Err(io::Error::other("no such name"));
-            answer.send(gone()).unwrap();
-            let refused = resolver.find("peer.test", 1).await.unwrap_err();
+            response.send(gone()).unwrap();
+            let refused = resolver.resolve("peer.test", 1).await.unwrap_err();
             assert_eq!(refused.to_string(), "no such name");
-            for (told, found) in [(Ok(vec![at(1)]), 1), (Ok(vec![at(2)]), 2), (gone(), 2)] {
-                answer.send(told).unwrap();
+            for (sender, found) in [(Ok(vec![at(1)]), 1), (Ok(vec![at(2)]), 2), (gone(), 2)] {
+                response.send(sender).unwrap();
                 let expected = SocketAddr::from(([10, 0, 0, found], 5));
-                assert_eq!(resolver.find("peer.test", 5).await.unwrap(), [expected]);
+                assert_eq!(resolver.resolve("peer.test", 5).await.unwrap(), [expected]);
             }
-            assert_eq!(resolver.find("::1", 5).await.unwrap(), ["[::1]:5".parse().unwrap()]);
+            assert_eq!(resolver.resolve("::1", 5).await.unwrap(), ["[::1]:5".parse().unwrap()]);
         });
     }
 }

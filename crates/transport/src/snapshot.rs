@@ -26,7 +26,7 @@ use crate::{DecodeError, Error, wire};
 /// Bytes of the message before the database; etcd's. It holds the list of members.
 pub const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
 /// The connection may be idle for this long, because the receiver syncs the database before it answers.
-const IDLE: Duration = Duration::from_secs(5 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The receiver also makes a store from the database before it answers. A slow disk is expected to read this fast.
 const READ_BYTES_PER_SECOND: u64 = 4 << 20;
 
@@ -41,7 +41,7 @@ pub(crate) const ROWS_PATH: &str = "/raft/snapshot/rows";
 #[derive(Debug)]
 pub struct SnapshotSource {
     /// The size of the database. None for rows: they mark their end themselves, and only a member that
-    /// [accepts rows](crate::Transport::takes_rows) gets them.
+    /// [accepts rows](crate::Transport::accepts_rows) gets them.
     pub size: Option<u64>,
     /// The bytes. The channel is closed when the receiver needs no more of them.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
@@ -53,7 +53,7 @@ pub(crate) fn send(
     message: Message,
     source: SnapshotSource,
 ) -> impl Future<Output = ()> + Send {
-    let mut outcome = Outcome { link, sent: false };
+    let mut outcome = ReportGuard { link, sent: false };
     async move {
         outcome.sent = send_now(&outcome.link, &message, source).await;
         drop(outcome);
@@ -61,12 +61,12 @@ pub(crate) fn send(
 }
 
 /// Reports the outcome to raft when it is dropped.
-struct Outcome {
+struct ReportGuard {
     link: Arc<Link>,
     sent: bool,
 }
 
-impl Drop for Outcome {
+impl Drop for ReportGuard {
     fn drop(&mut self) {
         let Link { local, id, metrics, .. } = &*self.link;
         if !self.sent {
@@ -75,7 +75,7 @@ impl Drop for Outcome {
             local.raft.report_unreachable(*id);
         }
         // Must be cleared first: raft may send another snapshot as soon as it has the report.
-        self.link.sends_snapshot.store(false, Ordering::Relaxed);
+        self.link.snapshot_in_flight.store(false, Ordering::Relaxed);
         local.raft.report_snapshot(*id, self.sent);
     }
 }
@@ -90,7 +90,7 @@ async fn send_now(link: &Link, message: &Message, source: SnapshotSource) -> boo
         bytes = total,
         "sending database snapshot"
     );
-    let sending = link.metrics.snapshot_send.inflight.count_while_held();
+    let sending = link.metrics.snapshot_send.inflight.track_in_flight();
     let bytes = Arc::new(AtomicU64::new(0));
     let sent = post(link, &url, message, source, &bytes).await;
     drop(sending);
@@ -114,7 +114,7 @@ async fn send_now(link: &Link, message: &Message, source: SnapshotSource) -> boo
         %error,
         "failed to send database snapshot"
     );
-    link.failed(&url, NAME, "post", &error);
+    link.report_failure(&url, NAME, "post", &error);
     false
 }
 
@@ -127,7 +127,7 @@ async fn post(
 ) -> Result<(), Error> {
     let local = &link.local;
     // The receiver stores rows as they arrive, so they need no further time at the end.
-    let idle = IDLE + Duration::from_secs(source.size.unwrap_or(0) / READ_BYTES_PER_SECOND);
+    let idle = IDLE_TIMEOUT + Duration::from_secs(source.size.unwrap_or(0) / READ_BYTES_PER_SECOND);
     let (mut sender, connection) = local.config.dialer.dial(url, idle).await?;
     let mut head = BytesMut::new();
     put_message(message, &mut head);
@@ -140,7 +140,7 @@ async fn post(
         let response = sender.send_request(request).await?;
         match response.status() {
             StatusCode::NO_CONTENT => Ok(()),
-            _ => Err(wire::refusal(local, link.id, response).await),
+            _ => Err(wire::error_from_response(local, link.id, response).await),
         }
     })
     .await
@@ -216,20 +216,24 @@ pub(crate) async fn receive(
 ) -> Result<(Message, SnapshotBody), ReceiveError> {
     let idle = local.config.read_timeout;
     let mut decoder = MessageDecoder::new(SNAPSHOT_MESSAGE_BYTES_MAX);
-    let mut come = 0;
+    let mut bytes_read = 0;
     let message = loop {
         if let Some(message) = decoder.decode()? {
             break message;
         }
         match next_chunk(&mut body, idle).await? {
             Some(bytes) => {
-                come += bytes.len();
+                bytes_read += bytes.len();
                 decoder.extend(&bytes);
             }
-            None => return Err(ReceiveError::End { any: come != 0 && come != LENGTH_BYTES }),
+            None => {
+                return Err(ReceiveError::End {
+                    any: bytes_read != 0 && bytes_read != LENGTH_BYTES,
+                });
+            }
         }
     };
-    let first = decoder.rest();
+    let first = decoder.into_remainder();
     let metrics = local.metrics.peer(message.from.unwrap_or_default());
     Ok((message, SnapshotBody { first, body, idle, are_rows, metrics }))
 }

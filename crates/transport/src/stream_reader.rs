@@ -16,15 +16,15 @@ use tokio::time::Instant;
 
 use crate::codec::{Decoder, StreamType, is_link_heartbeat};
 use crate::connect::drive;
-use crate::link::{Link, OpenStream};
+use crate::link::{Link, StreamGuard};
 use crate::local::Hex;
 use crate::url::PeerUrl;
 use crate::{Error, MessageRefused, wire};
 
 /// Time from one attempt to dial to the next, at least; etcd's.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The same for the first attempts after the end of a stream, and their number.
-const QUICK_RETRY: Duration = Duration::from_millis(4);
+const QUICK_RETRY_INTERVAL: Duration = Duration::from_millis(4);
 const QUICK_ATTEMPTS: u32 = 12;
 /// A peer is down when it has refused connections for this long. A proxy that stops has closed all its links by then.
 const DOWN_AFTER: Duration = Duration::from_millis(10);
@@ -35,19 +35,19 @@ pub(crate) async fn run(link: Arc<Link>, kind: StreamType) {
     loop {
         let began = Instant::now();
         let url = link.picker.pick();
-        let result = once(&link, kind, &url).await;
+        let result = connect_and_read(&link, kind, &url).await;
         match &result {
-            Ok(()) if began.elapsed() >= RETRY => quick_attempts = QUICK_ATTEMPTS,
+            Ok(()) if began.elapsed() >= RETRY_INTERVAL => quick_attempts = QUICK_ATTEMPTS,
             Ok(()) => {}
-            Err(error) => link.failed(&url, kind.name(), "dial", error),
+            Err(error) => link.report_failure(&url, kind.name(), "dial", error),
         }
         if let (Err(error), StreamType::Message) = (&result, kind) {
             link.status.set_stream_failure(Some(cause(error)));
         }
-        if refusals.show_down(&link, url, &result) && kind == StreamType::Message {
+        if refusals.record_attempt(&link, url, &result) && kind == StreamType::Message {
             link.local.raft.report_down(link.id);
         }
-        let pause = if quick_attempts > 0 { QUICK_RETRY } else { RETRY };
+        let pause = if quick_attempts > 0 { QUICK_RETRY_INTERVAL } else { RETRY_INTERVAL };
         quick_attempts = quick_attempts.saturating_sub(1);
         tokio::time::sleep_until(began + pause).await;
     }
@@ -81,7 +81,7 @@ struct Refusals {
 
 impl Refusals {
     /// Adds the result of an attempt. Returns whether the peer is down.
-    fn show_down(&mut self, link: &Link, url: PeerUrl, result: &Result<(), Error>) -> bool {
+    fn record_attempt(&mut self, link: &Link, url: PeerUrl, result: &Result<(), Error>) -> bool {
         if !matches!(result, Err(Error::Io(error)) if error.kind() == ErrorKind::ConnectionRefused)
         {
             *self = Self::default();
@@ -97,7 +97,7 @@ impl Refusals {
 }
 
 /// One connection. An error means that there was no stream.
-async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
+async fn connect_and_read(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
     let local = &link.local;
     let dialer = &local.config.dialer;
     let (mut sender, connection, address) =
@@ -107,19 +107,19 @@ async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), E
     drive(connection, async {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::OK {
-            let refusal = wire::refusal(local, link.id, response).await;
+            let refusal = wire::error_from_response(local, link.id, response).await;
             if matches!(refusal, Error::Removed) {
                 // A copy that was started with `--force-new-cluster` says that too, and may have got a former address.
                 if let Some(address) = address
-                    && !dialer.resolver.confirms(url.host(), address.ip()).await
+                    && !dialer.resolver.resolves_to(url.host(), address.ip()).await
                 {
                     return Err(Error::Unidentified(link.id));
                 }
-                local.raft.removed(link.id);
+                local.raft.report_removed(link.id);
             }
             return Err(refusal);
         }
-        let _open = OpenStream::new(link);
+        let _open = StreamGuard::new(link);
         let _route = (kind == StreamType::Message)
             .then(|| dialer.routes.insert(link.id, url.clone(), address));
         link.status.activate();
@@ -157,14 +157,14 @@ async fn read(link: &Link, kind: StreamType, mut body: Incoming) -> Result<(), E
         let Ok(bytes) = frame?.into_data() else { continue };
         decoder.extend(&bytes);
         while let Some(message) = decoder.decode()? {
-            take(link, message);
+            deliver(link, message);
         }
     }
     Ok(())
 }
 
 /// Passes one message to raft. A message that raft refuses is lost, as on a network.
-fn take(link: &Link, message: Message) {
+fn deliver(link: &Link, message: Message) {
     let from = message.from.unwrap_or_default();
     let size = message.encoded_len();
     match from == link.id {

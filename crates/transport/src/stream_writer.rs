@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::codec::{Encoder, StreamType, link_heartbeat};
-use crate::link::{Link, OpenStream};
+use crate::link::{Link, StreamGuard};
 use crate::local::Hex;
 
 /// Messages that may wait in one stream, as in etcd. Further ones are dropped, and raft gets a report.
@@ -49,17 +49,17 @@ struct Slot {
 }
 
 struct Queue {
-    to: mpsc::Sender<Measured>,
+    sender: mpsc::Sender<SizedMessage>,
     bytes: Arc<AtomicUsize>,
 }
 
 /// A message and its encoded length.
-struct Measured {
+struct SizedMessage {
     message: Message,
     bytes: usize,
 }
 
-/// The result of [`StreamWriter::offer`].
+/// The result of [`StreamWriter::try_enqueue`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueResult {
     Queued,
@@ -75,7 +75,7 @@ impl StreamWriter {
     }
 
     /// Takes a message out of `slot` if there is a queue for it; never waits.
-    pub(crate) fn offer(&self, slot: &mut Option<Message>) -> QueueResult {
+    pub(crate) fn try_enqueue(&self, slot: &mut Option<Message>) -> QueueResult {
         // Measured without the lock, because the stream's connection waits for the lock too.
         let Some(bytes) = slot.as_ref().map(|message| message.encoded_len()) else {
             return QueueResult::Queued;
@@ -89,13 +89,13 @@ impl StreamWriter {
         }
         // Added first: the stream may take the message out, and subtract its size, at once.
         queue.bytes.fetch_add(bytes, Ordering::Relaxed);
-        match queue.to.try_send(Measured { message, bytes }) {
+        match queue.sender.try_send(SizedMessage { message, bytes }) {
             Ok(()) => QueueResult::Queued,
             Err(mpsc::error::TrySendError::Full(_)) => {
                 queue.bytes.fetch_sub(bytes, Ordering::Relaxed);
                 QueueResult::Full
             }
-            Err(mpsc::error::TrySendError::Closed(Measured { message, .. })) => {
+            Err(mpsc::error::TrySendError::Closed(SizedMessage { message, .. })) => {
                 *slot = Some(message);
                 listening.queue = None;
                 QueueResult::Down
@@ -114,10 +114,10 @@ impl StreamWriter {
     pub(crate) fn attach(&self, link: &Arc<Link>) -> Stream {
         let (to, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
-        let replaced = self.slot.lock().replace(Queue { to, bytes: Arc::clone(&bytes) });
+        let replaced = self.slot.lock().replace(Queue { sender: to, bytes: Arc::clone(&bytes) });
         link.status.activate();
         let (local, peer) = (link.local.config.id, link.id);
-        if replaced.is_some_and(|queue| !queue.to.is_closed()) {
+        if replaced.is_some_and(|queue| !queue.sender.is_closed()) {
             tracing::warn!(
                 "stream-writer-type" = self.kind.name(),
                 "local-member-id" = %Hex(local),
@@ -134,7 +134,7 @@ impl StreamWriter {
         let period = link.local.config.read_timeout / 3;
         let mut heartbeat = tokio::time::interval_at(Instant::now() + period, period);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (kind, _open, link) = (self.kind, OpenStream::new(link), Arc::clone(link));
+        let (kind, _open, link) = (self.kind, StreamGuard::new(link), Arc::clone(link));
         if kind == StreamType::Message {
             link.local.raft.report_connected(link.id);
         }
@@ -158,11 +158,11 @@ impl Slot {
 pub(crate) struct Stream {
     kind: StreamType,
     link: Arc<Link>,
-    queue: mpsc::Receiver<Measured>,
+    queue: mpsc::Receiver<SizedMessage>,
     bytes: Arc<AtomicUsize>,
     encoder: Encoder,
     heartbeat: Interval,
-    _open: OpenStream,
+    _open: StreamGuard,
 }
 
 impl Stream {
@@ -174,7 +174,7 @@ impl Stream {
         let (mut chunk, mut sent) = (BytesMut::new(), 0);
         while chunk.len() < CHUNK_BYTES {
             match self.queue.poll_recv(cx) {
-                Poll::Ready(Some(Measured { message, bytes })) => {
+                Poll::Ready(Some(SizedMessage { message, bytes })) => {
                     self.bytes.fetch_sub(bytes, Ordering::Relaxed);
                     sent += bytes;
                     self.encoder.encode(&message, &mut chunk);

@@ -11,7 +11,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
 /// The longest time for which an attempt delays the next one.
-const HEAD_START: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Addresses that are tried. Further ones are ignored.
 const ADDRESSES_MAX: usize = 32;
 
@@ -33,8 +33,8 @@ pub(crate) async fn connect(
     if let [only] = addresses[..] {
         return attempt(local, only).await;
     }
-    let mut waiting = alternating(addresses).into_iter().take(ADDRESSES_MAX);
-    let head_start = HEAD_START.min(timeout / 2 / waiting.len().max(1) as u32);
+    let mut waiting = interleave_families(addresses).into_iter().take(ADDRESSES_MAX);
+    let head_start = ATTEMPT_DELAY.min(timeout / 2 / waiting.len().max(1) as u32);
     let from = local.map_or_else(|| "this member".to_owned(), |local| local.to_string());
     let mut failed = io::Error::other(format!("the peer has no address that {from} can reach"));
     let mut attempts = JoinSet::new();
@@ -62,7 +62,7 @@ async fn attempt(local: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpSt
 }
 
 /// The first address of each family, then the second one of each, and so on.
-fn alternating(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut counts = [0, 0];
     let rank = |address: SocketAddr| {
         let count = &mut counts[usize::from(address.is_ipv6())];
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn the_families_take_turns() {
         let list = |text: &str| text.split(' ').map(|one| one.parse().unwrap()).collect::<Vec<_>>();
-        let sorted = alternating(list("[::1]:1 [::1]:2 [::1]:3 127.0.0.1:4"));
+        let sorted = interleave_families(list("[::1]:1 [::1]:2 [::1]:3 127.0.0.1:4"));
         assert_eq!(sorted, list("[::1]:1 127.0.0.1:4 [::1]:2 [::1]:3"));
     }
 }

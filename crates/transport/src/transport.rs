@@ -25,7 +25,7 @@ pub struct Transport {
     pub(crate) local: Arc<LocalMember>,
     members: RwLock<Members>,
     /// Bytes of messages that are being received by POST.
-    pub(crate) posted: AtomicU64,
+    pub(crate) posted_bytes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl Transport {
     /// When `config.version` is no version.
     pub fn new(config: Config, raft: Arc<dyn Raft>) -> Result<Self, Error> {
         let local = Arc::new(LocalMember::new(config, raft)?);
-        Ok(Self { local, members: RwLock::default(), posted: AtomicU64::new(0) })
+        Ok(Self { local, members: RwLock::default(), posted_bytes: AtomicU64::new(0) })
     }
 
     /// Sends messages, each to the peer it is addressed to. Never waits: if a queue is full, the message is dropped and
@@ -89,15 +89,15 @@ impl Transport {
     /// It is not called if the probe times out.
     pub fn probe_large(&self, id: u64, report: impl FnOnce(Option<Duration>) + Send + 'static) {
         match self.peer(id) {
-            Some(peer) => peer.spawn(probe::large(Arc::clone(&peer.link), report)),
+            Some(peer) => peer.spawn(probe::probe_large(Arc::clone(&peer.link), report)),
             None => report(None),
         }
     }
 
     /// Whether a peer accepts snapshots as rows. If another program has replaced the peer since it last connected, that
     /// program refuses the rows.
-    pub fn takes_rows(&self, id: u64) -> bool {
-        self.peer(id).is_some_and(|peer| peer.link.takes_rows.load(Ordering::Relaxed))
+    pub fn accepts_rows(&self, id: u64) -> bool {
+        self.peer(id).is_some_and(|peer| peer.link.accepts_rows.load(Ordering::Relaxed))
     }
 
     /// Connects to a peer, and keeps connecting until the peer is removed. Does nothing for a known peer, for this
@@ -128,12 +128,12 @@ impl Transport {
     /// # Errors
     /// [`Error::Url`].
     pub fn add_remote(&self, id: u64, urls: &[impl AsRef<str>]) -> Result<(), Error> {
-        if id == self.local.config.id || self.members.read().knows(id) {
+        if id == self.local.config.id || self.members.read().contains(id) {
             return Ok(());
         }
         let parsed = PeerUrl::parse_all(urls)?;
         let mut members = self.members.write();
-        if members.stopped || members.knows(id) {
+        if members.stopped || members.contains(id) {
             return Ok(());
         }
         if members.remotes.len() >= REMOTES_MAX {
@@ -225,12 +225,12 @@ impl Transport {
 #[cfg(test)]
 impl Transport {
     pub(crate) fn knows(&self, id: u64) -> bool {
-        self.members.read().knows(id)
+        self.members.read().contains(id)
     }
 }
 
 impl Members {
-    fn knows(&self, id: u64) -> bool {
+    fn contains(&self, id: u64) -> bool {
         self.peers.contains_key(&id) || self.remote(id).is_some()
     }
 

@@ -99,9 +99,9 @@ fn host_and_port(text: &str) -> Option<(&str, u16)> {
 }
 
 /// Picks one of a peer's URLs: the same until it fails, then the next.
-pub(crate) struct Picker(Mutex<Picked>);
+pub(crate) struct Picker(Mutex<PickerState>);
 
-struct Picked {
+struct PickerState {
     urls: Vec<PeerUrl>,
     at: usize,
 }
@@ -109,11 +109,11 @@ struct Picked {
 impl Picker {
     /// `urls` must not be empty.
     pub(crate) fn new(urls: Vec<PeerUrl>) -> Self {
-        Self(Mutex::new(Picked { urls, at: 0 }))
+        Self(Mutex::new(PickerState { urls, at: 0 }))
     }
 
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
-        *self.0.lock() = Picked { urls, at: 0 };
+        *self.0.lock() = PickerState { urls, at: 0 };
     }
 
     pub(crate) fn pick(&self) -> PeerUrl {
@@ -121,9 +121,9 @@ impl Picker {
         picked.urls[picked.at].clone()
     }
 
-    /// Whether `is_so` holds for each URL.
-    pub(crate) fn all(&self, is_so: impl Fn(&PeerUrl) -> bool) -> bool {
-        self.0.lock().urls.iter().all(is_so)
+    /// Whether `predicate` holds for each URL.
+    pub(crate) fn all(&self, predicate: impl Fn(&PeerUrl) -> bool) -> bool {
+        self.0.lock().urls.iter().all(predicate)
     }
 
     /// Goes on to the next URL, unless another task already did.

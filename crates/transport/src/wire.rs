@@ -27,16 +27,16 @@ pub(crate) const HISTORY: HeaderName = HeaderName::from_static("x-etched-history
 pub(crate) const ROWS: &str = "rows-1";
 
 /// Bytes of a response's body that are read; the body is a sentence.
-const ANSWER_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
 /// The oldest version of a peer. etcd 3.4 panics on the entry with which this member publishes its name, also after each
 /// restart. It reads this version in our requests, and refuses them.
 const MIN_CLUSTER: &str = "3.5.0";
 const MIN: Version = Version { major: 3, minor: 5 };
 /// The version of a peer that does not send one.
-const UNSTATED: Version = Version { major: 2, minor: 0 };
+const DEFAULT_VERSION: Version = Version { major: 2, minor: 0 };
 
-/// Refusals that a peer reads: see [`refusal`].
+/// Refusals that a peer reads: see [`error_from_response`].
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 pub(crate) const MISMATCH: &str = "cluster ID mismatch";
 
@@ -45,7 +45,7 @@ pub(crate) const MISMATCH: &str = "cluster ID mismatch";
 /// # Errors
 /// The text of the response to the sender.
 pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'static str> {
-    let from = text(headers, &SERVER_FROM);
+    let from = header_str(headers, &SERVER_FROM);
     let server = version(headers, &SERVER_VERSION);
     let min_cluster = version(headers, &MIN_CLUSTER_VERSION);
     let compatible = server.is_some_and(|server| server >= MIN)
@@ -56,8 +56,8 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
             "local-member-server-version" = local.config.version,
             "local-member-server-minimum-cluster-version" = MIN_CLUSTER,
             "remote-peer-server-name" = from,
-            "remote-peer-server-version" = text(headers, &SERVER_VERSION),
-            "remote-peer-server-minimum-cluster-version" = text(headers, &MIN_CLUSTER_VERSION),
+            "remote-peer-server-version" = header_str(headers, &SERVER_VERSION),
+            "remote-peer-server-minimum-cluster-version" = header_str(headers, &MIN_CLUSTER_VERSION),
             "failed version compatibility check"
         );
         return Err(INCOMPATIBLE);
@@ -69,15 +69,15 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
             "local-member-server-version" = local.config.version,
             "local-member-server-minimum-cluster-version" = MIN_CLUSTER,
             "remote-peer-server-name" = from,
-            "remote-peer-server-version" = text(headers, &SERVER_VERSION),
-            "remote-peer-server-minimum-cluster-version" = text(headers, &MIN_CLUSTER_VERSION),
-            "remote-peer-cluster-id" = text(headers, &CLUSTER_ID),
+            "remote-peer-server-version" = header_str(headers, &SERVER_VERSION),
+            "remote-peer-server-minimum-cluster-version" = header_str(headers, &MIN_CLUSTER_VERSION),
+            "remote-peer-cluster-id" = header_str(headers, &CLUSTER_ID),
             "request cluster ID mismatch"
         );
         return Err(MISMATCH);
     }
-    let (sender, history) = (parse_id(from).unwrap_or_default(), text(headers, &HISTORY));
-    if !local.raft.accepts_history(sender, history, text(headers, &PEER_URLS)) {
+    let (sender, history) = (parse_id(from).unwrap_or_default(), header_str(headers, &HISTORY));
+    if !local.raft.accepts_history(sender, history, header_str(headers, &PEER_URLS)) {
         return Err("the sender has another history than this member");
     }
     Ok(())
@@ -85,14 +85,14 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
 
 /// The version in a header; None if the header contains something else.
 fn version(headers: &HeaderMap, name: &HeaderName) -> Option<Version> {
-    match text(headers, name) {
-        "" => Some(UNSTATED),
+    match header_str(headers, name) {
+        "" => Some(DEFAULT_VERSION),
         version => Version::parse(version),
     }
 }
 
 /// A header's text; empty when there is none.
-pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
+pub(crate) fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
@@ -155,7 +155,11 @@ fn request(
 }
 
 /// The error for a peer's response that is no success.
-pub(crate) async fn refusal(local: &LocalMember, peer: u64, response: Response<Incoming>) -> Error {
+pub(crate) async fn error_from_response(
+    local: &LocalMember,
+    peer: u64,
+    response: Response<Incoming>,
+) -> Error {
     let status = response.status();
     // A proxy between the members can answer with these codes too, but it does not name the cluster.
     let is_of_member = response.headers().get(CLUSTER_ID) == Some(&local.headers.cluster_id);
@@ -163,16 +167,16 @@ pub(crate) async fn refusal(local: &LocalMember, peer: u64, response: Response<I
         StatusCode::GONE | StatusCode::FORBIDDEN if is_of_member => Error::Removed,
         StatusCode::NOT_FOUND => Error::Unknown { peer, local: local.config.id },
         StatusCode::PRECONDITION_FAILED => {
-            let theirs = text(response.headers(), &CLUSTER_ID).to_owned();
-            let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+            let theirs = header_str(response.headers(), &CLUSTER_ID).to_owned();
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            precondition(local, peer, &theirs, String::from_utf8_lossy(&body).trim_end())
+            precondition_error(local, peer, &theirs, String::from_utf8_lossy(&body).trim_end())
         }
         other => Error::Status(other),
     }
 }
 
-fn precondition(local: &LocalMember, peer: u64, theirs: &str, body: &str) -> Error {
+fn precondition_error(local: &LocalMember, peer: u64, theirs: &str, body: &str) -> Error {
     match body {
         INCOMPATIBLE => {
             tracing::warn!(

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::thread::JoinHandle;
 
 use crate::Error;
-use crate::create::{self, Reserved};
+use crate::create::{self, ReservedSegment};
 use crate::disk::{Disk, OpenMode};
 use crate::options::Options;
 use crate::segment::Segment;
@@ -24,7 +24,7 @@ pub(crate) struct BackgroundTask<T>(Option<JoinHandle<Result<T, Error>>>);
 
 impl<T: Send + 'static> BackgroundTask<T> {
     /// None if the system cannot start a thread.
-    fn begin(name: &str, work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Option<Self> {
+    fn spawn(name: &str, work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Option<Self> {
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread.spawn(work).ok().map(|thread| Self(Some(thread)))
     }
@@ -55,14 +55,19 @@ pub(crate) enum NextSegment<F> {
     #[default]
     Missing,
     /// A thread reserves its space.
-    Reserving(BackgroundTask<Reserved<F>>),
+    Reserving(BackgroundTask<ReservedSegment<F>>),
     /// Its space is reserved.
-    Ready(Reserved<F>),
+    Ready(ReservedSegment<F>),
 }
 
 impl<F: Send + 'static> NextSegment<F> {
     /// Starts to reserve it at `path`, unless that has been done.
-    pub(crate) fn begin<D: Disk<File = F>>(&mut self, disk: &D, path: PathBuf, options: &Options) {
+    pub(crate) fn start_reserving<D: Disk<File = F>>(
+        &mut self,
+        disk: &D,
+        path: PathBuf,
+        options: &Options,
+    ) {
         if !matches!(self, Self::Missing) {
             return;
         }
@@ -73,7 +78,7 @@ impl<F: Send + 'static> NextSegment<F> {
         }
         let (disk, options) = (disk.clone(), *options);
         if let Some(work) =
-            BackgroundTask::begin("log-reserve", move || reserved(&disk, path, &options))
+            BackgroundTask::spawn("log-reserve", move || reserve_or_remove(&disk, path, &options))
         {
             *self = Self::Reserving(work);
         }
@@ -91,7 +96,7 @@ impl<F: Send + 'static> NextSegment<F> {
             Self::Reserving(_) => self.wait(),
             Self::Ready(_) => Ok(()),
             Self::Missing => {
-                *self = Self::Ready(reserved(disk, path, options)?);
+                *self = Self::Ready(reserve_or_remove(disk, path, options)?);
                 Ok(())
             }
         }
@@ -107,7 +112,7 @@ impl<F: Send + 'static> NextSegment<F> {
     }
 
     /// The reserved file.
-    pub(crate) fn take(&mut self) -> Option<Reserved<F>> {
+    pub(crate) fn take(&mut self) -> Option<ReservedSegment<F>> {
         match std::mem::take(self) {
             Self::Ready(file) => Some(file),
             other => {
@@ -126,11 +131,11 @@ impl<F: Send + 'static> NextSegment<F> {
     }
 }
 
-fn reserved<D: Disk>(
+fn reserve_or_remove<D: Disk>(
     disk: &D,
     path: PathBuf,
     options: &Options,
-) -> Result<Reserved<D::File>, Error> {
+) -> Result<ReservedSegment<D::File>, Error> {
     let reserved = create::reserve(disk, &path, OpenMode::Create, options);
     if reserved.is_err() {
         // Frees the space that was reserved so far. The first error says more than one from here.
@@ -141,14 +146,14 @@ fn reserved<D: Disk>(
 
 /// The thread that removes segments.
 #[derive(Debug, Default)]
-pub(crate) struct Removal(Option<BackgroundTask<()>>);
+pub(crate) struct SegmentRemover(Option<BackgroundTask<()>>);
 
-impl Removal {
+impl SegmentRemover {
     /// Whether the thread is free for more segments.
     ///
     /// # Errors
     /// Removing the segments before these has failed. The error is returned once.
-    pub(crate) fn is_free(&mut self) -> Result<bool, Error> {
+    pub(crate) fn check_idle(&mut self) -> Result<bool, Error> {
         if self.0.as_ref().is_some_and(|work| !work.is_finished()) {
             return Ok(false);
         }
@@ -156,7 +161,7 @@ impl Removal {
     }
 
     /// Removes `segments`, the oldest first.
-    pub(crate) fn begin<D: Disk>(
+    pub(crate) fn start<D: Disk>(
         &mut self,
         disk: &D,
         dir: PathBuf,
@@ -169,7 +174,7 @@ impl Removal {
         let (disk, options) = (disk.clone(), *options);
         // Without a thread they stay until the log is opened again. That costs only space.
         self.0 =
-            BackgroundTask::begin("log-remove", move || remove(&disk, dir, segments, &options));
+            BackgroundTask::spawn("log-remove", move || remove(&disk, dir, segments, &options));
         Ok(())
     }
 

@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 use crate::Error;
 use crate::disk::{Disk, DiskFile, OpenMode, parent};
 use crate::options::Options;
-use crate::segment::{self, Name, Segment, exists};
+use crate::segment::{self, Segment, SegmentName, exists};
 
 /// Space reserved beyond a segment's length, for the write that crosses it. Without it, that write could fail on a full
 /// disk although the next segment is reserved.
 const LAST_WRITE_BYTES: u64 = 1 << 20;
 
 /// The shortest segment has the usual length divided by this.
-const SHORTEST_PART: u64 = 16;
+const MIN_SEGMENT_DIVISOR: u64 = 16;
 
 /// A segment takes at most the free space divided by this, but never less than the shortest segment. So nearly empty
 /// segments do not fill a small volume, where the store needs space too.
-const FREE_PART: u64 = 8;
+const FREE_SPACE_DIVISOR: u64 = 8;
 
 /// Name of a log's first segment.
-const FIRST: Name = Name { seq: 0, index: 0 };
+const FIRST_SEGMENT: SegmentName = SegmentName { seq: 0, index: 0 };
 
 /// Its name until it is complete.
-const BUILDING: &str = "0.tmp";
+const TEMP_NAME: &str = "0.tmp";
 
 /// Creates the first segment with `head` in it, and returns it with the length that is reserved for it. The file gets
 /// its name when it is complete. After an error it is removed, if the disk still allows that.
@@ -38,49 +38,49 @@ pub(crate) fn first_segment<D: Disk>(
 ) -> Result<(Segment<D::File>, u64), Error> {
     // Normalized, because the path may end with `/.`: `wal/.tmp` would be in the directory, not next to it.
     let dir = &dir.components().collect::<PathBuf>();
-    clear_etcds(disk, dir)?;
-    let was_there =
+    remove_etcd_temp_dir(disk, dir)?;
+    let dir_existed =
         !matches!(disk.list(dir), Err(error) if error.kind() == io::ErrorKind::NotFound);
     disk.create_dir(dir).map_err(|error| Error::io("create", dir, error))?;
-    let (building, path) = (dir.join(BUILDING), FIRST.path(dir));
-    let file = take(disk, dir, &building)?;
+    let (temp_path, path) = (dir.join(TEMP_NAME), FIRST_SEGMENT.path(dir));
+    let file = create_locked(disk, dir, &temp_path)?;
     let mut space = 0;
     let clean =
-        |path: &Path| drop(if was_there { disk.remove(path) } else { disk.remove_dir(dir) });
+        |path: &Path| drop(if dir_existed { disk.remove(path) } else { disk.remove_dir(dir) });
     let filled = allocate(disk, dir, &file, options)
-        .map_err(|error| Error::io("reserve space for", &building, error))
+        .map_err(|error| Error::io("reserve space for", &temp_path, error))
         .and_then(|bytes| {
             space = bytes;
             let written = write_synced(&file, head, options);
-            written.map_err(|error| Error::io("write", &building, error))
+            written.map_err(|error| Error::io("write", &temp_path, error))
         })
         .and_then(|()| {
-            let named = disk.rename(&building, &path);
-            named.map_err(|error| Error::io("rename", &building, error))
+            let named = disk.rename(&temp_path, &path);
+            named.map_err(|error| Error::io("rename", &temp_path, error))
         });
-    filled.inspect_err(|_| clean(&building))?;
+    filled.inspect_err(|_| clean(&temp_path))?;
     sync_dir(disk, dir, options).inspect_err(|_| clean(&path))?;
-    Ok((Segment { name: FIRST, path, file: Some(file) }, space))
+    Ok((Segment { name: FIRST_SEGMENT, path, file: Some(file) }, space))
 }
 
-/// Creates and locks the file `building`. Only its owner may create a log in `dir`. If the file exists, another
+/// Creates and locks the file `temp_path`. Only its owner may create a log in `dir`. If the file exists, another
 /// creation is under way or was interrupted.
-fn take<D: Disk>(disk: &D, dir: &Path, building: &Path) -> Result<D::File, Error> {
-    let opened = match disk.open(building, OpenMode::CreateNew) {
+fn create_locked<D: Disk>(disk: &D, dir: &Path, temp_path: &Path) -> Result<D::File, Error> {
+    let opened = match disk.open(temp_path, OpenMode::CreateNew) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            disk.open(building, OpenMode::Write)
+            disk.open(temp_path, OpenMode::Write)
         }
         opened => opened,
     };
-    let file = opened.map_err(|error| Error::io("create", building, error))?;
-    if !file.try_lock_segment().map_err(|error| Error::io("lock", building, error))? {
-        return Err(Error::Locked { path: building.into() });
+    let file = opened.map_err(|error| Error::io("create", temp_path, error))?;
+    if !file.try_lock_segment().map_err(|error| Error::io("lock", temp_path, error))? {
+        return Err(Error::Locked { path: temp_path.into() });
     }
     // The previous owner of the lock may have completed the log before this process got the lock.
     if exists(disk, dir)? {
         return Err(Error::Exists { dir: dir.into() });
     }
-    file.set_len(0).map_err(|error| Error::io("truncate", building, error))?;
+    file.set_len(0).map_err(|error| Error::io("truncate", temp_path, error))?;
     Ok(file)
 }
 
@@ -95,7 +95,7 @@ fn sync_dir<D: Disk>(disk: &D, dir: &Path, options: &Options) -> Result<(), Erro
 /// [`Error::Io`].
 pub fn remove<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     let segments = segment::list(disk, dir)?.into_iter().map(|name| name.path(dir));
-    for path in segments.chain([dir.join(BUILDING)]) {
+    for path in segments.chain([dir.join(TEMP_NAME)]) {
         match disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(Error::io("remove", &path, error));
@@ -107,29 +107,29 @@ pub fn remove<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
 }
 
 /// Removes the rest of a log that an etcd was creating in `<dir>.tmp` when it was killed. Fails if the etcd still runs.
-fn clear_etcds<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
+fn remove_etcd_temp_dir<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     if dir.file_name().is_none() {
         return Ok(());
     }
-    let building = &dir.with_added_extension("tmp");
-    let names = match segment::list(disk, building) {
+    let temp_path = &dir.with_added_extension("tmp");
+    let names = match segment::list(disk, temp_path) {
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other?,
     };
     for name in names {
-        let path = name.path(building);
+        let path = name.path(temp_path);
         let file = disk.open(&path, OpenMode::Write);
         let free = file.and_then(|file| file.try_lock_segment());
         if !free.map_err(|error| Error::io("lock", &path, error))? {
             return Err(Error::Locked { path });
         }
     }
-    disk.remove_dir(building).map_err(|error| Error::io("remove", building, error))
+    disk.remove_dir(temp_path).map_err(|error| Error::io("remove", temp_path, error))
 }
 
 /// A segment's file before it is used, and the length that is reserved for it.
 #[derive(Debug)]
-pub(crate) struct Reserved<F> {
+pub(crate) struct ReservedSegment<F> {
     pub(crate) file: F,
     pub(crate) space: u64,
 }
@@ -140,14 +140,14 @@ pub(crate) fn reserve<D: Disk>(
     path: &Path,
     mode: OpenMode,
     options: &Options,
-) -> Result<Reserved<D::File>, Error> {
+) -> Result<ReservedSegment<D::File>, Error> {
     let file = disk.open(path, mode).map_err(|error| Error::io("create", path, error))?;
     if !file.try_lock_segment().map_err(|error| Error::io("lock", path, error))? {
         return Err(Error::Locked { path: path.into() });
     }
     let reserved = allocate(disk, parent(path), &file, options);
     let space = reserved.map_err(|error| Error::io("reserve space for", path, error))?;
-    Ok(Reserved { file, space })
+    Ok(ReservedSegment { file, space })
 }
 
 /// Gives a segment in `dir` its length, and reserves space for that and for one last write beyond it. On a small
@@ -160,8 +160,8 @@ pub(crate) fn allocate<D: Disk>(
 ) -> io::Result<u64> {
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
     let mut space = options.segment_bytes;
-    let smallest = space / SHORTEST_PART;
-    while space / 2 >= smallest && space + LAST_WRITE_BYTES > free / FREE_PART {
+    let smallest = space / MIN_SEGMENT_DIVISOR;
+    while space / 2 >= smallest && space + LAST_WRITE_BYTES > free / FREE_SPACE_DIVISOR {
         space /= 2;
     }
     // Space that the file already has costs nothing.

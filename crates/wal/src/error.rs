@@ -171,7 +171,7 @@ impl Error {
     /// Whether the disk (or the quota of the user) is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if full(source))
+        matches!(self, Self::Io { source, .. } if is_out_of_space(source))
     }
 
     /// Whether the log has wrong bytes, lacks a part, or has bytes that the disk cannot read. A failed write is no damage.
@@ -196,7 +196,7 @@ impl Error {
     }
 }
 
-fn full(error: &io::Error) -> bool {
+fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

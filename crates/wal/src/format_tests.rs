@@ -7,7 +7,7 @@ use etched_proto::raftpb::ConfState;
 
 use crate::disk::{Disk as _, OpenMode, RealDisk};
 use crate::record::{Encoder, decode_entry, decode_snapshot, decode_state};
-use crate::segment::{Reader, Record, Step};
+use crate::segment::{Record, SegmentReader, Step};
 use crate::{Entry, EntryKind, HardState, SnapshotMark};
 
 /// The used part of the first segment of a one-member etcd 3.7.1 that took puts, a delete and a lease,
@@ -94,7 +94,7 @@ fn a_message_of_another_kind_or_with_a_field_too_many_does_not_decode() {
 /// All records of a segment, and where it ends.
 fn read_all(path: &Path) -> (Vec<Record>, u64) {
     let file = RealDisk.open(path, OpenMode::Read).unwrap();
-    let mut reader = Reader::new(&file, None).unwrap();
+    let mut reader = SegmentReader::new(&file, None).unwrap();
     let mut records = Vec::new();
     loop {
         match reader.next().unwrap() {
@@ -137,5 +137,5 @@ fn an_entry_has_a_term_and_an_index_and_a_frame_has_a_record() {
     for data in [b"\x10\x00\x18\x01", b"\x10\x01\x18\x00"] {
         assert!(decode_entry(&Bytes::from_static(data)).is_err(), "{data:?}");
     }
-    assert!(!crate::record::Frame::parse(0).is_possible());
+    assert!(!crate::record::Frame::parse(0).is_valid());
 }

@@ -39,7 +39,7 @@ fn fuzzed_records_decode_to_what_encodes_to_the_same() {
     Target::new(env!("CARGO_MANIFEST_DIR"), "records").seeds(seeds).run(|input| {
         let Some((header, body)) = input.split_first_chunk::<HEADER_BYTES>() else { return 0 };
         let frame = Frame::parse(u64::from_le_bytes(*header));
-        if !frame.is_possible() || frame.body() != body.len() as u64 {
+        if !frame.is_valid() || frame.body_len() != body.len() as u64 {
             return 1;
         }
         let envelope = match parse_envelope(frame, body) {

@@ -38,7 +38,9 @@ mod fuzz_tests;
 
 pub use create::remove;
 pub use error::{Damage, Error};
-pub use open::{make_durable, read, read_to_damage, valid_snapshots, valid_snapshots_to_damage};
+pub use open::{
+    make_durable, read, read_until_damage, valid_snapshots, valid_snapshots_until_damage,
+};
 pub use options::{Options, SEGMENT_BYTES};
 pub use segment::exists;
 pub use stream::stream;

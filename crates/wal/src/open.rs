@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::create;
 use crate::disk::{self, Disk, DiskFile, OpenMode, open_to_read};
 use crate::options::Options;
-use crate::segment::{self, Name, Reader, Record, Segment, Step};
+use crate::segment::{self, Record, Segment, SegmentName, SegmentReader, Step};
 use crate::tail::{self, Tail};
 use crate::{Contents, Damage, Entry, EntryKind, Error, HardState, Repair, SnapshotMark};
 
@@ -27,14 +27,14 @@ const LISTINGS_MAX: u32 = 8;
 const COPY_BYTES: usize = 1 << 20;
 
 /// A log that was read, with its segments locked.
-pub(crate) struct Opened<F> {
+pub(crate) struct OpenedLog<F> {
     pub(crate) contents: Contents,
     /// This many entries at the beginning are without their data.
-    emptied: usize,
+    stripped: usize,
     /// Oldest first; those before the mark's are neither open nor locked.
     pub(crate) segments: Vec<Segment<F>>,
     /// Where to go on writing, in the last segment.
-    pub(crate) end: End,
+    pub(crate) end: SegmentEnd,
     /// Bytes of log that were read.
     pub(crate) bytes: u64,
     pub(crate) last_index: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Opened<F> {
 
 /// End of what a segment holds.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct End {
+pub(crate) struct SegmentEnd {
     pub(crate) offset: u64,
     /// Checksum of the log up to there.
     pub(crate) crc: u32,
@@ -59,19 +59,20 @@ pub(crate) fn open<D: Disk>(
     dir: &Path,
     at: &SnapshotMark,
     options: &Options,
-) -> Result<Opened<D::File>, Error> {
+) -> Result<OpenedLog<D::File>, Error> {
     let segments = lock_segments(disk, dir, at.index, options.wait_for_lock, |path| {
         disk.open(path, OpenMode::Write)
     })?;
-    let known = (options.known, options.known_bytes);
-    let mut opened = read_segments(disk, dir, segments, Replay::new(at, TornEnd::Repaired, known))?;
+    let known = (options.applied_index, options.applied_bytes_max);
+    let mut opened =
+        read_segments(disk, dir, segments, Replay::new(at, TornTailPolicy::Repair, known))?;
     if let Some(damage) = opened.damage.take() {
         return Err(damage);
     }
     // An entry without its data must not look like one with empty data: a follower would accept it.
     let contents = &mut opened.contents;
-    if let Some(last) = contents.entries.drain(..opened.emptied).next_back() {
-        contents.follows = (last.index, last.term);
+    if let Some(last) = contents.entries.drain(..opened.stripped).next_back() {
+        contents.prev_entry = (last.index, last.term);
     }
     debug_assert!(
         contents.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index),
@@ -106,7 +107,7 @@ pub fn read<D: Disk>(
     at: &SnapshotMark,
     known: u64,
 ) -> Result<Contents, Error> {
-    let (contents, damage) = read_to_damage(disk, dir, at, known)?;
+    let (contents, damage) = read_until_damage(disk, dir, at, known)?;
     damage.map_or(Ok(contents), Err)
 }
 
@@ -114,23 +115,23 @@ pub fn read<D: Disk>(
 ///
 /// # Errors
 /// As [`read`]. The damage is an error if the log cannot be read up to `at`.
-pub fn read_to_damage<D: Disk>(
+pub fn read_until_damage<D: Disk>(
     disk: &D,
     dir: &Path,
     at: &SnapshotMark,
     known: u64,
 ) -> Result<(Contents, Option<Error>), Error> {
     let segments = lock_segments(disk, dir, at.index, false, |path| open_to_read(disk, path))?;
-    let replay = Replay::new(at, TornEnd::Left, (known, 0));
-    let Opened { contents, damage, .. } = read_segments(disk, dir, segments, replay)?;
+    let replay = Replay::new(at, TornTailPolicy::Ignore, (known, 0));
+    let OpenedLog { contents, damage, .. } = read_segments(disk, dir, segments, replay)?;
     Ok((contents, damage))
 }
 
 /// What to do with a torn write at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TornEnd {
-    Repaired,
-    Left,
+enum TornTailPolicy {
+    Repair,
+    Ignore,
 }
 
 fn read_segments<D: Disk>(
@@ -138,13 +139,13 @@ fn read_segments<D: Disk>(
     dir: &Path,
     segments: Vec<Segment<D::File>>,
     mut replay: Replay<'_>,
-) -> Result<Opened<D::File>, Error> {
+) -> Result<OpenedLog<D::File>, Error> {
     let (mut end, mut bytes, mut damage) = (None, 0, None);
     let last = segments.len() - 1;
     for (position, segment) in segments.iter().enumerate() {
         let Some(file) = &segment.file else { continue };
-        let crc = end.map(|end: End| end.crc);
-        match replay.segment(disk, segment, file, crc, position == last) {
+        let crc = end.map(|end: SegmentEnd| end.crc);
+        match replay.replay_segment(disk, segment, file, crc, position == last) {
             Ok(here) => {
                 bytes += here.offset;
                 end = Some(here);
@@ -163,13 +164,13 @@ fn read_segments<D: Disk>(
     let tail = &segments[last];
     // There is none if the first segment is damaged.
     let end = end.unwrap_or_default();
-    let emptied = replay.emptied;
+    let stripped = replay.stripped;
     let (contents, last_index) = replay.finish().map_err(|damage| Error::Damaged {
         path: tail.path.clone(),
         offset: end.offset,
         damage,
     })?;
-    Ok(Opened { contents, emptied, segments, end, bytes, last_index, space: 0, damage })
+    Ok(OpenedLog { contents, stripped, segments, end, bytes, last_index, space: 0, damage })
 }
 
 /// Cuts off everything behind the end, reserves the segment's space, and makes durable what was read.
@@ -177,7 +178,7 @@ fn prepare_tail<D: Disk>(
     disk: &D,
     dir: &Path,
     file: &D::File,
-    end: End,
+    end: SegmentEnd,
     options: &Options,
 ) -> io::Result<u64> {
     if end.dirty {
@@ -197,7 +198,7 @@ fn prepare_tail<D: Disk>(
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`], [`Error::Damaged`] unless it is a torn end.
 pub fn valid_snapshots<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotMark>, Error> {
-    let (marks, damage) = valid_snapshots_to_damage(disk, dir)?;
+    let (marks, damage) = valid_snapshots_until_damage(disk, dir)?;
     damage.map_or(Ok(marks), Err)
 }
 
@@ -205,25 +206,25 @@ pub fn valid_snapshots<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotMark
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`].
-pub fn valid_snapshots_to_damage<D: Disk>(
+pub fn valid_snapshots_until_damage<D: Disk>(
     disk: &D,
     dir: &Path,
 ) -> Result<(Vec<SnapshotMark>, Option<Error>), Error> {
-    let names = listed(disk, dir)?;
+    let names = list_nonempty(disk, dir)?;
     // Segments in front of a hole are left over from a removal that a crash interrupted.
     let first = (1..names.len()).rev().find(|&i| names[i].seq != names[i - 1].seq + 1);
     let names = &names[first.unwrap_or(0)..];
     let (mut marks, mut state, mut crc) = (Vec::new(), HardState::default(), None);
-    let (mut terms, mut damaged) = (Terms::default(), None);
+    let (mut terms, mut damaged) = (TermHistory::default(), None);
     'segments: for (position, name) in names.iter().enumerate() {
         let path = name.path(dir);
         let failed = |error| Error::io("read", &path, error);
         let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
-        let mut reader = Reader::new(&file, crc).map_err(failed)?;
+        let mut reader = SegmentReader::new(&file, crc).map_err(failed)?;
         loop {
             match reader.next().map_err(failed)? {
                 Step::Record { record: Record::Snapshot(mark), .. } => {
-                    let replaces = mark.index > 0 && !terms.has(mark.index, mark.term);
+                    let replaces = mark.index > 0 && !terms.contains(mark.index, mark.term);
                     marks.push((mark, replaces));
                 }
                 // Committed entries are never rewritten. So if an entry at or below a mark follows it, the member
@@ -253,25 +254,25 @@ pub fn valid_snapshots_to_damage<D: Disk>(
 
 /// Which terms the entries of a log have.
 #[derive(Default)]
-pub(crate) struct Terms {
+pub(crate) struct TermHistory {
     /// The first index of each term, and that term, in ascending order.
-    begins: Vec<(u64, u64)>,
+    starts: Vec<(u64, u64)>,
     last: u64,
 }
 
-impl Terms {
+impl TermHistory {
     /// An entry replaces all earlier ones from its index on.
     pub(crate) fn add(&mut self, index: u64, term: u64) {
-        while self.begins.pop_if(|(first, _)| *first >= index).is_some() {}
-        if self.begins.last().is_none_or(|(_, before)| *before != term) {
-            self.begins.push((index, term));
+        while self.starts.pop_if(|(first, _)| *first >= index).is_some() {}
+        if self.starts.last().is_none_or(|(_, before)| *before != term) {
+            self.starts.push((index, term));
         }
         self.last = index;
     }
 
-    pub(crate) fn has(&self, index: u64, term: u64) -> bool {
-        let of = self.begins.iter().rev().find(|(first, _)| *first <= index);
-        index <= self.last && of.is_some_and(|(_, found)| *found == term)
+    pub(crate) fn contains(&self, index: u64, term: u64) -> bool {
+        let start = self.starts.iter().rev().find(|(first, _)| *first <= index);
+        index <= self.last && start.is_some_and(|(_, found)| *found == term)
     }
 }
 
@@ -281,7 +282,7 @@ impl Terms {
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`].
 pub fn make_durable<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
-    for name in listed(disk, dir)? {
+    for name in list_nonempty(disk, dir)? {
         let path = name.path(dir);
         let file =
             disk.open(&path, OpenMode::Write).map_err(|error| Error::io("open", &path, error))?;
@@ -290,7 +291,7 @@ pub fn make_durable<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     disk.sync_dir(dir).map_err(|error| Error::io("sync", dir, error))
 }
 
-pub(crate) fn listed<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Error> {
+pub(crate) fn list_nonempty<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SegmentName>, Error> {
     let names = segment::list(disk, dir)?;
     if names.is_empty() { Err(Error::NotFound { dir: dir.into() }) } else { Ok(names) }
 }
@@ -306,7 +307,7 @@ fn lock_segments<D: Disk>(
     let mut listings = 0;
     'listing: loop {
         listings += 1;
-        let mut segments = select(&listed(disk, dir)?, dir, index)?;
+        let mut segments = select_segments(&list_nonempty(disk, dir)?, dir, index)?;
         for (segment, needed) in &mut segments {
             if !*needed {
                 continue;
@@ -338,7 +339,11 @@ fn lock_segments<D: Disk>(
 }
 
 /// All segments, not open yet, and which of them are to be read.
-fn select<F>(names: &[Name], dir: &Path, index: u64) -> Result<Vec<(Segment<F>, bool)>, Error> {
+fn select_segments<F>(
+    names: &[SegmentName],
+    dir: &Path,
+    index: u64,
+) -> Result<Vec<(Segment<F>, bool)>, Error> {
     let first = names
         .iter()
         .rposition(|name| name.index <= index)
@@ -349,18 +354,18 @@ fn select<F>(names: &[Name], dir: &Path, index: u64) -> Result<Vec<(Segment<F>, 
             return Err(Error::MissingSegment { path: pair[1].path(dir), missing: expected });
         }
     }
-    let segment = |name: &Name| Segment { name: *name, path: name.path(dir), file: None };
+    let segment = |name: &SegmentName| Segment { name: *name, path: name.path(dir), file: None };
     Ok(names.iter().enumerate().map(|(i, name)| (segment(name), i >= first)).collect())
 }
 
 /// Collects the contents of the records.
 struct Replay<'a> {
     at: &'a SnapshotMark,
-    torn_end: TornEnd,
+    torn_end: TornTailPolicy,
     /// The store has the entries up to this index. Only this many bytes of their data are kept, for followers.
     known: (u64, usize),
     /// This many entries at the beginning have had their data dropped.
-    emptied: usize,
+    stripped: usize,
     /// Bytes of the others up to `known`.
     known_bytes: usize,
     matched: bool,
@@ -371,14 +376,14 @@ struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    fn new(at: &'a SnapshotMark, torn_end: TornEnd, known: (u64, usize)) -> Self {
-        let contents = Contents { follows: (at.index, at.term), ..Contents::default() };
-        let (emptied, known_bytes, matched, term_at_mark, last_index) = (0, 0, false, None, 0);
+    fn new(at: &'a SnapshotMark, torn_end: TornTailPolicy, known: (u64, usize)) -> Self {
+        let contents = Contents { prev_entry: (at.index, at.term), ..Contents::default() };
+        let (stripped, known_bytes, matched, term_at_mark, last_index) = (0, 0, false, None, 0);
         Self {
             at,
             torn_end,
             known,
-            emptied,
+            stripped,
             known_bytes,
             matched,
             term_at_mark,
@@ -388,32 +393,32 @@ impl<'a> Replay<'a> {
     }
 
     /// Reads one segment, chained to `crc` if one before it was read.
-    fn segment<D: Disk>(
+    fn replay_segment<D: Disk>(
         &mut self,
         disk: &D,
         segment: &Segment<D::File>,
         file: &D::File,
         crc: Option<u32>,
         last: bool,
-    ) -> Result<End, Error> {
+    ) -> Result<SegmentEnd, Error> {
         let path = &segment.path;
         let failed = |error| Error::io("read", path, error);
         let damaged = |offset, damage| Error::Damaged { path: path.clone(), offset, damage };
-        let mut reader = Reader::new(file, crc).map_err(failed)?;
+        let mut reader = SegmentReader::new(file, crc).map_err(failed)?;
         let stop = loop {
             match reader.next().map_err(failed)? {
-                Step::Record { offset, record } => self.record(path, offset, record)?,
+                Step::Record { offset, record } => self.on_record(path, offset, record)?,
                 Step::End => break None,
                 Step::Bad { damage, torn } if torn && last => break Some(damage),
                 Step::Bad { damage, .. } => return Err(damaged(reader.offset, damage)),
             }
         };
         let mut end =
-            End { offset: reader.offset, crc: reader.crc.unwrap_or_default(), dirty: false };
+            SegmentEnd { offset: reader.offset, crc: reader.crc.unwrap_or_default(), dirty: false };
         if !last {
             return Ok(end);
         }
-        match tail::rest(file, end.offset).map_err(failed)? {
+        match tail::classify(file, end.offset).map_err(failed)? {
             Tail::Synced { later } => {
                 let first = Box::new(stop.unwrap_or(Damage::Zeros));
                 return Err(damaged(end.offset, Damage::BeforeSynced { first, later }));
@@ -421,17 +426,17 @@ impl<'a> Replay<'a> {
             Tail::Zeros => {}
             Tail::Unsynced => end.dirty = true,
         }
-        if stop.is_some() && self.torn_end == TornEnd::Repaired {
+        if stop.is_some() && self.torn_end == TornTailPolicy::Repair {
             self.contents.repair = Some(repair(disk, path, file, end.offset)?);
             end.dirty = false;
         }
         Ok(end)
     }
 
-    fn record(&mut self, path: &Path, offset: u64, record: Record) -> Result<(), Error> {
+    fn on_record(&mut self, path: &Path, offset: u64, record: Record) -> Result<(), Error> {
         match record {
             Record::Entry(entry) => {
-                return self.entry(entry).map_err(|damage| Error::Damaged {
+                return self.on_entry(entry).map_err(|damage| Error::Damaged {
                     path: path.into(),
                     offset,
                     damage,
@@ -449,7 +454,7 @@ impl<'a> Replay<'a> {
                             found: mark.term,
                         });
                     }
-                    self.reached();
+                    self.on_start_mark();
                 }
                 self.last_index = self.last_index.max(mark.index);
                 self.contents.snapshots.push(mark);
@@ -468,11 +473,11 @@ impl<'a> Replay<'a> {
     }
 
     /// An entry replaces the entry with its index, and all later ones.
-    fn entry(&mut self, entry: Entry) -> Result<(), Damage> {
+    fn on_entry(&mut self, entry: Entry) -> Result<(), Damage> {
         self.last_index = entry.index;
         let entries = &self.contents.entries;
         let Some(position) = entry.index.checked_sub(self.at.index + 1) else {
-            self.cut(0);
+            self.truncate(0);
             self.term_at_mark = (entry.index == self.at.index).then_some(entry.term);
             return Ok(());
         };
@@ -480,7 +485,7 @@ impl<'a> Replay<'a> {
             let last = self.at.index + entries.len() as u64;
             return Err(Damage::EntryGap { last, found: entry.index });
         }
-        self.cut(position as usize);
+        self.truncate(position as usize);
         let entries = &mut self.contents.entries;
         // The term is not compared with the mark's yet, because a later record may still overwrite this entry.
         if let Some(before) = entries.last().filter(|before| before.term > entry.term) {
@@ -491,25 +496,25 @@ impl<'a> Replay<'a> {
         entries.push(entry);
         if index <= self.known.0 {
             self.known_bytes += bytes;
-            self.empty_oldest();
+            self.strip_oldest();
         }
         Ok(())
     }
 
     /// Drops the entries from this place on.
-    fn cut(&mut self, position: usize) {
+    fn truncate(&mut self, position: usize) {
         let entries = &mut self.contents.entries;
-        let gone = entries.iter().skip(position.max(self.emptied));
-        let known = gone.take_while(|entry| entry.index <= self.known.0);
+        let truncated = entries.iter().skip(position.max(self.stripped));
+        let known = truncated.take_while(|entry| entry.index <= self.known.0);
         self.known_bytes -= known.map(|entry| entry.data.len()).sum::<usize>();
-        self.emptied = self.emptied.min(position);
+        self.stripped = self.stripped.min(position);
         entries.truncate(position);
     }
 
     /// Drops the data of known entries, oldest first, until the others are within their limit.
-    fn empty_oldest(&mut self) {
+    fn strip_oldest(&mut self) {
         while self.known_bytes > self.known.1 {
-            let oldest = &mut self.contents.entries[self.emptied];
+            let oldest = &mut self.contents.entries[self.stripped];
             self.known_bytes -= oldest.data.len();
             // Not a slice of the chunk that was read, which would be kept whole.
             oldest.data = match oldest.kind {
@@ -518,17 +523,17 @@ impl<'a> Replay<'a> {
                     Bytes::copy_from_slice(&oldest.data)
                 }
             };
-            self.emptied += 1;
+            self.stripped += 1;
         }
     }
 
     /// Called at the snapshot record at which the log is opened.
-    fn reached(&mut self) {
+    fn on_start_mark(&mut self) {
         self.matched = true;
         // A mark whose entry the log never had, or had of another term, came from a leader: it
         // replaced the whole log.
         if self.at.index > 0 && self.term_at_mark != Some(self.at.term) {
-            self.cut(0);
+            self.truncate(0);
         }
         self.term_at_mark = Some(self.at.term);
     }

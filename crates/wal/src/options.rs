@@ -3,8 +3,8 @@
 /// The preallocated length of a segment, at which the next one is started. This is etcd's value, not a power of two.
 pub const SEGMENT_BYTES: u64 = 64_000_000;
 
-/// [`Options::known_bytes`] of a server: raft keeps about as much for followers that are behind.
-const KNOWN_BYTES_MAX: usize = 64 << 20;
+/// [`Options::applied_bytes_max`] of a server: raft keeps about as much for followers that are behind.
+const APPLIED_BYTES_MAX: usize = 64 << 20;
 
 /// How a log is written and opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,10 +20,10 @@ pub struct Options {
     /// default: then all disk operations happen in one order, which tests need.
     pub background_threads: bool,
     /// The store already has the entries up to this index. [`Wal::open`](crate::Wal::open) returns only the newest of
-    /// them, see [`Contents::follows`](crate::Contents::follows), because etcd's log may have gigabytes of them.
-    pub known: u64,
+    /// them, see [`Contents::prev_entry`](crate::Contents::prev_entry), because etcd's log may have gigabytes of them.
+    pub applied_index: u64,
     /// At most this many bytes of them are returned; anything but the default is for tests.
-    pub known_bytes: usize,
+    pub applied_bytes_max: usize,
 }
 
 impl Default for Options {
@@ -33,8 +33,8 @@ impl Default for Options {
             wait_for_lock: false,
             sync: true,
             background_threads: false,
-            known: 0,
-            known_bytes: KNOWN_BYTES_MAX,
+            applied_index: 0,
+            applied_bytes_max: APPLIED_BYTES_MAX,
         }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) struct Encoder {
 impl Encoder {
     /// An entry; its data is copied once.
     pub(crate) fn entry(&mut self, entry: &Entry) {
-        let mut head = Small::default();
+        let mut head = StackBuf::default();
         if entry.kind != EntryKind::Normal {
             head.field(0x08, entry.kind as u64);
         }
@@ -54,7 +54,7 @@ impl Encoder {
 
     /// A hard state, with all its fields whatever their values.
     pub(crate) fn state(&mut self, state: &HardState) {
-        let mut head = Small::default();
+        let mut head = StackBuf::default();
         head.field(0x08, state.term);
         head.field(0x10, state.vote);
         head.field(0x18, state.commit);
@@ -72,7 +72,7 @@ impl Encoder {
 
     /// The records that stand first in each segment.
     pub(crate) fn segment_head(&mut self, metadata: &[u8]) {
-        let mut head = Small::default();
+        let mut head = StackBuf::default();
         head.field(0x08, CRC);
         head.field(0x10, u64::from(self.crc));
         self.frame(head.bytes(), &[], &[]);
@@ -85,7 +85,7 @@ impl Encoder {
         if !body.is_empty() {
             self.crc = crc32c::crc32c_append(self.crc, body);
         }
-        let mut envelope = Small::default();
+        let mut envelope = StackBuf::default();
         envelope.field(0x08, kind);
         envelope.field(0x10, u64::from(self.crc));
         envelope.field(0x1a, (head.len() + body.len()) as u64);
@@ -115,18 +115,18 @@ fn frame_header(length: u64) -> u64 {
 }
 
 /// The few bytes before the data, put together on the stack.
-struct Small {
+struct StackBuf {
     bytes: [u8; 48],
     len: usize,
 }
 
-impl Default for Small {
+impl Default for StackBuf {
     fn default() -> Self {
         Self { bytes: [0; 48], len: 0 }
     }
 }
 
-impl Small {
+impl StackBuf {
     /// A tag of one byte and a varint. At most four of them, 11 bytes each, are ever put.
     fn field(&mut self, tag: u8, mut value: u64) {
         self.put(tag);
@@ -163,12 +163,12 @@ impl Frame {
     }
 
     /// Whether an encoder could have written it.
-    pub(crate) fn is_possible(self) -> bool {
+    pub(crate) fn is_valid(self) -> bool {
         self.record > 0 && frame_header(self.record) == self.header
     }
 
     /// Bytes behind the header, below 2^57.
-    pub(crate) fn body(self) -> u64 {
+    pub(crate) fn body_len(self) -> u64 {
         self.record + self.pad
     }
 }
@@ -189,7 +189,7 @@ pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Dama
     if body[record..].iter().any(|&byte| byte != 0) {
         return Err(Damage::Frame { header: frame.header });
     }
-    let mut rest = Fields(&body[..record]);
+    let mut rest = FieldReader(&body[..record]);
     let kind = rest.field(0x08).ok_or_else(|| broken.clone())?;
     let crc = rest.field(0x10).ok_or_else(|| broken.clone())?;
     let crc = u32::try_from(crc).map_err(|_| broken.clone())?;
@@ -203,9 +203,9 @@ pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Dama
 }
 
 /// Reads fields that must come in a known order.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     /// The varint behind `tag`, if that is what comes next.
     fn field(&mut self, tag: u8) -> Option<u64> {
         let (&first, mut rest) = self.0.split_first()?;
@@ -214,8 +214,8 @@ impl Fields<'_> {
         }
         let mut value = 0;
         for shift in (0..64).step_by(7) {
-            let (&byte, behind) = rest.split_first()?;
-            rest = behind;
+            let (&byte, tail) = rest.split_first()?;
+            rest = tail;
             let part = u64::from(byte & 0x7f);
             if part << shift >> shift != part {
                 return None;
@@ -235,7 +235,7 @@ pub(crate) fn decode_entry(data: &Bytes) -> Result<Entry, Damage> {
 }
 
 fn entry_fields(data: &Bytes) -> Option<Entry> {
-    let mut rest = Fields(data);
+    let mut rest = FieldReader(data);
     let kind = match rest.field(0x08) {
         None | Some(0) => EntryKind::Normal,
         Some(1) => EntryKind::ConfChange,
@@ -262,7 +262,7 @@ pub(crate) fn decode_state(data: &Bytes) -> Result<HardState, Damage> {
 }
 
 fn state_fields(data: &[u8]) -> Option<HardState> {
-    let mut rest = Fields(data);
+    let mut rest = FieldReader(data);
     let term = rest.field(0x08)?;
     let vote = rest.field(0x10)?;
     let commit = rest.field(0x18)?;

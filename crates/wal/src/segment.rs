@@ -18,14 +18,14 @@ pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// What a segment's name tells: `<seq>-<index>.wal`, 16 hexadecimal digits each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name {
+pub(crate) struct SegmentName {
     /// Number of the segment in the log, from 0.
     pub(crate) seq: u64,
     /// First index that can be in it: one above the last saved when it was made.
     pub(crate) index: u64,
 }
 
-impl Name {
+impl SegmentName {
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let (seq, index) = name.strip_suffix(".wal")?.split_once('-')?;
         let number = |text: &str| {
@@ -41,9 +41,10 @@ impl Name {
 }
 
 /// The segments in `dir`, oldest first. Other files are ignored.
-pub(crate) fn list<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Error> {
+pub(crate) fn list<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SegmentName>, Error> {
     let names = disk.list(dir).map_err(|error| Error::io("list", dir, error))?;
-    let mut segments: Vec<Name> = names.iter().filter_map(|name| Name::parse(name)).collect();
+    let mut segments: Vec<SegmentName> =
+        names.iter().filter_map(|name| SegmentName::parse(name)).collect();
     segments.sort_unstable();
     Ok(segments)
 }
@@ -63,7 +64,7 @@ pub fn exists<D: Disk>(disk: &D, dir: &Path) -> Result<bool, Error> {
 /// One file of the log.
 #[derive(Debug)]
 pub(crate) struct Segment<F> {
-    pub(crate) name: Name,
+    pub(crate) name: SegmentName,
     pub(crate) path: PathBuf,
     /// Open and locked, unless it was older than the mark the log was opened at.
     pub(crate) file: Option<F>,
@@ -99,7 +100,7 @@ pub(crate) enum Step {
 /// Reads one segment from its beginning.
 ///
 /// Invariant: `chunk[at..]` are the file's bytes from `offset` on.
-pub(crate) struct Reader<'a, F> {
+pub(crate) struct SegmentReader<'a, F> {
     file: &'a F,
     size: u64,
     chunk: Bytes,
@@ -111,7 +112,7 @@ pub(crate) struct Reader<'a, F> {
     records: u64,
 }
 
-impl<'a, F: DiskFile> Reader<'a, F> {
+impl<'a, F: DiskFile> SegmentReader<'a, F> {
     /// `crc` is the checksum at the end of the segment before, if that was read.
     pub(crate) fn new(file: &'a F, crc: Option<u32>) -> io::Result<Self> {
         let size = file.size()?;
@@ -125,7 +126,7 @@ impl<'a, F: DiskFile> Reader<'a, F> {
                 Ok(frame) => frame,
                 Err(step) => return Ok(step),
             };
-            let whole = HEADER_BYTES + frame.body() as usize;
+            let whole = HEADER_BYTES + frame.body_len() as usize;
             self.fill(whole)?;
             match self.decode(frame, self.at + HEADER_BYTES..self.at + whole) {
                 Ok((crc, record)) => {
@@ -145,20 +146,20 @@ impl<'a, F: DiskFile> Reader<'a, F> {
 
     /// The next frame's header, if a frame of that length can be here.
     fn frame(&mut self) -> io::Result<Result<Frame, Step>> {
-        let headless = self.records < HEAD_RECORDS;
+        let in_header = self.records < HEAD_RECORDS;
         self.fill(HEADER_BYTES)?;
-        let past_end = Step::Bad { damage: Damage::PastEnd, torn: !headless };
+        let past_end = Step::Bad { damage: Damage::PastEnd, torn: !in_header };
         let Some(header) = self.chunk[self.at..].first_chunk::<HEADER_BYTES>() else {
-            let end = self.at == self.chunk.len() && !headless;
+            let end = self.at == self.chunk.len() && !in_header;
             return Ok(Err(if end { Step::End } else { past_end }));
         };
         let frame = Frame::parse(u64::from_le_bytes(*header));
         if frame.header == 0 {
             let no_header = Step::Bad { damage: Damage::NoHeader, torn: false };
-            return Ok(Err(if headless { no_header } else { Step::End }));
+            return Ok(Err(if in_header { no_header } else { Step::End }));
         }
         let left = self.size - self.offset - HEADER_BYTES as u64;
-        Ok(if frame.body() > left { Err(past_end) } else { Ok(frame) })
+        Ok(if frame.body_len() > left { Err(past_end) } else { Ok(frame) })
     }
 
     /// Checks the frame whose body is at `body` in the chunk. Returns the checksum after it, or else the damage and
@@ -171,10 +172,10 @@ impl<'a, F: DiskFile> Reader<'a, F> {
         let bytes = &self.chunk[body.clone()];
         let torn = |damage| {
             // A new segment gets its name after its head is synced: no crash tears that.
-            let behind_head = self.records >= HEAD_RECORDS;
-            (damage, behind_head && has_zero_sector(self.offset + HEADER_BYTES as u64, bytes))
+            let is_past_header = self.records >= HEAD_RECORDS;
+            (damage, is_past_header && has_zero_sector(self.offset + HEADER_BYTES as u64, bytes))
         };
-        if !frame.is_possible() {
+        if !frame.is_valid() {
             return Err(torn(Damage::Frame { header: frame.header }));
         }
         let envelope = record::parse_envelope(frame, bytes).map_err(torn)?;
@@ -198,10 +199,10 @@ impl<'a, F: DiskFile> Reader<'a, F> {
         }
         let record = match (kind, self.records) {
             (record::METADATA, 1) => Record::Metadata(data),
-            (record::ENTRY, 2..) => Record::Entry(record::decode_entry(&data).map_err(hard)?),
-            (record::STATE, 2..) => Record::State(record::decode_state(&data).map_err(hard)?),
+            (record::ENTRY, 2..) => Record::Entry(record::decode_entry(&data).map_err(not_torn)?),
+            (record::STATE, 2..) => Record::State(record::decode_state(&data).map_err(not_torn)?),
             (record::SNAPSHOT, 2..) => {
-                Record::Snapshot(record::decode_snapshot(&data).map_err(hard)?)
+                Record::Snapshot(record::decode_snapshot(&data).map_err(not_torn)?)
             }
             _ => return Err((Damage::OutOfPlace { kind }, false)),
         };
@@ -229,7 +230,7 @@ impl<'a, F: DiskFile> Reader<'a, F> {
 const HEAD_RECORDS: u64 = 2;
 
 /// The checksum is right, so no torn write: the bytes were written like that, or the type is wrong.
-fn hard(damage: Damage) -> (Damage, bool) {
+fn not_torn(damage: Damage) -> (Damage, bool) {
     (damage, false)
 }
 

@@ -7,8 +7,8 @@ use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
 
 use crate::disk::{Disk, OpenMode};
-use crate::open::{Terms, listed};
-use crate::segment::{Name, Reader, Record, Step};
+use crate::open::{TermHistory, list_nonempty};
+use crate::segment::{Record, SegmentName, SegmentReader, Step};
 use crate::{Entry, Error};
 
 /// Passes the entries of `range` to `visit`, in order and without a gap. Returns the first index that it has not passed
@@ -22,15 +22,15 @@ pub fn stream<D: Disk>(
     range: RangeInclusive<u64>,
     visit: &mut dyn FnMut(Entry) -> ControlFlow<()>,
 ) -> Result<u64, Error> {
-    let (names, mut next) = (listed(disk, dir)?, *range.start());
+    let (names, mut next) = (list_nonempty(disk, dir)?, *range.start());
     let Some(first) = names.iter().rposition(|name| name.index <= next) else { return Ok(next) };
     let names = &names[first..];
     if range.is_empty() || names.windows(2).any(|pair| pair[0].seq + 1 != pair[1].seq) {
         return Ok(next);
     }
-    let (mut terms, mut marks) = (Terms::default(), Vec::new());
+    let (mut terms, mut marks) = (TermHistory::default(), Vec::new());
     let mut overwrites = Overwrites::default();
-    records(disk, dir, names, |record| {
+    for_each_record(disk, dir, names, |record| {
         match record {
             Record::Entry(entry) => {
                 // An entry at or below a mark shows that the member continued without that snapshot, so the mark is
@@ -39,7 +39,9 @@ pub fn stream<D: Disk>(
                 terms.add(entry.index, entry.term);
                 overwrites.add(entry.index);
             }
-            Record::Snapshot(mark) if mark.index >= next && !terms.has(mark.index, mark.term) => {
+            Record::Snapshot(mark)
+                if mark.index >= next && !terms.contains(mark.index, mark.term) =>
+            {
                 marks.push(mark.index);
             }
             _ => {}
@@ -51,10 +53,10 @@ pub fn stream<D: Disk>(
         return Ok(next);
     }
     let mut position = 0;
-    records(disk, dir, names, |record| {
+    for_each_record(disk, dir, names, |record| {
         let Record::Entry(entry) = record else { return ControlFlow::Continue(()) };
         position += 1;
-        if entry.index == next && overwrites.spares(position, next) {
+        if entry.index == next && overwrites.survives(position, next) {
             visit(entry)?;
             next += 1;
         }
@@ -68,7 +70,7 @@ pub fn stream<D: Disk>(
 #[derive(Default)]
 struct Overwrites {
     /// The position of each among the entry records, and its index. Both ascend.
-    places: Vec<(u64, u64)>,
+    positions: Vec<(u64, u64)>,
     records: u64,
     last_index: u64,
 }
@@ -77,23 +79,23 @@ impl Overwrites {
     fn add(&mut self, index: u64) {
         self.records += 1;
         if index <= self.last_index {
-            self.places.truncate(self.places.partition_point(|(_, first)| *first < index));
-            self.places.push((self.records, index));
+            self.positions.truncate(self.positions.partition_point(|(_, first)| *first < index));
+            self.positions.push((self.records, index));
         }
         self.last_index = index;
     }
 
     /// Whether no later record replaces the entry `index` at `position`.
-    fn spares(&self, position: u64, index: u64) -> bool {
-        let later = self.places.partition_point(|(place, _)| *place <= position);
-        self.places.get(later).is_none_or(|(_, first)| index < *first)
+    fn survives(&self, position: u64, index: u64) -> bool {
+        let later = self.positions.partition_point(|(place, _)| *place <= position);
+        self.positions.get(later).is_none_or(|(_, first)| index < *first)
     }
 }
 
-fn records<D: Disk>(
+fn for_each_record<D: Disk>(
     disk: &D,
     dir: &Path,
-    names: &[Name],
+    names: &[SegmentName],
     mut visit: impl FnMut(Record) -> ControlFlow<()>,
 ) -> Result<(), Error> {
     let mut crc = None;
@@ -101,7 +103,7 @@ fn records<D: Disk>(
         let path = name.path(dir);
         let failed = |error| Error::io("read", &path, error);
         let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
-        let mut reader = Reader::new(&file, crc).map_err(failed)?;
+        let mut reader = SegmentReader::new(&file, crc).map_err(failed)?;
         loop {
             match reader.next().map_err(failed)? {
                 Step::Record { record, .. } => {
@@ -129,8 +131,8 @@ mod tests {
 
     #[test]
     fn overwritten_entries_are_left_out_and_a_received_snapshot_is_a_gap() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().join("wal");
+        let directory = tempfile::tempdir().unwrap();
+        let dir = directory.path().join("wal");
         let mut wal = Wal::create(RealDisk, &dir, b"m", &Options::default()).unwrap();
         let entry = |(index, term)| Entry { index, term, ..Entry::default() };
         let read = |range| {

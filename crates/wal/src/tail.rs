@@ -36,13 +36,13 @@ pub(crate) enum Tail {
 }
 
 /// Classifies the bytes of the file from `end` on.
-pub(crate) fn rest(file: &impl DiskFile, end: u64) -> io::Result<Tail> {
+pub(crate) fn classify(file: &impl DiskFile, end: u64) -> io::Result<Tail> {
     let bytes = read_rest(file, end)?;
     if bytes.is_empty() {
         return Ok(Tail::Zeros);
     }
-    let write = write_at_break(&bytes, file.size()? - end);
-    let later = synced_record(&bytes, write).map(|at| Tail::Synced { later: end + at as u64 });
+    let write = phase_at_break(&bytes, file.size()? - end);
+    let later = find_synced_record(&bytes, write).map(|at| Tail::Synced { later: end + at as u64 });
     Ok(later.unwrap_or(Tail::Unsynced))
 }
 
@@ -73,24 +73,24 @@ fn is_zeros(bytes: &[u8]) -> bool {
 }
 
 /// What may follow in a write that broke where `bytes` start; the file has `left` bytes from there.
-fn write_at_break(bytes: &[u8], left: u64) -> Write {
-    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return Write::Complete };
+fn phase_at_break(bytes: &[u8], left: u64) -> WritePhase {
+    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return WritePhase::Complete };
     let frame = Frame::parse(u64::from_le_bytes(*header));
-    let fits = frame.is_possible() && HEADER_BYTES as u64 + frame.body() <= left;
-    if frame.header == 0 || fits { Write::States } else { Write::Complete }
+    let fits = frame.is_valid() && HEADER_BYTES as u64 + frame.body_len() <= left;
+    if frame.header == 0 || fits { WritePhase::States } else { WritePhase::Complete }
 }
 
 /// Where the first record starts that the last unsynced write cannot hold.
-fn synced_record(bytes: &[u8], mut write: Write) -> Option<usize> {
+fn find_synced_record(bytes: &[u8], mut write: WritePhase) -> Option<usize> {
     let mut at = 0;
     while at < bytes.len() {
         let mut alone = true;
-        if let Some(mut record) = Found::at(bytes, at) {
-            while let Some(next) = record.next(bytes) {
-                if alone && !write.takes(record.kind) {
+        if let Some(mut record) = CandidateRecord::parse_at(bytes, at) {
+            while let Some(next) = record.next_chained(bytes) {
+                if alone && !write.try_advance(record.kind) {
                     return Some(record.start);
                 }
-                if !write.takes(next.kind) {
+                if !write.try_advance(next.kind) {
                     return Some(next.start);
                 }
                 alone = false;
@@ -108,7 +108,7 @@ fn synced_record(bytes: &[u8], mut write: Write) -> Option<usize> {
 }
 
 /// A frame that may be a record.
-struct Found {
+struct CandidateRecord {
     kind: u64,
     crc: u32,
     start: usize,
@@ -116,12 +116,12 @@ struct Found {
     data: std::ops::Range<usize>,
 }
 
-impl Found {
-    fn at(bytes: &[u8], start: usize) -> Option<Self> {
+impl CandidateRecord {
+    fn parse_at(bytes: &[u8], start: usize) -> Option<Self> {
         let bytes = bytes.get(start..)?;
         let frame = Frame::parse(u64::from_le_bytes(*bytes.first_chunk::<HEADER_BYTES>()?));
-        let end = HEADER_BYTES as u64 + frame.body();
-        if !frame.is_possible() || end > bytes.len() as u64 {
+        let end = HEADER_BYTES as u64 + frame.body_len();
+        if !frame.is_valid() || end > bytes.len() as u64 {
             return None;
         }
         let body = &bytes[HEADER_BYTES..end as usize];
@@ -138,23 +138,23 @@ impl Found {
     }
 
     /// The record behind this one, if the checksums say that it is one.
-    fn next(&self, bytes: &[u8]) -> Option<Self> {
-        let next = Self::at(bytes, self.end)?;
+    fn next_chained(&self, bytes: &[u8]) -> Option<Self> {
+        let next = Self::parse_at(bytes, self.end)?;
         (crc32c::crc32c_append(self.crc, &bytes[next.data.clone()]) == next.crc).then_some(next)
     }
 }
 
 /// The position within the shape of the last, unsynced write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Write {
+enum WritePhase {
     States,
     Entries,
     Complete,
 }
 
-impl Write {
+impl WritePhase {
     /// Advances past a record of this kind. Returns false if it cannot come next in the same write.
-    fn takes(&mut self, kind: u64) -> bool {
+    fn try_advance(&mut self, kind: u64) -> bool {
         *self = match (*self, kind) {
             (Self::States, record::STATE) => Self::States,
             (Self::States | Self::Entries, record::ENTRY) => Self::Entries,
@@ -170,8 +170,8 @@ mod tests {
     use super::*;
 
     fn fits(kinds: &[u64]) -> bool {
-        let mut write = Write::States;
-        kinds.iter().all(|&kind| write.takes(kind))
+        let mut write = WritePhase::States;
+        kinds.iter().all(|&kind| write.try_advance(kind))
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub struct IoTimes {
 
 impl IoTimes {
     /// Runs `work`, and records its duration if it succeeds.
-    pub(crate) fn note<T>(
+    pub(crate) fn measure<T>(
         times: &mut Vec<Duration>,
         work: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
@@ -100,8 +100,8 @@ pub struct Contents {
     /// replaced.
     pub entries: Vec<Entry>,
     /// Index and term of the entry before `entries`. This is the snapshot's last entry, or the last entry that was left
-    /// out, see [`Options::known`](crate::Options::known).
-    pub follows: (u64, u64),
+    /// out, see [`Options::applied_index`](crate::Options::applied_index).
+    pub prev_entry: (u64, u64),
     /// All snapshot records that were read, in the order they were written.
     pub snapshots: Vec<SnapshotMark>,
     /// Set if the last segment ended in a torn write.

@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use etched_failpoints::{Failpoint, hit};
 
-use crate::background::{NextSegment, Removal};
-use crate::create::{self, Reserved};
+use crate::background::{NextSegment, SegmentRemover};
+use crate::create::{self, ReservedSegment};
 use crate::disk::{Disk, DiskFile, RealDisk};
-use crate::open::{self, Opened};
+use crate::open::{self, OpenedLog};
 use crate::options::Options;
 use crate::record::Encoder;
-use crate::segment::{Name, Segment, exists};
+use crate::segment::{Segment, SegmentName, exists};
 use crate::{Contents, Entry, EntryKind, Error, HardState, IoTimes, SnapshotMark};
 
 /// States that need no sync are kept in memory up to this length.
@@ -50,7 +50,7 @@ pub struct Wal<D: Disk = RealDisk> {
     /// The preallocated length of the last segment. When it is reached, the next segment starts.
     space: u64,
     /// After a failed reservation, the next attempt waits until `end` has reached this offset.
-    reserve_from: u64,
+    retry_reserve_at: u64,
     encoder: Encoder,
     /// Last state given to the encoder.
     state: HardState,
@@ -62,7 +62,7 @@ pub struct Wal<D: Disk = RealDisk> {
     appended_bytes: u64,
     times: IoTimes,
     next: NextSegment<D::File>,
-    removal: Removal,
+    removal: SegmentRemover,
     /// What the last call of [`Self::release_to`] was given.
     released: u64,
     poisoned: bool,
@@ -101,7 +101,7 @@ impl<D: Disk> Wal<D> {
             segments: VecDeque::from([first]),
             end: encoder.buf.len() as u64,
             space,
-            reserve_from: 0,
+            retry_reserve_at: 0,
             synced: encoder.buf.len() as u64,
             appended_bytes: encoder.buf.len() as u64,
             encoder,
@@ -111,12 +111,12 @@ impl<D: Disk> Wal<D> {
             last_index: 0,
             times: IoTimes::default(),
             next: NextSegment::Missing,
-            removal: Removal::default(),
+            removal: SegmentRemover::default(),
             released: 0,
             poisoned: false,
         };
         wal.encoder.buf.clear();
-        wal.reserve_for_later();
+        wal.start_reserving_next();
         Ok(wal)
     }
 
@@ -134,7 +134,7 @@ impl<D: Disk> Wal<D> {
         at: &SnapshotMark,
         options: &Options,
     ) -> Result<(Self, Contents), Error> {
-        let Opened { contents, segments, end, bytes, last_index, space, .. } =
+        let OpenedLog { contents, segments, end, bytes, last_index, space, .. } =
             open::open(&disk, dir, at, options)?;
         let mut wal = Self {
             disk,
@@ -144,7 +144,7 @@ impl<D: Disk> Wal<D> {
             segments: segments.into(),
             end: end.offset,
             space,
-            reserve_from: 0,
+            retry_reserve_at: 0,
             synced: end.offset,
             appended_bytes: bytes,
             encoder: Encoder { crc: end.crc, buf: Vec::new() },
@@ -154,13 +154,13 @@ impl<D: Disk> Wal<D> {
             last_index,
             times: IoTimes::default(),
             next: NextSegment::Missing,
-            removal: Removal::default(),
+            removal: SegmentRemover::default(),
             released: 0,
             poisoned: false,
         };
         // etcd may have left this file. If it cannot be removed, that costs only disk space.
         let _ = wal.disk.remove(&dir.join(ETCD_NEXT_NAME));
-        wal.reserve_for_later();
+        wal.start_reserving_next();
         Ok((wal, contents))
     }
 
@@ -190,7 +190,7 @@ impl<D: Disk> Wal<D> {
             self.encoder.state(state);
             self.state = *state;
         }
-        self.finish(sync)?;
+        self.finish_save(sync)?;
         assert!(!sync || self.is_synced(), "a save that promises something ends with a sync");
         Ok(())
     }
@@ -210,7 +210,7 @@ impl<D: Disk> Wal<D> {
         self.encoder.snapshot(mark);
         self.last_index = self.last_index.max(mark.index);
         // No cut here, as in etcd: the next save does it.
-        self.guard(Self::write_and_sync)?;
+        self.poison_on_error(Self::write_and_sync)?;
         assert!(self.is_synced(), "only durable marks allow the removal of segments");
         self.marks.push(mark.index);
         Ok(())
@@ -228,17 +228,17 @@ impl<D: Disk> Wal<D> {
         let Some(mark) = self.marks.iter().copied().filter(|&mark| mark <= valid).max() else {
             return Ok(Vec::new());
         };
-        if !self.removal.is_free()? {
+        if !self.removal.check_idle()? {
             return Ok(Vec::new());
         }
         let needed = self.segments.iter().rposition(|segment| segment.name.index <= mark);
-        let gone: Vec<_> = self.segments.drain(..needed.unwrap_or(0)).collect();
+        let obsolete: Vec<_> = self.segments.drain(..needed.unwrap_or(0)).collect();
         let first = self.segments.front().expect("the last segment stays").name.index;
-        assert!(gone.is_empty() || first <= mark, "the log still has the entries after {mark}");
+        assert!(obsolete.is_empty() || first <= mark, "the log still has the entries after {mark}");
         self.marks.retain(|&known| known >= mark);
-        let removed: Vec<_> = gone.iter().map(|segment| segment.path.clone()).collect();
-        if !gone.is_empty() {
-            self.removal.begin(&self.disk, self.dir.clone(), gone, &self.options)?;
+        let removed: Vec<_> = obsolete.iter().map(|segment| segment.path.clone()).collect();
+        if !obsolete.is_empty() {
+            self.removal.start(&self.disk, self.dir.clone(), obsolete, &self.options)?;
         }
         Ok(removed)
     }
@@ -249,7 +249,7 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// [`Error::Io`]; the log stays usable.
     pub fn finish_removal(&mut self) -> Result<(), Error> {
-        self.reserve_from = 0;
+        self.retry_reserve_at = 0;
         self.removal.wait()?;
         // An earlier removal may have kept the last call from beginning its own.
         self.release_to(self.released)?;
@@ -262,7 +262,7 @@ impl<D: Disk> Wal<D> {
     /// As [`Self::save`].
     pub fn close(mut self) -> Result<(), Error> {
         self.check_usable()?;
-        self.guard(Self::write_and_sync)?;
+        self.poison_on_error(Self::write_and_sync)?;
         self.removal.wait()?;
         // An error does not matter, because the next segment is not needed any more.
         let _ = self.next.wait();
@@ -277,12 +277,12 @@ impl<D: Disk> Wal<D> {
     /// when it is opened and after each new segment. If that has failed, the next call of this function returns the
     /// error, because there is still space in the current segment. A full disk is no error until three quarters of the
     /// current segment are used, as long as a write of `largest` bytes still fits: a checkpoint may free space. Until
-    /// then the caller must write no more than [`Self::last_bytes`].
+    /// then the caller must write no more than [`Self::bytes_until_full`].
     ///
     /// # Errors
     /// [`Error::Io`]; the log stays usable.
     pub fn reserve_next(&mut self, largest: u64) -> Result<(), Error> {
-        if self.end < self.reserve_from {
+        if self.end < self.retry_reserve_at {
             return Ok(());
         }
         match self.next.reserve(&self.disk, self.dir.join(NEXT_NAME), &self.options) {
@@ -291,7 +291,7 @@ impl<D: Disk> Wal<D> {
                     && self.end < self.space / 4 * 3
                     && self.space - self.end > largest =>
             {
-                self.reserve_from = self.end + self.space / 32;
+                self.retry_reserve_at = self.end + self.space / 32;
                 Ok(())
             }
             reserved => reserved,
@@ -300,7 +300,7 @@ impl<D: Disk> Wal<D> {
 
     /// Bytes left in the current segment, if the disk had no space for the next one.
     #[must_use]
-    pub fn last_bytes(&self) -> Option<u64> {
+    pub fn bytes_until_full(&self) -> Option<u64> {
         self.next
             .is_missing()
             .then(|| self.space.saturating_sub(self.end + self.encoder.buf.len() as u64))
@@ -372,41 +372,44 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Runs a step after whose failure the state of the disk is unknown.
-    fn guard(&mut self, step: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), Error> {
+    fn poison_on_error(
+        &mut self,
+        step: impl FnOnce(&mut Self) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let done = step(self);
         if done.is_err() {
             self.poisoned = true;
-            self.cut_off_unsynced();
+            self.truncate_unsynced();
         }
         done
     }
 
     /// After a failed sync, the system may still show the bytes that are not on the disk, and report success for the
     /// next sync. The next start would append to these bytes, and a power cut would then lose everything from there on.
-    fn cut_off_unsynced(&self) {
+    fn truncate_unsynced(&self) {
         let (_, file) = self.tail();
         debug_assert!(self.synced <= self.end, "only written bytes are synced");
         // The error of the failed step says more than one from here.
         let _ = file.set_len(self.synced);
     }
 
-    fn finish(&mut self, sync: bool) -> Result<(), Error> {
+    fn finish_save(&mut self, sync: bool) -> Result<(), Error> {
         let waiting = self.encoder.buf.len();
         if self.end + waiting as u64 >= self.space {
-            self.guard(Self::cut)?;
-            self.reserve_for_later();
+            self.poison_on_error(Self::cut)?;
+            self.start_reserving_next();
             Ok(())
         } else if sync {
-            self.guard(Self::write_and_sync)
+            self.poison_on_error(Self::write_and_sync)
         } else if waiting > UNSYNCED_BYTES_MAX {
-            self.guard(Self::write)
+            self.poison_on_error(Self::write)
         } else {
             Ok(())
         }
     }
 
     fn tail(&self) -> (&Path, &D::File) {
-        tail_of(&self.segments)
+        tail_segment(&self.segments)
     }
 
     fn tail_path(&self) -> PathBuf {
@@ -420,9 +423,9 @@ impl<D: Disk> Wal<D> {
         }
         assert!(!self.poisoned, "nothing is written after a failed write or sync");
         assert!(self.synced <= self.end, "a write would replace synced bytes");
-        let (path, file) = tail_of(&self.segments);
+        let (path, file) = tail_segment(&self.segments);
         let bytes = &self.encoder.buf;
-        let written = IoTimes::note(&mut self.times.writes, || file.write_at(self.end, bytes));
+        let written = IoTimes::measure(&mut self.times.writes, || file.write_at(self.end, bytes));
         written.map_err(|error| Error::io("write", path, error))?;
         let bytes = self.encoder.buf.len() as u64;
         self.end += bytes;
@@ -435,9 +438,9 @@ impl<D: Disk> Wal<D> {
     fn write_and_sync(&mut self) -> Result<(), Error> {
         self.write()?;
         if self.options.sync {
-            let (path, file) = tail_of(&self.segments);
+            let (path, file) = tail_segment(&self.segments);
             hit(Failpoint::WalBeforeSync);
-            let synced = IoTimes::note(&mut self.times.syncs, || file.sync_data());
+            let synced = IoTimes::measure(&mut self.times.syncs, || file.sync_data());
             synced.map_err(|error| Error::io("sync", path, error))?;
             hit(Failpoint::WalAfterSync);
         }
@@ -456,30 +459,30 @@ impl<D: Disk> Wal<D> {
         if waited.is_err() || !self.next.is_ready() {
             self.next.reserve(&self.disk, self.dir.join(NEXT_NAME), &self.options)?;
         }
-        let Reserved { file: next, space } = self.next.take().expect("just reserved");
+        let ReservedSegment { file: next, space } = self.next.take().expect("just reserved");
         assert!(self.is_synced(), "a segment is durable before the next one begins");
         let tail = self.segments.back().expect("a log has a segment");
-        let name = Name { seq: tail.name.seq + 1, index: self.last_index + 1 };
+        let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };
         let (from, path) = (self.dir.join(NEXT_NAME), name.path(&self.dir));
         self.encoder.segment_head(&self.metadata);
         if !self.state.is_empty() {
             self.encoder.state(&self.state);
         }
         let (head, times) = (&self.encoder.buf, &mut self.times);
-        let written = IoTimes::note(&mut times.writes, || next.write_at(0, head));
+        let written = IoTimes::measure(&mut times.writes, || next.write_at(0, head));
         written.map_err(|error| Error::io("write", &from, error))?;
         if self.options.sync {
-            let synced = IoTimes::note(&mut times.syncs, || next.sync_data());
+            let synced = IoTimes::measure(&mut times.syncs, || next.sync_data());
             synced.map_err(|error| Error::io("sync", &from, error))?;
         }
         let renamed = self.disk.rename(&from, &path);
         renamed.map_err(|error| Error::io("rename", &from, error))?;
         if self.options.sync {
-            let synced = IoTimes::note(&mut times.syncs, || self.disk.sync_dir(&self.dir));
+            let synced = IoTimes::measure(&mut times.syncs, || self.disk.sync_dir(&self.dir));
             synced.map_err(|error| Error::io("sync", &self.dir, error))?;
         }
         self.end = head.len() as u64;
-        (self.space, self.reserve_from) = (space, 0);
+        (self.space, self.retry_reserve_at) = (space, 0);
         self.synced = self.end;
         self.appended_bytes += self.end;
         self.encoder.buf.clear();
@@ -487,13 +490,13 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    fn reserve_for_later(&mut self) {
-        self.next.begin(&self.disk, self.dir.join(NEXT_NAME), &self.options);
+    fn start_reserving_next(&mut self) {
+        self.next.start_reserving(&self.disk, self.dir.join(NEXT_NAME), &self.options);
     }
 }
 
 /// The segment that is written.
-fn tail_of<F>(segments: &VecDeque<Segment<F>>) -> (&Path, &F) {
+fn tail_segment<F>(segments: &VecDeque<Segment<F>>) -> (&Path, &F) {
     let tail = segments.back().expect("a log has a segment");
     (&tail.path, tail.file.as_ref().expect("the last segment is open"))
 }

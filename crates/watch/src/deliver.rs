@@ -5,20 +5,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etched_mvcc::RecordsError;
 
-use super::History;
+use super::EventStore;
 use super::event::Event;
-use super::outbox::{Events, Item, Wakes};
+use super::outbox::{Events, Item, WakeList};
 use super::slab::{Id, Slab};
 use super::watcher::Watcher;
 
 /// Most previous values that are read while the events of a revision are delivered. Each may need a read of the disk,
 /// and apply and all watchers wait for it. A watcher that needs more previous values gets its events from the catch-up.
-pub(super) const PREVIOUS_MAX: usize = 1000;
+pub(super) const PREV_KV_READS_MAX: usize = 1000;
 
 /// The watchers that get events of a revision, each with its events. Kept between revisions to use its memory again.
 #[derive(Debug, Default)]
 pub(super) struct Recipients {
-    shares: Vec<Recipient>,
+    recipients: Vec<Recipient>,
     /// Whether any of them has a guard.
     are_guarded: bool,
 }
@@ -48,34 +48,34 @@ impl Recipients {
         watchers: &mut Slab<Watcher>,
         find: impl Fn(&[u8], &mut dyn FnMut(Id)),
     ) {
-        self.shares.clear();
+        self.recipients.clear();
         self.are_guarded = false;
-        for (place, event) in events.iter().enumerate() {
+        for (position, event) in events.iter().enumerate() {
             find(event.key(), &mut |id| {
                 let watcher = watchers.get_mut(id).expect("an indexed watcher exists");
                 let revision = event.revision.main;
                 let is_new = watcher.start <= revision && watcher.seen < revision;
-                if is_new && watcher.wants.takes(event.is_delete()) {
-                    self.are_guarded |= watcher.guard.is_some();
-                    add(&mut self.shares, id, watcher, place);
+                if is_new && watcher.options.accepts(event.is_delete()) {
+                    self.are_guarded |= watcher.permission_check.is_some();
+                    add(&mut self.recipients, id, watcher, position);
                 }
             });
         }
     }
 
     /// Takes out the watchers that may not get their events, each with the reason.
-    pub(super) fn take_forbidden(
+    pub(super) fn take_denied(
         &mut self,
         events: &[Event<'_>],
         watchers: &Slab<Watcher>,
     ) -> Vec<(Id, String)> {
         let mut forbidden = Vec::new();
         if self.are_guarded {
-            self.shares.retain(|share| {
-                let watcher = watchers.get(share.watcher).expect("a concerned watcher exists");
-                let keys = share.places().map(|place| events[place].key());
-                let Some(reason) = watcher.refusal(keys) else { return true };
-                forbidden.push((share.watcher, reason));
+            self.recipients.retain(|recipient| {
+                let watcher = watchers.get(recipient.watcher).expect("a concerned watcher exists");
+                let keys = recipient.positions().map(|position| events[position].key());
+                let Some(reason) = watcher.denial_reason(keys) else { return true };
+                forbidden.push((recipient.watcher, reason));
                 false
             });
         }
@@ -83,88 +83,94 @@ impl Recipients {
     }
 
     /// Marks the events whose previous value a watcher needs. Returns whether they should be read ahead: there are some,
-    /// and no more than [`PREVIOUS_MAX`].
+    /// and no more than [`PREV_KV_READS_MAX`].
     pub(super) fn mark_previous(&self, events: &mut [Event<'_>], watchers: &Slab<Watcher>) -> bool {
-        let wants =
-            |share: &&Recipient| watchers.get(share.watcher).is_some_and(|of| of.wants.prev_kv);
+        let wants = |recipient: &&Recipient| {
+            watchers.get(recipient.watcher).is_some_and(|candidate| candidate.options.prev_kv)
+        };
         let mut count = 0;
-        for place in self.shares.iter().filter(wants).flat_map(Recipient::places) {
-            let event = &mut events[place];
+        for position in self.recipients.iter().filter(wants).flat_map(Recipient::positions) {
+            let event = &mut events[position];
             if !event.needs_previous && event.lacks_previous() {
                 event.needs_previous = true;
                 count += 1;
             }
         }
-        (1..=PREVIOUS_MAX).contains(&count)
+        (1..=PREV_KV_READS_MAX).contains(&count)
     }
 
     /// Queues one response for each watcher. Adds a watcher to `slow` if its stream is full, or if more than
-    /// [`PREVIOUS_MAX`] values would have to be read for it.
+    /// [`PREV_KV_READS_MAX`] values would have to be read for it.
     pub(super) fn deliver(
         &mut self,
         events: &mut [Event<'_>],
         watchers: &mut Slab<Watcher>,
-        history: &dyn History,
+        history: &dyn EventStore,
         slow: &mut Vec<Id>,
-        wakes: &mut Wakes,
+        wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         let Some(revision) = events.first().map(|event| event.revision.main) else { return Ok(()) };
-        let (mut made, mut read) = (None::<LastEvents>, 0);
-        for share in &self.shares {
-            let watcher = watchers.get_mut(share.watcher).expect("a concerned watcher exists");
-            let prev_kv = watcher.wants.prev_kv;
+        let (mut last_events, mut read) = (None::<LastEvents>, 0);
+        for recipient in &self.recipients {
+            let watcher = watchers.get_mut(recipient.watcher).expect("a concerned watcher exists");
+            let prev_kv = watcher.options.prev_kv;
             if prev_kv {
-                let lacking =
-                    share.places().filter(|place| events[*place].lacks_previous()).count();
-                if read + lacking > PREVIOUS_MAX {
-                    slow.push(share.watcher);
+                let lacking = recipient
+                    .positions()
+                    .filter(|position| events[*position].lacks_previous())
+                    .count();
+                if read + lacking > PREV_KV_READS_MAX {
+                    slow.push(recipient.watcher);
                     continue;
                 }
                 read += lacking;
             }
-            if !made.as_ref().is_some_and(|made| made.fits(share, prev_kv)) {
-                let list = share.list(events, prev_kv, history)?;
-                made = Some(LastEvents {
+            if !last_events
+                .as_ref()
+                .is_some_and(|last_events| last_events.matches(recipient, prev_kv))
+            {
+                let list = recipient.encode_events(events, prev_kv, history)?;
+                last_events = Some(LastEvents {
                     prev_kv,
-                    first: share.first,
-                    more: share.more.clone(),
+                    first: recipient.first,
+                    more: recipient.more.clone(),
                     events: list,
                 });
             }
-            let list = made.as_ref().expect("made above").events.clone();
-            let (watch_id, fragment) = (watcher.watch_id, watcher.wants.fragment);
+            let list = last_events.as_ref().expect("made above").events.clone();
+            let (watch_id, fragment) = (watcher.watch_id, watcher.options.fragment);
             let item = Item::Events { watch_id, revision, fragment, events: list };
             if watcher.outbox.offer(item, wakes) {
                 watcher.skips_progress = true;
             } else {
-                slow.push(share.watcher);
+                slow.push(recipient.watcher);
             }
         }
         Ok(())
     }
 }
 
-fn add(shares: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, place: usize) {
-    match shares.get_mut(watcher.mark) {
-        Some(share) if share.watcher == id => share.more.push(place),
+fn add(recipients: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, position: usize) {
+    match recipients.get_mut(watcher.recipient_position) {
+        Some(recipient) if recipient.watcher == id => recipient.more.push(position),
         _ => {
-            watcher.mark = shares.len();
-            shares.push(Recipient { watcher: id, first: place, more: Vec::new() });
+            watcher.recipient_position = recipients.len();
+            recipients.push(Recipient { watcher: id, first: position, more: Vec::new() });
         }
     }
 }
 
 impl Recipient {
     /// The places of its events in the revision.
-    fn places(&self) -> impl Iterator<Item = usize> {
+    fn positions(&self) -> impl Iterator<Item = usize> {
         std::iter::once(self.first).chain(self.more.iter().copied())
     }
 
-    fn list(
+    fn encode_events(
         &self,
         events: &mut [Event<'_>],
         prev_kv: bool,
-        history: &dyn History,
+        history: &dyn EventStore,
     ) -> Result<Events, RecordsError> {
         let first = events[self.first].encoded(prev_kv, history)?;
         if self.more.is_empty() {
@@ -172,17 +178,18 @@ impl Recipient {
         }
         let mut list: Vec<Bytes> = Vec::with_capacity(1 + self.more.len());
         list.push(first);
-        for place in &self.more {
-            list.push(events[*place].encoded(prev_kv, history)?);
+        for position in &self.more {
+            list.push(events[*position].encoded(prev_kv, history)?);
         }
         Ok(Events::Many(Arc::new(list)))
     }
 }
 
 impl LastEvents {
-    fn fits(&self, share: &Recipient, prev_kv: bool) -> bool {
+    fn matches(&self, recipient: &Recipient, prev_kv: bool) -> bool {
         // Two empty lists are not compared: their dangling pointers make memcmp slow (100 ns).
-        let same = || self.more.is_empty() && share.more.is_empty() || self.more == share.more;
-        self.prev_kv == prev_kv && self.first == share.first && same()
+        let same =
+            || self.more.is_empty() && recipient.more.is_empty() || self.more == recipient.more;
+        self.prev_kv == prev_kv && self.first == recipient.first && same()
     }
 }

@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_mvcc::{Record, RecordsError, Revision};
 
-use super::History;
+use super::EventStore;
 
 // Field numbers of mvccpb, as the tag bytes they make.
 const KV_KEY: u8 = 1 << 3 | 2;
@@ -23,7 +23,7 @@ const RESPONSE_EVENTS: u8 = 11 << 3 | 2;
 pub(super) struct Event<'a> {
     pub(super) revision: Revision,
     record: &'a Record,
-    bare: Option<Bytes>,
+    without_prev: Option<Bytes>,
     with_prev: Option<Bytes>,
     /// A watcher needs the previous value, see [`Self::read_previous`].
     pub(super) needs_previous: bool,
@@ -31,11 +31,11 @@ pub(super) struct Event<'a> {
 
 impl<'a> Event<'a> {
     pub(super) const fn new(revision: Revision, record: &'a Record) -> Self {
-        Self { revision, record, bare: None, with_prev: None, needs_previous: false }
+        Self { revision, record, without_prev: None, with_prev: None, needs_previous: false }
     }
 
     pub(super) fn key(&self) -> &'a [u8] {
-        key_of(&self.record.bytes)
+        record_key(&self.record.bytes)
     }
 
     pub(super) const fn is_delete(&self) -> bool {
@@ -48,7 +48,7 @@ impl<'a> Event<'a> {
     }
 
     /// Reads the previous value ahead, if a watcher needs it.
-    pub(super) fn read_previous(&mut self, history: &dyn History) -> Result<(), RecordsError> {
+    pub(super) fn read_previous(&mut self, history: &dyn EventStore) -> Result<(), RecordsError> {
         if self.needs_previous { self.encoded(true, history).map(drop) } else { Ok(()) }
     }
 
@@ -57,27 +57,27 @@ impl<'a> Event<'a> {
     pub(super) fn encoded(
         &mut self,
         prev_kv: bool,
-        history: &dyn History,
+        history: &dyn EventStore,
     ) -> Result<Bytes, RecordsError> {
         if prev_kv && !is_create(self.record) {
             if self.with_prev.is_none() {
                 let prev = history.kv_at(self.key(), self.revision.main - 1)?;
                 let prev = prev.map(|prev| encode(self.revision, self.record, Some(&prev)));
-                self.with_prev = prev.or_else(|| Some(self.bare()));
+                self.with_prev = prev.or_else(|| Some(self.without_prev()));
             }
             return Ok(self.with_prev.clone().expect("set above"));
         }
-        Ok(self.bare())
+        Ok(self.without_prev())
     }
 
-    fn bare(&mut self) -> Bytes {
+    fn without_prev(&mut self) -> Bytes {
         let (revision, record) = (self.revision, self.record);
-        self.bare.get_or_insert_with(|| encode(revision, record, None)).clone()
+        self.without_prev.get_or_insert_with(|| encode(revision, record, None)).clone()
     }
 }
 
 /// The key of an encoded `mvccpb.KeyValue`: its first field.
-pub(super) fn key_of(record: &[u8]) -> &[u8] {
+pub(super) fn record_key(record: &[u8]) -> &[u8] {
     let mut rest = record;
     let key = (take_byte(&mut rest) == Some(KV_KEY)).then(|| take_varint(&mut rest)).flatten();
     key.and_then(|len| rest.get(..usize::try_from(len).ok()?))
@@ -102,7 +102,7 @@ fn is_create(record: &Record) -> bool {
 }
 
 fn record_key_end(record: &[u8]) -> usize {
-    let key = key_of(record);
+    let key = record_key(record);
     1 + varint_len(key.len()) + key.len()
 }
 
@@ -143,7 +143,7 @@ pub(super) const fn field_len(event: &Bytes) -> usize {
 }
 
 /// Writes the bytes that come before an event in a `WatchResponse`.
-pub(super) fn put_field_head(event: &Bytes, out: &mut impl BufMut) {
+pub(super) fn put_field_header(event: &Bytes, out: &mut impl BufMut) {
     out.put_u8(RESPONSE_EVENTS);
     put_varint(out, event.len() as u64);
 }

@@ -9,19 +9,19 @@ pub enum Access {
     Full,
     /// Each event is checked when it is due. The first forbidden one cancels the watcher, which gets nothing of that
     /// revision.
-    Guarded(Guard),
+    Guarded(PermissionCheck),
     /// It is canceled at once, with this reason.
     Canceled(String),
     /// Its stream is closed.
     Closed,
 }
 
-type Refusal = dyn Fn(&[u8]) -> Option<String> + Send + Sync;
+type DenyFn = dyn Fn(&[u8]) -> Option<String> + Send + Sync;
 
 /// Gives the reason why the user of a watcher may not read a key now. It runs under the hub's lock.
-pub struct Guard(pub Box<Refusal>);
+pub struct PermissionCheck(pub Box<DenyFn>);
 
-impl fmt::Debug for Guard {
+impl fmt::Debug for PermissionCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Guard")
     }

@@ -8,9 +8,9 @@ use etched_mvcc::{Error, Reader, Record, RecordsError, Revision};
 /// Reads old events and values for unsynced watchers and for `prev_kv`.
 ///
 /// The catch-up thread calls this without a lock of the hub. [`Hub::notify`](super::Hub::notify) may call
-/// [`History::kv_at`] under the hub's lock, so an implementation must not call the hub. It must already have everything
+/// [`EventStore::kv_at`] under the hub's lock, so an implementation must not call the hub. It must already have everything
 /// that the hub was notified of.
-pub trait History: Send + Sync {
+pub trait EventStore: Send + Sync {
     /// The last compacted revision; 0 or less when there was none.
     ///
     /// It changes before any record is removed. So a scan is complete if this revision, read after the scan, is not
@@ -38,16 +38,16 @@ pub trait History: Send + Sync {
     /// [`RecordsError`] when the medium fails.
     fn kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, RecordsError>;
 
-    /// Whether [`History::kv_at`] is likely to wait for a disk.
+    /// Whether [`EventStore::kv_at`] is likely to wait for a disk.
     fn is_cold(&self) -> bool {
         false
     }
 
-    /// Makes the next calls of [`History::kv_at`] with these arguments fast.
+    /// Makes the next calls of [`EventStore::kv_at`] with these arguments fast.
     fn prefetch(&self, _values: &[(&[u8], i64)]) {}
 }
 
-impl History for Reader {
+impl EventStore for Reader {
     fn is_cold(&self) -> bool {
         self.is_cold()
     }

@@ -49,15 +49,15 @@ impl<T: Copy> Index<T> {
         items.len() - 1
     }
 
-    /// Removes the item at `place` of its span. If another item has moved to this place, returns that item.
-    pub(super) fn remove(&mut self, span: &Span, place: usize) -> Option<T> {
+    /// Removes the item at `position` of its span. If another item has moved to this place, returns that item.
+    pub(super) fn remove(&mut self, span: &Span, position: usize) -> Option<T> {
         let items = match span {
             Span::Key(key) => self.keys.get_mut(key),
             Span::Range(range) => self.ranges.get_mut(range),
         };
         let items = items.expect("an item that was inserted has its list");
-        items.swap_remove(place);
-        let moved = items.get(place).copied();
+        items.swap_remove(position);
+        let moved = items.get(position).copied();
         if items.is_empty() {
             match span {
                 Span::Key(key) => drop(self.keys.remove(key)),

@@ -38,10 +38,10 @@ const NIL: u32 = u32::MAX;
 
 impl Interval {
     fn order(&self, other: &Self) -> Ordering {
-        self.start.cmp(&other.start).then_with(|| self.order_of_ends(other))
+        self.start.cmp(&other.start).then_with(|| self.compare_ends(other))
     }
 
-    fn order_of_ends(&self, other: &Self) -> Ordering {
+    fn compare_ends(&self, other: &Self) -> Ordering {
         match (&self.end, &other.end) {
             (None, None) => Ordering::Equal,
             (None, Some(_)) => Ordering::Greater,
@@ -79,10 +79,10 @@ impl<T> IntervalTree<T> {
     /// Removes a range with all its items.
     pub(super) fn remove(&mut self, interval: &Interval) {
         if self.find(interval) != NIL {
-            let (root, gone) = self.unlink(self.root, interval);
+            let (root, removed) = self.unlink(self.root, interval);
             self.root = root;
-            self.nodes[gone as usize].items = Vec::new();
-            self.free.push(gone);
+            self.nodes[removed as usize].items = Vec::new();
+            self.free.push(removed);
         }
     }
 
@@ -152,22 +152,22 @@ impl<T> IntervalTree<T> {
         let Node { left, right, .. } = self.nodes[at as usize];
         match interval.order(&self.nodes[at as usize].interval) {
             Ordering::Less => {
-                let (root, gone) = self.unlink(left, interval);
+                let (root, removed) = self.unlink(left, interval);
                 self.nodes[at as usize].left = root;
-                (self.balance(at), gone)
+                (self.balance(at), removed)
             }
             Ordering::Greater => {
-                let (root, gone) = self.unlink(right, interval);
+                let (root, removed) = self.unlink(right, interval);
                 self.nodes[at as usize].right = root;
-                (self.balance(at), gone)
+                (self.balance(at), removed)
             }
             Ordering::Equal if left == NIL => (right, at),
             Ordering::Equal if right == NIL => (left, at),
             Ordering::Equal => {
-                let (rest, heir) = self.unlink_first(right);
-                self.nodes[heir as usize].left = left;
-                self.nodes[heir as usize].right = rest;
-                (self.balance(heir), at)
+                let (rest, successor) = self.unlink_first(right);
+                self.nodes[successor as usize].left = left;
+                self.nodes[successor as usize].right = rest;
+                (self.balance(successor), at)
             }
         }
     }
@@ -184,15 +184,15 @@ impl<T> IntervalTree<T> {
 
     fn balance(&mut self, at: u32) -> u32 {
         let Node { left, right, .. } = self.nodes[at as usize];
-        let lean = i64::from(self.height(left)) - i64::from(self.height(right));
-        if lean > 1 {
+        let balance_factor = i64::from(self.height(left)) - i64::from(self.height(right));
+        if balance_factor > 1 {
             let Node { left: outer, right: inner, .. } = self.nodes[left as usize];
             if self.height(inner) > self.height(outer) {
                 self.nodes[at as usize].left = self.rotate_left(left);
             }
             return self.rotate_right(at);
         }
-        if lean < -1 {
+        if balance_factor < -1 {
             let Node { left: inner, right: outer, .. } = self.nodes[right as usize];
             if self.height(inner) > self.height(outer) {
                 self.nodes[at as usize].right = self.rotate_right(right);
@@ -231,7 +231,7 @@ impl<T> IntervalTree<T> {
         for child in [left, right] {
             if let Some(node) = self.nodes.get(child as usize) {
                 let theirs = &self.nodes[node.furthest as usize].interval;
-                if theirs.order_of_ends(&self.nodes[furthest as usize].interval).is_gt() {
+                if theirs.compare_ends(&self.nodes[furthest as usize].interval).is_gt() {
                     furthest = node.furthest;
                 }
             }

@@ -1,12 +1,12 @@
 //! The watch hub: all watchers, and the events that each stream has not got yet.
 //!
 //! ```text
-//! apply ── notify(records) ──> Hub ──> Outbox of each concerned stream ──> poll_replies (caller)
+//! apply ── notify(records) ──> Hub ──> Outbox of each concerned stream ──> poll_responses (caller)
 //!                               ^                     │ full                      │ capacity again
 //!                               │                     v                           v
 //!                            CatchUp::run <── unsynced watchers: past ones and slow ones
 //!                               │
-//!                               └── History::scan (the store; no lock held meanwhile)
+//!                               └── EventStore::scan (the store; no lock held meanwhile)
 //! ```
 //! A watcher is *synced* if it has been offered every event up to the hub's revision. Otherwise it is *unsynced*, and
 //! has a cursor: the next revision that it has not been offered. Synced watchers are found by key, and cost nothing
@@ -20,7 +20,7 @@
 //! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
 //! 4. An outbox has events of at most twice its limit and two revisions, for any behaviour of the client. Answers to
 //!    the client's requests come in addition, so the caller asks [`Stream::poll_capacity`] before it reads the next
-//!    request. [`Hub::add_shelf`] also limits the memory of large revisions.
+//!    request. [`Hub::enable_spill`] also limits the memory of large revisions.
 //!
 //! This crate does not use gRPC, a runtime or a clock. Its callers have the threads and the timers.
 
@@ -32,14 +32,14 @@ mod hub;
 mod index;
 mod interval;
 mod outbox;
-mod shelf;
 mod slab;
+mod spill;
 #[cfg(test)]
 mod tests;
 mod watcher;
 
-pub use guard::{Access, Guard};
-pub use history::History;
-pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, Round, Stream, WatchCreateError};
-pub use outbox::{Limits, ShelvedReply, Wakes};
-pub use shelf::{Overflow, Overflowed, ShelfLimits, ShelvedEvents};
+pub use guard::{Access, PermissionCheck};
+pub use history::EventStore;
+pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, RoundOutcome, Stream, WatchCreateError};
+pub use outbox::{Limits, SpillableResponse, WakeList};
+pub use spill::{SpillLimits, SpillStore, SpillableEvents, SpilledBytes};

@@ -1,7 +1,7 @@
 //! The queue of one watch stream: all responses that its client has not got yet, in order.
 //!
 //! ```text
-//! hub (under its lock) ── push / offer ──> queue ── poll_replies ──> network thread ──> client
+//! hub (under its lock) ── push / offer ──> queue ── poll_responses ──> network thread ──> client
 //!                                            │ at or above the limit: `offer` refuses
 //!                                            └ below half of it: the reader of the queue tells the hub
 //! ```
@@ -16,13 +16,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use etched_proto::etcdserverpb::{ResponseHeader, WatchResponse};
-use etched_proto::raw::{WatchReply, Wire};
+use etched_proto::raw::{RawWatchResponse, Wire};
 
 use super::event::field_len;
-use super::shelf::{Shelf, ShelvedEvents};
+use super::spill::{SpillBuffer, SpillableEvents};
 
 /// A large response without its events, and a handle to those events.
-pub type ShelvedReply = (WatchResponse, ShelvedEvents);
+pub type SpillableResponse = (WatchResponse, SpillableEvents);
 
 /// The limits of a stream.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,7 @@ pub struct Limits {
     /// If a watcher asked for fragments, answers of at least this encoded size are split. In etcd this is the request
     /// limit plus 512 KiB.
     pub fragment_bytes: usize,
-    /// The group of the stream. [`Wakes`] returns it with the stream's waker, so that the caller can pass all wakers of
+    /// The group of the stream. [`WakeList`] returns it with the stream's waker, so that the caller can pass all wakers of
     /// a thread to it at once.
     pub group: usize,
 }
@@ -41,9 +41,9 @@ pub struct Limits {
 /// Tasks to wake, each with the group of its stream. There is one for each stream that was waiting.
 #[derive(Debug, Default)]
 #[must_use = "streams wait until they are woken"]
-pub struct Wakes(Vec<(usize, Waker)>);
+pub struct WakeList(Vec<(usize, Waker)>);
 
-impl Wakes {
+impl WakeList {
     /// Wakes all tasks on this thread.
     pub fn wake_all(self) {
         self.0.into_iter().for_each(|(_, waker)| waker.wake());
@@ -66,7 +66,7 @@ impl Wakes {
     }
 }
 
-impl IntoIterator for Wakes {
+impl IntoIterator for WakeList {
     type Item = (usize, Waker);
     type IntoIter = std::vec::IntoIter<(usize, Waker)>;
 
@@ -91,7 +91,7 @@ pub(super) enum Item {
         events: Events,
     },
     /// One message with many bytes of events, and the revision of its header.
-    Shelved(i64, Box<ShelvedReply>),
+    Spillable(i64, Box<SpillableResponse>),
 }
 
 /// Encoded events. Watchers that get the same events share them.
@@ -105,7 +105,7 @@ pub(super) enum Events {
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: Limits,
-    shelf: Option<Arc<Shelf>>,
+    shelf: Option<Arc<SpillBuffer>>,
     state: Mutex<State>,
 }
 
@@ -127,21 +127,21 @@ pub(super) struct Drained {
     /// False if the stream is closed and everything was taken out.
     pub(super) open: bool,
     /// Whether watchers wait in the hub for the new capacity.
-    pub(super) capacity_made: bool,
+    pub(super) capacity_freed: bool,
 }
 
 impl Outbox {
-    pub(super) fn new(limits: Limits, shelf: Option<Arc<Shelf>>) -> Self {
+    pub(super) fn new(limits: Limits, shelf: Option<Arc<SpillBuffer>>) -> Self {
         Self { limits, shelf, state: Mutex::default() }
     }
 
     /// Queues an item, even if the stream is full.
-    pub(super) fn push(&self, item: Item, wakes: &mut Wakes) {
+    pub(super) fn push(&self, item: Item, wakes: &mut WakeList) {
         self.put(&mut self.state.lock(), item, wakes);
     }
 
     /// Queues an item, unless the stream is full. If it is, the hub gets a message when there is capacity.
-    pub(super) fn offer(&self, item: Item, wakes: &mut Wakes) -> bool {
+    pub(super) fn offer(&self, item: Item, wakes: &mut WakeList) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
             state.capacity_wanted = true;
@@ -152,7 +152,7 @@ impl Outbox {
     }
 
     /// Queues an item, or drops it if the stream is full.
-    pub(super) fn try_push(&self, item: Item, wakes: &mut Wakes) {
+    pub(super) fn try_push(&self, item: Item, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         if !self.is_full(&state) {
             self.put(&mut state, item, wakes);
@@ -160,7 +160,7 @@ impl Outbox {
     }
 
     /// Whether the stream is full. If it is, the hub gets a message when there is capacity.
-    pub(super) fn wait_if_full(&self) -> bool {
+    pub(super) fn register_if_full(&self) -> bool {
         let mut state = self.state.lock();
         let full = self.is_full(&state);
         state.capacity_wanted |= full;
@@ -173,7 +173,7 @@ impl Outbox {
     }
 
     /// Closes the stream. Waiting responses can still be taken out, but nothing can be added.
-    pub(super) fn close(&self, wakes: &mut Wakes) {
+    pub(super) fn close(&self, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         state.closed = true;
         wakes.0.extend(state.reader.take().map(|waker| (self.limits.group, waker)));
@@ -193,14 +193,14 @@ impl Outbox {
         cx: &Context<'_>,
         header: &ResponseHeader,
         max_bytes: usize,
-        out: &mut Vec<WatchReply>,
-        last: &mut Option<ShelvedReply>,
+        out: &mut Vec<RawWatchResponse>,
+        last: &mut Option<SpillableResponse>,
     ) -> Poll<Drained> {
         let mut items = Vec::new();
         let (drained, requester) = {
             let mut state = self.state.lock();
             if state.queue.is_empty() && !state.closed {
-                keep_waker(&mut state.reader, cx);
+                register_waker(&mut state.reader, cx);
                 return Poll::Pending;
             }
             self.take(&mut state, max_bytes, &mut items)
@@ -209,7 +209,7 @@ impl Outbox {
             waker.wake();
         }
         for item in items {
-            *last = item.into_replies(header, self.limits.fragment_bytes, out);
+            *last = item.into_responses(header, self.limits.fragment_bytes, out);
         }
         Poll::Ready(drained)
     }
@@ -218,7 +218,7 @@ impl Outbox {
     pub(super) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         if self.is_full(&state) && !state.closed {
-            keep_waker(&mut state.requester, cx);
+            register_waker(&mut state.requester, cx);
             return Poll::Pending;
         }
         Poll::Ready(())
@@ -228,7 +228,7 @@ impl Outbox {
         state.bytes >= self.limits.outbox_bytes.max(1)
     }
 
-    fn put(&self, state: &mut State, item: Item, wakes: &mut Wakes) {
+    fn put(&self, state: &mut State, item: Item, wakes: &mut WakeList) {
         if state.closed {
             return;
         }
@@ -236,10 +236,10 @@ impl Outbox {
         state.events += item.events();
         match (item, &self.shelf) {
             (Item::Events { watch_id, revision, fragment, events }, Some(shelf))
-                if shelf.takes(cost) =>
+                if shelf.accepts(cost) =>
             {
                 let limit = if fragment { self.limits.fragment_bytes } else { usize::MAX };
-                for item in shelve(shelf, watch_id, revision, events.as_slice(), limit) {
+                for item in make_spillable(shelf, watch_id, revision, events.as_slice(), limit) {
                     state.bytes += item.cost();
                     state.queue.push_back(item);
                 }
@@ -267,7 +267,7 @@ impl Outbox {
             state.events -= item.events();
             state.events_taken += item.events() as u64;
             items.extend(state.queue.pop_front());
-            if matches!(items.last(), Some(Item::Shelved(..))) {
+            if matches!(items.last(), Some(Item::Spillable(..))) {
                 break;
             }
         }
@@ -279,7 +279,7 @@ impl Outbox {
         let capacity_made = low && std::mem::take(&mut state.capacity_wanted);
         let requester = if low { state.requester.take() } else { None };
         let open = !state.closed || !items.is_empty();
-        (Drained { open, capacity_made }, requester)
+        (Drained { open, capacity_freed: capacity_made }, requester)
     }
 }
 
@@ -290,7 +290,7 @@ const QUEUE_CAPACITY_MAX: usize = 64;
 const ITEM_BYTES: usize = 128;
 pub(super) const EVENT_BYTES: usize = 32;
 
-fn keep_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
+fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
     if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
         *slot = Some(cx.waker().clone());
     }
@@ -319,7 +319,7 @@ impl Item {
             + self.events() * EVENT_BYTES
             + match self {
                 Self::Events { events, .. } => events.as_slice().iter().map(Bytes::len).sum(),
-                Self::Shelved(_, reply) => reply.1.remaining(),
+                Self::Spillable(_, response) => response.1.remaining(),
                 Self::Control(..) | Self::Progress { .. } => 0,
             }
     }
@@ -327,42 +327,42 @@ impl Item {
     fn events(&self) -> usize {
         match self {
             Self::Events { events, .. } => events.as_slice().len(),
-            Self::Shelved(_, reply) => reply.1.count,
+            Self::Spillable(_, response) => response.1.count,
             Self::Control(..) | Self::Progress { .. } => 0,
         }
     }
 
     /// Appends the item's responses to `out`, or returns its response if the events are in the spill buffer.
-    fn into_replies(
+    fn into_responses(
         self,
         header: &ResponseHeader,
         limit: usize,
-        out: &mut Vec<WatchReply>,
-    ) -> Option<ShelvedReply> {
+        out: &mut Vec<RawWatchResponse>,
+    ) -> Option<SpillableResponse> {
         let header = |revision| Some(ResponseHeader { revision, ..*header });
         match self {
             Self::Control(revision, head) => {
                 let head = WatchResponse { header: header(revision), ..*head };
-                out.push(WatchReply { head, events: Vec::new() });
+                out.push(RawWatchResponse { head, events: Vec::new() });
             }
             Self::Progress { watch_id, revision } => {
                 let head =
                     WatchResponse { header: header(revision), watch_id, ..Default::default() };
-                out.push(WatchReply { head, events: Vec::new() });
+                out.push(RawWatchResponse { head, events: Vec::new() });
             }
             Self::Events { watch_id, revision, fragment, events } => {
                 let head =
                     WatchResponse { header: header(revision), watch_id, ..Default::default() };
-                let reply = WatchReply { head, events: events.into_vec() };
-                if fragment && reply.events.len() > 1 && reply.wire_len() >= limit {
-                    split(reply, limit, out);
+                let response = RawWatchResponse { head, events: events.into_vec() };
+                if fragment && response.events.len() > 1 && response.wire_len() >= limit {
+                    split(response, limit, out);
                 } else {
-                    out.push(reply);
+                    out.push(response);
                 }
             }
-            Self::Shelved(revision, mut reply) => {
-                reply.0.header = header(revision);
-                return Some(*reply);
+            Self::Spillable(revision, mut response) => {
+                response.0.header = header(revision);
+                return Some(*response);
             }
         }
         None
@@ -371,17 +371,17 @@ impl Item {
 
 /// Splits a reply into replies below `limit` bytes. All replies but the last say that more follows, and their sizes
 /// include that flag.
-fn split(reply: WatchReply, limit: usize, out: &mut Vec<WatchReply>) {
-    let head = WatchResponse { fragment: true, ..reply.head };
-    for (events, fragment) in fragments(&reply.events, limit.saturating_sub(head.wire_len())) {
+fn split(response: RawWatchResponse, limit: usize, out: &mut Vec<RawWatchResponse>) {
+    let head = WatchResponse { fragment: true, ..response.head };
+    for (events, fragment) in fragments(&response.events, limit.saturating_sub(head.wire_len())) {
         let head = WatchResponse { fragment, ..head.clone() };
-        out.push(WatchReply { head, events: events.to_vec() });
+        out.push(RawWatchResponse { head, events: events.to_vec() });
     }
 }
 
 /// Puts events into the spill buffer, and returns their messages, each below `limit` bytes.
-fn shelve(
-    shelf: &Shelf,
+fn make_spillable(
+    shelf: &SpillBuffer,
     watch_id: i64,
     revision: i64,
     events: &[Bytes],
@@ -389,13 +389,13 @@ fn shelve(
 ) -> impl Iterator<Item = Item> {
     /// The header is not known yet. The fields before the events have at most this many bytes.
     const HEAD_BYTES_MAX: usize = 64;
-    let (handle, mut end) = (shelf.add(events), 0);
+    let (handle, mut end) = (shelf.insert(events), 0);
     fragments(events, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(events, fragment)| {
         let range = end..end + events.iter().map(field_len).sum::<usize>();
         end = range.end;
-        let events = ShelvedEvents { handle: Arc::clone(&handle), range, count: events.len() };
+        let events = SpillableEvents { handle: Arc::clone(&handle), range, count: events.len() };
         let head = WatchResponse { watch_id, fragment, ..Default::default() };
-        Item::Shelved(revision, Box::new((head, events)))
+        Item::Spillable(revision, Box::new((head, events)))
     })
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::guard::Guard;
+use super::guard::PermissionCheck;
 use super::index::Span;
 use super::outbox::Outbox;
 use super::slab::Id;
@@ -21,29 +21,32 @@ pub(super) struct Watcher {
     /// For a watch "from now": the revision that its client may have read before. 0 if that is not above the hub's
     /// revision.
     pub(super) seen: i64,
-    pub(super) wants: Wants,
+    pub(super) options: WatchOptions,
     /// Set if its user lacks read permission for some of its keys.
-    pub(super) guard: Option<Guard>,
+    pub(super) permission_check: Option<PermissionCheck>,
     pub(super) state: State,
     /// Its place in the list of synced watchers with the same span.
-    pub(super) place: usize,
+    pub(super) index_position: usize,
     /// Its place among the watchers that get events of the current revision. It may be out of date, so it is checked
     /// before use.
-    pub(super) mark: usize,
+    pub(super) recipient_position: usize,
     /// Whether it gets no progress response at the next interval, because it has just got an event with the revision.
     pub(super) skips_progress: bool,
 }
 
 impl Watcher {
     /// The reason why it may not get the events of these keys.
-    pub(super) fn refusal<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) -> Option<String> {
-        keys.find_map(&self.guard.as_ref()?.0)
+    pub(super) fn denial_reason<'k>(
+        &self,
+        mut keys: impl Iterator<Item = &'k [u8]>,
+    ) -> Option<String> {
+        keys.find_map(&self.permission_check.as_ref()?.0)
     }
 }
 
 /// The options of a watch.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Wants {
+pub(super) struct WatchOptions {
     pub(super) no_puts: bool,
     pub(super) no_deletes: bool,
     pub(super) prev_kv: bool,
@@ -51,8 +54,8 @@ pub(super) struct Wants {
     pub(super) fragment: bool,
 }
 
-impl Wants {
-    pub(super) const fn takes(self, delete: bool) -> bool {
+impl WatchOptions {
+    pub(super) const fn accepts(self, delete: bool) -> bool {
         if delete { !self.no_deletes } else { !self.no_puts }
     }
 }
@@ -78,7 +81,7 @@ pub(super) struct Cursor {
     /// The first revision that it was not offered.
     pub(super) next: i64,
     /// Its place in the queue. It gets a higher one after each round that brought it events.
-    pub(super) turn: u64,
+    pub(super) ticket: u64,
 }
 
 impl State {
@@ -92,32 +95,32 @@ impl State {
 
 /// Unsynced watchers that can be served now, sorted by place in the queue and by revision.
 #[derive(Debug, Default)]
-pub(super) struct Ready {
-    by_turn: BTreeMap<(u64, Id), i64>,
+pub(super) struct ReadyQueue {
+    by_ticket: BTreeMap<(u64, Id), i64>,
     by_next: BTreeSet<(i64, Id)>,
-    turns: u64,
+    last_ticket: u64,
 }
 
-impl Ready {
+impl ReadyQueue {
     /// Returns a place at the end of the queue.
-    pub(super) const fn new_turn(&mut self) -> u64 {
-        self.turns += 1;
-        self.turns
+    pub(super) const fn next_ticket(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
     pub(super) fn insert(&mut self, id: Id, cursor: Cursor) {
-        self.by_turn.insert((cursor.turn, id), cursor.next);
+        self.by_ticket.insert((cursor.ticket, id), cursor.next);
         self.by_next.insert((cursor.next, id));
     }
 
     pub(super) fn remove(&mut self, id: Id, cursor: Cursor) {
-        self.by_turn.remove(&(cursor.turn, id));
+        self.by_ticket.remove(&(cursor.ticket, id));
         self.by_next.remove(&(cursor.next, id));
     }
 
     /// The watcher that has waited longest, and its next revision.
-    pub(super) fn first_in_line(&self) -> Option<(Id, i64)> {
-        self.by_turn.first_key_value().map(|((_, id), next)| (*id, *next))
+    pub(super) fn front(&self) -> Option<(Id, i64)> {
+        self.by_ticket.first_key_value().map(|((_, id), next)| (*id, *next))
     }
 
     /// The watchers whose next revision is in this range, in the order of these revisions.
@@ -127,6 +130,6 @@ impl Ready {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.by_turn.is_empty()
+        self.by_ticket.is_empty()
     }
 }

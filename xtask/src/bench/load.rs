@@ -83,7 +83,9 @@ impl Report {
 pub(super) fn run(program: &Path, server: &Server, arguments: &[String]) -> Result<Report, String> {
     let pids: Vec<String> = server.pids().iter().map(u32::to_string).collect();
     let mut flags = vec![format!("-pid={}", pids.join(","))];
-    flags.extend(server.certificates().map(|folder| format!("-certificates={}", folder.display())));
+    flags.extend(
+        server.certificates().map(|directory| format!("-certificates={}", directory.display())),
+    );
     run_at(program, &server.endpoint, &[&flags, arguments].concat())
 }
 

@@ -200,9 +200,9 @@ impl Bench {
     }
 
     fn prepared(&mut self, group: &Group, server: usize) -> Result<Store, String> {
-        let folder =
+        let directory =
             tools::target().join("bench").join(format!("run-{}-{server}", std::process::id()));
-        let mut store = Store::new(&self.programs.servers[server], folder)?;
+        let mut store = Store::new(&self.programs.servers[server], directory)?;
         let mut run = self.run(&mut store, group.name, server);
         (group.prepare)(&mut run).map_err(|error| format!("loading the store: {error}"))?;
         Ok(store)
@@ -268,7 +268,7 @@ fn build() -> Result<Programs, String> {
     }
     let load = tools::target().join("compat").join("load");
     let [etcd, benchmark, client, tool] =
-        ["etcd", "benchmark", "etcdctl", "etcdutl"].map(|name| tools::etcd_folder().join(name));
+        ["etcd", "benchmark", "etcdctl", "etcdutl"].map(|name| tools::etcd_directory().join(name));
     let programs = [
         (&etcd, "go.etcd.io/etcd/server/v3"),
         (&benchmark, "go.etcd.io/etcd/v3/tools/benchmark"),

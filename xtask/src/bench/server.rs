@@ -69,12 +69,12 @@ impl Place {
 
     /// The flags for TLS, as kubeadm sets them.
     fn tls_flags(&self) -> Vec<String> {
-        let Some(folder) = &self.certificates else { return Vec::new() };
+        let Some(directory) = &self.certificates else { return Vec::new() };
         let mut flags = vec![format!("--listen-metrics-urls=http://{}", self.health)];
         for side in ["", "peer-"] {
             let files = [("cert", "member.crt"), ("key", "member.key"), ("trusted-ca", "ca.crt")];
             flags.extend(files.map(|(flag, file)| {
-                format!("--{side}{flag}-file={}", folder.join(file).display())
+                format!("--{side}{flag}-file={}", directory.join(file).display())
             }));
             flags.push(format!("--{side}client-cert-auth"));
         }
@@ -86,9 +86,9 @@ impl Place {
     }
 
     fn start(&self, wrapper: &[String], binary: &Path, cluster: &str) -> Result<Child, String> {
-        let folder = self.data_dir.parent().unwrap_or(&self.data_dir);
-        let said = |error: std::io::Error| format!("{}: {error}", folder.display());
-        std::fs::create_dir_all(folder).map_err(said)?;
+        let directory = self.data_dir.parent().unwrap_or(&self.data_dir);
+        let said = |error: std::io::Error| format!("{}: {error}", directory.display());
+        std::fs::create_dir_all(directory).map_err(said)?;
         let file = File::create(self.log()).map_err(said)?;
         let mut command = Command::new(wrapper.first().map_or(binary.as_os_str(), OsStr::new));
         if let Some((_, arguments)) = wrapper.split_first() {
@@ -286,11 +286,11 @@ fn is_healthy(endpoint: &str) -> bool {
         let request =
             format!("GET /health HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
         connection.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        connection.read_to_string(&mut response)?;
+        Ok(response)
     };
-    ask().is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
+    ask().is_ok_and(|response| response.starts_with("HTTP/1.1 200 "))
 }
 
 /// The user and system time in a `stat` file, in seconds.
@@ -325,17 +325,17 @@ pub(super) fn free_port() -> Result<u16, String> {
 
 /// Bytes that a directory's files occupy on the disk: blocks, so that a sparse or preallocated file
 /// counts as what it takes. Ignores a file that is removed at the same time.
-pub(super) fn bytes_on_disk(folder: &Path) -> Result<f64, String> {
+pub(super) fn bytes_on_disk(directory: &Path) -> Result<f64, String> {
     use std::os::unix::fs::MetadataExt;
-    let metadata = files(folder)?.into_iter().filter_map(|file| file.metadata().ok());
+    let metadata = files(directory)?.into_iter().filter_map(|file| file.metadata().ok());
     Ok(metadata.map(|metadata| metadata.blocks()).sum::<u64>() as f64 * 512.0)
 }
 
 /// All files in a directory and in those below it.
-fn files(folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let (mut open, mut files) = (vec![folder.to_owned()], Vec::new());
-    while let Some(folder) = open.pop() {
-        let entries = std::fs::read_dir(&folder).map_err(|error| error.to_string())?;
+fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
+    let (mut open, mut files) = (vec![directory.to_owned()], Vec::new());
+    while let Some(directory) = open.pop() {
+        let entries = std::fs::read_dir(&directory).map_err(|error| error.to_string())?;
         for entry in entries.map_while(Result::ok) {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 open.push(entry.path());
@@ -349,8 +349,8 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>, String> {
 
 /// Lets go of what the system holds of a directory's files in memory, written back first. `dd` asks for
 /// it file by file; all of the machine's cache would be others' too.
-pub(super) fn drop_page_cache(folder: &Path) -> Result<(), String> {
-    for file in files(folder)? {
+pub(super) fn drop_page_cache(directory: &Path) -> Result<(), String> {
+    for file in files(directory)? {
         let mut drop = Command::new("dd");
         drop.arg(format!("of={}", file.display()));
         drop.args(["oflag=nocache", "conv=notrunc,fdatasync", "count=0", "status=none"]);
@@ -391,12 +391,12 @@ mod tests {
 
     #[test]
     fn a_preallocated_file_counts_as_what_it_takes() {
-        let folder = tempfile::tempdir().unwrap();
-        let inner = folder.path().join("inner");
+        let directory = tempfile::tempdir().unwrap();
+        let inner = directory.path().join("inner");
         std::fs::create_dir(&inner).unwrap();
         std::fs::write(inner.join("full"), vec![1; 100_000]).unwrap();
         File::create(inner.join("sparse")).unwrap().set_len(10_000_000).unwrap();
-        let bytes = bytes_on_disk(folder.path()).unwrap();
+        let bytes = bytes_on_disk(directory.path()).unwrap();
         assert!((100_000.0..200_000.0).contains(&bytes), "{bytes}");
     }
 }

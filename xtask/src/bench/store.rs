@@ -21,7 +21,7 @@ pub(super) struct Programs {
 /// A data directory and the server on it, if one runs. Both end with it.
 pub(super) struct Store {
     binary: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     server: Option<Server>,
     quota: Option<u64>,
     has_tls: bool,
@@ -29,19 +29,19 @@ pub(super) struct Store {
 
 impl Store {
     /// An empty directory of that path for a server that is not started yet.
-    pub(super) fn new(binary: &Path, folder: PathBuf) -> Result<Self, String> {
-        std::fs::create_dir_all(&folder)
-            .map_err(|error| format!("{}: {error}", folder.display()))?;
-        Ok(Self { binary: binary.to_owned(), folder, server: None, quota: None, has_tls: false })
+    pub(super) fn new(binary: &Path, directory: PathBuf) -> Result<Self, String> {
+        std::fs::create_dir_all(&directory)
+            .map_err(|error| format!("{}: {error}", directory.display()))?;
+        Ok(Self { binary: binary.to_owned(), directory, server: None, quota: None, has_tls: false })
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
-        self.folder.join("data")
+        self.directory.join("data")
     }
 
     /// Where a scenario may put what it needs beside the data.
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Each later start has room for tens of millions of keys.
@@ -84,7 +84,7 @@ impl Store {
         let quota = |bytes| ["env".to_owned(), format!("ETCD_QUOTA_BACKEND_BYTES={bytes}")];
         let wrapper: Vec<String> =
             self.quota.into_iter().flat_map(quota).chain(wrapper.to_vec()).collect();
-        let certificates = self.has_tls.then(|| self.folder.clone());
+        let certificates = self.has_tls.then(|| self.directory.clone());
         let server =
             Server::start_under(&wrapper, &self.binary, &self.data_dir(), members, certificates)?;
         self.server = Some(server);
@@ -114,6 +114,6 @@ impl Drop for Store {
     fn drop(&mut self) {
         self.server = None;
         // What cannot be removed lies under the target directory, where the next run does not look.
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.directory);
     }
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 const REQUEST_BYTES_MIN: i64 = 200;
 /// A response to a Put has 62 or more. What HTTP/2 sends for itself (settings, window updates, pings)
 /// stays below, also when some go together: etcd writes two window updates and a ping, 47 bytes.
-const ANSWER_BYTES_MIN: i64 = 56;
+const RESPONSE_BYTES_MIN: i64 = 56;
 /// The log's files lie in a directory of this name, for both servers.
 const LOG: &str = "/wal/";
 
@@ -82,17 +82,17 @@ fn result(line: &str) -> Option<i64> {
 
 /// What a trace shows.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Verdict {
-    pub(super) answers: u64,
+pub(super) struct SyncReport {
+    pub(super) responses: u64,
     /// Answers before which no fdatasync of the log began after the request was read and completed.
-    pub(super) unsafe_answers: u64,
+    pub(super) unsafe_responses: u64,
     pub(super) log_syncs: u64,
     pub(super) all_syncs: u64,
 }
 
 /// Checks each response on the connections to an endpoint.
-pub(super) fn judge(trace: &Trace, endpoint: &str) -> Verdict {
-    let mut verdict = Verdict::default();
+pub(super) fn judge(trace: &Trace, endpoint: &str) -> SyncReport {
+    let mut verdict = SyncReport::default();
     let local = format!("[{endpoint}->");
     let syncs: Vec<&Call> = trace.calls.iter().filter(|call| call.is_sync()).collect();
     let of_log: Vec<&&Call> = syncs.iter().filter(|call| call.file.contains(LOG)).collect();
@@ -105,11 +105,11 @@ pub(super) fn judge(trace: &Trace, endpoint: &str) -> Verdict {
     for call in calls {
         if call.is_read() && call.result >= REQUEST_BYTES_MIN {
             waiting.insert(&call.file, call.ended);
-        } else if call.is_write() && call.result >= ANSWER_BYTES_MIN {
+        } else if call.is_write() && call.result >= RESPONSE_BYTES_MIN {
             let Some(read) = waiting.remove(call.file.as_str()) else { continue };
-            verdict.answers += 1;
+            verdict.responses += 1;
             let safe = of_log.iter().any(|sync| sync.began > read && sync.ended < call.began);
-            verdict.unsafe_answers += u64::from(!safe);
+            verdict.unsafe_responses += u64::from(!safe);
         }
     }
     let first_request = trace.calls.iter().find(|call| call.file.contains(&local));
@@ -142,43 +142,43 @@ mod tests {
     const ENDPOINT: &str = "127.0.0.1:2379";
     const READ: &str = "7 read(11<TCP:[127.0.0.1:2379->127.0.0.1:5000]>, \"\"..., 8192) = 340\n";
     const SYNC: &str = "8 fdatasync(5</data/member/wal/0.wal>) = 0\n";
-    const ANSWER: &str = "7 writev(11<TCP:[127.0.0.1:2379->127.0.0.1:5000]>, [{iov_base=\"\"..., iov_len=90}], 1) = 90\n";
+    const RESPONSE: &str = "7 writev(11<TCP:[127.0.0.1:2379->127.0.0.1:5000]>, [{iov_base=\"\"..., iov_len=90}], 1) = 90\n";
 
     fn judged(lines: &[&str]) -> (u64, u64, u64) {
         let verdict = judge(&Trace::parse(&lines.concat()), ENDPOINT);
-        (verdict.answers, verdict.unsafe_answers, verdict.log_syncs)
+        (verdict.responses, verdict.unsafe_responses, verdict.log_syncs)
     }
 
     #[test]
     fn an_answer_after_a_completed_fdatasync_is_safe() {
-        assert_eq!(judged(&[READ, SYNC, ANSWER]), (1, 0, 1));
+        assert_eq!(judged(&[READ, SYNC, RESPONSE]), (1, 0, 1));
     }
 
     #[test]
     fn an_answer_without_one_is_not() {
-        assert_eq!(judged(&[READ, ANSWER, SYNC]), (1, 1, 1));
-        assert_eq!(judged(&[SYNC, READ, ANSWER]), (1, 1, 0));
+        assert_eq!(judged(&[READ, RESPONSE, SYNC]), (1, 1, 1));
+        assert_eq!(judged(&[SYNC, READ, RESPONSE]), (1, 1, 0));
     }
 
     #[test]
     fn an_fdatasync_that_began_before_the_request_or_has_not_completed_does_not_count() {
         let begins = "8 fdatasync(5</data/member/wal/0.wal> <unfinished ...>\n";
         let completes = "8 <... fdatasync resumed>) = 0\n";
-        assert_eq!(judged(&[begins, READ, completes, ANSWER]).1, 1);
-        assert_eq!(judged(&[READ, begins, ANSWER, completes]).1, 1);
-        assert_eq!(judged(&[READ, begins, completes, ANSWER]).1, 0);
+        assert_eq!(judged(&[begins, READ, completes, RESPONSE]).1, 1);
+        assert_eq!(judged(&[READ, begins, RESPONSE, completes]).1, 1);
+        assert_eq!(judged(&[READ, begins, completes, RESPONSE]).1, 0);
     }
 
     #[test]
     fn one_of_another_file_does_not_count() {
         let other = "8 fdatasync(6</data/member/snap/db>) = 0\n";
-        assert_eq!(judged(&[READ, other, ANSWER]), (1, 1, 0));
+        assert_eq!(judged(&[READ, other, RESPONSE]), (1, 1, 0));
     }
 
     #[test]
     fn a_failed_one_does_not_count() {
         let failed = "8 fdatasync(5</data/member/wal/0.wal>) = -1 EIO (Input/output error)\n";
-        assert_eq!(judged(&[READ, failed, ANSWER]).1, 1);
+        assert_eq!(judged(&[READ, failed, RESPONSE]).1, 1);
     }
 
     #[test]
@@ -191,8 +191,8 @@ mod tests {
 
     #[test]
     fn small_frames_and_other_connections_are_no_answers() {
-        let small = ANSWER.replace("= 90", "= 47");
-        let peer = ANSWER.replace("2379->", "9999->");
-        assert_eq!(judged(&[READ, &small, &peer, SYNC, ANSWER]), (1, 0, 1));
+        let small = RESPONSE.replace("= 90", "= 47");
+        let peer = RESPONSE.replace("2379->", "9999->");
+        assert_eq!(judged(&[READ, &small, &peer, SYNC, RESPONSE]), (1, 0, 1));
     }
 }

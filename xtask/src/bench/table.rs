@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::scenarios::{Figure, Scenario, has_many_clients};
-use super::target::{Target, Verdict};
+use super::target::{Target, TargetOutcome};
 use super::wide;
 
 /// The two servers, in the order of the table's columns.
@@ -88,7 +88,8 @@ impl Table {
         let count = |verdict| {
             self.rows.iter().filter(|row| wide::verdict(self, row) == Some(verdict)).count()
         };
-        let [met, missed, unknown] = [Verdict::Met, Verdict::Missed, Verdict::Unknown].map(count);
+        let [met, missed, unknown] =
+            [TargetOutcome::Met, TargetOutcome::Missed, TargetOutcome::Unknown].map(count);
         lines.push(format!(
             "targets: {met} met, {missed} missed, {unknown} not judged (size, or no figure)"
         ));
@@ -141,7 +142,7 @@ impl Row {
         ratios
     }
 
-    pub(super) fn verdict(&self, full: bool) -> Option<Verdict> {
+    pub(super) fn verdict(&self, full: bool) -> Option<TargetOutcome> {
         let target = self.target?;
         Some(target.want.judge(self.medians()[0], self.ratio(), full))
     }
@@ -164,7 +165,7 @@ impl Row {
             shown(self.ratio()),
             spread,
             self.target.map(|target| target.want.text()).unwrap_or_default(),
-            self.verdict(full).map(Verdict::word).unwrap_or_default().to_owned(),
+            self.verdict(full).map(TargetOutcome::word).unwrap_or_default().to_owned(),
         ]
     }
 
@@ -190,7 +191,7 @@ impl Row {
             SERVERS[0]: ours, SERVERS[1]: theirs,
             "median_ratio": self.ratio(), "ratios": self.ratios(),
             "target": self.target.map(|target| target.want.text()),
-            "verdict": self.verdict(full).map(Verdict::word),
+            "verdict": self.verdict(full).map(TargetOutcome::word),
         })
     }
 }
@@ -269,7 +270,7 @@ mod tests {
         table.fail("put", 1, "gone");
         let text = table.text();
         assert!(text.contains("1.00") && text.contains("FAILED put on etcd: gone"), "{text}");
-        assert_eq!(table.rows[0].verdict(true), Some(Verdict::Unknown));
+        assert_eq!(table.rows[0].verdict(true), Some(TargetOutcome::Unknown));
         assert!(table.json()["figures"][0]["median_ratio"].is_null());
     }
 

@@ -42,14 +42,14 @@ pub(super) const OF_PART: &str = " of ";
 
 /// Whether a target is met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum TargetOutcome {
     Met,
     Missed,
     /// It says nothing at the size that was run, or one of the servers has no figure.
     Unknown,
 }
 
-impl Verdict {
+impl TargetOutcome {
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Met => "met",
@@ -61,21 +61,21 @@ impl Verdict {
 
 impl Want {
     /// Judges etched's figure and its ratio to etcd's.
-    pub(super) fn judge(self, ours: f64, ratio: f64, full: bool) -> Verdict {
+    pub(super) fn judge(self, ours: f64, ratio: f64, full: bool) -> TargetOutcome {
         let (number, met) = match self {
             Self::RatioAtMost(bound) => (ratio, ratio <= bound),
             Self::RatioAtLeast(bound) => (ratio, ratio >= bound),
             Self::AtMostWhenFull(_) | Self::RatioAtMostWhenFull(_) if !full => {
-                return Verdict::Unknown;
+                return TargetOutcome::Unknown;
             }
             Self::RatioAtMostWhenFull(bound) => (ratio, ratio <= bound),
             Self::NotBehind(free) => (ours, ours <= free || ratio <= BEHIND),
             Self::AtMost(bound) | Self::AtMostWhenFull(bound) => (ours, ours <= bound),
         };
         match (number.is_nan(), met) {
-            (true, _) => Verdict::Unknown,
-            (false, true) => Verdict::Met,
-            (false, false) => Verdict::Missed,
+            (true, _) => TargetOutcome::Unknown,
+            (false, true) => TargetOutcome::Met,
+            (false, false) => TargetOutcome::Missed,
         }
     }
 
@@ -104,32 +104,32 @@ mod tests {
 
     #[test]
     fn a_bound_itself_is_met() {
-        assert_eq!(Want::RatioAtMost(0.5).judge(9.0, 0.5, true), Verdict::Met);
-        assert_eq!(Want::RatioAtLeast(1.5).judge(9.0, 1.5, true), Verdict::Met);
-        assert_eq!(Want::AtMost(9.0).judge(9.0, f64::NAN, true), Verdict::Met);
+        assert_eq!(Want::RatioAtMost(0.5).judge(9.0, 0.5, true), TargetOutcome::Met);
+        assert_eq!(Want::RatioAtLeast(1.5).judge(9.0, 1.5, true), TargetOutcome::Met);
+        assert_eq!(Want::AtMost(9.0).judge(9.0, f64::NAN, true), TargetOutcome::Met);
     }
 
     #[test]
     fn what_is_beyond_it_is_missed() {
-        assert_eq!(Want::RatioAtMost(0.5).judge(0.1, 0.51, true), Verdict::Missed);
-        assert_eq!(Want::RatioAtLeast(1.5).judge(2.0, 1.4, true), Verdict::Missed);
-        assert_eq!(Want::AtMost(9.0).judge(9.1, 0.1, true), Verdict::Missed);
+        assert_eq!(Want::RatioAtMost(0.5).judge(0.1, 0.51, true), TargetOutcome::Missed);
+        assert_eq!(Want::RatioAtLeast(1.5).judge(2.0, 1.4, true), TargetOutcome::Missed);
+        assert_eq!(Want::AtMost(9.0).judge(9.1, 0.1, true), TargetOutcome::Missed);
     }
 
     #[test]
     fn a_small_figure_is_not_behind_whatever_its_ratio() {
-        assert_eq!(Want::NotBehind(1.0).judge(0.9, 30.0, true), Verdict::Met);
-        assert_eq!(Want::NotBehind(1.0).judge(1.1, 2.1, true), Verdict::Missed);
-        assert_eq!(Want::NotBehind(1.0).judge(50.0, 1.9, true), Verdict::Met);
+        assert_eq!(Want::NotBehind(1.0).judge(0.9, 30.0, true), TargetOutcome::Met);
+        assert_eq!(Want::NotBehind(1.0).judge(1.1, 2.1, true), TargetOutcome::Missed);
+        assert_eq!(Want::NotBehind(1.0).judge(50.0, 1.9, true), TargetOutcome::Met);
     }
 
     #[test]
     fn without_a_figure_or_at_a_small_size_nothing_is_said() {
-        assert_eq!(Want::RatioAtMost(0.5).judge(0.1, f64::NAN, true), Verdict::Unknown);
-        assert_eq!(Want::AtMostWhenFull(9.0).judge(1.0, 1.0, false), Verdict::Unknown);
-        assert_eq!(Want::AtMostWhenFull(9.0).judge(10.0, 1.0, true), Verdict::Missed);
-        assert_eq!(Want::RatioAtMostWhenFull(0.5).judge(1.0, 0.9, false), Verdict::Unknown);
-        assert_eq!(Want::RatioAtMostWhenFull(0.5).judge(1.0, 0.9, true), Verdict::Missed);
+        assert_eq!(Want::RatioAtMost(0.5).judge(0.1, f64::NAN, true), TargetOutcome::Unknown);
+        assert_eq!(Want::AtMostWhenFull(9.0).judge(1.0, 1.0, false), TargetOutcome::Unknown);
+        assert_eq!(Want::AtMostWhenFull(9.0).judge(10.0, 1.0, true), TargetOutcome::Missed);
+        assert_eq!(Want::RatioAtMostWhenFull(0.5).judge(1.0, 0.9, false), TargetOutcome::Unknown);
+        assert_eq!(Want::RatioAtMostWhenFull(0.5).judge(1.0, 0.9, true), TargetOutcome::Missed);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::scenarios::has_many_clients;
 use super::table::{Row, SERVERS, Table, shown};
-use super::target::{OF_PART, Verdict};
+use super::target::{OF_PART, TargetOutcome};
 
 const LOST: &str = "lost";
 
@@ -21,7 +21,7 @@ const WORSE: &str = " **(!)**";
 /// A table of Markdown, whose columns are as wide as their widest cell; nothing without such loads.
 pub(super) fn lines(table: &Table) -> Vec<String> {
     let mut rows: Vec<Vec<String>> = Vec::new();
-    for row in of_many(table) {
+    for row in rows_with_many_clients(table) {
         let (figure, part) = row.figure.split_once(OF_PART).unwrap_or((&row.figure, ""));
         let Some(column) = FIGURES.iter().position(|(name, _)| *name == figure) else { continue };
         let load = format!("{} {part}", row.scenario).trim_end().to_owned();
@@ -44,29 +44,32 @@ pub(super) fn lines(table: &Table) -> Vec<String> {
 }
 
 /// As the row's own, but nothing is said when etcd has lost some of the load: it then had less to do.
-pub(super) fn verdict(table: &Table, row: &Row) -> Option<Verdict> {
+pub(super) fn verdict(table: &Table, row: &Row) -> Option<TargetOutcome> {
     let verdict = row.verdict(table.full)?;
     let (figure, part) = row.figure.split_once(OF_PART).unwrap_or((&row.figure, ""));
     let is_lost = |other: &&Row| {
         let rest = other.figure.strip_prefix(LOST).map(|rest| rest.trim_start_matches(OF_PART));
         other.scenario == row.scenario && rest == Some(part)
     };
-    let etcd_lost = of_many(table).find(is_lost).is_some_and(|lost| lost.medians()[1] > 0.0);
-    Some(if figure != LOST && etcd_lost { Verdict::Unknown } else { verdict })
+    let etcd_lost =
+        rows_with_many_clients(table).find(is_lost).is_some_and(|lost| lost.medians()[1] > 0.0);
+    Some(if figure != LOST && etcd_lost { TargetOutcome::Unknown } else { verdict })
 }
 
 /// How many figures are worse than they may be.
 pub(super) fn missed(table: &Table) -> usize {
-    of_many(table).filter(|row| verdict(table, row) == Some(Verdict::Missed)).count()
+    rows_with_many_clients(table)
+        .filter(|row| verdict(table, row) == Some(TargetOutcome::Missed))
+        .count()
 }
 
-fn of_many(table: &Table) -> impl Iterator<Item = &Row> {
+fn rows_with_many_clients(table: &Table) -> impl Iterator<Item = &Row> {
     table.rows.iter().filter(|row| has_many_clients(row.scenario))
 }
 
 fn cell(table: &Table, row: &Row) -> String {
     let [ours, theirs] = row.medians();
-    let worse = if verdict(table, row) == Some(Verdict::Missed) { WORSE } else { "" };
+    let worse = if verdict(table, row) == Some(TargetOutcome::Missed) { WORSE } else { "" };
     let both = format!("{} / {}", shown(ours), shown(theirs));
     match row.ratio() {
         ratio if ratio.is_finite() => format!("{both} = {}{worse}", shown(ratio)),

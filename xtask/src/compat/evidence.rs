@@ -14,7 +14,7 @@ const SUITE: &str = "common/";
 pub(super) struct Tests(HashMap<String, Vec<String>>);
 
 impl Tests {
-    pub(super) fn of(files: &[TextFile]) -> Self {
+    pub(super) fn from_files(files: &[TextFile]) -> Self {
         let mut tests: HashMap<String, Vec<String>> = HashMap::new();
         for file in files {
             let items = items(file);

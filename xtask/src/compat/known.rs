@@ -97,14 +97,15 @@ fn gates(files: &[TextFile]) -> BTreeSet<String> {
 
 /// Names of metrics in the server's sources. A few are put together there; a test on both servers sees those.
 fn metrics(files: &[TextFile]) -> BTreeSet<String> {
-    let folders = [
+    let directories = [
         "crates/metrics/src/",
         "crates/exposition/src/",
         "crates/net/src/grpc/metrics.rs",
         "crates/api/src/http/",
     ];
-    let own =
-        files.iter().filter(|file| folders.iter().any(|folder| file.path.starts_with(folder)));
+    let own = files
+        .iter()
+        .filter(|file| directories.iter().any(|directory| file.path.starts_with(directory)));
     let quoted = own.flat_map(|file| file.text.split('"').skip(1));
     let begins = ["etcd_", "grpc_server_", "process_", "os_fd_", "promhttp_"];
     let part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';

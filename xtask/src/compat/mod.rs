@@ -49,7 +49,7 @@ pub(crate) fn check(files: &[TextFile]) -> Vec<String> {
 }
 
 fn failures(files: &[TextFile], tables: &[Table]) -> Vec<String> {
-    let tests = Tests::of(files);
+    let tests = Tests::from_files(files);
     let mut all = Vec::new();
     for table in tables {
         for row in &table.rows {
@@ -133,14 +133,14 @@ mod tests {
         };
         let tables = table::parse(DATA_TEXT).unwrap();
         let said = |files: &[TextFile]| {
-            let tests = Tests::of(files);
+            let tests = Tests::from_files(files);
             tests.judge(&tables[0], &tables[0].rows[0])
         };
         assert_eq!(said(&[go("c.KV.Range; c.KV.Put")]), Vec::<String>::new());
         assert_eq!(said(&[go("c.KV.Range")]), ["no test that is named says Put"]);
         assert_eq!(said(&[]).len(), 3, "no such test, and nobody says either name");
         let without = table::parse(&DATA_TEXT.replace("TestKv", "")).unwrap();
-        let judged = Tests::of(&[]).judge(&without[0], &without[0].rows[0]);
+        let judged = Tests::from_files(&[]).judge(&without[0], &without[0].rows[0]);
         assert_eq!(judged, ["says yes, but no test shows it"]);
     }
 }

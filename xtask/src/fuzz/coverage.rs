@@ -20,10 +20,10 @@ pub(super) struct Coverage {
 
 /// Reads the counters that a test program has left in a directory. Lists the regions that were not reached in the file
 /// `not-reached` there.
-pub(super) fn of(program: &Path, folder: &Path, llvm: &Path) -> Result<Coverage, String> {
-    let profile = folder.join("profile");
+pub(super) fn measure(program: &Path, directory: &Path, llvm: &Path) -> Result<Coverage, String> {
+    let profile = directory.join("profile");
     let mut merge = Command::new(llvm.join("bin/llvm-profdata"));
-    output(merge.arg("merge").arg(folder.join("counters")).arg("--output").arg(&profile))?;
+    output(merge.arg("merge").arg(directory.join("counters")).arg("--output").arg(&profile))?;
     let mut export = Command::new(llvm.join("bin/llvm-cov"));
     export.args(["export", "--skip-expansions", "--instr-profile"]).arg(profile).arg(program);
     let export = serde_json::from_str(&output(&mut export)?).map_err(|error| error.to_string())?;
@@ -31,8 +31,8 @@ pub(super) fn of(program: &Path, folder: &Path, llvm: &Path) -> Result<Coverage,
     let missed = regions.iter().filter(|(_, is_reached)| !**is_reached);
     let missed: Vec<_> =
         missed.map(|((file, line, column), _)| format!("{file}:{line}:{column}\n")).collect();
-    let written = std::fs::write(folder.join("not-reached"), missed.concat());
-    written.map_err(|error| format!("{}: {error}", folder.display()))?;
+    let written = std::fs::write(directory.join("not-reached"), missed.concat());
+    written.map_err(|error| format!("{}: {error}", directory.display()))?;
     Ok(Coverage { regions: regions.len(), reached: regions.len() - missed.len() })
 }
 

@@ -29,7 +29,7 @@ const PREFIX: &str = "fuzzed_";
 struct Target {
     program: PathBuf,
     /// The directory of its crate.
-    folder: PathBuf,
+    directory: PathBuf,
     /// With its modules.
     test: String,
 }
@@ -40,12 +40,12 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let packages = packages(&files(&filters)?);
     let llvm = llvm()?;
     let mut targets = Vec::new();
-    for (program, folder) in build(&packages, &llvm)? {
+    for (program, directory) in build(&packages, &llvm)? {
         let listed = output(Command::new(&program).arg("--list").args(&filters))?;
         let tests = listed.lines().filter_map(|line| line.strip_suffix(": test"));
         let target = |test: &str| Target {
             program: program.clone(),
-            folder: folder.clone(),
+            directory: directory.clone(),
             test: test.to_owned(),
         };
         targets.extend(tests.map(target));
@@ -76,13 +76,14 @@ fn llvm() -> Result<PathBuf, String> {
     let told = output(&mut tools::command(".", "rustc", &["-vV"]))?;
     let version = told.lines().find_map(|line| line.strip_prefix("LLVM version: "));
     let version = version.and_then(|all| all.split('.').next()).ok_or("rustc names no LLVM")?;
-    let folder = std::env::var_os("LLVM");
-    let folder = folder.map_or_else(|| format!("/usr/lib/llvm-{version}").into(), PathBuf::from);
-    match ["lib/libFuzzer.a", "bin/llvm-cov"].iter().find(|file| !folder.join(file).exists()) {
-        None => Ok(folder),
+    let directory = std::env::var_os("LLVM");
+    let directory =
+        directory.map_or_else(|| format!("/usr/lib/llvm-{version}").into(), PathBuf::from);
+    match ["lib/libFuzzer.a", "bin/llvm-cov"].iter().find(|file| !directory.join(file).exists()) {
+        None => Ok(directory),
         Some(file) => Err(format!(
             "{} is missing (Debian: llvm-{version}, libfuzzer-{version}-dev); the variable LLVM names another folder",
-            folder.join(file).display()
+            directory.join(file).display()
         )),
     }
 }
@@ -117,27 +118,28 @@ fn build(packages: &BTreeSet<String>, llvm: &Path) -> Result<Vec<(PathBuf, PathB
     cargo.env("LLVM", llvm).env("CARGO_INCREMENTAL", "0");
     let program = |line: &str| {
         let built: Value = serde_json::from_str(line).ok()?;
-        let folder = Path::new(built["manifest_path"].as_str()?).parent()?;
+        let directory = Path::new(built["manifest_path"].as_str()?).parent()?;
         let program = built["executable"].as_str().filter(|_| built["profile"]["test"] == true)?;
-        Some((program.into(), folder.into()))
+        Some((program.into(), directory.into()))
     };
     Ok(output(&mut cargo)?.lines().filter_map(program).collect())
 }
 
 impl Target {
     fn fuzz(&self, minutes: u64, llvm: &Path) -> Result<Row, String> {
-        let of_crate = self.folder.file_name().unwrap_or_default().to_string_lossy();
+        let of_crate = self.directory.file_name().unwrap_or_default().to_string_lossy();
         let name = format!("{of_crate}/{}", self.test.rsplit(PREFIX).next().unwrap_or_default());
-        let folder = tools::target().join("fuzz").join(&name);
+        let directory = tools::target().join("fuzz").join(&name);
         let mut test = Command::new(&self.program);
-        test.args(["--exact", "--nocapture", &self.test]).current_dir(&self.folder);
-        test.env("ETCHED_FUZZ_FOLDER", &folder).env("LLVM_PROFILE_FILE", folder.join("counters"));
+        test.args(["--exact", "--nocapture", &self.test]).current_dir(&self.directory);
+        test.env("ETCHED_FUZZ_FOLDER", &directory)
+            .env("LLVM_PROFILE_FILE", directory.join("counters"));
         test.env("ETCHED_FUZZ_SECONDS", (minutes * 60).to_string());
         let ended = test.output().map_err(|error| format!("{name}: {error}"))?;
         let said = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
         let inputs = inputs(&said).filter(|_| ended.status.success());
         let inputs = inputs.ok_or_else(|| format!("{name} has failed:\n{said}"))?;
-        Ok(Row { name, inputs, coverage: coverage::of(&self.program, &folder, llvm)? })
+        Ok(Row { name, inputs, coverage: coverage::measure(&self.program, &directory, llvm)? })
     }
 }
 

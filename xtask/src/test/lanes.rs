@@ -220,13 +220,13 @@ mod tests {
 
     #[test]
     fn lanes_run_side_by_side_and_are_told_in_their_order() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         // Each waits for a file that the other one makes.
         let meets = |own: &str, other: &str| {
             let mut command = shell(&format!(
                 "touch {own}; for _ in $(seq 5000); do [ -e {other} ] && exit 0; sleep 0.02; done; exit 1"
             ));
-            command.current_dir(folder.path());
+            command.current_dir(directory.path());
             command
         };
         let job = |name, commands| Job { name, commands, allowed: STRICT };

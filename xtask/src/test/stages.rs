@@ -231,8 +231,8 @@ fn parts(arguments: &[&str]) -> Plan {
 
 impl Plan {
     /// Adds the tests of a Go package; `-v` prints each test, to be counted.
-    fn with_go(mut self, folder: &str, package: &str) -> Self {
-        let go = |arguments: &[&str]| with_binary(tools::command(folder, "go", arguments));
+    fn with_go(mut self, directory: &str, package: &str) -> Self {
+        let go = |arguments: &[&str]| with_binary(tools::command(directory, "go", arguments));
         self.builds.push(go(&["test", "-c", "-o", "/dev/null", package]));
         self.tests.push(go(&["test", "-v", "-count=1", package]));
         self
@@ -323,13 +323,13 @@ fn etcd_older() -> Plan {
 
 fn upgrades() -> Plan {
     let arguments = ["api", "ctl", "clusters"];
-    let folder = tools::target().join("releases");
+    let directory = tools::target().join("releases");
     let mut plan = Plan { tests: Vec::new(), ..parts(&arguments) };
     for (release, tests) in RELEASES {
-        let script = ["xtask/src/test/release.sh", release, &folder.to_string_lossy()];
+        let script = ["xtask/src/test/release.sh", release, &directory.to_string_lossy()];
         plan.builds.push(tools::command(".", "sh", &script));
         // With `env`, the printed command names the release.
-        let old = format!("ETCHED_OLD_BIN={}", folder.join(release).join("etched").display());
+        let old = format!("ETCHED_OLD_BIN={}", directory.join(release).join("etched").display());
         let run = runner("./run", &[&["--only", tests][..], &arguments].concat());
         plan.tests.push(through(&["env", &old], &run));
     }

@@ -6,12 +6,12 @@ use super::TextFile;
 
 /// Sentences about directories that no target reads.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
-    let folder = |path: &String| {
+    let directory = |path: &String| {
         let (owner, rest) = path.split_once("/corpus/")?;
         Some((owner.to_owned(), rest.split('/').next()?.to_owned()))
     };
-    let folders: BTreeSet<_> = paths.iter().filter_map(folder).collect();
-    let unread = folders.into_iter().filter(|(owner, name)| !is_target(files, owner, name));
+    let directories: BTreeSet<_> = paths.iter().filter_map(directory).collect();
+    let unread = directories.into_iter().filter(|(owner, name)| !is_target(files, owner, name));
     unread
         .map(|(owner, name)| {
             format!("{owner}/corpus/{name}: there is no fuzz target of that name in {owner}")

@@ -36,12 +36,12 @@ fn has_target(path: &str, heading: &str, files: &[TextFile], paths: &[String]) -
 
 /// Relative links whose file, or whose heading in it, is not there.
 fn dead_links(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<String> {
-    let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);
+    let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let links = file.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     let relative = links.filter(|link| !link.contains("://"));
     let dead = relative.filter(|link| {
         let (path, heading) = link.split_once('#').unwrap_or((link, ""));
-        let target = if path.is_empty() { file.path.clone() } else { join(folder, path) };
+        let target = if path.is_empty() { file.path.clone() } else { join(directory, path) };
         !has_target(&target, heading, files, paths)
     });
     dead.map(|link| format!("{}: links to {link}, which is not there", file.path)).collect()
@@ -82,8 +82,8 @@ fn exists(path: &str, paths: &[String]) -> bool {
     paths.iter().any(|known| known == path || known.starts_with(&inside))
 }
 
-fn join(folder: &str, link: &str) -> String {
-    let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
+fn join(directory: &str, link: &str) -> String {
+    let mut parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     for part in link.split('/').filter(|part| !part.is_empty()) {
         match part {
             "." => {}

@@ -58,9 +58,9 @@ fn parents(path: &str) -> Option<(String, Vec<String>)> {
         return None;
     }
     let stem = path.strip_suffix("/mod.rs").or_else(|| path.strip_suffix(".rs"))?;
-    let (folder, module) = stem.rsplit_once('/')?;
-    let names = ["lib.rs", "main.rs", "mod.rs"].map(|name| format!("{folder}/{name}"));
-    Some((module.to_owned(), [names.to_vec(), vec![format!("{folder}.rs")]].concat()))
+    let (directory, module) = stem.rsplit_once('/')?;
+    let names = ["lib.rs", "main.rs", "mod.rs"].map(|name| format!("{directory}/{name}"));
+    Some((module.to_owned(), [names.to_vec(), vec![format!("{directory}.rs")]].concat()))
 }
 
 fn declares(text: &str, module: &str) -> bool {
@@ -101,8 +101,8 @@ mod tests {
         let root = file("a/src/lib.rs", "mod used;\npub(crate) mod folder;\n");
         let used = file("a/src/used.rs", "mod inner;\n");
         let inner = file("a/src/used/inner.rs", "");
-        let folder = file("a/src/folder/mod.rs", "");
+        let directory = file("a/src/folder/mod.rs", "");
         let dead = file("a/src/unused.rs", "");
-        assert_eq!(dead_files(&[root, used, inner, folder, dead]).len(), 1);
+        assert_eq!(dead_files(&[root, used, inner, directory, dead]).len(), 1);
     }
 }

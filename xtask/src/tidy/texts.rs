@@ -3,7 +3,7 @@
 use super::TextFile;
 
 /// Home directories and temporary directories: a path in them means nothing on another machine. Split so that this file passes.
-const FOLDERS: [&str; 6] = [
+const DIRECTORIES: [&str; 6] = [
     concat!("/ho", "me/"),
     concat!("/Us", "ers/"),
     concat!("/ro", "ot/"),
@@ -53,7 +53,7 @@ fn banned_words(file: &TextFile) -> Vec<String> {
 }
 
 fn banned_word(line: &str, is_rust: bool) -> Option<&'static str> {
-    let place = FOLDERS.iter().chain(&REGISTRIES).find(|place| starts_a_word(line, place));
+    let place = DIRECTORIES.iter().chain(&REGISTRIES).find(|place| starts_a_word(line, place));
     let put_off = PUT_OFF.iter().find(|word| is_a_word(line, word));
     let pretends = MACROS.iter().find(|name| is_rust && starts_a_word(line, name));
     place.or(put_off).or(pretends).copied()
@@ -83,8 +83,8 @@ fn crates_missing_in_code_map(files: &[TextFile]) -> Vec<String> {
     let Some(map) = map else { return vec!["docs/ARCHITECTURE.md is missing".to_owned()] };
     let ours = files.iter().filter(|file| !file.text.lines().any(|line| line == "[workspace]"));
     ours.filter_map(|file| file.path.strip_suffix("/Cargo.toml"))
-        .filter(|folder| !map.text.contains(&format!("`{folder}`")))
-        .map(|folder| format!("docs/ARCHITECTURE.md does not name `{folder}`"))
+        .filter(|directory| !map.text.contains(&format!("`{directory}`")))
+        .map(|directory| format!("docs/ARCHITECTURE.md does not name `{directory}`"))
         .collect()
 }
 
@@ -100,10 +100,16 @@ mod tests {
 
     #[test]
     fn a_path_of_one_machine_is_found_and_a_longer_path_is_not() {
-        for folder in FOLDERS {
-            assert!(banned_word(&format!("cd {folder}anna"), false).is_some(), "{folder}");
-            assert!(banned_word(&format!("cd $PREFIX{folder}anna"), false).is_none(), "{folder}");
-            assert!(banned_word(&format!("cd /srv{folder}anna"), false).is_none(), "{folder}");
+        for directory in DIRECTORIES {
+            assert!(banned_word(&format!("cd {directory}anna"), false).is_some(), "{directory}");
+            assert!(
+                banned_word(&format!("cd $PREFIX{directory}anna"), false).is_none(),
+                "{directory}"
+            );
+            assert!(
+                banned_word(&format!("cd /srv{directory}anna"), false).is_none(),
+                "{directory}"
+            );
         }
     }
 

@@ -6,7 +6,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderVal
 use http::{Method, Request};
 use tonic::Status;
 
-use etched_net::grpc::{self, bad_base64};
+use etched_net::grpc::{self, find_invalid_base64};
 
 /// Headers with this prefix become metadata without it.
 const METADATA: &str = "grpc-metadata-";
@@ -31,7 +31,7 @@ pub(super) struct CallMetadata {
     /// The deadline of the client. It counts from the headers, and not from the end of the body.
     deadline: Option<Instant>,
     /// Whether the timeout was negative.
-    is_over: bool,
+    is_expired: bool,
 }
 
 impl CallMetadata {
@@ -40,9 +40,9 @@ impl CallMetadata {
     /// # Errors
     /// InvalidArgument for an invalid timeout or invalid binary metadata.
     pub(super) fn new(headers: &HeaderMap) -> Result<Self, Status> {
-        let mut head = Self { metadata: HeaderMap::new(), deadline: None, is_over: false };
+        let mut head = Self { metadata: HeaderMap::new(), deadline: None, is_expired: false };
         if let Some(text) = headers.get(TIMEOUT).filter(|text| !text.is_empty()) {
-            head.timeout(text)?;
+            head.set_timeout(text)?;
         }
         for (name, value) in headers {
             if name == AUTHORIZATION {
@@ -62,7 +62,7 @@ impl CallMetadata {
             return Ok(());
         }
         if own.as_str().ends_with("-bin") {
-            if let Some(place) = bad_base64(value.as_bytes()) {
+            if let Some(place) = find_invalid_base64(value.as_bytes()) {
                 return Err(Status::invalid_argument(format!(
                     "invalid binary header {}: illegal base64 data at input byte {place}",
                     canonical(name.as_str())
@@ -75,14 +75,14 @@ impl CallMetadata {
         Ok(())
     }
 
-    fn timeout(&mut self, text: &HeaderValue) -> Result<(), Status> {
+    fn set_timeout(&mut self, text: &HeaderValue) -> Result<(), Status> {
         let invalid = || {
             let text = String::from_utf8_lossy(text.as_bytes());
             Status::invalid_argument(format!("invalid grpc-timeout: {text}"))
         };
-        let (count, unit) = text.to_str().ok().and_then(parse).ok_or_else(invalid)?;
+        let (count, unit) = text.to_str().ok().and_then(parse_timeout).ok_or_else(invalid)?;
         // 0 means no timeout. A negative one is over at once.
-        self.is_over = count < 0;
+        self.is_expired = count < 0;
         if let Ok(count) = u64::try_from(count)
             && count > 0
         {
@@ -104,12 +104,12 @@ impl CallMetadata {
         let mut headers = self.metadata;
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         let left = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        if self.is_over || left == Some(Duration::ZERO) {
+        if self.is_expired || left == Some(Duration::ZERO) {
             return Err(grpc::deadline_exceeded());
         }
         if let Some(left) = left {
             let text =
-                HeaderValue::from_str(&grpc::timeout_text(left)).expect("digits and a letter");
+                HeaderValue::from_str(&grpc::format_timeout(left)).expect("digits and a letter");
             headers.insert(TIMEOUT, text);
         }
         let request = Request::builder().method(Method::POST).uri(format!("/{full_name}"));
@@ -120,7 +120,7 @@ impl CallMetadata {
 }
 
 /// Reads a timeout: a count, and the nanoseconds of its unit. This accepts more digits and signs than gRPC itself.
-fn parse(text: &str) -> Option<(i64, u64)> {
+fn parse_timeout(text: &str) -> Option<(i64, u64)> {
     let (end, unit) = text.char_indices().next_back()?;
     let unit = match unit {
         'H' => 3_600_000_000_000,
@@ -195,7 +195,7 @@ mod tests {
         assert!(
             head(&[("grpc-timeout", "+123456789012S")]).is_ok_and(|head| head.deadline.is_some())
         );
-        assert!(head(&[("grpc-timeout", "-1S")]).is_ok_and(|head| head.is_over));
+        assert!(head(&[("grpc-timeout", "-1S")]).is_ok_and(|head| head.is_expired));
     }
 
     #[test]
@@ -217,7 +217,7 @@ mod tests {
         let words =
             ["\ngrpc-timeout: ", "\ngrpc-metadata-", "-bin: ", "H", "n", "9223372036854775807"];
         let target = etched_fuzz::Target::new(env!("CARGO_MANIFEST_DIR"), "gateway-heads");
-        target.seeds(seeds).words(&words).bytes_max(512).run(|input| {
+        target.seeds(seeds).dictionary(&words).bytes_max(512).run(|input| {
             let mut headers = HeaderMap::new();
             for line in input.split(|byte| *byte == b'\n') {
                 let Some(at) = line.iter().position(|byte| *byte == b':') else { continue };
@@ -227,7 +227,7 @@ mod tests {
                     headers.append(name, value);
                 }
             }
-            let nothing = grpc::GrpcRequestBody::Made(Box::pin(Nothing));
+            let nothing = grpc::GrpcRequestBody::Gateway(Box::pin(Nothing));
             let request = CallMetadata::new(&headers)
                 .and_then(|head| head.into_request("etcdserverpb.KV/Range", nothing));
             match request {

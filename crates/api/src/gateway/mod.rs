@@ -1,7 +1,7 @@
 //! The JSON gateway: `/v3/...` on the client port.
 //!
 //! ```text
-//! HTTP body ──Texts──> JSON values ──json::decode──> a gRPC request made here ──> v3rpc::serve
+//! HTTP body ──JsonSplitter──> JSON values ──json::decode──> a gRPC request made here ──> v3rpc::serve
 //! HTTP body <──lines or one object <──json::Encoder <── gRPC response, message by message <──┘
 //! ```
 //! As in etcd, the gateway is a gRPC client of its own server. So users, quota, metrics, timeouts and limits apply to
@@ -9,14 +9,14 @@
 //!
 //! A unary response is one JSON object with a length. A large one is sent in chunks while it is read. A streaming response
 //! is a line for each message, `{"result":...}`, and perhaps a last one, `{"error":...}`. Of a stream only the current
-//! message is in memory, and of a request no more than [`request::TEXT_FACTOR`] allows.
+//! message is in memory, and of a request no more than [`request::JSON_SIZE_FACTOR`] allows.
 //!
 //! `http/websocket.rs` turns WebSockets on these paths into such requests.
 
-mod answer;
 mod call_metadata;
 mod error;
 mod request;
+mod response;
 mod routes;
 
 pub use routes::half_close_timeout;
@@ -27,10 +27,10 @@ use etched_proto::schema::Schema;
 use http::{Method, Request, Response};
 use tonic::Status;
 
-use crate::http::request_body::{HttpRequestBody, unread};
+use crate::http::request_body::{HttpRequestBody, discard_body};
 use crate::state::Api;
 use crate::v3rpc;
-use crate::v3rpc::intake::{self, Intake};
+use crate::v3rpc::intake::{self, RequestMemory};
 use etched_net::grpc::{self, Body};
 
 /// All paths of the gateway begin with this.
@@ -43,10 +43,13 @@ pub async fn serve(
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     let Some(full_name) = routes::method_at(request.uri().path()) else {
-        return unread(request, error::response(&Status::not_found("Not Found")));
+        return discard_body(request, error::response(&Status::not_found("Not Found")));
     };
     if request.method() != Method::POST {
-        return unread(request, error::response(&Status::unimplemented("Method Not Allowed")));
+        return discard_body(
+            request,
+            error::response(&Status::unimplemented("Method Not Allowed")),
+        );
     }
     match call(shared, connection, full_name, request).await {
         Ok(response) => response,
@@ -69,17 +72,22 @@ async fn call(
     let mut origin = connection.origins.anonymous();
     // The request keeps its memory until it is answered.
     let (body, _intake) = if method.client_streams {
-        (request::many(&shared, origin, request.into_body(), method.input), Intake::default())
+        (
+            request::read_stream(&shared, origin, request.into_body(), method.input),
+            RequestMemory::default(),
+        )
     } else {
-        let is_queued = grpc::Method::at(&format!("/{full_name}")).is_ok_and(intake::is_queued);
-        request::one(&shared, &mut origin, request.into_body(), method.input, is_queued).await?
+        let is_queued =
+            grpc::Method::from_path(&format!("/{full_name}")).is_ok_and(intake::is_queued);
+        request::read_unary(&shared, &mut origin, request.into_body(), method.input, is_queued)
+            .await?
     };
-    let inner = head.into_request(full_name, grpc::GrpcRequestBody::Made(body))?;
+    let inner = head.into_request(full_name, grpc::GrpcRequestBody::Gateway(body))?;
     // etcd's gateway uses a certificate of its own, whose name is ignored.
-    let answer = v3rpc::serve(shared, connection, None, false, origin.waits_since, inner).await;
+    let response = v3rpc::serve(shared, connection, None, false, origin.waits_since, inner).await;
     if method.server_streams {
-        Ok(answer::lines(answer, method.output).await)
+        Ok(response::streaming(response, method.output).await)
     } else {
-        answer::object(answer, method.output).await
+        response::unary(response, method.output).await
     }
 }

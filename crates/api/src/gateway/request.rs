@@ -14,35 +14,35 @@ use tonic::Status;
 use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
 use crate::state::memory::SMALL_BYTES;
-use crate::v3rpc::intake::Intake;
-use etched_net::grpc::{self, Arrival, ChunkSource, PREFIX};
-use etched_net::origin::Origin;
+use crate::v3rpc::intake::RequestMemory;
+use etched_net::grpc::{self, ChunkSource, PREFIX_LEN, ReceiveProgress};
+use etched_net::origin::CallContext;
 
 /// A JSON value may be this many times as long as the largest message. Base64 needs a third more, and the rest is for
 /// names, white space and escapes.
-pub(super) const TEXT_FACTOR: usize = 8;
+pub(super) const JSON_SIZE_FACTOR: usize = 8;
 
 /// How long a call waits for the end of the request after its message has arrived.
-const DRAIN_TIME: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the only message of a call. An empty body is the empty message. Everything after the first value is ignored.
 ///
 /// # Errors
 /// InvalidArgument for an invalid message, ResourceExhausted for one that is too large.
-pub(super) async fn one(
+pub(super) async fn read_unary(
     shared: &Arc<Api>,
-    origin: &mut Origin,
+    origin: &mut CallContext,
     body: HttpRequestBody,
     message: MessageId,
     is_queued: bool,
-) -> Result<(Pin<Box<dyn ChunkSource>>, Intake), Status> {
-    let mut texts = Texts::new(shared, *origin, body, is_queued);
+) -> Result<(Pin<Box<dyn ChunkSource>>, RequestMemory), Status> {
+    let mut texts = JsonSplitter::new(shared, *origin, body, is_queued);
     let first = std::future::poll_fn(|cx| texts.poll_next(cx)).await;
     let wire = match first.map(|text| Ok(json::decode(message, &text?)?)) {
         None => Vec::new(),
         Some(Ok(wire)) => wire,
         Some(Err(failure)) => {
-            texts.body.read_out();
+            texts.body.drain_in_background();
             return Err(Failure::into(failure));
         }
     };
@@ -53,11 +53,11 @@ pub(super) async fn one(
     *origin = texts.origin;
     let mut intake = std::mem::take(&mut texts.intake);
     // The end of the request is still missing, so its client can still stall.
-    let arrival = Arrival { expected: wire.len() + 1, received: wire.len() };
+    let arrival = ReceiveProgress { expected: wire.len() + 1, received: wire.len() };
     std::future::poll_fn(|cx| intake.poll(cx, shared, origin, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
         // A client that never ends its request still gets its response, but loses the connection.
-        let mut drained = pin!(tokio::time::timeout(DRAIN_TIME, texts.drain()));
+        let mut drained = pin!(tokio::time::timeout(DRAIN_TIMEOUT, texts.drain()));
         std::future::poll_fn(|cx| {
             ready!(intake.poll(cx, shared, origin, is_queued, arrival))?;
             drained.as_mut().poll(cx).map(|_| Ok::<_, Status>(()))
@@ -68,17 +68,17 @@ pub(super) async fn one(
 }
 
 /// The messages of a call, as they arrive. The first invalid one ends them, as in etcd.
-pub(super) fn many(
+pub(super) fn read_stream(
     shared: &Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     body: HttpRequestBody,
     message: MessageId,
 ) -> Pin<Box<dyn ChunkSource>> {
-    Box::pin(Many { texts: Some(Texts::new(shared, origin, body, false)), message })
+    Box::pin(MessageStream { texts: Some(JsonSplitter::new(shared, origin, body, false)), message })
 }
 
 fn framed(wire: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(PREFIX + wire.len());
+    let mut out = BytesMut::with_capacity(PREFIX_LEN + wire.len());
     out.put_u8(0);
     out.put_u32(wire.len() as u32);
     out.put_slice(wire);
@@ -96,19 +96,19 @@ impl ChunkSource for Once {
     }
 }
 
-struct Many {
-    texts: Option<Texts>,
+struct MessageStream {
+    texts: Option<JsonSplitter>,
     message: MessageId,
 }
 
-impl ChunkSource for Many {
+impl ChunkSource for MessageStream {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let Some(texts) = &mut self.texts else { return Poll::Ready(None) };
         let text = ready!(texts.poll_next(cx));
-        texts.intake = Intake::default();
+        texts.intake = RequestMemory::default();
         let wire = match text {
             Some(Ok(text)) => json::decode(self.message, &text).map_err(Failure::from),
             Some(Err(failure)) => Err(failure),
@@ -118,14 +118,14 @@ impl ChunkSource for Many {
             Ok(wire) => Some(Ok(framed(&wire))),
             Err(failure) => {
                 if let Some(texts) = self.texts.take() {
-                    texts.body.read_out();
+                    texts.body.drain_in_background();
                 }
                 match failure {
-                    Failure::Text(error) => {
+                    Failure::Json(error) => {
                         tracing::debug!(%error, "failed to decode a request of a stream");
                         None
                     }
-                    Failure::Ends(status) => Some(Err(status)),
+                    Failure::Fatal(status) => Some(Err(status)),
                 }
             }
         })
@@ -136,31 +136,31 @@ impl ChunkSource for Many {
 #[derive(Debug)]
 enum Failure {
     /// The text is not a valid message.
-    Text(json::Error),
+    Json(json::Error),
     /// Another error, which ends the whole call.
-    Ends(Status),
+    Fatal(Status),
 }
 
 impl From<json::Error> for Failure {
     fn from(error: json::Error) -> Self {
-        Self::Text(error)
+        Self::Json(error)
     }
 }
 
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Text(error) => Self::invalid_argument(error.to_string()),
-            Failure::Ends(status) => status,
+            Failure::Json(error) => Self::invalid_argument(error.to_string()),
+            Failure::Fatal(status) => status,
         }
     }
 }
 
 /// Cuts a body into JSON values.
-struct Texts {
+struct JsonSplitter {
     body: HttpRequestBody,
     shared: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     /// Whether it waits for its memory.
     is_queued: bool,
     scanner: Scanner,
@@ -168,11 +168,11 @@ struct Texts {
     chunk: Bytes,
     /// The beginning of a value, from earlier chunks.
     buffer: BytesMut,
-    intake: Intake,
+    intake: RequestMemory,
 }
 
-impl Texts {
-    fn new(shared: &Arc<Api>, origin: Origin, body: HttpRequestBody, is_queued: bool) -> Self {
+impl JsonSplitter {
+    fn new(shared: &Arc<Api>, origin: CallContext, body: HttpRequestBody, is_queued: bool) -> Self {
         Self {
             body,
             shared: Arc::clone(shared),
@@ -181,7 +181,7 @@ impl Texts {
             scanner: Scanner::default(),
             chunk: Bytes::new(),
             buffer: BytesMut::new(),
-            intake: Intake::default(),
+            intake: RequestMemory::default(),
         }
     }
 
@@ -195,17 +195,18 @@ impl Texts {
             }
             let arrival = self.arrival();
             ready!(self.intake.poll(cx, &self.shared, &mut self.origin, self.is_queued, arrival))
-                .map_err(Failure::Ends)?;
+                .map_err(Failure::Fatal)?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 Some(Err(_)) => {
                     // A client that closes its side in the middle of a value has left, even if a complete end would let
                     // the call go on.
                     let gone = Status::cancelled("context canceled");
-                    return Poll::Ready(Some(Err(Failure::Ends(gone))));
+                    return Poll::Ready(Some(Err(Failure::Fatal(gone))));
                 }
                 None => {
-                    let ended = self.scanner.finish().map(|whole| whole.then(|| self.cut(0)));
+                    let ended =
+                        self.scanner.finish().map(|whole| whole.then(|| self.split_value(0)));
                     return Poll::Ready(ended.map_err(Failure::from).transpose());
                 }
             }
@@ -213,27 +214,27 @@ impl Texts {
     }
 
     /// A large value of unknown length is expected to be as long as the largest message.
-    fn arrival(&self) -> Arrival {
+    fn arrival(&self) -> ReceiveProgress {
         let (received, limit) = (self.buffer.len(), self.shared.member.config.message_limit());
         let expected = match self.body.size_hint().exact() {
             Some(rest) => received + rest.min(limit as u64) as usize,
             None if received <= SMALL_BYTES => received + 1,
             None => limit.max(received + 1),
         };
-        Arrival { expected, received }
+        ReceiveProgress { expected, received }
     }
 
     /// Takes a complete value out of the received bytes, if there is one.
     fn take_value(&mut self) -> Result<Option<Bytes>, Failure> {
         if let Some(end) = self.scanner.push(&self.chunk)? {
-            return Ok(Some(self.cut(end)));
+            return Ok(Some(self.split_value(end)));
         }
         let chunk = std::mem::take(&mut self.chunk);
-        if self.scanner.has_begun() {
+        if self.scanner.has_started() {
             let length = self.buffer.len() + chunk.len();
-            let most = self.shared.member.config.message_limit().saturating_mul(TEXT_FACTOR);
+            let most = self.shared.member.config.message_limit().saturating_mul(JSON_SIZE_FACTOR);
             if length > most {
-                return Err(Failure::Ends(grpc::too_large(length, most)));
+                return Err(Failure::Fatal(grpc::too_large(length, most)));
             }
             self.buffer.extend_from_slice(&chunk);
         }
@@ -241,7 +242,7 @@ impl Texts {
     }
 
     /// The value that ends with the first `end` bytes of the chunk.
-    fn cut(&mut self, end: usize) -> Bytes {
+    fn split_value(&mut self, end: usize) -> Bytes {
         self.scanner = Scanner::default();
         let last = self.chunk.split_to(end);
         let value = if self.buffer.is_empty() {

@@ -19,7 +19,7 @@ use tonic::Status;
 use etched_net::grpc::{Body, ChunkSource};
 
 /// Time to read the rest of a request after the client has closed its side. The rest is in buffers already.
-const HALF_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that the reader of a connection shares with its requests. HTTP/1 has at most one request at a time.
 #[derive(Debug, Clone, Default)]
@@ -29,9 +29,9 @@ pub struct HalfCloseState(Arc<Mutex<State>>);
 struct State {
     /// The number of the latest request.
     number: u64,
-    is_answering: bool,
+    is_responding: bool,
     /// Whether the whole request has been read.
-    is_whole: bool,
+    is_request_complete: bool,
     /// How long the response may take after the client has closed its side.
     half_close_timeout: Duration,
     /// Wakes the reader.
@@ -40,50 +40,52 @@ struct State {
 
 impl HalfCloseState {
     /// Called for each request, before the library reads on.
-    pub fn begin(&self) -> PendingAnswer {
+    pub fn begin(&self) -> PendingResponse {
         let mut state = self.0.lock();
         state.number += 1;
-        (state.is_answering, state.is_whole) = (true, false);
+        (state.is_responding, state.is_request_complete) = (true, false);
         state.half_close_timeout = Duration::MAX;
-        PendingAnswer { half_close: self.clone(), number: state.number }
+        PendingResponse { half_close: self.clone(), number: state.number }
     }
 }
 
 /// A request whose response is not sent yet.
-pub struct PendingAnswer {
+pub struct PendingResponse {
     half_close: HalfCloseState,
     number: u64,
 }
 
-impl PendingAnswer {
+impl PendingResponse {
     /// Sets how long the response may take after the client has closed its side.
-    pub fn limit(&self, half_close_timeout: Duration) {
+    pub fn set_half_close_timeout(&self, half_close_timeout: Duration) {
         self.half_close.0.lock().half_close_timeout = half_close_timeout;
     }
 
     /// Returns the handle with which the body reports that the whole request has arrived.
-    pub fn receipt(&self) -> Receipt {
-        Receipt { half_close: self.half_close.clone(), number: self.number }
+    pub fn body_completion(&self) -> BodyCompletion {
+        BodyCompletion { half_close: self.half_close.clone(), number: self.number }
     }
 
     /// Whether all of the request has been read.
-    pub fn is_whole(&self) -> bool {
-        self.half_close.0.lock().is_whole
+    pub fn is_request_complete(&self) -> bool {
+        self.half_close.0.lock().is_request_complete
     }
 
     /// Wraps the body of the response, so that the response is pending until its last piece is sent.
     pub(crate) fn until_sent(self, body: Body) -> Body {
         match body {
-            Body::Chunks(source) => Body::Chunks(Box::pin(Sending { source, _answering: self })),
+            Body::Chunks(source) => {
+                Body::Chunks(Box::pin(GuardedBody { source, _answering: self }))
+            }
             at_once => at_once,
         }
     }
 }
 
-impl Drop for PendingAnswer {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
         let mut state = self.half_close.0.lock();
-        state.is_answering = false;
+        state.is_responding = false;
         if let Some(reader) = state.reader.take() {
             reader.wake();
         }
@@ -92,24 +94,24 @@ impl Drop for PendingAnswer {
 
 /// Reports that a request has arrived completely. It has no effect on later requests.
 #[derive(Debug)]
-pub struct Receipt {
+pub struct BodyCompletion {
     half_close: HalfCloseState,
     number: u64,
 }
 
-impl Receipt {
-    pub fn sign(&self) {
+impl BodyCompletion {
+    pub fn complete(&self) {
         let mut state = self.half_close.0.lock();
-        state.is_whole |= state.number == self.number;
+        state.is_request_complete |= state.number == self.number;
     }
 }
 
-struct Sending {
+struct GuardedBody {
     source: Pin<Box<dyn ChunkSource>>,
-    _answering: PendingAnswer,
+    _answering: PendingResponse,
 }
 
-impl ChunkSource for Sending {
+impl ChunkSource for GuardedBody {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -136,14 +138,17 @@ impl<S> Reader<S> {
     }
 
     /// Ready when EOF may be passed on to the HTTP library.
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_eof(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.half_close.0.lock();
-        if !state.is_answering {
+        if !state.is_responding {
             return Poll::Ready(());
         }
         state.reader = Some(cx.waker().clone());
-        let half_close_timeout =
-            if state.is_whole { state.half_close_timeout } else { HALF_REQUEST_TIMEOUT };
+        let half_close_timeout = if state.is_request_complete {
+            state.half_close_timeout
+        } else {
+            PARTIAL_REQUEST_TIMEOUT
+        };
         let (since, timer) = self.end.get_or_insert_with(|| {
             let now = Instant::now();
             (now, Box::pin(tokio::time::sleep_until(now)))
@@ -167,7 +172,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Reader<S> {
         if buffer.filled().len() > before || buffer.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }
-        self.poll_end(cx).map(Ok)
+        self.poll_eof(cx).map(Ok)
     }
 }
 
@@ -206,7 +211,7 @@ mod tests {
         let (mut reader, half_close) = closed();
         assert!(reader.read_u8().await.is_err(), "nobody asks for anything");
         let answering = half_close.begin();
-        answering.receipt().sign();
+        answering.body_completion().complete();
         let mut reading = Box::pin(reader.read_u8());
         tokio::select! {
             biased;
@@ -221,8 +226,8 @@ mod tests {
     async fn an_answer_that_may_never_come_has_its_time() {
         let (mut reader, half_close) = closed();
         let answering = half_close.begin();
-        answering.limit(Duration::from_secs(5));
-        answering.receipt().sign();
+        answering.set_half_close_timeout(Duration::from_secs(5));
+        answering.body_completion().complete();
         let began = Instant::now();
         assert!(reader.read_u8().await.is_err());
         assert_eq!(began.elapsed().as_secs(), 5);
@@ -232,12 +237,12 @@ mod tests {
     async fn half_a_request_is_given_up_soon() {
         let (mut reader, half_close) = closed();
         let first = half_close.begin();
-        let late = first.receipt();
+        let late = first.body_completion();
         drop(first);
         let _second = half_close.begin();
-        late.sign();
+        late.complete();
         let began = Instant::now();
         assert!(reader.read_u8().await.is_err(), "the first one's last word is not the second's");
-        assert_eq!(began.elapsed(), HALF_REQUEST_TIMEOUT);
+        assert_eq!(began.elapsed(), PARTIAL_REQUEST_TIMEOUT);
     }
 }

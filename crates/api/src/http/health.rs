@@ -6,7 +6,7 @@ use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 
 use etched_net::grpc::Body;
-use etched_net::plain::{text, values};
+use etched_net::plain::{query_values, text};
 
 /// The checks of the two endpoints, in the order they are run and shown.
 const LIVEZ: &[&str] = &["serializable_read"];
@@ -35,7 +35,7 @@ fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'
 
 /// `/health`: the first failing check gives the reason.
 pub(super) async fn health(shared: &MemberState, query: Option<&str>) -> Response<Body> {
-    let reason = unhealthy(shared, query).await;
+    let reason = unhealthy_reason(shared, query).await;
     match reason {
         None => {
             shared.metrics.health_success.inc();
@@ -52,19 +52,19 @@ pub(super) async fn health(shared: &MemberState, query: Option<&str>) -> Respons
     }
 }
 
-async fn unhealthy(shared: &MemberState, query: Option<&str>) -> Option<String> {
-    let serializable = values(query, "serializable").any(|value| value == "true");
-    let alarms = shared.cluster().alarms_of(0);
+async fn unhealthy_reason(shared: &MemberState, query: Option<&str>) -> Option<String> {
+    let serializable = query_values(query, "serializable").any(|value| value == "true");
+    let alarms = shared.cluster().alarms_by_type(0);
     for alarm in alarms {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
-        if !values(query, "exclude").any(|excluded| excluded == name) {
+        if !query_values(query, "exclude").any(|excluded| excluded == name) {
             return Some(format!("ALARM {name}"));
         }
     }
     if !serializable && !shared.has_leader_soon().await {
         return Some("RAFT NO LEADER".to_owned());
     }
-    if !serializable && let Err(error) = reads_and_writes(shared).await {
+    if !serializable && let Err(error) = check_reads_and_writes(shared).await {
         return Some(format!("RANGE ERROR:{error}"));
     }
     None
@@ -75,7 +75,7 @@ pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>)
     let Some((endpoint, checks, one)) = split(path) else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
-    let excluded = |name: &str| one.is_none() && values(query, "exclude").any(|e| e == name);
+    let excluded = |name: &str| one.is_none() && query_values(query, "exclude").any(|e| e == name);
     let (mut lines, mut failed) = (String::new(), false);
     let wanted = checks.iter().filter(|name| one.is_none_or(|one| one == **name));
     for &name in wanted.filter(|name| !excluded(name)) {
@@ -92,21 +92,21 @@ pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>)
     if failed {
         return text(StatusCode::SERVICE_UNAVAILABLE, lines + "\n");
     }
-    if values(query, "verbose").next().is_none() {
+    if query_values(query, "verbose").next().is_none() {
         lines.clear();
     }
     text(StatusCode::OK, lines + "ok\n")
 }
 
 /// The port for metrics is open before a new member accepts clients.
-async fn published(shared: &MemberState) -> Result<(), String> {
+async fn check_published(shared: &MemberState) -> Result<(), String> {
     let waited =
         tokio::time::timeout(shared.config.request_timeout(), shared.lifecycle.published());
     waited.await.map_err(|_| "the member is not published yet".to_owned())
 }
 
 /// etcd's reads hang with its writes. Those of etched go on while no disk syncs, so a read alone proves too little.
-async fn reads_and_writes(shared: &MemberState) -> Result<(), String> {
+async fn check_reads_and_writes(shared: &MemberState) -> Result<(), String> {
     let phase = shared.lifecycle.phase();
     if phase.has(Impairment::Stalled) && shared.leader() != 0 {
         return Err(phase.to_string());
@@ -126,8 +126,8 @@ async fn run(shared: &MemberState, name: &str) -> Result<(), String> {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "linearizable_read" => {
-            reads_and_writes(shared).await?;
-            published(shared).await
+            check_reads_and_writes(shared).await?;
+            check_published(shared).await
         }
         "non_learner" if shared.raft.is_learner() => Err("not supported for learner".to_owned()),
         // A serializable read needs only this member, so a response is proof enough.
@@ -151,8 +151,8 @@ mod tests {
     #[test]
     fn a_parameter_may_be_repeated_or_bare() {
         let query = Some("exclude=a&verbose&exclude=b");
-        assert_eq!(values(query, "exclude").collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!(values(query, "verbose").count(), 1);
-        assert_eq!(values(None, "verbose").count(), 0);
+        assert_eq!(query_values(query, "exclude").collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(query_values(query, "verbose").count(), 1);
+        assert_eq!(query_values(None, "verbose").count(), 0);
     }
 }

@@ -1,7 +1,6 @@
 //! Plain HTTP requests: `/version`, `/health`, `/livez`, `/readyz`, `/metrics`, `/debug/vars`, `/debug/pprof/`; and
 //! those for the JSON gateway, also as WebSockets.
 
-mod answers;
 mod clean_path;
 pub mod half_close;
 mod health;
@@ -9,6 +8,7 @@ mod own_metrics;
 mod peer;
 mod repair;
 pub mod request_body;
+mod responses;
 mod websocket;
 
 use std::net::SocketAddr;
@@ -22,15 +22,17 @@ use http::header::{CONNECTION, DATE, EXPECT, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 
-use crate::http::answers::{get_only, json, not_get, redirect, to_folder, version};
-use crate::http::half_close::PendingAnswer;
+use crate::http::half_close::PendingResponse;
+use crate::http::responses::{
+    get_only, json, redirect, redirect_to_directory, reject_non_get, version,
+};
 use crate::state::Api;
 use crate::{gateway, v3rpc};
 use etched_net::grpc::Body;
-use etched_net::plain::{set_type, text};
+use etched_net::plain::{set_content_type, text};
 use etched_net::pprof;
 
-pub use request_body::{HttpRequestBody, unread};
+pub use request_body::{HttpRequestBody, discard_body};
 pub use websocket::{Upgraded, WebSocketCall};
 
 /// Most bytes in the headers of an HTTP/1 request, as in Go.
@@ -53,7 +55,7 @@ pub enum ConnectionSecurity {
     Plain,
     Tls,
     /// TLS, and the certificate of the client names a user.
-    TlsByName,
+    TlsWithCommonName,
 }
 
 /// The connection of a request.
@@ -62,7 +64,7 @@ pub struct RequestContext {
     pub security: ConnectionSecurity,
     pub remote: Option<SocketAddr>,
     /// Only for HTTP/1, because such a client may close its side before it gets the response.
-    pub answering: Option<PendingAnswer>,
+    pub pending_response: Option<PendingResponse>,
     pub upgraded: Upgraded,
 }
 
@@ -73,14 +75,14 @@ pub async fn serve(
     mut context: RequestContext,
     mut request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    let answering = context.answering.take();
+    let answering = context.pending_response.take();
     if context.port == PortKind::Peer && Transport::serves(request.uri().path()) {
         // Raft streams end when the other member closes them.
         drop(answering);
-        return serve_member(&shared.member, context.remote, request).await;
+        return serve_peer(&shared.member, context.remote, request).await;
     }
-    if let Some(refused) = malformed(&mut request) {
-        return if answering.is_some() { closing(refused) } else { refused };
+    if let Some(refused) = reject_malformed(&mut request) {
+        return if answering.is_some() { with_connection_close(refused) } else { refused };
     }
     if let Some(rest) = request.uri().path().strip_prefix("/v3beta/") {
         let path = [gateway::PREFIX, rest].concat();
@@ -101,17 +103,17 @@ async fn serve_http1(
     shared: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     context: &RequestContext,
-    answering: PendingAnswer,
+    answering: PendingResponse,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    answering.limit(half_close_timeout(request.uri().path()));
-    let is_held_back = request.headers().contains_key(EXPECT);
-    let is_long = request.body().size_hint().lower() > request_body::UNREAD_BYTES_MAX as u64;
-    let request = request.map(|body| body.awaited(answering.receipt()));
+    answering.set_half_close_timeout(half_close_timeout(request.uri().path()));
+    let expects_continue = request.headers().contains_key(EXPECT);
+    let is_long = request.body().size_hint().lower() > request_body::DRAIN_BYTES_MAX as u64;
+    let request = request.map(|body| body.track_completion(answering.body_completion()));
     let mut response = serve_port(shared, connection, context, request).await;
-    if (is_held_back || is_long) && !answering.is_whole() {
+    if (expects_continue || is_long) && !answering.is_request_complete() {
         // The rest of the body is never read.
-        response = closing(response);
+        response = with_connection_close(response);
     }
     response.map(|body| answering.until_sent(body))
 }
@@ -125,7 +127,7 @@ fn half_close_timeout(path: &str) -> Duration {
 }
 
 /// The response to a request that Go's server would call malformed.
-fn malformed(request: &mut Request<HttpRequestBody>) -> Option<Response<Body>> {
+fn reject_malformed(request: &mut Request<HttpRequestBody>) -> Option<Response<Body>> {
     const BAD_REQUEST: &str = "400 Bad Request";
     if !clean_path::unescape(request) {
         return Some(text(StatusCode::BAD_REQUEST, BAD_REQUEST));
@@ -156,7 +158,7 @@ fn malformed(request: &mut Request<HttpRequestBody>) -> Option<Response<Body>> {
 }
 
 /// Makes this the last response on its connection.
-fn closing(mut response: Response<Body>) -> Response<Body> {
+fn with_connection_close(mut response: Response<Body>) -> Response<Body> {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
@@ -169,25 +171,25 @@ async fn serve_port(
 ) -> Response<Body> {
     match context.port {
         PortKind::Client => serve_client(shared, connection, context, request).await,
-        PortKind::Metrics => match to_clean_path(&request) {
-            Some(elsewhere) => unread(request, elsewhere),
-            None => route_unread(shared, context.port, request).await,
+        PortKind::Metrics => match redirect_to_clean_path(&request) {
+            Some(elsewhere) => discard_body(request, elsewhere),
+            None => route_without_body(shared, context.port, request).await,
         },
-        PortKind::Peer => match to_clean_path(&request) {
-            Some(elsewhere) => unread(request, elsewhere),
-            None => serve_member(&shared.member, context.remote, request).await,
+        PortKind::Peer => match redirect_to_clean_path(&request) {
+            Some(elsewhere) => discard_body(request, elsewhere),
+            None => serve_peer(&shared.member, context.remote, request).await,
         },
     }
 }
 
-async fn serve_member(
+async fn serve_peer(
     shared: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     match body {
-        HttpRequestBody::Hyper(body) | HttpRequestBody::Awaited(body, _) => {
+        HttpRequestBody::Hyper(body) | HttpRequestBody::Tracked(body, _) => {
             peer::serve(shared, remote, Request::from_parts(head, body)).await
         }
         // Connections of members never have such bodies.
@@ -206,9 +208,9 @@ async fn serve_client(
     if context.security == ConnectionSecurity::Plain
         && let Some(refused) = refuse_host(&shared.member, request.headers())
     {
-        return unread(request, refused);
+        return discard_body(request, refused);
     }
-    if context.security == ConnectionSecurity::TlsByName
+    if context.security == ConnectionSecurity::TlsWithCommonName
         && ignores_common_name(&shared.member, &request)
     {
         let refused = text(
@@ -216,11 +218,11 @@ async fn serve_client(
             "CommonName of client sending a request against gateway will be ignored and not used as \
              expected\n",
         );
-        return unread(request, refused);
+        return discard_body(request, refused);
     }
     let origin = request.headers().get(ORIGIN).cloned();
     let mut response = if request.method() == Method::OPTIONS {
-        unread(request, Response::new(Body::Empty))
+        discard_body(request, Response::new(Body::Empty))
     } else {
         route_client(shared, connection, &context.upgraded, request).await
     };
@@ -243,38 +245,38 @@ async fn route_client(
     upgraded: &Upgraded,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    if let Some(elsewhere) = to_clean_path(&request) {
-        return unread(request, elsewhere);
+    if let Some(elsewhere) = redirect_to_clean_path(&request) {
+        return discard_body(request, elsewhere);
     }
     if !shared.member.config.grpc_gateway {
-        return route_unread(shared, PortKind::Client, request).await;
+        return route_without_body(shared, PortKind::Client, request).await;
     }
     let path = request.uri().path();
     if path.starts_with(gateway::PREFIX) {
-        if websocket::is_wanted(request.headers()) {
-            return websocket::agree(shared, connection, upgraded, &request);
+        if websocket::is_upgrade_request(request.headers()) {
+            return websocket::accept_upgrade(shared, connection, upgraded, &request);
         }
         return gateway::serve(Arc::clone(shared), connection, request).await;
     }
     if path == gateway::PREFIX.trim_end_matches('/') {
-        let response = to_folder(&request, gateway::PREFIX);
-        return unread(request, response);
+        let response = redirect_to_directory(&request, gateway::PREFIX);
+        return discard_body(request, response);
     }
-    route_unread(shared, PortKind::Client, request).await
+    route_without_body(shared, PortKind::Client, request).await
 }
 
 /// Answers the paths that do not need the request's body.
-async fn route_unread(
+async fn route_without_body(
     shared: &Arc<Api>,
     port: PortKind,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     let response = route(shared, port, &request).await;
-    unread(request, response)
+    discard_body(request, response)
 }
 
 /// Go's response to a path with empty segments or dots: a redirect to the clean path.
-fn to_clean_path(request: &Request<HttpRequestBody>) -> Option<Response<Body>> {
+fn redirect_to_clean_path(request: &Request<HttpRequestBody>) -> Option<Response<Body>> {
     if request.method() == Method::CONNECT {
         return None;
     }
@@ -291,25 +293,27 @@ async fn route(
     let client = port == PortKind::Client;
     match path {
         "/version" if client => get_only(request, || json(version(&shared.member))),
-        "/health" => match not_get(request) {
+        "/health" => match reject_non_get(request) {
             Some(refused) => refused,
             None => health::health(&shared.member, request.uri().query()).await,
         },
         "/metrics" => {
             let mut response = Response::new(Body::text(render_metrics(shared)));
-            set_type(&mut response, etched_metrics::CONTENT_TYPE);
+            set_content_type(&mut response, etched_metrics::CONTENT_TYPE);
             response
         }
         "/debug/vars" if client => get_only(request, || {
-            let mut response = Response::new(Body::text(answers::vars()));
-            set_type(&mut response, "application/json; charset=utf-8");
+            let mut response = Response::new(Body::text(responses::vars()));
+            set_content_type(&mut response, "application/json; charset=utf-8");
             response
         }),
-        "/debug/pprof" if client && shared.member.config.pprof => to_folder(request, pprof::PREFIX),
+        "/debug/pprof" if client && shared.member.config.pprof => {
+            redirect_to_directory(request, pprof::PREFIX)
+        }
         _ if client && shared.member.config.pprof && path.starts_with(pprof::PREFIX) => {
             pprof::serve(&path[pprof::PREFIX.len()..], request.uri().query()).await
         }
-        _ if health::is_check(path) => match not_get(request) {
+        _ if health::is_check(path) => match reject_non_get(request) {
             Some(refused) => refused,
             None => health::check(&shared.member, path, request.uri().query()).await,
         },
@@ -325,7 +329,7 @@ fn render_metrics(shared: &Api) -> Vec<u8> {
     let mut text = String::new();
     process.render(&mut text);
     shared.methods.render(&mut text, member.config.extensive_metrics);
-    etched_metrics::peers::render_known(&mut text, member.member_id, &member.cluster());
+    etched_metrics::peers::render_known_peers(&mut text, member.member_id, &member.cluster());
     if let Some(transport) = member.peers.transport() {
         etched_metrics::peers::render(&mut text, member.member_id, transport.metrics());
     }

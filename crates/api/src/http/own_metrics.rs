@@ -13,11 +13,11 @@ use crate::state::Api;
 pub(super) fn render(text: &mut String, shared: &Api) {
     let repairs = &shared.member.repair.past_repairs;
     text.push_str(&metrics(repairs, false));
-    let others = shared.member.others_under_repair().into_iter();
+    let others = shared.member.peers_under_repair().into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
-    let waiting = shared.member.others_waiting().into_iter();
+    let waiting = shared.member.peers_waiting().into_iter();
     let waiting = waiting.map(|(id, reason)| (format!("peer=\"{id:x}\",reason=\"{reason}\""), 1));
     family(
         text,

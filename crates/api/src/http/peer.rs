@@ -10,7 +10,7 @@ use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::cluster::leader::{LEASES, LEASES_INTERNAL, PROMOTE};
 use etched_member::leases::forward::{self, NOT_APPLIED};
-use etched_member::peers::state::ask::CLUSTER_ID;
+use etched_member::peers::state::client::CLUSTER_ID;
 use etched_member::repair::corruption::{self, HASH_KV, HashResponse, OTHER_CLUSTER};
 use etched_member::repair::running::promote;
 use etched_member::repair::state::protocol;
@@ -25,9 +25,9 @@ use hyper::body::Incoming;
 use prost::Message;
 use serde_json::{Map, Value};
 
-use super::answers::{get_only, json, not_get, to_folder, version_for_peers};
+use super::responses::{get_only, json, redirect_to_directory, reject_non_get, version_for_peers};
 use etched_net::grpc::Body;
-use etched_net::plain::{set_type, text};
+use etched_net::plain::{set_content_type, text};
 
 /// Most bytes in the body of a request, as in etcd.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -59,41 +59,41 @@ async fn route(
         path if Transport::serves(path) => match shared.peers.transport() {
             Some(transport) => {
                 let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
-                let answer = transport.serve(&remote, request).await;
-                answer.map(|body| Body::Other(Box::pin(body)))
+                let response = transport.serve(&remote, request).await;
+                response.map(|body| Body::Other(Box::pin(body)))
             }
             None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         },
         "/version" => get_only(&request, || json(version_for_peers(shared))),
         "/members" => get_only(&request, || members(shared)),
-        "/downgrade/enabled" => match not_get(&request) {
+        "/downgrade/enabled" => match reject_non_get(&request) {
             Some(refused) => refused,
             None => downgrade_enabled(shared).await,
         },
-        HASH_KV => match not_get(&request) {
+        HASH_KV => match reject_non_get(&request) {
             Some(refused) => refused,
             None => hash_kv(shared, request).await,
         },
         LEASES | LEASES_INTERNAL => lease(shared, request).await,
         path if path.starts_with(protocol::PREFIX) && request.method() == Method::POST => {
             let path = path.to_owned();
-            match body(request).await {
+            match read_body(request).await {
                 Ok(body) => super::repair::serve(shared, remote, &path, &body).await,
                 Err(refused) => refused,
             }
         }
         path if path.starts_with(PROMOTE) => promote(shared, request).await,
-        path if path == PROMOTE.trim_end_matches('/') => to_folder(&request, PROMOTE),
+        path if path == PROMOTE.trim_end_matches('/') => redirect_to_directory(&request, PROMOTE),
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
 
 fn members(shared: &MemberState) -> Response<Body> {
     let members: Vec<_> = shared.cluster().members.values().cloned().collect();
-    of_cluster(shared, json(listed(&members)))
+    with_cluster_id(shared, json(members_json(&members)))
 }
 
-fn listed(members: &[Member]) -> String {
+fn members_json(members: &[Member]) -> String {
     let mut body = serde_json::to_string(members).expect("strings and numbers always serialize");
     body.push('\n');
     body
@@ -103,23 +103,23 @@ fn listed(members: &[Member]) -> String {
 async fn downgrade_enabled(shared: &MemberState) -> Response<Body> {
     if let Err(error) = shared.wait_for_linearizable_read().await {
         let body = format!("failed linearized read: {}\n", error.status().1);
-        return of_cluster(shared, text(StatusCode::INTERNAL_SERVER_ERROR, body));
+        return with_cluster_id(shared, text(StatusCode::INTERNAL_SERVER_ERROR, body));
     }
     let enabled = shared.cluster().downgrade.is_some();
     let mut response = Response::new(Body::text(enabled.to_string()));
-    set_type(&mut response, "text/plain");
-    of_cluster(shared, response)
+    set_content_type(&mut response, "text/plain");
+    with_cluster_id(shared, response)
 }
 
 /// Adds the cluster id to a response for another member.
-fn of_cluster(shared: &MemberState, mut response: Response<Body>) -> Response<Body> {
+fn with_cluster_id(shared: &MemberState, mut response: Response<Body>) -> Response<Body> {
     let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
     response.headers_mut().insert(CLUSTER_ID, id);
     response
 }
 
 /// The whole body of a request.
-async fn body(request: Request<Incoming>) -> Result<Bytes, Response<Body>> {
+async fn read_body(request: Request<Incoming>) -> Result<Bytes, Response<Body>> {
     let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await;
     body.map(|body| body.to_bytes()).map_err(|error| {
         if error.is::<LengthLimitError>() {
@@ -138,7 +138,7 @@ async fn lease(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respons
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
     let renews = request.uri().path() == LEASES;
-    let body = match body(request).await {
+    let body = match read_body(request).await {
         Ok(body) => body,
         Err(refused) => return refused,
     };
@@ -146,8 +146,8 @@ async fn lease(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respons
 }
 
 async fn renew(shared: &MemberState, body: Bytes) -> Response<Body> {
-    match forward::answer(shared, body).await {
-        Ok(answer) => protobuf(answer),
+    match forward::handle(shared, body).await {
+        Ok(response) => protobuf(response),
         Err((status, reason)) => text(status, reason),
     }
 }
@@ -155,7 +155,7 @@ async fn renew(shared: &MemberState, body: Bytes) -> Response<Body> {
 /// Waits until this member has applied all committed entries and is still the leader, because the other member may have
 /// applied more than this one. That takes a round trip or two and a sync, so a leader waits as long as for any read. A
 /// member that does not lead gives up after an election timeout, so that the other one asks the new leader.
-async fn not_applied(shared: &MemberState) -> Option<Response<Body>> {
+async fn reject_unless_caught_up(shared: &MemberState) -> Option<Response<Body>> {
     let mut read = std::pin::pin!(shared.wait_for_linearizable_read());
     let is_applied = loop {
         match tokio::time::timeout(shared.config.election_timeout, read.as_mut()).await {
@@ -172,34 +172,37 @@ async fn time_to_live(shared: &Arc<MemberState>, body: Bytes) -> Response<Body> 
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return bad_request("error unmarshalling request");
     };
-    if let Some(late) = not_applied(shared).await {
+    if let Some(late) = reject_unless_caught_up(shared).await {
         return late;
     }
     // This thread sends heartbeats, so it does not wait for the lessor or copy the keys of a large lease.
     let shared = Arc::clone(shared);
-    let answer = tokio::task::spawn_blocking(move || time_here(&shared, &request)).await;
-    answer.unwrap_or_else(|_| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
+    let response = tokio::task::spawn_blocking(move || local_time_to_live(&shared, &request)).await;
+    response.unwrap_or_else(|_| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
 }
 
-fn time_here(shared: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> Response<Body> {
+fn local_time_to_live(
+    shared: &MemberState,
+    request: &pb::LeaseTimeToLiveRequest,
+) -> Response<Body> {
     let found = shared.lessor().time_to_live(request.id, shared.now(), request.keys);
     let Some(lease) = found else { return text(StatusCode::NOT_FOUND, "lease not found\n") };
     let Some(ttl) = lease.remaining else {
         return text(StatusCode::INTERNAL_SERVER_ERROR, "not a primary lessor\n");
     };
-    let answer = pb::LeaseTimeToLiveResponse {
+    let response = pb::LeaseTimeToLiveResponse {
         header: Some(pb::ResponseHeader::default()),
         id: request.id,
         ttl,
         granted_ttl: lease.granted,
         keys: lease.keys,
     };
-    protobuf(LeaseInternalResponse { lease_time_to_live_response: Some(answer) }.encode_to_vec())
+    protobuf(LeaseInternalResponse { lease_time_to_live_response: Some(response) }.encode_to_vec())
 }
 
 fn protobuf(message: Vec<u8>) -> Response<Body> {
     let mut response = Response::new(Body::text(message));
-    set_type(&mut response, "application/protobuf");
+    set_content_type(&mut response, "application/protobuf");
     response
 }
 
@@ -213,11 +216,11 @@ async fn promote(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respo
     let number = digits.bytes().all(|digit| digit.is_ascii_digit()).then(|| digits.parse::<u64>());
     let Some(Ok(id)) = number else {
         let body = format!("member {digits} not found in cluster\n");
-        return of_cluster(shared, text(StatusCode::NOT_FOUND, body));
+        return with_cluster_id(shared, text(StatusCode::NOT_FOUND, body));
     };
     let token = request.headers().get(AUTHORIZATION).cloned();
     let response = match promote_as(shared, id, token).await {
-        Ok(members) => json(listed(&members)),
+        Ok(members) => json(members_json(&members)),
         Err(error) => {
             let status = error.status().1;
             tracing::warn!("member-id" = %format!("{id:x}"), error = status, "failed to promote a member");
@@ -236,7 +239,7 @@ async fn promote(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respo
             }
         }
     };
-    of_cluster(shared, response)
+    with_cluster_id(shared, response)
 }
 
 async fn promote_as(
@@ -244,12 +247,14 @@ async fn promote_as(
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    shared.require_current(&Credentials::new(token.as_ref(), None, false), Action::Admin).await?;
+    shared
+        .authorize_linearizable(&Credentials::new(token.as_ref(), None, false), Action::Admin)
+        .await?;
     promote::for_client(shared, id, token).await
 }
 
 /// The revision in a request for a hash. 0 is the current one, and also counts if there is none.
-fn asked_revision(body: &[u8]) -> Option<i64> {
+fn requested_revision(body: &[u8]) -> Option<i64> {
     let asked: Option<Map<String, Value>> = serde_json::from_slice(body).ok()?;
     asked
         .unwrap_or_default()
@@ -264,18 +269,18 @@ async fn hash_kv(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respo
     if given.is_some_and(|given| *given != own) {
         return text(StatusCode::PRECONDITION_FAILED, format!("{OTHER_CLUSTER}\n"));
     }
-    let body = match body(request).await {
+    let body = match read_body(request).await {
         Ok(body) => body,
         Err(refused) => return refused,
     };
-    let Some(revision) = asked_revision(&body) else {
+    let Some(revision) = requested_revision(&body) else {
         return bad_request("error unmarshalling request");
     };
-    match corruption::hash_for(shared, revision).await {
+    match corruption::hash_for_peer(shared, revision).await {
         Ok((hash, current)) => {
-            let answer = HashResponse::of(&hash, current);
-            let body = serde_json::to_string(&answer).expect("numbers always serialize");
-            of_cluster(shared, json(body))
+            let response = HashResponse::new(&hash, current);
+            let body = serde_json::to_string(&response).expect("numbers always serialize");
+            with_cluster_id(shared, json(body))
         }
         Err(reason) => {
             tracing::warn!("requested-revision" = revision, error = %reason, "failed to get hashKV");

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use etched_member::repair::running::donor::Rows;
-use etched_member::repair::running::serve::{Answer, answer};
+use etched_member::repair::running::donor::StoreStream;
+use etched_member::repair::running::serve::{RepairResponse, handle};
 use etched_member::repair::state::protocol::MARK;
 use etched_member::repair::state::refusal::Refusal;
 use etched_member::state::member::MemberState;
@@ -16,7 +16,7 @@ use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::answers::json;
+use super::responses::json;
 use etched_net::grpc::{Body, ChunkSource};
 use etched_net::plain::text;
 
@@ -27,10 +27,10 @@ pub(super) async fn serve(
     path: &str,
     body: &[u8],
 ) -> Response<Body> {
-    match answer(shared, from, path, body).await {
-        Ok(Answer::Json(answer)) => json(answer),
-        Ok(Answer::Store(Rows { mark, parts })) => {
-            let mut response = Response::new(Body::Chunks(Box::pin(Parts(parts))));
+    match handle(shared, from, path, body).await {
+        Ok(RepairResponse::Json(response)) => json(response),
+        Ok(RepairResponse::Store(StoreStream { mark, chunks: parts })) => {
+            let mut response = Response::new(Body::Chunks(Box::pin(StoreChunks(parts))));
             response
                 .headers_mut()
                 .insert(MARK, HeaderValue::try_from(mark).expect("JSON of numbers"));
@@ -42,9 +42,9 @@ pub(super) async fn serve(
 }
 
 /// The rows of the store.
-struct Parts(mpsc::Receiver<io::Result<Bytes>>);
+struct StoreChunks(mpsc::Receiver<io::Result<Bytes>>);
 
-impl ChunkSource for Parts {
+impl ChunkSource for StoreChunks {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

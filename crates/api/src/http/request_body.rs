@@ -11,14 +11,14 @@ use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 
-use crate::http::half_close::Receipt;
-use etched_net::grpc::Body as Answer;
+use crate::http::half_close::BodyCompletion;
+use etched_net::grpc::Body as ResponseBody;
 use etched_net::http2::RequestBody;
 
 /// Most bytes of an unused body that are read.
-pub(super) const UNREAD_BYTES_MAX: usize = 256 << 10;
+pub(super) const DRAIN_BYTES_MAX: usize = 256 << 10;
 /// How long that may take.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of a request.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub enum HttpRequestBody {
     /// From hyper: HTTP/1, and requests of other members.
     Hyper(hyper::body::Incoming),
     /// From hyper, with a handle that reports when the body is complete.
-    Awaited(hyper::body::Incoming, Receipt),
+    Tracked(hyper::body::Incoming, BodyCompletion),
     /// From our own HTTP/2 server.
     Http2(RequestBody),
     /// Messages of a WebSocket.
@@ -35,13 +35,13 @@ pub enum HttpRequestBody {
 
 impl HttpRequestBody {
     /// Makes the body report when it has arrived completely.
-    pub(super) fn awaited(self, receipt: Receipt) -> Self {
+    pub(super) fn track_completion(self, receipt: BodyCompletion) -> Self {
         match self {
             Self::Hyper(body) => {
                 if body.is_end_stream() {
-                    receipt.sign();
+                    receipt.complete();
                 }
-                Self::Awaited(body, receipt)
+                Self::Tracked(body, receipt)
             }
             other => other,
         }
@@ -55,7 +55,7 @@ impl HttpRequestBody {
     /// Drains an unused body, up to a limit, while the response is sent. Otherwise HTTP/2 would reset the stream, and a
     /// client that is still sending might lose the response (curl fails with error 92). HTTP/1 would close a connection
     /// that the client wants to reuse.
-    pub(crate) fn read_out(mut self) {
+    pub(crate) fn drain_in_background(mut self) {
         if self.is_endless() || self.is_end_stream() {
             return;
         }
@@ -64,13 +64,13 @@ impl HttpRequestBody {
                 let mut read = 0;
                 while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut self).poll_frame(cx)).await {
                     read += frame.data_ref().map_or(0, Bytes::len);
-                    if read > UNREAD_BYTES_MAX {
+                    if read > DRAIN_BYTES_MAX {
                         return;
                     }
                 }
             };
             // After the timeout, the stream is closed.
-            let _ = tokio::time::timeout(UNREAD_TIMEOUT, rest).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, rest).await;
         });
     }
 }
@@ -87,10 +87,10 @@ impl Body for HttpRequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match self.get_mut() {
             Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(Error::from),
-            Self::Awaited(body, receipt) => {
+            Self::Tracked(body, receipt) => {
                 let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
                 if frame.is_none() || body.is_end_stream() {
-                    receipt.sign();
+                    receipt.complete();
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Error::from)))
             }
@@ -103,7 +103,7 @@ impl Body for HttpRequestBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Hyper(body) | Self::Awaited(body, _) => body.is_end_stream(),
+            Self::Hyper(body) | Self::Tracked(body, _) => body.is_end_stream(),
             Self::Http2(body) => body.is_end_stream(),
             Self::Messages(_) => false,
         }
@@ -111,7 +111,7 @@ impl Body for HttpRequestBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Hyper(body) | Self::Awaited(body, _) => body.size_hint(),
+            Self::Hyper(body) | Self::Tracked(body, _) => body.size_hint(),
             Self::Http2(body) => body.size_hint(),
             Self::Messages(_) => SizeHint::default(),
         }
@@ -119,10 +119,13 @@ impl Body for HttpRequestBody {
 }
 
 /// Returns `response`, and reads the unused body of the request.
-pub fn unread(request: Request<HttpRequestBody>, response: Response<Answer>) -> Response<Answer> {
+pub fn discard_body(
+    request: Request<HttpRequestBody>,
+    response: Response<ResponseBody>,
+) -> Response<ResponseBody> {
     // With `Expect`, the client sends the body only after a 100 answer, which it does not get.
     if !request.headers().contains_key(EXPECT) {
-        request.into_body().read_out();
+        request.into_body().drain_in_background();
     }
     response
 }

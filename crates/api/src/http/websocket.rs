@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! client ──message──> a piece of the body of a POST to the same path ──> gateway
-//!        <──message── a line of the response <─────────────────────────────────┘
+//!        <──message── a line of the response <───────────────────────────────┘
 //! ```
 //! As in etcd, only the token in the request's headers is passed on to the call. One message of each direction is in
 //! memory, so a client that does not read delays only its own call.
@@ -61,7 +61,7 @@ impl Upgraded {
 }
 
 /// Whether a request wants its connection to become a WebSocket.
-pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(super) fn is_upgrade_request(headers: &HeaderMap) -> bool {
     has_token(headers, &CONNECTION, "upgrade") && has_token(headers, &UPGRADE, "websocket")
 }
 
@@ -71,7 +71,7 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 }
 
 /// Accepts a WebSocket and puts its call into `upgraded`, or refuses a wrong request.
-pub(super) fn agree(
+pub(super) fn accept_upgrade(
     shared: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     upgraded: &Upgraded,
@@ -91,12 +91,12 @@ pub(super) fn agree(
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).map_or(&b""[..], HeaderValue::as_bytes);
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let answer = response.headers_mut();
-    answer.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    answer.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    answer.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    let outgoing = response.headers_mut();
+    outgoing.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    outgoing.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    outgoing.insert(SEC_WEBSOCKET_ACCEPT, accept);
     if protocol.starts_with(b"Bearer") {
-        answer.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+        outgoing.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     let mut call = Request::new(());
     *call.method_mut() = Method::POST;
@@ -162,8 +162,8 @@ impl WebSocketCall {
         let (sender, receiver) = mpsc::channel(1);
         let request = self.request.map(|()| HttpRequestBody::Messages(receiver));
         let answering = async {
-            let answer = gateway::serve(self.shared, self.connection, request).await;
-            send(answer.into_body(), &mut out).await
+            let outgoing = gateway::serve(self.shared, self.connection, request).await;
+            send(outgoing.into_body(), &mut out).await
         };
         let mut receiving = pin!(receive(messages, sender));
         tokio::select! {
@@ -201,18 +201,18 @@ where
 }
 
 /// Sends each line of a response as a message. A line that comes in pieces is sent in pieces.
-async fn send<S>(mut answer: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
+async fn send<S>(mut outgoing: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut opcode = OpCode::Data(Data::Text);
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await {
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut outgoing).poll_frame(cx)).await {
         let Ok(mut piece) = frame.map_err(io::Error::other)?.into_data() else { continue };
         let is_line = piece.ends_with(b"\n");
         if is_line {
             piece.truncate(piece.len() - 1);
         }
-        let is_last = is_line || answer.is_end_stream();
+        let is_last = is_line || outgoing.is_end_stream();
         let frame = Frame::message(piece, opcode, is_last);
         out.send(Message::Frame(frame)).await.map_err(io::Error::other)?;
         opcode = OpCode::Data(if is_last { Data::Text } else { Data::Continue });
@@ -275,8 +275,8 @@ mod tests {
         let (mut out, _in) =
             WebSocketStream::from_raw_socket(near, Role::Server, None).await.split();
         let taken = Arc::new(AtomicUsize::new(0));
-        let answer = Body::Chunks(Box::pin(Endless(Arc::clone(&taken))));
-        let sent = tokio::time::timeout(Duration::from_secs(60), send(answer, &mut out)).await;
+        let outgoing = Body::Chunks(Box::pin(Endless(Arc::clone(&taken))));
+        let sent = tokio::time::timeout(Duration::from_secs(60), send(outgoing, &mut out)).await;
         assert!(sent.is_err(), "it waits");
         assert!((60..70).contains(&taken.load(Ordering::Relaxed)), "{taken:?}");
     }

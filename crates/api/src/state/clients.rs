@@ -17,7 +17,7 @@ const CLIENTS_MAX: usize = 200;
 
 /// The counters of one client.
 #[derive(Debug, Clone, Default)]
-pub struct RequestCount(Arc<Counters>);
+pub struct ClientCounters(Arc<Counters>);
 
 #[derive(Debug, Default)]
 struct Counters {
@@ -30,7 +30,7 @@ struct Counters {
 
 /// What one client has caused.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct ClientLoad {
     pub(crate) client: String,
     pub(crate) requests: u64,
     pub(crate) received_bytes: u64,
@@ -39,9 +39,9 @@ pub(crate) struct Load {
     pub(crate) backlog: Option<Backlog>,
 }
 
-impl RequestCount {
+impl ClientCounters {
     /// The client sent a request.
-    pub(crate) fn add(&self) {
+    pub(crate) fn add_request(&self) {
         self.0.requests.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -61,10 +61,10 @@ impl RequestCount {
         streams.push(Arc::downgrade(stream));
     }
 
-    fn load(&self, client: String) -> Load {
+    fn load(&self, client: String) -> ClientLoad {
         let streams = self.0.streams.lock().clone();
         let backlogs = streams.iter().filter_map(|stream| Some(stream.upgrade()?.backlog()));
-        Load {
+        ClientLoad {
             client,
             requests: self.0.requests.load(Ordering::Relaxed),
             received_bytes: self.0.received_bytes.load(Ordering::Relaxed),
@@ -85,14 +85,14 @@ impl RequestCount {
 /// The counters of all clients.
 #[derive(Debug, Default)]
 pub struct Clients {
-    by_address: Mutex<BTreeMap<IpAddr, RequestCount>>,
+    by_address: Mutex<BTreeMap<IpAddr, ClientCounters>>,
     /// Of clients beyond the limit, and of those at unix sockets.
-    other: RequestCount,
+    other: ClientCounters,
 }
 
 impl Clients {
     /// The counter for a new connection from this address.
-    pub fn count_of(&self, address: Option<IpAddr>) -> RequestCount {
+    pub fn counters_for(&self, address: Option<IpAddr>) -> ClientCounters {
         let Some(address) = address else { return self.other.clone() };
         let mut counts = self.by_address.lock();
         if counts.len() >= CLIENTS_MAX && !counts.contains_key(&address) {
@@ -105,7 +105,7 @@ impl Clients {
     }
 
     /// The clients that have sent requests.
-    pub(crate) fn loads(&self) -> Vec<Load> {
+    pub(crate) fn loads(&self) -> Vec<ClientLoad> {
         let by_address = self.by_address.lock().clone();
         let named = by_address.iter().map(|(address, count)| (address.to_string(), count));
         named
@@ -133,8 +133,9 @@ mod tests {
     #[test]
     fn connections_from_one_address_count_together() {
         let clients = Clients::default();
-        let connections = [address(1), address(1), address(2), None].map(|a| clients.count_of(a));
-        connections.iter().for_each(RequestCount::add);
+        let connections =
+            [address(1), address(1), address(2), None].map(|a| clients.counters_for(a));
+        connections.iter().for_each(ClientCounters::add_request);
         let expected = [("10.0.0.1", 2), ("10.0.0.2", 1), ("other", 1)];
         assert_eq!(
             clients.counts(),
@@ -146,13 +147,13 @@ mod tests {
     fn beyond_the_limit_clients_without_a_connection_make_space() {
         let clients = Clients::default();
         let mut connections: Vec<_> =
-            (0..CLIENTS_MAX).map(|number| clients.count_of(address(number))).collect();
-        connections.iter().for_each(RequestCount::add);
-        let newest = || clients.count_of(address(CLIENTS_MAX));
-        newest().add();
+            (0..CLIENTS_MAX).map(|number| clients.counters_for(address(number))).collect();
+        connections.iter().for_each(ClientCounters::add_request);
+        let newest = || clients.counters_for(address(CLIENTS_MAX));
+        newest().add_request();
         assert_eq!(clients.counts().last(), Some(&("other".to_owned(), 1)));
         connections.pop();
-        newest().add();
+        newest().add_request();
         assert_eq!(clients.counts().len(), CLIENTS_MAX + 1);
         assert_eq!(clients.counts().last(), Some(&("other".to_owned(), 1)), "it has a place now");
     }

@@ -44,7 +44,7 @@ struct Key {
     last_put: LastPut,
     /// Highest create revision that one of them keeps, or 0.
     kept: i64,
-    withdrawn: bool,
+    is_being_deleted: bool,
 }
 
 impl HeldKeys {
@@ -64,46 +64,46 @@ impl HeldKeys {
 
     fn try_enter(&self, key: &Bytes) -> bool {
         let mut keys = self.keys.lock();
-        let place = keys.entry(key.clone()).or_default();
-        if !place.withdrawn {
-            place.calls += 1;
+        let state = keys.entry(key.clone()).or_default();
+        if !state.is_being_deleted {
+            state.calls += 1;
         }
-        !place.withdrawn
+        !state.is_being_deleted
     }
 
     /// Called when one of the calls has put the key.
-    pub(crate) fn put(&self, key: &Bytes, put: LastPut) {
-        if let Some(place) = self.keys.lock().get_mut(key) {
-            place.last_put = place.last_put.max(put);
+    pub(crate) fn record_put(&self, key: &Bytes, put: LastPut) {
+        if let Some(state) = self.keys.lock().get_mut(key) {
+            state.last_put = state.last_put.max(put);
         }
     }
 
     /// Called when the key with this create revision must stay after the calls.
     pub(crate) fn keep(&self, key: &Bytes, created: i64) {
-        if let Some(place) = self.keys.lock().get_mut(key) {
-            place.kept = place.kept.max(created);
+        if let Some(state) = self.keys.lock().get_mut(key) {
+            state.kept = state.kept.max(created);
         }
     }
 
     /// Called when a call leaves. If it was the last one and none keeps the key, returns the revisions of the key
-    /// that it has to delete. After that it must call [`Self::withdrawn`].
+    /// that it has to delete. After that it must call [`Self::finish_deletion`].
     pub(crate) fn leave(&self, key: &Bytes) -> Option<LastPut> {
         let mut keys = self.keys.lock();
-        let place = keys.get_mut(key)?;
-        place.calls -= 1;
-        if place.calls > 0 {
+        let state = keys.get_mut(key)?;
+        state.calls -= 1;
+        if state.calls > 0 {
             return None;
         }
-        if place.last_put.created > place.kept {
-            place.withdrawn = true;
-            return Some(place.last_put);
+        if state.last_put.created > state.kept {
+            state.is_being_deleted = true;
+            return Some(state.last_put);
         }
         keys.remove(key);
         None
     }
 
     /// Called when the deletion is applied or has failed for good.
-    pub(crate) fn withdrawn(&self, key: &Bytes) {
+    pub(crate) fn finish_deletion(&self, key: &Bytes) {
         self.keys.lock().remove(key);
         self.free.notify_waiters();
     }
@@ -130,11 +130,11 @@ mod tests {
     #[test]
     fn the_last_call_that_leaves_deletes_what_any_of_them_has_put() {
         let held_keys = with_calls(2);
-        held_keys.put(&KEY, created(7));
+        held_keys.record_put(&KEY, created(7));
         assert_eq!(held_keys.leave(&KEY), None);
         assert_eq!(held_keys.leave(&KEY), Some(created(7)));
         assert!(!held_keys.try_enter(&KEY));
-        held_keys.withdrawn(&KEY);
+        held_keys.finish_deletion(&KEY);
         assert!(held_keys.try_enter(&KEY));
         assert_eq!(held_keys.leave(&KEY), None, "nobody has put it");
         assert!(held_keys.keys.lock().is_empty());
@@ -144,7 +144,7 @@ mod tests {
     fn what_one_of_the_calls_keeps_stays_whatever_comes_first() {
         let held_keys = with_calls(2);
         held_keys.keep(&KEY, 7);
-        held_keys.put(&KEY, created(7));
+        held_keys.record_put(&KEY, created(7));
         assert_eq!((held_keys.leave(&KEY), held_keys.leave(&KEY)), (None, None));
         assert!(held_keys.keys.lock().is_empty());
     }
@@ -152,9 +152,9 @@ mod tests {
     #[test]
     fn who_kept_an_earlier_creation_does_not_keep_the_later_one() {
         let held_keys = with_calls(2);
-        held_keys.put(&KEY, created(7));
+        held_keys.record_put(&KEY, created(7));
         held_keys.keep(&KEY, 7);
-        held_keys.put(&KEY, created(9));
+        held_keys.record_put(&KEY, created(9));
         assert_eq!((held_keys.leave(&KEY), held_keys.leave(&KEY)), (None, Some(created(9))));
     }
 }

@@ -1,4 +1,4 @@
-//! The memory that a member has for requests and answers. A [`Share`] is the only kind of permit for it.
+//! The memory that a member has for requests and answers. A [`MemoryPermit`] is the only kind of permit for it.
 //!
 //! The rule: a request never waits for something that only the client of another stream, or a quorum that it does not
 //! need, can release. So there are three kinds of pools:
@@ -6,10 +6,10 @@
 //! | pool | who waits for it | what its holders wait for |
 //! | --- | --- | --- |
 //! | `unqueued`, `unsent` | nobody | anything |
-//! | `reads` | reads | the disk; their client, until the share [is due](Share::is_due) |
-//! | `write_requests`, `write_answers` | requests that need a quorum | the same, and the quorum |
+//! | `reads` | reads | the disk; their client, until the share [is due](MemoryPermit::must_release) |
+//! | `write_requests`, `write_responses` | requests that need a quorum | the same, and the quorum |
 //!
-//! A request acquires permits in the order `write_requests`, `write_answers`, `reads`, and never waits for a pool of
+//! A request acquires permits in the order `write_requests`, `write_responses`, `reads`, and never waits for a pool of
 //! which it holds a permit.
 
 use std::sync::Arc;
@@ -17,19 +17,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_budgets::Budgets;
-use etched_watch::ShelfLimits;
+use etched_watch::SpillLimits;
 use tokio::time::Instant;
 
-use crate::turns::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
+use crate::admission::{
+    AdmissionDecision, AdmissionPolicy, CallerId, Demand, FairSemaphore, Permit, Usage,
+};
 
 /// Requests and responses up to this size need no permit, because their stream alone needs as much memory.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
 /// Larger responses are never given to a connection in one piece.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
 /// How long a client may hold a permit while others wait.
-pub(crate) const HOLD: Duration = Duration::from_secs(1);
+pub(crate) const PERMIT_TTL: Duration = Duration::from_secs(1);
 /// How often a blocked holder checks whether it must release its permit.
-pub(crate) const TICK: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// See the module.
 #[derive(Debug)]
@@ -43,7 +45,7 @@ pub(crate) struct Memory {
     /// Answers that are sent in chunks.
     pub(crate) reads: MemoryPool,
     /// Chunked responses to requests that need a quorum after they have acquired their permit.
-    pub(crate) write_answers: MemoryPool,
+    pub(crate) write_responses: MemoryPool,
     /// Answers that a connection gets in one piece, which is faster. They cannot be taken back.
     pub(crate) unsent: MemoryPool,
     /// Bytes that all watch streams divide among themselves.
@@ -60,8 +62,8 @@ impl Memory {
             // The last fifth is for requests that wait.
             write_requests: MemoryPool::new(requests / 5 * 2),
             unqueued: MemoryPool::new(requests / 5 * 2),
-            reads: MemoryPool::new(budgets.read_answers()),
-            write_answers: MemoryPool::new(budgets.write_answers()),
+            reads: MemoryPool::new(budgets.read_responses()),
+            write_responses: MemoryPool::new(budgets.write_responses()),
             unsent: MemoryPool::new(budgets.unsent()),
             events: budgets.events(),
             senders: Arc::default(),
@@ -69,14 +71,14 @@ impl Memory {
     }
 
     /// The limits for large events. Without a memory limit, they all stay in memory.
-    pub(crate) fn shelf(&self) -> Option<ShelfLimits> {
+    pub(crate) fn spill_limits(&self) -> Option<SpillLimits> {
         let outboxes = self.events;
-        self.limit.map(|limit| ShelfLimits { outboxes, budget: outboxes.max(limit / 16) })
+        self.limit.map(|limit| SpillLimits { outboxes, budget: outboxes.max(limit / 16) })
     }
 
     /// Bytes of the largest response that a caller may get in one piece now.
-    pub(crate) fn one_piece_max(&self, caller: CallerId) -> usize {
-        self.unsent.room(caller).clamp(SMALL_BYTES, LARGE_BYTES)
+    pub(crate) fn unchunked_bytes_max(&self, caller: CallerId) -> usize {
+        self.unsent.capacity_for(caller).clamp(SMALL_BYTES, LARGE_BYTES)
     }
 
     /// Counts a response in one piece until the connection has written it.
@@ -84,16 +86,19 @@ impl Memory {
         if data.len() <= SMALL_BYTES {
             return data;
         }
-        Bytes::from_owner(Counted { _share: self.unsent.share_now(caller, data.len()), data })
+        Bytes::from_owner(PermittedBytes {
+            _share: self.unsent.force_acquire(caller, data.len()),
+            data,
+        })
     }
 }
 
-struct Counted {
+struct PermittedBytes {
     data: Bytes,
-    _share: Share,
+    _share: MemoryPermit,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for PermittedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -101,16 +106,16 @@ impl AsRef<[u8]> for Counted {
 
 /// The size of a pool in bytes. One caller gets at most half of it, unless a single permit needs more.
 #[derive(Debug)]
-struct Capacity(usize);
+struct MemoryPolicy(usize);
 
-impl Rule for Capacity {
-    fn judge(&mut self, claim: Claim, used: Used) -> Verdict {
+impl AdmissionPolicy for MemoryPolicy {
+    fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision {
         if used.by_caller > 0 && used.by_caller + claim.size > self.0 / 2 {
-            Verdict::Skip
-        } else if used.by_all + claim.size > self.0 {
-            Verdict::Stop
+            AdmissionDecision::Skip
+        } else if used.total + claim.size > self.0 {
+            AdmissionDecision::Stop
         } else {
-            Verdict::Admit
+            AdmissionDecision::Admit
         }
     }
 }
@@ -119,79 +124,79 @@ impl Rule for Capacity {
 #[derive(Debug)]
 pub(crate) struct MemoryPool {
     pub(crate) bytes: usize,
-    turns: Turns<Capacity>,
+    semaphore: FairSemaphore<MemoryPolicy>,
 }
 
 impl MemoryPool {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self { bytes, turns: Turns::new(Capacity(bytes)) }
+        Self { bytes, semaphore: FairSemaphore::new(MemoryPolicy(bytes)) }
     }
 
     /// The most bytes that one permit counts for. So only one oversized permit exists at a time, and small ones still
     /// fit.
-    pub(crate) const fn share_max(&self) -> usize {
+    pub(crate) const fn permit_bytes_max(&self) -> usize {
         self.bytes - self.bytes / 5
     }
 
-    pub(crate) fn used(&self, caller: CallerId) -> Used {
-        self.turns.used(caller)
+    pub(crate) fn used(&self, caller: CallerId) -> Usage {
+        self.semaphore.used(caller)
     }
 
     /// Bytes that are free for a caller.
-    pub(crate) fn room(&self, caller: CallerId) -> usize {
-        let Used { by_all, by_caller } = self.turns.used(caller);
+    pub(crate) fn capacity_for(&self, caller: CallerId) -> usize {
+        let Usage { total: by_all, by_caller } = self.semaphore.used(caller);
         self.bytes.saturating_sub(by_all).min((self.bytes / 2).saturating_sub(by_caller))
     }
 
-    /// See [`Turns::has_too_many`].
-    pub(crate) fn has_too_many(&self, caller: CallerId, most: usize) -> bool {
-        self.turns.has_too_many(caller, most)
+    /// See [`FairSemaphore::has_too_many_waiters`].
+    pub(crate) fn has_too_many_waiters(&self, caller: CallerId, most: usize) -> bool {
+        self.semaphore.has_too_many_waiters(caller, most)
     }
 
     /// Waits for a share.
-    pub(crate) fn share(
+    pub(crate) fn acquire(
         &self,
         caller: CallerId,
         bytes: usize,
-    ) -> impl Future<Output = Share> + Send + use<> {
-        let (turns, most) = (self.turns.clone(), self.share_max());
+    ) -> impl Future<Output = MemoryPermit> + Send + use<> {
+        let (turns, most) = (self.semaphore.clone(), self.permit_bytes_max());
         async move {
-            let queued = turns.take(caller, Claim::of(bytes.min(most)));
-            Share::of(queued.await, bytes, most)
+            let queued = turns.acquire(caller, Demand::from_bytes(bytes.min(most)));
+            MemoryPermit::new(queued.await, bytes, most)
         }
     }
 
     /// Returns a permit if one is available without waiting.
-    pub(crate) fn try_share(&self, caller: CallerId, bytes: usize) -> Option<Share> {
-        let most = self.share_max();
-        let turn = self.turns.try_take(caller, Claim::of(bytes.min(most)))?;
-        Some(Share::of(turn, bytes, most))
+    pub(crate) fn try_acquire(&self, caller: CallerId, bytes: usize) -> Option<MemoryPermit> {
+        let most = self.permit_bytes_max();
+        let turn = self.semaphore.try_acquire(caller, Demand::from_bytes(bytes.min(most)))?;
+        Some(MemoryPermit::new(turn, bytes, most))
     }
 
     /// Returns a permit for memory that is already in use, even if the pool is exhausted.
-    pub(crate) fn share_now(&self, caller: CallerId, bytes: usize) -> Share {
-        Share::of(self.turns.take_now(caller, bytes), bytes, usize::MAX)
+    pub(crate) fn force_acquire(&self, caller: CallerId, bytes: usize) -> MemoryPermit {
+        MemoryPermit::new(self.semaphore.force_acquire(caller, bytes), bytes, usize::MAX)
     }
 }
 
 /// Reserves bytes of a pool until it is dropped. The read task owns it, because a read keeps running and using memory
 /// after its client has disconnected.
 #[derive(Debug)]
-pub(crate) struct Share {
-    turn: Turn<Capacity>,
+pub(crate) struct MemoryPermit {
+    permit: Permit<MemoryPolicy>,
     bytes: usize,
     /// The pool is charged for at most this many bytes.
     counted_max: usize,
-    due_at: Instant,
+    expires_at: Instant,
 }
 
-impl Share {
-    fn of(turn: Turn<Capacity>, bytes: usize, counted_max: usize) -> Self {
-        Self { turn, bytes, counted_max, due_at: Instant::now() + HOLD }
+impl MemoryPermit {
+    fn new(turn: Permit<MemoryPolicy>, bytes: usize, counted_max: usize) -> Self {
+        Self { permit: turn, bytes, counted_max, expires_at: Instant::now() + PERMIT_TTL }
     }
 
     pub(crate) const fn caller(&self) -> CallerId {
-        self.turn.caller
+        self.permit.caller
     }
 
     pub(crate) const fn bytes(&self) -> usize {
@@ -200,28 +205,28 @@ impl Share {
 
     pub(crate) fn resize(&mut self, bytes: usize) {
         if std::mem::replace(&mut self.bytes, bytes) != bytes {
-            self.turn.resize(bytes.min(self.counted_max));
+            self.permit.resize(bytes.min(self.counted_max));
         }
     }
 
     /// Lets the permit expire after `time` from now.
-    pub(crate) fn hold_for(&mut self, time: Duration) {
-        self.due_at = Instant::now() + time;
+    pub(crate) fn set_ttl(&mut self, time: Duration) {
+        self.expires_at = Instant::now() + time;
     }
 
     /// Whether the permit has expired.
-    pub(crate) fn is_late(&self) -> bool {
-        Instant::now() >= self.due_at
+    pub(crate) fn is_expired(&self) -> bool {
+        Instant::now() >= self.expires_at
     }
 
     /// Whether the permit must be released, because it has expired and others wait.
-    pub(crate) fn is_due(&self) -> bool {
-        self.is_late() && self.is_wanted()
+    pub(crate) fn must_release(&self) -> bool {
+        self.is_expired() && self.has_waiters()
     }
 
     /// Whether others wait for the pool.
-    pub(crate) fn is_wanted(&self) -> bool {
-        self.turn.others_wait()
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.permit.has_waiters()
     }
 }
 
@@ -234,19 +239,19 @@ mod tests {
     const BUSY: CallerId = CallerId::Connection(1);
     const QUIET: CallerId = CallerId::Connection(2);
 
-    async fn gets(share: impl Future<Output = Share>) -> Option<Share> {
-        tokio::time::timeout(HOLD, share).await.ok()
+    async fn gets(share: impl Future<Output = MemoryPermit>) -> Option<MemoryPermit> {
+        tokio::time::timeout(PERMIT_TTL, share).await.ok()
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn one_caller_cannot_take_the_whole_pool_with_many_answers() {
         let pool = MemoryPool::new(8);
-        let first = gets(pool.share(BUSY, 3)).await.expect("it is free");
-        assert!(!first.is_due());
-        let mut second = pin!(pool.share(BUSY, 3));
+        let first = gets(pool.acquire(BUSY, 3)).await.expect("it is free");
+        assert!(!first.must_release());
+        let mut second = pin!(pool.acquire(BUSY, 3));
         assert!(gets(second.as_mut()).await.is_none());
-        assert!(gets(pool.share(QUIET, 5)).await.is_some());
-        assert!(first.is_due());
+        assert!(gets(pool.acquire(QUIET, 5)).await.is_some());
+        assert!(first.must_release());
         drop(first);
         assert!(gets(second).await.is_some());
     }
@@ -254,10 +259,10 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn an_answer_that_is_larger_than_the_pool_leaves_room_only_for_small_ones() {
         let pool = MemoryPool::new(8);
-        let mut large = gets(pool.share(BUSY, 20)).await.expect("it is free");
-        assert!(gets(pool.share(QUIET, 1)).await.is_some());
-        assert!(gets(pool.share(QUIET, 2)).await.is_none());
+        let mut large = gets(pool.acquire(BUSY, 20)).await.expect("it is free");
+        assert!(gets(pool.acquire(QUIET, 1)).await.is_some());
+        assert!(gets(pool.acquire(QUIET, 2)).await.is_none());
         large.resize(6);
-        assert!(gets(pool.share(QUIET, 2)).await.is_some());
+        assert!(gets(pool.acquire(QUIET, 2)).await.is_some());
     }
 }

@@ -13,13 +13,13 @@ use etched_member::state::member::MemberState;
 use tokio::sync::Semaphore;
 use tonic::Code;
 
+use crate::admission::writes::ProposalQueue;
 use crate::spill::SpillFile;
-use crate::turns::writes::Writes;
 use crate::v3rpc::slow_reads::SlowReads;
 use etched_net::grpc::{Method, MethodCounters};
 
+pub use clients::ClientCounters;
 use clients::Clients;
-pub use clients::RequestCount;
 use held_keys::HeldKeys;
 use memory::Memory;
 
@@ -30,7 +30,7 @@ pub(super) const SNAPSHOTS_MAX: usize = 8;
 pub struct Api {
     pub member: Arc<MemberState>,
     /// Proposals of clients go through this queue.
-    pub(super) writes: Writes,
+    pub(super) writes: ProposalQueue,
     /// Number of open watch streams.
     pub(super) watch_streams: AtomicUsize,
     /// The memory for requests and answers.
@@ -70,11 +70,11 @@ impl Api {
     pub fn new(member: Arc<MemberState>) -> Self {
         let (memory, spill) =
             (Memory::new(member.raft.budgets), SpillFile::new(Arc::downgrade(&member)));
-        if let Some(limits) = memory.shelf() {
-            member.hub.add_shelf(limits, spill.clone());
+        if let Some(limits) = memory.spill_limits() {
+            member.hub.enable_spill(limits, spill.clone());
         }
         Self {
-            writes: Writes::new(Arc::clone(&member)),
+            writes: ProposalQueue::new(Arc::clone(&member)),
             watch_streams: AtomicUsize::new(0),
             member,
             memory,
@@ -108,18 +108,18 @@ impl Api {
     }
 
     /// Called at the end of a call of `method`.
-    pub(super) fn handled(&self, method: Method, code: Code, began: Option<Instant>) {
+    pub(super) fn record_handled(&self, method: Method, code: Code, began: Option<Instant>) {
         self.methods.handled(method, code, began.map(|began| began.elapsed()));
     }
 
     /// Counts a received message of `bytes`.
-    pub(super) fn received(&self, method: Method, bytes: usize) {
+    pub(super) fn record_received(&self, method: Method, bytes: usize) {
         self.methods.received(method);
         self.member.metrics.received_bytes.inc_by(bytes as u64);
     }
 
     /// Counts sent messages, with `bytes` in total.
-    pub(super) fn sent(&self, method: Method, messages: u64, bytes: usize) {
+    pub(super) fn record_sent(&self, method: Method, messages: u64, bytes: usize) {
         self.methods.sent(method, messages);
         self.member.metrics.sent_bytes.inc_by(bytes as u64);
     }

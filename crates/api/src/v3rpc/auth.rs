@@ -6,20 +6,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_apply::answer::{Answer, AuthAnswer};
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::{ApplyResponse, AuthResponse};
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, Passwords};
 use etched_member::state::member::MemberState;
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::{Request, Status};
 
 use super::reply::{Reply, mismatch};
+use crate::admission::writes::ProposalQueue;
 use crate::services::auth_server::Auth;
-use crate::turns::writes::Writes;
 
 /// Most bytes in the name of a user or role. This is the limit for a key in a bbolt file, and snapshots have the names
 /// there.
@@ -34,8 +34,8 @@ type Header = Option<pb::ResponseHeader>;
 /// The service for one call.
 pub(super) struct AuthService {
     pub(super) member: Arc<MemberState>,
-    pub(super) writes: Writes,
-    pub(super) origin: Origin,
+    pub(super) writes: ProposalQueue,
+    pub(super) origin: CallContext,
     pub(super) credentials: Credentials,
     /// The request as the client encoded it, for the log.
     pub(super) body: Bytes,
@@ -43,32 +43,34 @@ pub(super) struct AuthService {
 
 impl AuthService {
     /// Proposes a request, and returns its response.
-    async fn ask(
+    async fn propose(
         &self,
         credentials: &Credentials,
-        field: Field,
+        field: RequestKind,
         body: &[u8],
-    ) -> Result<(Header, AuthAnswer), Status> {
-        if self.member.auth.is_enabled() && self.member.may_be_signed_out(credentials) {
+    ) -> Result<(Header, AuthResponse), Status> {
+        if self.member.auth.is_enabled() && self.member.may_lose_authentication(credentials) {
             // Apply checks only the name of the caller. A new password may have ended its token.
             self.member.catch_up_for_proposal().await?;
         }
         let outcome = self.writes.propose(self.origin, credentials, field, body, 0).await?;
         match outcome.result? {
-            Answer::Auth(answer) => Ok((Some(self.member.header(outcome.revision)), *answer)),
+            ApplyResponse::Auth(response) => {
+                Ok((Some(self.member.header(outcome.revision)), *response))
+            }
             _ => Err(mismatch()),
         }
     }
 
     /// Proposes the request of the client, whose response has only a header.
-    async fn forward(&self, field: Field) -> Result<Header, Status> {
-        Ok(self.ask(&self.credentials, field, &self.body).await?.0)
+    async fn forward(&self, field: RequestKind) -> Result<Header, Status> {
+        Ok(self.propose(&self.credentials, field, &self.body).await?.0)
     }
 
     /// Proposes the request of the client, which asks for names.
-    async fn names(&self, field: Field) -> Result<(Header, Vec<String>), Status> {
-        match self.ask(&self.credentials, field, &self.body).await? {
-            (header, AuthAnswer::Names(names)) => Ok((header, names)),
+    async fn propose_for_names(&self, field: RequestKind) -> Result<(Header, Vec<String>), Status> {
+        match self.propose(&self.credentials, field, &self.body).await? {
+            (header, AuthResponse::Names(names)) => Ok((header, names)),
             _ => Err(mismatch()),
         }
     }
@@ -82,11 +84,11 @@ impl AuthService {
 
     /// Hashes a password for the log. A caller that may not change users is refused before the costly hash. Apply checks
     /// the permission again.
-    async fn hashed(&self, password: String) -> Result<String, Error> {
+    async fn hash_password(&self, password: String) -> Result<String, Error> {
         Passwords::check_length(&password)?;
         if self.member.auth.is_enabled() {
             self.member.wait_for_linearizable_read().await?;
-            self.member.require(&self.credentials, Action::Admin)?;
+            self.member.authorize(&self.credentials, Action::Admin)?;
         }
         self.member.auth.passwords.hash_for_request(password).await
     }
@@ -101,14 +103,14 @@ impl Auth for AuthService {
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
         self.member.catch_up_for_proposal().await?;
-        if self.member.auth.users().grant_leaves_other_right(request.get_ref()) {
-            self.member.require(&self.credentials, Action::Admin)?;
+        if self.member.auth.users().grant_leaves_conflicting_permission(request.get_ref()) {
+            self.member.authorize(&self.credentials, Action::Admin)?;
             return Err(Status::failed_precondition(
                 "etched: the role would keep its older permission for this range; revoke that permission first, or \
                  grant readwrite",
             ));
         }
-        let field = Field::AuthRoleGrantPermission;
+        let field = RequestKind::AuthRoleGrantPermission;
         let outcome =
             self.writes.propose(self.origin, &self.credentials, field, &self.body, 0).await?;
         outcome.result?;
@@ -121,15 +123,15 @@ impl Auth for AuthService {
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Reply<pb::AuthRoleAddResponse> {
         check_name(&request.get_ref().name)?;
-        Ok(pb::AuthRoleAddResponse { header: self.forward(Field::AuthRoleAdd).await? }.into())
+        Ok(pb::AuthRoleAddResponse { header: self.forward(RequestKind::AuthRoleAdd).await? }.into())
     }
 
     async fn auth_status(
         &self,
         _: Request<pb::AuthStatusRequest>,
     ) -> Reply<pb::AuthStatusResponse> {
-        match self.ask(&self.credentials, Field::AuthStatus, &self.body).await? {
-            (header, AuthAnswer::Status { enabled, revision }) => {
+        match self.propose(&self.credentials, RequestKind::AuthStatus, &self.body).await? {
+            (header, AuthResponse::Status { enabled, revision }) => {
                 Ok(pb::AuthStatusResponse { header, enabled, auth_revision: revision }.into())
             }
             _ => Err(mismatch()),
@@ -157,11 +159,12 @@ impl Auth for AuthService {
             let internal = pb::InternalAuthenticateRequest {
                 name: request.name.clone(),
                 password: String::new(),
-                simple_token: self.member.auth.draw_letters(),
+                simple_token: self.member.auth.generate_token_prefix(),
             };
             let body = internal.encode_to_vec();
-            let answer = self.ask(&Credentials::default(), Field::Authenticate, &body).await?;
-            let (header, AuthAnswer::Token { assigned, revision }) = answer else {
+            let response =
+                self.propose(&Credentials::default(), RequestKind::Authenticate, &body).await?;
+            let (header, AuthResponse::Token { assigned, revision }) = response else {
                 return Err(mismatch());
             };
             // The password may have been changed between its check and the token.
@@ -182,10 +185,10 @@ impl Auth for AuthService {
         check_name(&request.name)?;
         let password = std::mem::take(&mut request.password);
         if !request.options.is_some_and(|options| options.no_password) {
-            request.hashed_password = self.hashed(password).await?;
+            request.hashed_password = self.hash_password(password).await?;
         }
         let body = request.encode_to_vec();
-        let (header, _) = self.ask(&self.credentials, Field::AuthUserAdd, &body).await?;
+        let (header, _) = self.propose(&self.credentials, RequestKind::AuthUserAdd, &body).await?;
         Ok(pb::AuthUserAddResponse { header }.into())
     }
 
@@ -196,15 +199,16 @@ impl Auth for AuthService {
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
         if !password.is_empty() {
-            request.hashed_password = self.hashed(password).await?;
+            request.hashed_password = self.hash_password(password).await?;
         }
         let body = request.encode_to_vec();
-        let (header, _) = self.ask(&self.credentials, Field::AuthUserChangePassword, &body).await?;
+        let (header, _) =
+            self.propose(&self.credentials, RequestKind::AuthUserChangePassword, &body).await?;
         Ok(pb::AuthUserChangePasswordResponse { header }.into())
     }
 
     async fn user_get(&self, _: Request<pb::AuthUserGetRequest>) -> Reply<pb::AuthUserGetResponse> {
-        let (header, roles) = self.names(Field::AuthUserGet).await?;
+        let (header, roles) = self.propose_for_names(RequestKind::AuthUserGet).await?;
         Ok(pb::AuthUserGetResponse { header, roles }.into())
     }
 
@@ -212,7 +216,7 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthUserListRequest>,
     ) -> Reply<pb::AuthUserListResponse> {
-        let (header, users) = self.names(Field::AuthUserList).await?;
+        let (header, users) = self.propose_for_names(RequestKind::AuthUserList).await?;
         Ok(pb::AuthUserListResponse { header, users }.into())
     }
 
@@ -220,13 +224,13 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthRoleListRequest>,
     ) -> Reply<pb::AuthRoleListResponse> {
-        let (header, roles) = self.names(Field::AuthRoleList).await?;
+        let (header, roles) = self.propose_for_names(RequestKind::AuthRoleList).await?;
         Ok(pb::AuthRoleListResponse { header, roles }.into())
     }
 
     async fn role_get(&self, _: Request<pb::AuthRoleGetRequest>) -> Reply<pb::AuthRoleGetResponse> {
-        match self.ask(&self.credentials, Field::AuthRoleGet, &self.body).await? {
-            (header, AuthAnswer::Permissions(perm)) => {
+        match self.propose(&self.credentials, RequestKind::AuthRoleGet, &self.body).await? {
+            (header, AuthResponse::Permissions(perm)) => {
                 Ok(pb::AuthRoleGetResponse { header, perm }.into())
             }
             _ => Err(mismatch()),
@@ -237,21 +241,21 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthEnableRequest>,
     ) -> Reply<pb::AuthEnableResponse> {
-        Ok(pb::AuthEnableResponse { header: self.forward(Field::AuthEnable).await? }.into())
+        Ok(pb::AuthEnableResponse { header: self.forward(RequestKind::AuthEnable).await? }.into())
     }
 
     async fn auth_disable(
         &self,
         _: Request<pb::AuthDisableRequest>,
     ) -> Reply<pb::AuthDisableResponse> {
-        Ok(pb::AuthDisableResponse { header: self.forward(Field::AuthDisable).await? }.into())
+        Ok(pb::AuthDisableResponse { header: self.forward(RequestKind::AuthDisable).await? }.into())
     }
 
     async fn user_delete(
         &self,
         _: Request<pb::AuthUserDeleteRequest>,
     ) -> Reply<pb::AuthUserDeleteResponse> {
-        let header = self.forward(Field::AuthUserDelete).await?;
+        let header = self.forward(RequestKind::AuthUserDelete).await?;
         Ok(pb::AuthUserDeleteResponse { header }.into())
     }
 
@@ -259,7 +263,7 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Reply<pb::AuthUserGrantRoleResponse> {
-        let header = self.forward(Field::AuthUserGrantRole).await?;
+        let header = self.forward(RequestKind::AuthUserGrantRole).await?;
         Ok(pb::AuthUserGrantRoleResponse { header }.into())
     }
 
@@ -267,7 +271,7 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Reply<pb::AuthUserRevokeRoleResponse> {
-        let header = self.forward(Field::AuthUserRevokeRole).await?;
+        let header = self.forward(RequestKind::AuthUserRevokeRole).await?;
         Ok(pb::AuthUserRevokeRoleResponse { header }.into())
     }
 
@@ -275,7 +279,7 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthRoleDeleteRequest>,
     ) -> Reply<pb::AuthRoleDeleteResponse> {
-        let header = self.forward(Field::AuthRoleDelete).await?;
+        let header = self.forward(RequestKind::AuthRoleDelete).await?;
         Ok(pb::AuthRoleDeleteResponse { header }.into())
     }
 
@@ -283,7 +287,7 @@ impl Auth for AuthService {
         &self,
         _: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Reply<pb::AuthRoleRevokePermissionResponse> {
-        let header = self.forward(Field::AuthRoleRevokePermission).await?;
+        let header = self.forward(RequestKind::AuthRoleRevokePermission).await?;
         Ok(pb::AuthRoleRevokePermissionResponse { header }.into())
     }
 }

@@ -14,7 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use crate::turns::{CallerId, Claim, Rule, Turns, Used, Verdict};
+use crate::admission::{
+    AdmissionDecision, AdmissionPolicy, CallerId, Demand, FairSemaphore, Usage,
+};
 
 /// The read pool has at least so many threads.
 const READ_THREADS: usize = 4;
@@ -25,7 +27,7 @@ const MICROSECOND_COST: usize = 256;
 
 thread_local! {
     /// A thread that has entered no pool uses the blocking threads of its own runtime.
-    static POOL: RefCell<ReadPool> = RefCell::new(ReadPool { turns: Turns::new(Threads::new(READ_THREADS)), threads: Arc::new([]) });
+    static POOL: RefCell<ReadPool> = RefCell::new(ReadPool { turns: FairSemaphore::new(ReadPoolPolicy::new(READ_THREADS)), threads: Arc::new([]) });
 }
 
 /// Owns the threads of a [`ReadPool`]. Each starts when it is needed, and ends after ten idle seconds.
@@ -50,7 +52,10 @@ impl ReadThreads {
     pub fn pool(&self) -> ReadPool {
         let threads =
             self.0.iter().map(|runtime| (runtime.handle().clone(), Arc::new(Semaphore::new(1))));
-        ReadPool { turns: Turns::new(Threads::new(self.0.len())), threads: threads.collect() }
+        ReadPool {
+            turns: FairSemaphore::new(ReadPoolPolicy::new(self.0.len())),
+            threads: threads.collect(),
+        }
     }
 
     /// Waits for running reads, at most for `timeout`.
@@ -65,7 +70,7 @@ impl ReadThreads {
 /// The read pool that all network threads of a member share.
 #[derive(Clone)]
 pub struct ReadPool {
-    turns: Turns<Threads>,
+    turns: FairSemaphore<ReadPoolPolicy>,
     threads: Arc<[(Handle, Arc<Semaphore>)]>,
 }
 
@@ -82,27 +87,27 @@ impl ReadPool {
     }
 }
 
-struct Threads {
+struct ReadPoolPolicy {
     all: usize,
     /// A caller gets a further thread only while fewer than this many are busy. So some stay for other callers, and long
     /// reads do not take the cores from short requests.
     shared: usize,
 }
 
-impl Threads {
+impl ReadPoolPolicy {
     fn new(all: usize) -> Self {
         Self { all, shared: etched_budgets::cores().clamp(2, all - all / 4) }
     }
 }
 
-impl Rule for Threads {
-    fn judge(&mut self, _: Claim, used: Used) -> Verdict {
-        if used.by_all >= self.all {
-            Verdict::Stop
-        } else if used.by_caller > 0 && used.by_all >= self.shared {
-            Verdict::Skip
+impl AdmissionPolicy for ReadPoolPolicy {
+    fn decide(&mut self, _: Demand, used: Usage) -> AdmissionDecision {
+        if used.total >= self.all {
+            AdmissionDecision::Stop
+        } else if used.by_caller > 0 && used.total >= self.shared {
+            AdmissionDecision::Skip
         } else {
-            Verdict::Admit
+            AdmissionDecision::Admit
         }
     }
 }
@@ -112,17 +117,17 @@ pub(super) async fn on_read_pool<T: Send + 'static>(
     caller: CallerId,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    read_bytes(caller, 0, work).await
+    on_read_pool_with_cost(caller, 0, work).await
 }
 
 /// As [`on_read_pool`], for `work` that is known to read about `bytes`.
-pub(super) async fn read_bytes<T: Send + 'static>(
+pub(super) async fn on_read_pool_with_cost<T: Send + 'static>(
     caller: CallerId,
     bytes: usize,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let claim = Claim { size: 1, ..Claim::of(bytes.clamp(1, u32::MAX as usize)) };
-    let turn = POOL.with_borrow(|pool| pool.turns.take(caller, claim)).await;
+    let claim = Demand { size: 1, ..Demand::from_bytes(bytes.clamp(1, u32::MAX as usize)) };
+    let turn = POOL.with_borrow(|pool| pool.turns.acquire(caller, claim)).await;
     let (runtime, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
     let runtime = runtime.unwrap_or_else(Handle::current);
     // The task owns the permit, because it keeps running if the client disconnects.

@@ -28,10 +28,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Reply<pb::MemberListResponse> {
-        self.member.require(&self.credentials, Action::SignedIn)?;
+        self.member.authorize(&self.credentials, Action::Authenticated)?;
         if request.get_ref().linearizable {
             self.member.wait_for_linearizable_read().await?;
-            self.member.require(&self.credentials, Action::SignedIn)?;
+            self.member.authorize(&self.credentials, Action::Authenticated)?;
         }
         let members = self.member.cluster().members.values().map(Member::to_proto).collect();
         Ok(pb::MemberListResponse { header: Some(self.member.header(0)), members }.into())
@@ -43,10 +43,10 @@ impl Cluster for ClusterService {
     ) -> Reply<pb::MemberAddResponse> {
         let request = request.into_inner();
         let urls = peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
-        self.member.require(&self.credentials, Action::Admin)?;
+        self.member.authorize(&self.credentials, Action::Admin)?;
         // Without a quorum, this gives its reason at once.
         member_changes::check_add(&self.member, request.is_learner)?;
-        self.member.require_current(&self.credentials, Action::Admin).await?;
+        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let (member, members) = member_changes::add(&self.member, urls, request.is_learner).await?;
         let (member, members) = (Some(member.to_proto()), protos(&members));
         Ok(pb::MemberAddResponse { header: Some(self.member.header(0)), member, members }.into())
@@ -57,10 +57,10 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Reply<pb::MemberRemoveResponse> {
         let request = request.into_inner();
-        self.member.require(&self.credentials, Action::Admin)?;
+        self.member.authorize(&self.credentials, Action::Admin)?;
         // Without a quorum, this gives its reason at once.
         member_changes::check_remove(&self.member, request.id)?;
-        self.member.require_current(&self.credentials, Action::Admin).await?;
+        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let members = protos(&member_changes::remove(&self.member, request.id).await?);
         Ok(pb::MemberRemoveResponse { header: Some(self.member.header(0)), members }.into())
     }
@@ -70,7 +70,7 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Reply<pb::MemberUpdateResponse> {
         let request = request.into_inner();
-        self.member.require_current(&self.credentials, Action::Admin).await?;
+        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         // etcd does not check the URLs here, and its other members crash on invalid ones.
         peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
         let members = member_changes::update(&self.member, request.id, request.peer_ur_ls).await?;
@@ -87,7 +87,7 @@ impl Cluster for ClusterService {
         if self.member.is_leader() {
             self.member.catch_up_for_proposal().await?;
         }
-        self.member.require(&self.credentials, Action::Admin)?;
+        self.member.authorize(&self.credentials, Action::Admin)?;
         let members = protos(&promote::for_client(&self.member, id, token).await?);
         Ok(pb::MemberPromoteResponse { header: Some(self.member.header(0)), members }.into())
     }

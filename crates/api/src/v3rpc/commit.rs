@@ -10,16 +10,16 @@ use etched_apply::error::Error;
 use etched_member::state::member::MemberState;
 
 /// With less free space, a commit may be waiting for space. It is more than all records that may wait, and the margin.
-const PLENTY_BYTES: u64 = 256 << 20;
+const LOW_SPACE_BYTES: u64 = 256 << 20;
 
 /// # Errors
 /// [`Error::Timeout`] on a disk that may be full; [`Error::Stopped`].
 pub(super) async fn commit(member: &MemberState) -> Result<(), Error> {
-    let may_be_full = || member.disk_available_bytes() < PLENTY_BYTES;
-    unless_full(member.commit_now(), member.config.request_timeout(), may_be_full).await?
+    let may_be_full = || member.disk_available_bytes() < LOW_SPACE_BYTES;
+    timeout_if_disk_full(member.commit_now(), member.config.request_timeout(), may_be_full).await?
 }
 
-async fn unless_full<T>(
+async fn timeout_if_disk_full<T>(
     work: impl Future<Output = T>,
     timeout: Duration,
     may_be_full: impl Fn() -> bool,
@@ -42,7 +42,10 @@ mod tests {
     async fn a_slow_commit_is_waited_for_unless_the_disk_may_be_full() {
         let timeout = Duration::from_secs(7);
         let slow = || tokio::time::sleep(10 * timeout);
-        assert!(unless_full(slow(), timeout, || false).await.is_ok());
-        assert!(matches!(unless_full(slow(), timeout, || true).await, Err(Error::Timeout)));
+        assert!(timeout_if_disk_full(slow(), timeout, || false).await.is_ok());
+        assert!(matches!(
+            timeout_if_disk_full(slow(), timeout, || true).await,
+            Err(Error::Timeout)
+        ));
     }
 }

@@ -28,25 +28,25 @@ pub(super) struct Estimate {
     /// Its work, in bytes that are read or in their equivalent.
     pub(super) work: usize,
     /// Bytes of its response.
-    pub(super) answer: usize,
-    /// Whether `answer` is a guess, because the estimate was quick.
+    pub(super) response_bytes: usize,
+    /// Whether `response_bytes` is a guess, because the estimate was quick.
     pub(super) is_rough: bool,
     /// How many values the response can have at most. This depends only on the request.
     pub(super) values_max: u16,
 }
 
 impl Estimate {
-    fn join(self, other: Self, amount: fn(usize, usize) -> usize) -> Self {
+    fn combine(self, other: Self, amount: fn(usize, usize) -> usize) -> Self {
         Self {
             work: amount(self.work, other.work),
-            answer: amount(self.answer, other.answer),
+            response_bytes: amount(self.response_bytes, other.response_bytes),
             is_rough: self.is_rough || other.is_rough,
-            values_max: at_most(amount(self.values_max.into(), other.values_max.into())),
+            values_max: saturating_u16(amount(self.values_max.into(), other.values_max.into())),
         }
     }
 
     fn plus(self, other: Self) -> Self {
-        self.join(other, usize::saturating_add)
+        self.combine(other, usize::saturating_add)
     }
 }
 
@@ -54,18 +54,18 @@ impl Estimate {
 pub(super) struct Estimator<'a> {
     reader: &'a Reader,
     /// How many more keys and ranges it may look at. None: all.
-    left: Option<(usize, usize)>,
+    budget: Option<(usize, usize)>,
 }
 
 impl<'a> Estimator<'a> {
     /// For the network thread. Its time does not depend on the size of the store.
     pub(super) const fn quick(reader: &'a Reader) -> Self {
-        Self { reader, left: Some((QUICK_KEYS, QUICK_RANGES)) }
+        Self { reader, budget: Some((QUICK_KEYS, QUICK_RANGES)) }
     }
 
     /// For the read pool.
     pub(super) const fn exact(reader: &'a Reader) -> Self {
-        Self { reader, left: None }
+        Self { reader, budget: None }
     }
 
     pub(super) fn txn(&mut self, txn: &pb::TxnRequest) -> Estimate {
@@ -80,7 +80,7 @@ impl<'a> Estimator<'a> {
                 })
             })
         };
-        let larger = branch(&txn.success).join(branch(&txn.failure), usize::max);
+        let larger = branch(&txn.success).combine(branch(&txn.failure), usize::max);
         txn.compare.iter().fold(larger, |sum, compare| sum.plus(self.compare(compare)))
     }
 
@@ -88,7 +88,7 @@ impl<'a> Estimator<'a> {
         if !put.prev_kv && !put.ignore_value && !put.ignore_lease {
             return Estimate::default();
         }
-        let previous = self.range(&keys(&put.key, &Bytes::new()));
+        let previous = self.range(&key_range(&put.key, &Bytes::new()));
         if put.prev_kv { previous } else { Estimate { work: previous.work, ..Estimate::default() } }
     }
 
@@ -96,15 +96,15 @@ impl<'a> Estimator<'a> {
         let work = self.count(&delete.key, &delete.range_end).saturating_mul(DELETE_COST);
         let deletion = Estimate { work, ..Estimate::default() };
         match delete.prev_kv {
-            true => deletion.plus(self.range(&keys(&delete.key, &delete.range_end))),
+            true => deletion.plus(self.range(&key_range(&delete.key, &delete.range_end))),
             false => deletion,
         }
     }
 
     fn compare(&mut self, compare: &pb::Compare) -> Estimate {
-        let of_records = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
-        let work = match of_records.contains(&compare.target) {
-            true => self.range(&keys(&compare.key, &compare.range_end)).work,
+        let record_targets = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
+        let work = match record_targets.contains(&compare.target) {
+            true => self.range(&key_range(&compare.key, &compare.range_end)).work,
             false => self.count(&compare.key, &compare.range_end) * VISIT_COST,
         };
         Estimate { work, ..Estimate::default() }
@@ -122,9 +122,9 @@ impl<'a> Estimator<'a> {
         let values_max = match (keys_only, range.range_end.is_empty()) {
             (true, _) => 0,
             (false, true) => 1,
-            (false, false) => at_most(limit),
+            (false, false) => saturating_u16(limit),
         };
-        if !self.may_look() {
+        if !self.consume_range_budget() {
             return Estimate {
                 work: UNKNOWN_COST,
                 is_rough: true,
@@ -132,7 +132,7 @@ impl<'a> Estimator<'a> {
                 ..Estimate::default()
             };
         }
-        let plain = pb::RangeRequest { keys_only, ..keys(&range.key, &range.range_end) };
+        let plain = pb::RangeRequest { keys_only, ..key_range(&range.key, &range.range_end) };
         let in_key_order = pb::RangeRequest {
             sort_order: 0,
             sort_target: 0,
@@ -142,11 +142,11 @@ impl<'a> Estimator<'a> {
         };
         // At an old revision and with filters, even a few keys may take long to find.
         let is_plain = pb::RangeRequest { serializable: false, ..in_key_order.clone() } == plain;
-        let (request, looks_at) = match self.left {
+        let (request, looks_at) = match self.budget {
             Some((keys, _)) if !range.range_end.is_empty() => (plain, limit.min(keys.max(1))),
             _ => (in_key_order, limit),
         };
-        let is_guess = self.left.is_some() && !is_plain && !range.range_end.is_empty();
+        let is_guess = self.budget.is_some() && !is_plain && !range.range_end.is_empty();
         let (count, bytes) = self.measure(request, looks_at);
         let (measured, returned) = (count.min(looks_at), count.min(limit));
         let bytes = (bytes as u128 * returned as u128 / measured.max(1) as u128) as usize;
@@ -155,7 +155,8 @@ impl<'a> Estimator<'a> {
         Estimate {
             work: bytes.saturating_add(visited * VISIT_COST),
             // `returned` includes keys that a filter drops. No record is smaller than a quarter of the overhead.
-            answer: bytes.saturating_add((returned * KEY_BYTES).min(bytes.saturating_mul(4))),
+            response_bytes: bytes
+                .saturating_add((returned * KEY_BYTES).min(bytes.saturating_mul(4))),
             is_rough: is_guess || measured < returned,
             values_max,
         }
@@ -165,7 +166,7 @@ impl<'a> Estimator<'a> {
     fn measure(&mut self, request: pb::RangeRequest, limit: usize) -> (usize, usize) {
         let request = pb::RangeRequest { limit: i64::try_from(limit).unwrap_or(0), ..request };
         let (count, bytes) = self.reader.measure(&request).unwrap_or_default();
-        if let Some((keys, _)) = &mut self.left {
+        if let Some((keys, _)) = &mut self.budget {
             *keys = keys.saturating_sub(count.min(limit));
         }
         (count, bytes)
@@ -174,22 +175,22 @@ impl<'a> Estimator<'a> {
     fn count(&mut self, key: &[u8], range_end: &[u8]) -> usize {
         match range_end.is_empty() {
             true => 1,
-            false if self.may_look() => self.reader.count(key, range_end),
+            false if self.consume_range_budget() => self.reader.count(key, range_end),
             false => UNKNOWN_COST / DELETE_COST,
         }
     }
 
-    fn may_look(&mut self) -> bool {
-        let Some((_, ranges)) = &mut self.left else { return true };
+    fn consume_range_budget(&mut self) -> bool {
+        let Some((_, ranges)) = &mut self.budget else { return true };
         *ranges = ranges.saturating_sub(1);
         *ranges > 0
     }
 }
 
-fn at_most(count: usize) -> u16 {
+fn saturating_u16(count: usize) -> u16 {
     u16::try_from(count).unwrap_or(u16::MAX)
 }
 
-fn keys(key: &Bytes, range_end: &Bytes) -> pb::RangeRequest {
+fn key_range(key: &Bytes, range_end: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() }
 }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
 use super::call::Call;
-use super::reply::reply;
+use super::reply::respond;
 use crate::state::Api;
 use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
 
@@ -55,51 +55,55 @@ const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 const SERVICE_UNKNOWN: i32 = 3;
 
-fn status_of(phase: Phase) -> i32 {
+fn serving_status(phase: Phase) -> i32 {
     if phase.has(Impairment::Defragmenting) { NOT_SERVING } else { SERVING }
 }
 
 pub(super) async fn check(shared: Arc<Api>, request: CheckRequest) -> Result<Framed, Status> {
     if request.service.is_empty() {
-        return reply(&CheckResponse { status: status_of(shared.member.lifecycle.phase()) });
+        return respond(&CheckResponse { status: serving_status(shared.member.lifecycle.phase()) });
     }
     Err(Status::not_found("unknown service"))
 }
 
 pub(super) async fn list(shared: Arc<Api>, _: HealthListRequest) -> Result<Framed, Status> {
-    let whole = CheckResponse { status: status_of(shared.member.lifecycle.phase()) };
+    let whole = CheckResponse { status: serving_status(shared.member.lifecycle.phase()) };
     let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
-    reply(&ListResponse { statuses })
+    respond(&ListResponse { statuses })
 }
 
 /// Streams the state: first the present one, then each change. A slow client gets only the last change.
 pub(super) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Response<Body> {
-    let asked = call.in_time(call.only_message::<CheckRequest>(request)).await;
+    let asked = call.with_deadline(call.read_single_message::<CheckRequest>(request)).await;
     let known = match asked {
         Ok(request) => request.service.is_empty(),
         Err(status) => return call.finish(Err(status)),
     };
-    let (said, states) = mpsc::channel(1);
-    let Call { shared, connection, encoding, deadline, ending, .. } = call;
+    let (sender, states) = mpsc::channel(1);
+    let Call { shared, connection, encoding, deadline, guard: ending, .. } = call;
     let phase = shared.member.lifecycle.subscribe();
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = crate::v3rpc::call::stopped(connection) => {}
-            () = said.closed() => {}
-            () = say(&said, phase, known) => {}
+            () = sender.closed() => {}
+            () = send_status_changes(&sender, phase, known) => {}
         }
     });
     ending.stream(State { shared, states }, encoding, deadline)
 }
 
 /// Sends each change of the state until the client leaves.
-async fn say(said: &mpsc::Sender<i32>, mut phase: watch::Receiver<Phase>, known: bool) {
+async fn send_status_changes(
+    sender: &mpsc::Sender<i32>,
+    mut phase: watch::Receiver<Phase>,
+    known: bool,
+) {
     loop {
-        let Ok(place) = said.reserve().await else { return };
-        let status = status_of(*phase.borrow_and_update());
-        place.send(if known { status } else { SERVICE_UNKNOWN });
+        let Ok(permit) = sender.reserve().await else { return };
+        let status = serving_status(*phase.borrow_and_update());
+        permit.send(if known { status } else { SERVICE_UNKNOWN });
         // The state of an unknown service never changes.
-        let changed = phase.wait_for(|phase| known && status_of(*phase) != status);
+        let changed = phase.wait_for(|phase| known && serving_status(*phase) != status);
         if changed.await.is_err() {
             return;
         }
@@ -118,7 +122,7 @@ impl ChunkSource for State {
     ) -> Poll<Option<Result<Bytes, Status>>> {
         if let Some(status) = ready!(self.states.poll_recv(cx)) {
             let message = frame(&CheckResponse { status }).into_bytes();
-            self.shared.sent(Method::HealthWatch, 1, message.len());
+            self.shared.record_sent(Method::HealthWatch, 1, message.len());
             return Poll::Ready(Some(Ok(message)));
         }
         Poll::Ready(Some(Err(Error::Stopped.into())))

@@ -13,14 +13,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_net::grpc::{Arrival, MessageReader, Method};
+use etched_net::grpc::{MessageReader, Method, ReceiveProgress};
 use etched_net::http2::WAITING_REQUESTS_MAX;
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::Status;
 
 use crate::state::Api;
-use crate::state::memory::{SMALL_BYTES, Share, TICK};
+use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 
 /// A request up to this size does not wait while there is room. It may be a transaction that needs no quorum.
 const UNQUEUED_BYTES_MAX: usize = 128 << 10;
@@ -34,16 +34,16 @@ const MESSAGES_MIN: usize = 10;
 
 /// The memory of one request. A small one allocates nothing here.
 #[derive(Default)]
-pub(crate) struct Intake(Option<Box<State>>);
+pub(crate) struct RequestMemory(Option<Box<State>>);
 
 enum State {
-    Queued { share: Pin<Box<dyn Future<Output = Share> + Send>>, timer: Pin<Box<Sleep>> },
+    Queued { share: Pin<Box<dyn Future<Output = MemoryPermit> + Send>>, timer: Pin<Box<Sleep>> },
     Admitted(Admitted),
-    Unqueued(Share),
+    Unqueued(MemoryPermit),
 }
 
 struct Admitted {
-    share: Share,
+    permit: MemoryPermit,
     received: usize,
     ticks: u32,
     silent_ticks: u32,
@@ -58,22 +58,22 @@ pub(crate) const fn is_queued(method: Method) -> bool {
 /// The next message of a stream. It has its memory only while it arrives.
 pub(super) async fn next(
     api: &Api,
-    mut origin: Origin,
+    mut origin: CallContext,
     reader: &mut MessageReader,
 ) -> Result<Option<Bytes>, Status> {
-    let mut intake = Intake::default();
-    reader.next_within(|cx, arrival| intake.poll(cx, api, &mut origin, false, arrival)).await
+    let mut intake = RequestMemory::default();
+    reader.next_with_capacity(|cx, arrival| intake.poll(cx, api, &mut origin, false, arrival)).await
 }
 
-impl Intake {
+impl RequestMemory {
     /// Ready if more of the request may be read. To be called whenever its task runs, until it has arrived.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         api: &Api,
-        origin: &mut Origin,
+        origin: &mut CallContext,
         is_queued: bool,
-        arrival: Arrival,
+        arrival: ReceiveProgress,
     ) -> Poll<Result<(), Status>> {
         let state = match &mut self.0 {
             Some(state) => &mut **state,
@@ -91,14 +91,15 @@ impl Intake {
                     }
                 }
                 State::Admitted(admitted) => {
-                    let bytes = if !admitted.keeps_share(cx, arrival) {
+                    let bytes = if !admitted.keeps_permit(cx, arrival) {
                         0
-                    } else if admitted.can_step_aside(api, arrival) {
+                    } else if admitted.can_move_to_unqueued(api, arrival) {
                         arrival.expected
                     } else {
                         return Poll::Ready(Ok(()));
                     };
-                    *state = State::Unqueued(api.memory.unqueued.share_now(origin.caller, bytes));
+                    *state =
+                        State::Unqueued(api.memory.unqueued.force_acquire(origin.caller, bytes));
                 }
                 State::Unqueued(share) => {
                     return Poll::Ready(grow(api, share, arrival.received));
@@ -111,66 +112,67 @@ impl Intake {
 impl State {
     fn new(
         api: &Api,
-        origin: &mut Origin,
+        origin: &mut CallContext,
         is_queued: bool,
         expected: usize,
     ) -> Result<Self, Status> {
         let (queued, unqueued) = (&api.memory.write_requests, &api.memory.unqueued);
         let caller = origin.caller;
         if !is_queued {
-            Ok(Self::Unqueued(unqueued.share_now(caller, 0)))
-        } else if let Some(share) = queued.try_share(caller, expected) {
+            Ok(Self::Unqueued(unqueued.force_acquire(caller, 0)))
+        } else if let Some(share) = queued.try_acquire(caller, expected) {
             Ok(Self::admitted(share))
-        } else if expected <= UNQUEUED_BYTES_MAX
-            && unqueued.used(caller).by_all < unqueued.bytes / 4
+        } else if expected <= UNQUEUED_BYTES_MAX && unqueued.used(caller).total < unqueued.bytes / 4
         {
-            Ok(Self::Unqueued(unqueued.share_now(caller, expected)))
-        } else if queued.has_too_many(caller, WAITING_REQUESTS_MAX) {
+            Ok(Self::Unqueued(unqueued.force_acquire(caller, expected)))
+        } else if queued.has_too_many_waiters(caller, WAITING_REQUESTS_MAX) {
             Err(too_many_requests())
         } else {
             let timer = Box::pin(sleep_until(api.writes.deadline(origin)?));
-            Ok(Self::Queued { share: Box::pin(queued.share(caller, expected)), timer })
+            Ok(Self::Queued { share: Box::pin(queued.acquire(caller, expected)), timer })
         }
     }
 
-    fn admitted(mut share: Share) -> Self {
-        share.hold_for(ARRIVAL_TIME_MAX);
+    fn admitted(mut share: MemoryPermit) -> Self {
+        share.set_ttl(ARRIVAL_TIME_MAX);
         Self::Admitted(Admitted {
-            share,
+            permit: share,
             received: 0,
             ticks: 0,
             silent_ticks: 0,
-            timer: Box::pin(sleep(TICK)),
+            timer: Box::pin(sleep(POLL_INTERVAL)),
         })
     }
 }
 
 impl Admitted {
     /// Whether a slow sender holds others up, and its whole request fits into the other pool. So it is never refused.
-    fn can_step_aside(&self, api: &Api, arrival: Arrival) -> bool {
+    fn can_move_to_unqueued(&self, api: &Api, arrival: ReceiveProgress) -> bool {
         self.ticks >= STALL_TICKS
             && arrival.received < arrival.expected
-            && self.share.is_wanted()
-            && api.memory.unqueued.used(self.share.caller()).by_all + arrival.expected
+            && self.permit.has_waiters()
+            && api.memory.unqueued.used(self.permit.caller()).total + arrival.expected
                 <= unqueued_bytes_max(api) / 4 * 3
     }
 
-    fn keeps_share(
+    fn keeps_permit(
         &mut self,
         cx: &mut Context<'_>,
-        Arrival { expected, received }: Arrival,
+        ReceiveProgress { expected, received }: ReceiveProgress,
     ) -> bool {
-        self.share.resize(expected);
+        self.permit.resize(expected);
         if received >= self.received + SMALL_BYTES {
             (self.received, self.silent_ticks) = (received, 0);
         }
         while received < expected && self.timer.as_mut().poll(cx).is_ready() {
             self.ticks += 1;
             self.silent_ticks += 1;
-            if self.share.is_due() || self.silent_ticks >= STALL_TICKS && self.share.is_wanted() {
+            if self.permit.must_release()
+                || self.silent_ticks >= STALL_TICKS && self.permit.has_waiters()
+            {
                 return false;
             }
-            self.timer.as_mut().reset(Instant::now() + TICK);
+            self.timer.as_mut().reset(Instant::now() + POLL_INTERVAL);
         }
         true
     }
@@ -178,13 +180,13 @@ impl Admitted {
 
 /// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that hold little, so that
 /// the client that causes the overload is the one that is rejected.
-fn grow(api: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
+fn grow(api: &Api, share: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
     let pool = &api.memory.unqueued;
     let (used, largest) = (pool.used(share.caller()), api.member.config.message_limit());
     let all = unqueued_bytes_max(api);
     let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
-    if used.by_all + more > allowed {
+    if used.total + more > allowed {
         return Err(too_many_requests());
     }
     share.resize(bytes);

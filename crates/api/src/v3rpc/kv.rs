@@ -4,47 +4,47 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::quota;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::Outcome;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::spans;
 use etched_member::state::member::MemberState;
 use etched_member::store::compaction;
 use etched_metrics::TimedRequest;
-use etched_mvcc::{RangeAnswer, check};
+use etched_mvcc::{RangeResult, check};
 use etched_proto::as_go::Malformed;
-use etched_proto::raw::{RangeReply, TxnReply};
+use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use etched_proto::{etcdserverpb as pb, txn};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::blocking::{on_read_pool, read_bytes};
-use super::call::{as_etcd_reads, malformed};
+use super::blocking::{on_read_pool, on_read_pool_with_cost};
+use super::call::{malformed, rewrite_like_etcd};
 use super::estimate::{Estimate, Estimator};
 use super::large_range::stream_in_chunks;
-use super::reply::{read_error, reply};
-use super::whole_answer::{self, Reserved, as_txn, check_size};
+use super::reply::{read_error, respond};
+use super::whole_response::{self, Reservation, as_txn, check_size};
 use super::write::Write;
 use crate::state::Api;
 use crate::state::memory::{LARGE_BYTES, SMALL_BYTES};
 use etched_net::grpc::{Framed, Method};
-use etched_net::origin::{CallerId, Origin};
+use etched_net::origin::{CallContext, CallerId};
 
 /// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
 /// requests of the thread do not wait for them.
 const INLINE_KEYS_MAX: i64 = 500;
 /// The same for a range with a sort or without a limit, as locks and elections read them.
-const FEW_KEYS: usize = 32;
+const INLINE_UNBOUNDED_KEYS_MAX: usize = 32;
 /// A transaction that needs more bytes of records uses the read pool. The unsent data of its caller would not slow a
 /// flood of them down, because a compare adds nothing to the response.
 const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn range(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: pb::RangeRequest,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
@@ -57,27 +57,27 @@ pub(super) async fn range(
         api.member.wait_for_linearizable_read().await?;
     }
     // Boxed, because the future of a small read should be small.
-    let allowed = match api.member.auth.is_enabled() {
-        true => api.member.require(credentials.credentials(), Action::Range(&request))?,
+    let auth_revision = match api.member.auth.is_enabled() {
+        true => api.member.authorize(credentials.credentials(), Action::Range(&request))?,
         false => 0,
     };
     api.member.metrics.mvcc_range.inc();
     let started = Instant::now();
     let result = if is_small(&api.member, &request)
         && !api.slow_reads.are_recent(started)
-        && let Some(small) = range_at_once(&api, origin.caller, &request).transpose()
+        && let Some(small) = range_inline(&api, origin.caller, &request).transpose()
     {
-        api.slow_reads.note(started);
+        api.slow_reads.record(started);
         small
     } else {
         // Boxed, because the future of a small read should be small.
         Box::pin(range_on_pool(Arc::clone(&api), origin, request)).await
     };
-    let result = api.member.still_allowed(allowed).map_err(Status::from).and(result);
+    let result = api.member.check_auth_revision(auth_revision).map_err(Status::from).and(result);
     let took = started.elapsed();
     let metrics = &api.member.metrics;
     metrics.range[usize::from(result.is_ok())].observe(took.as_secs_f64());
-    metrics.requested(TimedRequest::Range, result.is_ok(), took);
+    metrics.observe_request(TimedRequest::Range, result.is_ok(), took);
     result
 }
 
@@ -88,29 +88,29 @@ fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
     request.range_end.is_empty()
         || request.count_only
         || (!sorted && request.limit > 0 && request.limit <= INLINE_KEYS_MAX)
-        || member.reader.count(&request.key, &request.range_end) <= FEW_KEYS
+        || member.reader.count(&request.key, &request.range_end) <= INLINE_UNBOUNDED_KEYS_MAX
 }
 
 /// Answers a slow range on the read pool, unless the response is large.
-async fn answer_on_pool(
+async fn read_range_on_pool(
     api: &Arc<Api>,
     caller: CallerId,
     request: pb::RangeRequest,
-) -> Result<(pb::RangeRequest, RangeAnswer, i64), Status> {
+) -> Result<(pb::RangeRequest, RangeResult, i64), Status> {
     let reading = Arc::clone(api);
     on_read_pool(caller, move || {
         let started = Instant::now();
-        let most = reading.memory.one_piece_max(caller);
-        let (answer, revision) =
-            reading.member.reader.answer(&request, most).map_err(read_error)?;
+        let most = reading.memory.unchunked_bytes_max(caller);
+        let (response, revision) =
+            reading.member.reader.range_bounded(&request, most).map_err(read_error)?;
         // Only a read that could have run on the network thread shows that such reads are slow.
-        if matches!(answer, RangeAnswer::Reply(_))
+        if matches!(response, RangeResult::Complete(_))
             && (request.range_end.is_empty()
                 || request.revision == 0 && is_small(&reading.member, &request))
         {
-            reading.slow_reads.note(started);
+            reading.slow_reads.record(started);
         }
-        Ok((request, answer, revision))
+        Ok((request, response, revision))
     })
     .await
 }
@@ -118,19 +118,19 @@ async fn answer_on_pool(
 /// Answers a range that may be slow or large.
 async fn range_on_pool(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: pb::RangeRequest,
 ) -> Result<Framed, Status> {
-    let (request, answer, revision) = answer_on_pool(&api, origin.caller, request).await?;
-    match answer {
-        RangeAnswer::Reply(mut answer) => {
-            answer.header = Some(api.member.header(revision));
-            reply(&answer)
+    let (request, response, revision) = read_range_on_pool(&api, origin.caller, request).await?;
+    match response {
+        RangeResult::Complete(mut response) => {
+            response.header = Some(api.member.header(revision));
+            respond(&response)
         }
-        RangeAnswer::Large(range) => stream_in_chunks(api, origin, range, revision).await,
-        RangeAnswer::LargeUnordered => {
-            let (answer, reserved) = read_large(&api, origin.caller, request).await?;
-            whole_answer::send(api, origin, reserved, answer).await
+        RangeResult::Large(range) => stream_in_chunks(api, origin, range, revision).await,
+        RangeResult::LargeUnordered => {
+            let (response, reserved) = read_large(&api, origin.caller, request).await?;
+            whole_response::send(api, origin, reserved, response).await
         }
     }
 }
@@ -140,11 +140,11 @@ pub(super) async fn read_whole(
     api: &Arc<Api>,
     caller: CallerId,
     request: pb::RangeRequest,
-) -> Result<(RangeReply, Reserved), Status> {
-    match answer_on_pool(api, caller, request).await? {
-        (_, RangeAnswer::Reply(small), revision) => Ok((
-            RangeReply { header: Some(api.member.header(revision)), ..small },
-            Reserved::OnePiece(None),
+) -> Result<(RawRangeResponse, Reservation), Status> {
+    match read_range_on_pool(api, caller, request).await? {
+        (_, RangeResult::Complete(small), revision) => Ok((
+            RawRangeResponse { header: Some(api.member.header(revision)), ..small },
+            Reservation::Whole(None),
         )),
         (request, large, _) => {
             // It would delay compactions while this waits.
@@ -158,17 +158,18 @@ async fn read_large(
     api: &Arc<Api>,
     caller: CallerId,
     request: pb::RangeRequest,
-) -> Result<(RangeReply, Reserved), Status> {
+) -> Result<(RawRangeResponse, Reservation), Status> {
     let reader = api.member.reader.clone();
     let measure = move || Ok((Estimator::exact(&reader).range(&request), request));
     let (estimate, request) = on_read_pool(caller, measure).await?;
     let txn = || as_txn(pb::request_op::Request::RequestRange(request.clone()));
     check_size(api, caller, estimate, txn).await?;
-    let reserved = Reserved::of(api, caller, &api.memory.reads, estimate.answer).await;
+    let reserved =
+        Reservation::acquire(api, caller, &api.memory.reads, estimate.response_bytes).await;
     let api = Arc::clone(api);
-    read_bytes(caller, estimate.work, move || {
-        let (answer, revision) = api.member.reader.range(&request).map_err(read_error)?;
-        Ok((RangeReply { header: Some(api.member.header(revision)), ..answer }, reserved))
+    on_read_pool_with_cost(caller, estimate.work, move || {
+        let (response, revision) = api.member.reader.range(&request).map_err(read_error)?;
+        Ok((RawRangeResponse { header: Some(api.member.header(revision)), ..response }, reserved))
     })
     .await
 }
@@ -177,41 +178,41 @@ async fn read_large(
 fn inline_bytes_max(api: &Api, caller: CallerId) -> usize {
     // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
     let used = api.memory.unsent.used(caller);
-    let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= api.memory.unsent.bytes;
+    let is_busy = used.by_caller >= LARGE_BYTES || used.total >= api.memory.unsent.bytes;
     if is_busy { SMALL_BYTES } else { LARGE_BYTES }
 }
 
-fn range_at_once(
+fn range_inline(
     api: &Api,
     caller: CallerId,
     request: &pb::RangeRequest,
 ) -> Result<Option<Framed>, Status> {
-    let answer = api.member.reader.range_at_once(request, inline_bytes_max(api, caller));
-    let Some((mut answer, revision)) = answer.map_err(read_error)? else { return Ok(None) };
-    answer.header = Some(api.member.header(revision));
-    reply(&answer).map(Some)
+    let response = api.member.reader.range_if_small(request, inline_bytes_max(api, caller));
+    let Some((mut response, revision)) = response.map_err(read_error)? else { return Ok(None) };
+    response.header = Some(api.member.header(revision));
+    respond(&response).map(Some)
 }
 
 /// The decoded message is checked before the future is made, so that the future does not need it.
 pub(super) fn put<W: HasCredentials>(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: &pb::PutRequest,
     body: Bytes,
     credentials: W,
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check::put(request).map_err(status);
-    let admitted = checked.and_then(|()| Ok(api.member.admit(quota::put_cost(request))?));
+    let admitted = checked.and_then(|()| Ok(api.member.check_quota(quota::put_cost(request))?));
     let estimate = Estimator::quick(&api.member.reader).put(request);
     async move {
         admitted?;
-        Write { origin, field: Field::Put, body, estimate }.run(api, credentials).await
+        Write { origin, kind: RequestKind::Put, body, estimate }.run(api, credentials).await
     }
 }
 
 pub(super) async fn delete_range(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: pb::DeleteRangeRequest,
     mut body: Bytes,
     credentials: impl HasCredentials,
@@ -219,11 +220,11 @@ pub(super) async fn delete_range(
     check::delete_range(&request).map_err(status)?;
     normalise(&api.member, &request, &mut body);
     let estimate = Estimator::quick(&api.member.reader).delete(&request);
-    let _turn = match api.member.admit_deletion(&request)? {
+    let _guard = match api.member.admit_deletion(&request)? {
         true => Some(Box::pin(api.member.measure_deletions(vec![request])).await?),
         false => None,
     };
-    Write { origin, field: Field::DeleteRange, body, estimate }.run(api, credentials).await
+    Write { origin, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
 }
 
 /// Gives a request the encoding that it would have in etcd's log. etcd 3.5 and 3.6 read other encodings differently: they
@@ -239,11 +240,11 @@ fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Byt
 /// operation. After that, `body` has a form that etcd and etched decode in the same way.
 fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status> {
     if txn::depth(body) > txn::DEPTH_MAX.min(max_ops.saturating_add(1)) {
-        as_etcd_reads(Method::Txn, body).map_err(malformed)?;
+        rewrite_like_etcd(Method::Txn, body).map_err(malformed)?;
         return Err(Error::TooManyOps.into());
     }
     txn::decode(body.clone()).or_else(|_| {
-        *body = as_etcd_reads(Method::Txn, body).map_err(malformed)?;
+        *body = rewrite_like_etcd(Method::Txn, body).map_err(malformed)?;
         txn::decode(body.clone()).map_err(|_| malformed(Malformed::Wire))
     })
 }
@@ -251,27 +252,27 @@ fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status
 /// The message is decoded and checked before the future is made, so that the future does not need it.
 pub(super) fn txn<W: HasCredentials>(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     mut body: Bytes,
     credentials: W,
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check_txn(&api.member, &mut body);
     async move {
-        let (_turn, estimate) = match checked? {
-            Checked::Reads(request) => {
+        let (_guard, estimate) = match checked? {
+            CheckedTxn::Reads(request) => {
                 return Box::pin(read_only_txn(api, origin, request, credentials)).await;
             }
-            Checked::DeletesMany(keys, estimate) => {
+            CheckedTxn::DeletesMany(keys, estimate) => {
                 (Some(Box::pin(api.member.measure_deletions(keys)).await?), estimate)
             }
-            Checked::Writes(estimate) => (None, estimate),
+            CheckedTxn::Writes(estimate) => (None, estimate),
         };
-        Write { origin, field: Field::Txn, body, estimate }.run(api, credentials).await
+        Write { origin, kind: RequestKind::Txn, body, estimate }.run(api, credentials).await
     }
 }
 
 /// The result of the check of a transaction.
-enum Checked {
+enum CheckedTxn {
     Reads(Box<pb::TxnRequest>),
     /// It has deletions that have to be measured first.
     DeletesMany(Vec<pb::DeleteRangeRequest>, Estimate),
@@ -279,14 +280,14 @@ enum Checked {
 }
 
 /// Checks a transaction, also against the quota.
-fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<Checked, Status> {
+fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<CheckedTxn, Status> {
     let request = decode_txn(body, member.config.max_txn_ops)?;
     check::txn(&request, member.config.max_txn_ops).map_err(status)?;
     if check::is_read_only(&request) {
-        return Ok(Checked::Reads(Box::new(request)));
+        return Ok(CheckedTxn::Reads(Box::new(request)));
     }
     normalise(member, &request, body);
-    member.admit(quota::txn_cost(&request))?;
+    member.check_quota(quota::txn_cost(&request))?;
     let mut many = Vec::new();
     quota::visit_deletions(&request, &mut |deletion| {
         if member.admit_deletion(deletion)? {
@@ -296,15 +297,15 @@ fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<Checked, Status> 
     })?;
     let estimate = Estimator::quick(&member.reader).txn(&request);
     Ok(if many.is_empty() {
-        Checked::Writes(estimate)
+        CheckedTxn::Writes(estimate)
     } else {
-        Checked::DeletesMany(many, estimate)
+        CheckedTxn::DeletesMany(many, estimate)
     })
 }
 
 async fn read_only_txn(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: Box<pb::TxnRequest>,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
@@ -312,40 +313,44 @@ async fn read_only_txn(
     if !check::is_serializable(&request) {
         api.member.wait_for_linearizable_read().await?;
     }
-    let allowed = api.member.require(credentials.credentials(), Action::Txn(&request))?;
+    let auth_revision = api.member.authorize(credentials.credentials(), Action::Txn(&request))?;
     let started = Instant::now();
     let result = if !api.slow_reads.are_recent(started)
-        && let Some(small) = txn_at_once(&api, origin.caller, &request, allowed).transpose()
+        && let Some(small) = txn_inline(&api, origin.caller, &request, auth_revision).transpose()
     {
-        api.slow_reads.note(started);
+        api.slow_reads.record(started);
         small
     } else {
-        Box::pin(txn_on_pool(Arc::clone(&api), origin, request, allowed)).await
+        Box::pin(txn_on_pool(Arc::clone(&api), origin, request, auth_revision)).await
     };
-    api.member.metrics.requested(TimedRequest::ReadonlyTxn, result.is_ok(), started.elapsed());
+    api.member.metrics.observe_request(
+        TimedRequest::ReadonlyTxn,
+        result.is_ok(),
+        started.elapsed(),
+    );
     result
 }
 
-/// Answers a small transaction that only reads. `allowed` is the revision of the auth store at its check.
-fn txn_at_once(
+/// Answers a small transaction that only reads. `auth_revision` is the revision of the auth store at its check.
+fn txn_inline(
     api: &Api,
     caller: CallerId,
     request: &pb::TxnRequest,
-    allowed: u64,
+    auth_revision: u64,
 ) -> Result<Option<Framed>, Status> {
     let most = inline_bytes_max(api, caller).min(INLINE_TXN_BYTES_MAX);
-    let answer = api.member.reader.txn_at_once(request, most);
-    let Some((answer, revision)) = answer.map_err(read_error)? else { return Ok(None) };
-    api.member.still_allowed(allowed)?;
-    reply(&TxnReply { header: Some(api.member.header(revision)), ..answer }).map(Some)
+    let response = api.member.reader.txn_if_small(request, most);
+    let Some((response, revision)) = response.map_err(read_error)? else { return Ok(None) };
+    api.member.check_auth_revision(auth_revision)?;
+    respond(&RawTxnResponse { header: Some(api.member.header(revision)), ..response }).map(Some)
 }
 
-/// As [`txn_at_once`], for one that may be slow or large.
+/// As [`txn_inline`], for one that may be slow or large.
 async fn txn_on_pool(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: Box<pb::TxnRequest>,
-    allowed: u64,
+    auth_revision: u64,
 ) -> Result<Framed, Status> {
     let (caller, reader) = (origin.caller, api.member.reader.clone());
     let quick = Estimator::quick(&reader).txn(&request);
@@ -357,20 +362,21 @@ async fn txn_on_pool(
         false => (quick, request),
     };
     check_size(&api, caller, estimate, || (*request).clone()).await?;
-    let reserved = Reserved::of(&api, caller, &api.memory.reads, estimate.answer).await;
+    let reserved =
+        Reservation::acquire(&api, caller, &api.memory.reads, estimate.response_bytes).await;
     let reading = Arc::clone(&api);
-    let (answer, reserved) = read_bytes(caller, estimate.work, move || {
+    let (response, reserved) = on_read_pool_with_cost(caller, estimate.work, move || {
         let started = Instant::now();
-        let (answer, revision) =
+        let (response, revision) =
             reading.member.reader.txn_read_only(&request).map_err(read_error)?;
         if estimate.work <= INLINE_TXN_BYTES_MAX {
-            reading.slow_reads.note(started);
+            reading.slow_reads.record(started);
         }
-        reading.member.still_allowed(allowed)?;
-        Ok((TxnReply { header: Some(reading.member.header(revision)), ..answer }, reserved))
+        reading.member.check_auth_revision(auth_revision)?;
+        Ok((RawTxnResponse { header: Some(reading.member.header(revision)), ..response }, reserved))
     })
     .await?;
-    whole_answer::send(api, origin, reserved, answer).await
+    whole_response::send(api, origin, reserved, response).await
 }
 
 pub(super) async fn compact(
@@ -378,11 +384,11 @@ pub(super) async fn compact(
     request: pb::CompactionRequest,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    api.member.require_current(&credentials, Action::Admin).await?;
+    api.member.authorize_linearizable(&credentials, Action::Admin).await?;
     let Outcome { result, revision } =
         compaction::propose(&api.member, &credentials, request).await?;
     result?;
-    reply(&pb::CompactionResponse { header: Some(api.member.header(revision)) })
+    respond(&pb::CompactionResponse { header: Some(api.member.header(revision)) })
 }
 
 /// The status for an error of the request checks.

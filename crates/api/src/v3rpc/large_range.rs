@@ -8,8 +8,8 @@
 //! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages again and again. Such
 //! a response takes a large window if that memory is free, but it does not wait for one.
 //!
-//! A client loses its window if it has had it for [`HOLD`] or stalls, and others wait. It continues with windows of the
-//! size that it has taken in that time. An old revision is kept for [`PIN`]. After that, a compaction above it
+//! A client loses its window if it has had it for [`PERMIT_TTL`] or stalls, and others wait. It continues with windows of the
+//! size that it has taken in that time. An old revision is kept for [`PIN_TIMEOUT`]. After that, a compaction above it
 //! ends the response with an error. A physical compaction does not wait for that time.
 
 use std::pin::pin;
@@ -18,23 +18,23 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use etched_mvcc::{LargeRange, Window};
-use etched_proto::raw::{RangeReply, Wire};
+use etched_proto::raw::{RawRangeResponse, Wire};
 use tonic::Status;
 
-use super::blocking::read_bytes;
-use super::pieces::{self, Sender};
+use super::blocking::on_read_pool_with_cost;
+use super::chunked::{self, Sender};
 use super::reply::{check_length, read_error};
-use super::whole_answer;
+use super::whole_response;
 use crate::state::Api;
-use crate::state::memory::{HOLD, LARGE_BYTES, Share, TICK};
-use etched_net::grpc::{Framed, GzipMessage, PREFIX};
-use etched_net::origin::{CallerId, Origin};
+use crate::state::memory::{LARGE_BYTES, MemoryPermit, PERMIT_TTL, POLL_INTERVAL};
+use etched_net::grpc::{Framed, GzipMessage, PREFIX_LEN};
+use etched_net::origin::{CallContext, CallerId};
 
 /// This many usual windows fit into the memory for reads.
 const WINDOWS: usize = 20;
 const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// How long a response can delay a compaction.
-const PIN: Duration = Duration::from_secs(60);
+const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Answers a range window by window. `revision` is for the header.
 ///
@@ -42,11 +42,14 @@ const PIN: Duration = Duration::from_secs(60);
 /// The first window cannot be read, or the response is larger than a message may be.
 pub(super) async fn stream_in_chunks(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     range: LargeRange,
     revision: i64,
 ) -> Result<Framed, Status> {
-    let head = RangeReply { header: Some(api.member.header(revision)), ..RangeReply::default() };
+    let head = RawRangeResponse {
+        header: Some(api.member.header(revision)),
+        ..RawRangeResponse::default()
+    };
     let tail = range.head();
     let length = head.wire_len() + range.bytes() + tail.wire_len();
     check_length(length)?;
@@ -56,7 +59,7 @@ pub(super) async fn stream_in_chunks(
     head.write(&mut start);
     let mut end = BytesMut::with_capacity(16);
     tail.write(&mut end);
-    let mut answer = ByWindows {
+    let mut response = WindowedRange {
         api: Arc::clone(&api),
         caller: origin.caller,
         left: range.bytes(),
@@ -68,13 +71,13 @@ pub(super) async fn stream_in_chunks(
     };
     let (start, end) = (start.freeze(), end.freeze());
     if origin.compresses {
-        let (message, share) = answer.compress(start, end).await?;
-        return whole_answer::send_message(api, share, message).await;
+        let (message, share) = response.compress(start, end).await?;
+        return whole_response::send_message(api, share, message).await;
     }
-    pieces::message(&api.memory, |to| async move { answer.send(&to, start, end).await }).await
+    chunked::message(&api.memory, |to| async move { response.send(&to, start, end).await }).await
 }
 
-struct ByWindows {
+struct WindowedRange {
     api: Arc<Api>,
     caller: CallerId,
     range: Arc<LargeRange>,
@@ -89,7 +92,7 @@ struct ByWindows {
     began: Instant,
 }
 
-impl ByWindows {
+impl WindowedRange {
     async fn send(&mut self, to: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
         let mut start = Some(start);
         while !self.range.is_done() {
@@ -99,7 +102,7 @@ impl ByWindows {
             }
             if !self.send_window(to, window, share).await? {
                 // The rest is read again only when the client continues to read.
-                self.unpinning(to.ready()).await?;
+                self.wait_with_pin_timeout(to.ready()).await?;
             }
         }
         self.range_mut().unpin();
@@ -107,27 +110,28 @@ impl ByWindows {
     }
 
     /// Makes the whole compressed message, because its length is known only at the end.
-    async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, Share), Status> {
-        let (api, bytes) = (Arc::clone(&self.api), self.left.min(self.usual_window()));
+    async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, MemoryPermit), Status> {
+        let (api, bytes) = (Arc::clone(&self.api), self.left.min(self.default_window_bytes()));
         let caller = self.caller;
-        let mut share = self.unpinning(api.memory.reads.share(caller, self.left + bytes)).await;
-        let mut gzip = GzipMessage::default().push(&start[PREFIX..])?;
+        let mut share =
+            self.wait_with_pin_timeout(api.memory.reads.acquire(caller, self.left + bytes)).await;
+        let mut gzip = GzipMessage::default().push(&start[PREFIX_LEN..])?;
         while !self.range.is_done() {
-            self.unpin_in_time();
+            self.unpin_if_expired();
             let step = move || {
                 let window = self.range.window(bytes, true);
                 let window = window.map_err(read_error)?;
                 let window = window.expect("scattered records are accepted");
-                self.range_mut().pass(&window);
+                self.range_mut().advance(&window);
                 let gzip = window.blocks.iter().try_fold(gzip, |gzip, block| gzip.push(block))?;
                 Ok((self, gzip, share))
             };
-            (self, gzip, share) = read_bytes(caller, bytes, step).await?;
+            (self, gzip, share) = on_read_pool_with_cost(caller, bytes, step).await?;
         }
         Ok((gzip.push(&end)?.finish()?.into_bytes(), share))
     }
 
-    fn usual_window(&self) -> usize {
+    fn default_window_bytes(&self) -> usize {
         (self.api.memory.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
     }
 
@@ -136,18 +140,18 @@ impl ByWindows {
         &mut self,
         to: &Sender,
         mut window: Window,
-        mut share: Share,
+        mut share: MemoryPermit,
     ) -> Result<bool, Status> {
         // A single record may be larger than the window.
         share.resize(window.blocks.iter().map(Bytes::len).sum());
-        share.hold_for(HOLD);
+        share.set_ttl(PERMIT_TTL);
         let (mut at, sent_before) = (0, self.sent);
         for mut block in std::mem::take(&mut window.blocks) {
             let length = block.len();
             block.advance(length.min(self.sent - at));
             at += length;
             if !block.is_empty() {
-                self.unpinning(to.send_held(&mut block, &share)).await?;
+                self.wait_with_pin_timeout(to.send_with_permit(&mut block, &share)).await?;
                 self.sent = at - block.len();
             }
             if !block.is_empty() {
@@ -156,28 +160,30 @@ impl ByWindows {
             }
             share.resize(share.bytes().saturating_sub(length));
         }
-        if !share.is_late() {
+        if !share.is_expired() {
             self.window_max = self.window_max.saturating_mul(2);
         }
         (self.left, self.sent) = (self.left - at, self.sent - at);
-        self.range_mut().pass(&window);
+        self.range_mut().advance(&window);
         Ok(true)
     }
 
     /// Reads the next window. Also returns its permit of the memory.
-    async fn read(&mut self, to: &Sender) -> Result<(Window, Share), Status> {
+    async fn read(&mut self, to: &Sender) -> Result<(Window, MemoryPermit), Status> {
         let api = Arc::clone(&self.api);
         let (pool, most) = (&api.memory.reads, self.left.min(self.window_max));
         loop {
             // Many responses take smaller windows, unless that makes them read more.
-            let part = if self.scattered { most } else { (to.equal_part() / 4).max(LARGE_BYTES) };
-            let usual = most.min(part).min(self.usual_window());
-            let sizes =
-                std::iter::successors(Some(most.min(pool.share_max())), |size| Some(size / 2));
+            let part =
+                if self.scattered { most } else { (to.fair_share_bytes() / 4).max(LARGE_BYTES) };
+            let usual = most.min(part).min(self.default_window_bytes());
+            let sizes = std::iter::successors(Some(most.min(pool.permit_bytes_max())), |size| {
+                Some(size / 2)
+            });
             let mut sizes = sizes.take_while(|size| self.scattered && *size > usual);
-            let share = match sizes.find_map(|size| pool.try_share(self.caller, size)) {
+            let share = match sizes.find_map(|size| pool.try_acquire(self.caller, size)) {
                 Some(large) => large,
-                None => self.unpinning(pool.share(self.caller, usual)).await,
+                None => self.wait_with_pin_timeout(pool.acquire(self.caller, usual)).await,
             };
             // A larger window would not help for the last part.
             match self.window(self.scattered || usual == most, share).await? {
@@ -187,12 +193,12 @@ impl ByWindows {
         }
     }
 
-    /// Waits for `event`, and unpins the revision if [`PIN`] elapses in the meantime.
-    async fn unpinning<T>(&mut self, event: impl Future<Output = T>) -> T {
+    /// Waits for `event`, and unpins the revision if [`PIN_TIMEOUT`] elapses in the meantime.
+    async fn wait_with_pin_timeout<T>(&mut self, event: impl Future<Output = T>) -> T {
         let mut event = pin!(event);
         loop {
-            self.unpin_in_time();
-            if let Ok(event) = tokio::time::timeout(TICK, event.as_mut()).await {
+            self.unpin_if_expired();
+            if let Ok(event) = tokio::time::timeout(POLL_INTERVAL, event.as_mut()).await {
                 return event;
             }
         }
@@ -201,10 +207,10 @@ impl ByWindows {
     async fn window(
         &self,
         scattered: bool,
-        share: Share,
-    ) -> Result<(Option<Window>, Share), Status> {
+        share: MemoryPermit,
+    ) -> Result<(Option<Window>, MemoryPermit), Status> {
         let range = Arc::clone(&self.range);
-        read_bytes(self.caller, share.bytes(), move || {
+        on_read_pool_with_cost(self.caller, share.bytes(), move || {
             let window = range.window(share.bytes(), scattered);
             // Dropped before the response is returned, because the caller expects to be its only owner.
             drop(range);
@@ -213,8 +219,8 @@ impl ByWindows {
         .await
     }
 
-    fn unpin_in_time(&mut self) {
-        if self.began.elapsed() >= PIN {
+    fn unpin_if_expired(&mut self) {
+        if self.began.elapsed() >= PIN_TIMEOUT {
             self.range_mut().unpin();
         } else if self.api.member.is_compaction_awaited() {
             self.range_mut().release_compaction();

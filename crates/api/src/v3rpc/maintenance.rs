@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use etched_apply::answer::Answer;
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::ApplyResponse;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::cluster::downgrade;
 use etched_member::peers;
-use etched_member::repair::corruption::hash_in_turn;
+use etched_member::repair::corruption::hash_with_permit;
 use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 use etched_proto::etcdserverpb as pb;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
@@ -30,7 +30,7 @@ use pb::downgrade_request::DowngradeAction;
 pub(super) struct MaintenanceService {
     pub(super) member: Arc<MemberState>,
     pub(super) hashes: Arc<Semaphore>,
-    pub(super) origin: Origin,
+    pub(super) origin: CallContext,
     pub(super) credentials: Credentials,
     /// The request as the client encoded it, for the log.
     pub(super) body: Bytes,
@@ -40,7 +40,7 @@ impl MaintenanceService {
     /// Checks the caller of a method that also works without a quorum.
     async fn require_root(&self) -> Result<(), Error> {
         self.member.catch_up_if_quorum().await?;
-        self.member.require(&self.credentials, Action::Admin).map(drop)
+        self.member.authorize(&self.credentials, Action::Admin).map(drop)
     }
 }
 
@@ -49,19 +49,20 @@ impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
         let request = request.into_inner();
         let asked = match request.action() {
-            AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::SignedIn,
+            AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::Authenticated,
             _ => Action::Admin,
         };
-        self.member.require_current(&self.credentials, asked).await?;
+        self.member.authorize_linearizable(&self.credentials, asked).await?;
         // etcd proposes an unknown action and then crashes while it applies it.
         AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
-        let outcome = self.member.propose(&self.credentials, Field::Alarm, &self.body).await?;
-        let Answer::Alarms(alarms) = outcome.result? else { return Err(mismatch()) };
+        let outcome =
+            self.member.propose(&self.credentials, RequestKind::Alarm, &self.body).await?;
+        let ApplyResponse::Alarms(alarms) = outcome.result? else { return Err(mismatch()) };
         Ok(pb::AlarmResponse { header: Some(self.member.header(outcome.revision)), alarms }.into())
     }
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
-        self.member.require(&self.credentials, Action::SignedIn)?;
+        self.member.authorize(&self.credentials, Action::Authenticated)?;
         let (db_size, db_size_in_use) = self.member.store.sizes();
         let (status, cluster) = (self.member.raft.log_position(), self.member.cluster().clone());
         let mut errors = Vec::new();
@@ -119,7 +120,7 @@ impl Maintenance for MaintenanceService {
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Reply<pb::HashKvResponse> {
         self.require_root().await?;
-        let hashed = hash_in_turn(&self.member, &self.hashes, request.get_ref().revision).await;
+        let hashed = hash_with_permit(&self.member, &self.hashes, request.get_ref().revision).await;
         let (hash, revision) = hashed.ok_or(Error::Stopped)?.map_err(read_error)?;
         Ok(Response::new(pb::HashKvResponse {
             header: Some(self.member.header(revision)),
@@ -158,7 +159,7 @@ impl Maintenance for MaintenanceService {
         let request = request.into_inner();
         let Self { member, credentials, .. } = self;
         member.wait_for_linearizable_read().await?;
-        member.require(credentials, Action::Admin)?;
+        member.authorize(credentials, Action::Admin)?;
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
         let version = match action {
             DowngradeAction::Validate => {

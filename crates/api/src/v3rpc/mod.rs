@@ -3,14 +3,14 @@
 //! KV, Watch, Lease, Snapshot and Health are functions that get a `Call`. The other services implement tonic's generated
 //! traits, and `tonic_adapter` passes their calls on.
 
-mod answer_stream;
 mod auth;
 mod blocking;
 mod call;
+mod call_guard;
+mod chunked;
 mod cluster;
 mod commit;
 mod concurrency;
-mod ending;
 mod estimate;
 mod health;
 pub(crate) mod intake;
@@ -19,11 +19,11 @@ mod large_range;
 mod lease;
 mod maintenance;
 mod phase_bound;
-mod pieces;
 mod prefetch;
 mod range_stream;
 mod renewals;
 mod reply;
+mod response_stream;
 mod slow;
 pub(crate) mod slow_reads;
 mod snapshot;
@@ -31,8 +31,8 @@ mod tonic_adapter;
 mod traced;
 mod watch;
 mod watch_chunks;
-mod watch_shelved;
-mod whole_answer;
+mod watch_spilled;
+mod whole_response;
 mod write;
 
 use std::sync::Arc;
@@ -50,14 +50,14 @@ use tonic::Status;
 
 use crate::state::Api;
 use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 
 pub use blocking::{ReadPool, ReadThreads};
 use call::Call;
 pub use call::redirect::Redirects;
 use call::redirect::{self, Client};
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
-use ending::Ending;
+use call_guard::CallGuard;
 pub use prefetch::BLOCKING_THREADS;
 
 /// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
@@ -72,46 +72,58 @@ pub fn serve(
     request: Request<GrpcRequestBody>,
 ) -> ResponseFuture {
     let head = GrpcHeaders::new(&request);
-    if let Some(refused) = head.refusal(needs_host) {
-        return at_once(refused);
+    if let Some(refused) = head.rejection(needs_host) {
+        return ready_response(refused);
     }
     // As in etcd, a query is a part of the name of the method.
-    let method = match Method::at(request.uri().path_and_query().map_or("", PathAndQuery::as_str)) {
-        Ok(method) => method,
-        Err(status) => return at_once(grpc::error(&status)),
-    };
+    let method =
+        match Method::from_path(request.uri().path_and_query().map_or("", PathAndQuery::as_str)) {
+            Ok(method) => method,
+            Err(status) => return ready_response(grpc::error(&status)),
+        };
     let tracer = shared.member.tracer.as_ref();
     let traced = tracer.and_then(|it| it.begin(method.path(), request.headers(), connection.local));
     shared.methods.started(method);
-    connection.requests.add();
-    let begun = begin(&shared.member, method, &head);
+    connection.requests.add_request();
+    let begun = check_headers(&shared.member, method, &head);
     let credentials = || Credentials::new(head.token(), common_name, head.through_gateway);
     let sender = || (credentials(), connection.remote);
-    let ending = Ending::new(&shared, method, head.wants_leader, &connection.requests, sender);
-    let (answer_type, credentials) = (head.answer_type(), credentials());
-    let (client, wants_leader) = (Client::new(&head, method, request.headers()), head.wants_leader);
-    let answer = move || match begun {
+    let ending =
+        CallGuard::new(&shared, method, head.requires_leader, &connection.requests, sender);
+    let (response_type, credentials) = (head.response_content_type(), credentials());
+    let (client, wants_leader) =
+        (Client::new(&head, method, request.headers()), head.requires_leader);
+    let response = move || match begun {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;
-            let origin = Origin { compresses, waits_since, ..connection.origins.anonymous() };
-            let call =
-                Call { shared, connection, origin, method, encoding, deadline, ending, client };
+            let origin = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
+            let call = Call {
+                shared,
+                connection,
+                origin,
+                method,
+                encoding,
+                deadline,
+                guard: ending,
+                client,
+            };
             let member = &call.shared.member;
             // etcd has no clients before it is published, and Go's client gives a watch up after "no leader".
             let lacks_leader = wants_leader
                 && member.leader() == 0
                 && (client != Client::Go || member.lifecycle.is_published());
-            let dispatch = if lacks_leader { dispatch_with_leader } else { dispatch_for };
-            of_type(answer_type, dispatch(call, request, credentials))
+            let dispatch =
+                if lacks_leader { dispatch_with_leader } else { dispatch_with_credentials };
+            with_content_type(response_type, dispatch(call, request, credentials))
         }
         Err(status) => {
             ending.fail(&status);
-            at_once(grpc::error(&status))
+            ready_response(grpc::error(&status))
         }
     };
     match traced {
-        None => answer(),
-        Some(call) => traced::run(call, answer),
+        None => response(),
+        Some(call) => traced::run(call, response),
     }
 }
 
@@ -123,64 +135,67 @@ fn dispatch_with_leader(
 ) -> ResponseFuture {
     Box::pin(async move {
         match call.shared.member.has_leader_soon().await {
-            true => dispatch_for(call, request, credentials).await,
+            true => dispatch_with_credentials(call, request, credentials).await,
             false => call.finish(Err(Error::NoLeader.into())),
         }
     })
 }
 
 /// Dispatches a call as soon as this member knows the token of the caller.
-fn dispatch_for(
+fn dispatch_with_credentials(
     call: Call,
     request: Request<GrpcRequestBody>,
     credentials: Credentials,
 ) -> ResponseFuture {
     if credentials.is_empty() {
         dispatch(call, request, NoCredentials)
-    } else if call.shared.member.is_ahead(&credentials) {
+    } else if call.shared.member.is_token_ahead(&credentials) {
         Box::pin(async move {
             let is_redirected = tokio::select! {
                 biased;
-                () = call.shared.member.catch_up_with(&credentials) => false,
+                () = call.shared.member.catch_up_with_token(&credentials) => false,
                 // The token comes from another member, so the client has a choice.
                 () = redirect::until_unfit(&call) => true,
             };
             if is_redirected {
                 return redirect::respond(call);
             }
-            dispatch(call.of(&credentials), request, credentials).await
+            dispatch(call.with_credentials(&credentials), request, credentials).await
         })
     } else {
-        dispatch(call.of(&credentials), request, credentials)
+        dispatch(call.with_credentials(&credentials), request, credentials)
     }
 }
 
 /// Sets the content type of a response, if there is one.
-fn of_type(answer_type: Option<HeaderValue>, answering: ResponseFuture) -> ResponseFuture {
-    match answer_type {
+fn with_content_type(
+    response_type: Option<HeaderValue>,
+    answering: ResponseFuture,
+) -> ResponseFuture {
+    match response_type {
         None => answering,
-        Some(answer_type) => Box::pin(async {
+        Some(response_type) => Box::pin(async {
             let mut response = answering.await;
-            response.headers_mut().insert(CONTENT_TYPE, answer_type);
+            response.headers_mut().insert(CONTENT_TYPE, response_type);
             response
         }),
     }
 }
 
-fn at_once(response: Response<Body>) -> ResponseFuture {
+fn ready_response(response: Response<Body>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
 /// Makes the checks that every call must pass before its message is read.
-fn begin(
+fn check_headers(
     shared: &MemberState,
     method: Method,
     head: &GrpcHeaders<'_>,
 ) -> Result<(Encoding, Option<Deadline>), Status> {
-    if shared.raft.is_learner() && !method.is_for_learners() {
+    if shared.raft.is_learner() && !method.is_allowed_on_learner() {
         return Err(Error::NotSupportedForLearner.into());
     }
-    let timeout = head.timeout_of_call();
+    let timeout = head.call_timeout();
     if timeout == Some(Duration::ZERO) {
         return Err(grpc::deadline_exceeded());
     }
@@ -191,7 +206,7 @@ fn begin(
             std::str::from_utf8(value.as_bytes()).map_err(|_| Error::InvalidClientApiVersion)?
         }
     };
-    shared.metrics.client_request(method.kind() != MethodKind::Unary, version);
+    shared.metrics.count_client_request(method.kind() != MethodKind::Unary, version);
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     Ok((encoding, deadline.map(Deadline::from_std)))
 }

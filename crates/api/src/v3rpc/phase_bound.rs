@@ -27,20 +27,20 @@ pub(super) fn end_when(
                     std::future::pending::<()>().await;
                 }
             });
-            Body::Stream(Box::pin(Bound { source, lost, error, ended: false }))
+            Body::Stream(Box::pin(PhaseBoundStream { source, lost, error, ended: false }))
         }
         other => other,
     })
 }
 
-struct Bound {
+struct PhaseBoundStream {
     source: Pin<Box<dyn ChunkSource>>,
     lost: Pin<Box<dyn Future<Output = ()> + Send>>,
     error: Error,
     ended: bool,
 }
 
-impl ChunkSource for Bound {
+impl ChunkSource for PhaseBoundStream {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

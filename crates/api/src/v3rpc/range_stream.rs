@@ -14,25 +14,25 @@ use etched_authentication::Credentials;
 use etched_member::spans;
 use etched_mvcc::{Chunk, FIRST_CHUNK_KEYS, RangeStream, check};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::raw::{RangeReply, Wire};
+use etched_proto::raw::{RawRangeResponse, Wire};
 use http::{Request, Response};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tonic::Status;
 
-use super::blocking::{on_read_pool, read_bytes};
+use super::blocking::{on_read_pool, on_read_pool_with_cost};
 use super::call::Call;
+use super::chunked::{self, Receiver, Sender};
 use super::estimate::Estimator;
 use super::kv::{read_whole, status};
-use super::pieces::{self, Receiver, Sender};
 use super::reply::read_error;
-use super::whole_answer::{self, Reserved};
+use super::whole_response::{self, Reservation};
 use crate::state::Api;
 use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
 use etched_net::http2::MessagePosition;
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 
 /// Most bytes before the keys in a message of a stream: two lengths, and a header with four numbers.
-const START_BYTES: usize = 64;
+const HEADER_BYTES_MAX: usize = 64;
 
 pub(super) async fn range_stream(
     call: Call,
@@ -40,13 +40,13 @@ pub(super) async fn range_stream(
     credentials: Credentials,
 ) -> Response<Body> {
     let open = async {
-        let message: pb::RangeRequest = call.only_message(request).await?;
+        let message: pb::RangeRequest = call.read_single_message(request).await?;
         check::range_stream(&message).map_err(status)?;
         spans::range_stream(&message);
         if !message.serializable {
             call.shared.member.wait_for_linearizable_read().await?;
         }
-        let allowed = call.shared.member.require(&credentials, Action::Range(&message))?;
+        let allowed = call.shared.member.authorize(&credentials, Action::Range(&message))?;
         call.shared.member.metrics.mvcc_range.inc();
         let (api, origin) = (Arc::clone(&call.shared), call.origin);
         let messages = if message.sort_target == 0 {
@@ -54,18 +54,18 @@ pub(super) async fn range_stream(
                 api.member.reader.range_stream(&message, api.member.config.max_request_bytes);
             let stream = stream.map_err(read_error)?;
             let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
-            let expected = Estimator::quick(&api.member.reader).range(&first).answer;
-            pieces::spawn(&call.shared.memory, |to| send_chunks(api, origin, stream, expected, to))
+            let expected = Estimator::quick(&api.member.reader).range(&first).response_bytes;
+            chunked::spawn(&call.shared.memory, |to| send_chunks(api, origin, stream, expected, to))
         } else {
-            sorted(api, origin, message).await?
+            stream_sorted(api, origin, message).await?
         };
         // All chunks are read at one revision, so this check is enough.
-        call.shared.member.still_allowed(allowed)?;
+        call.shared.member.check_auth_revision(allowed)?;
         Ok(messages)
     };
-    match call.in_time(open).await {
+    match call.with_deadline(open).await {
         Ok(messages) => {
-            let Call { shared: api, encoding, deadline, ending, .. } = call;
+            let Call { shared: api, encoding, deadline, guard: ending, .. } = call;
             let position = MessagePosition::default();
             ending.stream(Messages { api, messages, position }, encoding, deadline)
         }
@@ -76,7 +76,7 @@ pub(super) async fn range_stream(
 /// Sends a range in key order. Its first message has about `expected` bytes.
 async fn send_chunks(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     mut stream: RangeStream,
     mut expected: usize,
     to: Sender,
@@ -86,28 +86,31 @@ async fn send_chunks(
     let (header, mut sent) = (api.member.header(0), 0);
     loop {
         to.ready().await?;
-        let reserved = match Reserved::at_once(&api, caller, expected) {
+        let reserved = match Reservation::try_acquire(&api, caller, expected) {
             Some(reserved) => reserved,
-            None => Reserved::Pieces(memory.reads.share(caller, expected).await),
+            None => Reservation::Chunked(memory.reads.acquire(caller, expected).await),
         };
         let (mut next, compresses) = (stream.clone(), origin.compresses);
         let read = move || {
-            let chunk = next.next_chunk(START_BYTES).map_err(read_error)?;
+            let chunk = next.next_chunk(HEADER_BYTES_MAX).map_err(read_error)?;
             let chunk = chunk.expect("the last chunk is not passed");
-            let (bytes, next) = (chunk.kvs.len(), chunk.last.is_none().then_some(next));
-            Ok((encoded(around(header, chunk).into(), compresses)?, bytes, next, reserved))
+            let (bytes, next) = (chunk.kvs.len(), chunk.final_revision.is_none().then_some(next));
+            Ok((encoded(frame_chunk(header, chunk).into(), compresses)?, bytes, next, reserved))
         };
-        let (mut message, bytes, next, reserved) = read_bytes(caller, expected, read).await?;
+        let (mut message, bytes, next, reserved) =
+            on_read_pool_with_cost(caller, expected, read).await?;
         let length = message.len();
         // A chunk has twice the keys of a small one before it.
         expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
-        if sent == 0 && length <= memory.unsent.room(caller) {
+        if sent == 0 && length <= memory.unsent.capacity_for(caller) {
             drop(reserved);
             to.send(memory.count_unsent(caller, message)).await?;
         } else {
             message.advance(sent);
-            let share = reserved.into_share(&api, caller, length);
-            if let Some((rest, _)) = whole_answer::send_or_spill(&api, &to, share, message).await? {
+            let share = reserved.into_permit(&api, caller, length);
+            if let Some((rest, _)) =
+                whole_response::send_or_spill(&api, &to, share, message).await?
+            {
                 sent = length - rest.len();
                 continue;
             }
@@ -122,49 +125,49 @@ fn encoded(message: Framed, compresses: bool) -> Result<Bytes, Status> {
 }
 
 /// Writes the rest of the message around the encoded keys, without moving them.
-fn around(
+fn frame_chunk(
     header: pb::ResponseHeader,
-    Chunk { kvs: mut out, more, count, last, .. }: Chunk,
+    Chunk { kvs: mut out, more, count, final_revision: last, .. }: Chunk,
 ) -> Bytes {
     let header = last.map(|revision| pb::ResponseHeader { revision, ..header });
-    RangeReply { more, count, ..RangeReply::default() }.write(&mut out);
-    let head = RangeReply { header, ..RangeReply::default() };
-    let body = out.len() - START_BYTES + head.wire_len();
-    let mut start = BytesMut::with_capacity(START_BYTES);
+    RawRangeResponse { more, count, ..RawRangeResponse::default() }.write(&mut out);
+    let head = RawRangeResponse { header, ..RawRangeResponse::default() };
+    let body = out.len() - HEADER_BYTES_MAX + head.wire_len();
+    let mut start = BytesMut::with_capacity(HEADER_BYTES_MAX);
     start.put_u8(0);
     start.put_u32((key_len(1) + encoded_len_varint(body as u64) + body) as u32);
     encode_key(1, WireType::LengthDelimited, &mut start);
     encode_varint(body as u64, &mut start);
     head.write(&mut start);
-    let unused = START_BYTES - start.len();
-    out[unused..START_BYTES].copy_from_slice(&start);
+    let unused = HEADER_BYTES_MAX - start.len();
+    out[unused..HEADER_BYTES_MAX].copy_from_slice(&start);
     out.advance(unused);
     out.freeze()
 }
 
 /// Answers a range that is not in key order. The whole response is made at once and then sent in parts.
-async fn sorted(
+async fn stream_sorted(
     api: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     request: pb::RangeRequest,
 ) -> Result<Receiver, Status> {
     let (whole, reserved) = read_whole(&api, origin.caller, request).await?;
-    let share = reserved.into_share(&api, origin.caller, 2 * whole.wire_len());
+    let share = reserved.into_permit(&api, origin.caller, 2 * whole.wire_len());
     let (bytes, compresses) = (api.member.config.max_request_bytes, origin.compresses);
     let (messages, share) =
         on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, share))).await?;
     let sending = Arc::clone(&api);
-    Ok(pieces::spawn(&api.memory, |to| async move {
-        whole_answer::send_all(&sending, &to, share, messages).await?;
+    Ok(chunked::spawn(&api.memory, |to| async move {
+        whole_response::send_all(&sending, &to, share, messages).await?;
         to.send(END).await
     }))
 }
 
 /// Encodes a response as messages with about `bytes` of keys, and at least one key if any are left.
-fn split(mut whole: RangeReply, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
+fn split(mut whole: RawRangeResponse, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
     let length = whole.wire_len();
     let count = (length / bytes.max(1)).min(whole.kvs.len()) + 1;
-    let mut messages = BytesMut::with_capacity(length + count * START_BYTES);
+    let mut messages = BytesMut::with_capacity(length + count * HEADER_BYTES_MAX);
     let mut all = std::mem::take(&mut whole.kvs).into_iter().peekable();
     loop {
         let (mut kvs, mut taken) = (Vec::new(), 0);
@@ -173,11 +176,11 @@ fn split(mut whole: RangeReply, bytes: usize, compresses: bool) -> Result<Bytes,
             kvs.push(kv);
         }
         if all.peek().is_none() {
-            let last = StreamResponse(RangeReply { kvs, ..whole });
+            let last = StreamResponse(RawRangeResponse { kvs, ..whole });
             messages.put(encoded(frame(&last), compresses)?);
             return Ok(messages.freeze());
         }
-        let part = StreamResponse(RangeReply { kvs, ..RangeReply::default() });
+        let part = StreamResponse(RawRangeResponse { kvs, ..RawRangeResponse::default() });
         messages.put(encoded(frame(&part), compresses)?);
     }
 }
@@ -199,8 +202,8 @@ impl ChunkSource for Messages {
         Poll::Ready(match ready!(self.messages.poll_recv(cx)) {
             Some(Ok(message)) if message.is_empty() => None,
             Some(Ok(message)) => {
-                let begun = self.position.pass(&message);
-                self.api.sent(Method::RangeStream, begun, message.len());
+                let begun = self.position.advance(&message);
+                self.api.record_sent(Method::RangeStream, begun, message.len());
                 Some(Ok(message))
             }
             Some(Err(status)) => Some(Err(status)),
@@ -209,7 +212,7 @@ impl ChunkSource for Messages {
     }
 
     fn is_inside_message(&self) -> bool {
-        !self.position.is_between()
+        !self.position.is_at_boundary()
     }
 
     fn compresses(&self) -> bool {
@@ -218,7 +221,7 @@ impl ChunkSource for Messages {
 }
 
 /// `etcdserverpb.RangeStreamResponse`: the response in field 1.
-struct StreamResponse(RangeReply);
+struct StreamResponse(RawRangeResponse);
 
 impl Wire for StreamResponse {
     fn wire_len(&self) -> usize {

@@ -26,13 +26,13 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::answer_stream::{self, Answers, Gone};
 use super::call::redirect::Client;
 use super::call::{Call, ConnectionRef, decode_streamed, stopped};
 use super::intake;
+use super::response_stream::{self, Disconnected, ResponseStream};
 use crate::state::Api;
 use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 
 /// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
 const BATCH_MAX: usize = 2048;
@@ -45,24 +45,24 @@ pub(super) fn keep_alive(
     credentials: Credentials,
 ) -> Response<Body> {
     let reader = call.reader(request);
-    let Call { shared, connection, origin, encoding, deadline, ending, client, .. } = call;
-    let (sender, answers) = Answers::new(Arc::clone(&shared), Method::LeaseKeepAlive);
+    let Call { shared, connection, origin, encoding, deadline, guard: ending, client, .. } = call;
+    let (sender, responses) = ResponseStream::new(Arc::clone(&shared), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
-        let work = async |answers: &mut answer_stream::Sender| {
-            run(&shared, origin, &credentials, reader, answers, &connection, client).await
+        let work = async |responses: &mut response_stream::Sender| {
+            run(&shared, origin, &credentials, reader, responses, &connection, client).await
         };
-        answer_stream::run(work, sender, std::future::pending()).await;
+        response_stream::run(work, sender, std::future::pending()).await;
     });
-    ending.stream(answers, encoding, deadline)
+    ending.stream(responses, encoding, deadline)
 }
 
 /// Serves a stream. Its end comes after the responses to all earlier renewals.
 async fn run(
     shared: &Api,
-    origin: Origin,
+    origin: CallContext,
     credentials: &Credentials,
     mut reader: MessageReader,
-    answers: &mut answer_stream::Sender,
+    responses: &mut response_stream::Sender,
     connection: &ConnectionRef,
     client: Client,
 ) -> Result<(), Status> {
@@ -91,7 +91,7 @@ async fn run(
                 if renewals.is_empty() {
                     spans::renewed();
                 }
-                if send(&shared.member, &mut renewed, answers).await.is_err() {
+                if send(&shared.member, &mut renewed, responses).await.is_err() {
                     return Ok(());
                 }
             }
@@ -127,7 +127,7 @@ async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<E
 /// has come. A call that is dropped has taken no request.
 async fn read(
     shared: &Api,
-    origin: Origin,
+    origin: CallContext,
     reader: &mut MessageReader,
     ids: &mut Vec<i64>,
     most: usize,
@@ -150,7 +150,7 @@ async fn read(
         };
         match next {
             Ok(Some(body)) => {
-                shared.received(Method::LeaseKeepAlive, body.len());
+                shared.record_received(Method::LeaseKeepAlive, body.len());
                 match decode_streamed(Method::LeaseKeepAlive, body) {
                     Ok(pb::LeaseKeepAliveRequest { id }) => ids.push(id),
                     Err(status) => return Some(Err(status)),
@@ -170,13 +170,13 @@ async fn read(
 async fn send(
     shared: &MemberState,
     renewed: &mut Vec<Renewed>,
-    answers: &mut answer_stream::Sender,
-) -> Result<(), Gone> {
+    responses: &mut response_stream::Sender,
+) -> Result<(), Disconnected> {
     for Renewed { id, ttl, revision } in renewed.drain(..) {
         let header = Some(shared.header(revision));
-        answers.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
+        responses.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
-    answers.flush().await
+    responses.flush().await
 }
 
 /// Waits for the revocations of rights from before this stream. But no lease may expire because this member lags or its
@@ -187,9 +187,9 @@ async fn catch_up(shared: &MemberState, ids: &[i64]) {
         Some(u64::try_from(lease.remaining.unwrap_or(lease.granted)).unwrap_or(0))
     });
     let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
-    let patience = (shortest / 10).min(shared.config.election_timeout / 2);
+    let max_wait = (shortest / 10).min(shared.config.election_timeout / 2);
     // After that, the users of this member decide.
-    let _ = tokio::time::timeout(patience, shared.wait_for_linearizable_read()).await;
+    let _ = tokio::time::timeout(max_wait, shared.wait_for_linearizable_read()).await;
 }
 
 /// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.
@@ -201,11 +201,11 @@ async fn remove_refused(
     if ids.is_empty() || !shared.auth.is_enabled() {
         return None;
     }
-    let mut refused = refusal(shared, credentials, ids)?;
+    let mut refused = first_refused(shared, credentials, ids)?;
     if shared.is_leader() {
         // The caller may have got the permission through a member that has applied more.
         refused = match shared.wait_for_linearizable_read().await {
-            Ok(()) => refusal(shared, credentials, ids)?,
+            Ok(()) => first_refused(shared, credentials, ids)?,
             Err(error) => (refused.0, error),
         };
     }
@@ -215,14 +215,18 @@ async fn remove_refused(
 
 /// Finds the first lease that the caller may not renew, and the reason. The caller must be known, and must have the
 /// permission to write all keys of the lease.
-fn refusal(shared: &MemberState, credentials: &Credentials, ids: &[i64]) -> Option<(usize, Error)> {
+fn first_refused(
+    shared: &MemberState,
+    credentials: &Credentials,
+    ids: &[i64],
+) -> Option<(usize, Error)> {
     let caller = match shared.caller(credentials) {
         Ok(caller) => caller,
         Err(error) => return Some((0, error)),
     };
     let may = |asked| shared.auth.authorize(&caller, asked, shared);
     let refused = |(at, id): (usize, &i64)| {
-        let allowed = may(Action::SignedIn).and_then(|()| may(Action::WriteLease(*id)));
+        let allowed = may(Action::Authenticated).and_then(|()| may(Action::WriteLease(*id)));
         allowed.err().map(|error| (at, error))
     };
     ids.iter().enumerate().find_map(refused)

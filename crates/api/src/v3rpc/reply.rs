@@ -7,21 +7,21 @@ use tonic::Status;
 use etched_net::grpc::{Framed, frame};
 
 /// Largest message that etcd sends.
-pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+pub(super) const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The result of a method of a generated trait.
 pub(super) type Reply<T> = tonic::Result<tonic::Response<T>>;
 
 /// Encodes the response of a handler.
-pub(super) fn reply(message: &impl Wire) -> Result<Framed, Status> {
+pub(super) fn respond(message: &impl Wire) -> Result<Framed, Status> {
     check_length(message.wire_len())?;
     Ok(frame(message))
 }
 
 pub(super) fn check_length(length: usize) -> Result<(), Status> {
-    if length > ANSWER_BYTES_MAX {
+    if length > RESPONSE_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
-            "grpc: trying to send message larger than max ({length} vs. {ANSWER_BYTES_MAX})"
+            "grpc: trying to send message larger than max ({length} vs. {RESPONSE_BYTES_MAX})"
         )));
     }
     Ok(())

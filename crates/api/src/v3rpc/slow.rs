@@ -17,12 +17,12 @@ use etched_proto::text;
 use prost::Message as _;
 use tonic::Status;
 
-use etched_net::grpc::{Framed, Method, PREFIX};
+use etched_net::grpc::{Framed, Method, PREFIX_LEN};
 
 thread_local! {
     /// The requests in progress on a network thread. They are here and not in the futures of the calls, because each
     /// future would be larger then.
-    static UNDER_WAY: RefCell<InFlightRequests> = const { RefCell::new(InFlightRequests { all: Vec::new(), free: Vec::new() }) };
+    static IN_FLIGHT: RefCell<InFlightRequests> = const { RefCell::new(InFlightRequests { all: Vec::new(), free: Vec::new() }) };
 }
 
 /// The requests and their start times.
@@ -33,27 +33,27 @@ struct InFlightRequests {
 
 /// A request in progress. It must stay on its thread.
 pub(super) struct PendingRequest {
-    place: u32,
+    slot: u32,
     _thread: PhantomData<Rc<()>>,
 }
 
 impl PendingRequest {
     pub(super) fn begin(asked: Bytes) -> Self {
-        let place = UNDER_WAY.with_borrow_mut(|places| {
-            let place = places.free.pop().unwrap_or_else(|| {
-                places.all.push(None);
-                u32::try_from(places.all.len() - 1).expect("memory ends before")
+        let slot = IN_FLIGHT.with_borrow_mut(|slots| {
+            let slot = slots.free.pop().unwrap_or_else(|| {
+                slots.all.push(None);
+                u32::try_from(slots.all.len() - 1).expect("memory ends before")
             });
-            places.all[place as usize] = Some((Instant::now(), asked));
-            place
+            slots.all[slot as usize] = Some((Instant::now(), asked));
+            slot
         });
-        Self { place, _thread: PhantomData }
+        Self { slot, _thread: PhantomData }
     }
 
     /// If the request has taken longer than `slow_request_time`, returns its time and its message.
-    pub(super) fn later_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
-        UNDER_WAY.with_borrow(|places| {
-            let (began, asked) = places.all[self.place as usize].as_ref()?;
+    pub(super) fn slower_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
+        IN_FLIGHT.with_borrow(|slots| {
+            let (began, asked) = slots.all[self.slot as usize].as_ref()?;
             let took = began.elapsed();
             (took > slow_request_time).then(|| (took, asked.clone()))
         })
@@ -63,10 +63,10 @@ impl PendingRequest {
 impl Drop for PendingRequest {
     fn drop(&mut self) {
         // At the end of the thread, its thread-locals may be gone.
-        let _ = UNDER_WAY.try_with(|places| {
-            let mut places = places.borrow_mut();
-            places.all[self.place as usize] = None;
-            places.free.push(self.place);
+        let _ = IN_FLIGHT.try_with(|slots| {
+            let mut slots = slots.borrow_mut();
+            slots.all[self.slot as usize] = None;
+            slots.free.push(self.slot);
         });
     }
 }
@@ -78,20 +78,21 @@ pub(super) struct SlowRequest<'a> {
     /// The address of the client. None for a unix socket.
     pub(super) remote: Option<SocketAddr>,
     /// The message as the client sent it.
-    pub(super) asked: Bytes,
+    pub(super) request: Bytes,
     pub(super) took: Duration,
     pub(super) result: &'a Result<Framed, Status>,
 }
 
 /// The size of a request and its response. As in etcd, -1 means that a number does not apply.
-struct Extent {
-    asked: i64,
-    asked_bytes: i64,
-    answered: i64,
-    answered_bytes: i64,
+struct RequestStats {
+    request_count: i64,
+    request_bytes: i64,
+    response_count: i64,
+    response_bytes: i64,
 }
 
-const NO_EXTENT: Extent = Extent { asked: -1, asked_bytes: -1, answered: -1, answered_bytes: -1 };
+const NO_STATS: RequestStats =
+    RequestStats { request_count: -1, request_bytes: -1, response_count: -1, response_bytes: -1 };
 
 impl SlowRequest<'_> {
     /// Logs the lines whose time limits are exceeded.
@@ -114,11 +115,11 @@ impl SlowRequest<'_> {
             _ => return,
         };
         let response = match self.result {
-            Ok(answer) => {
+            Ok(response) => {
                 // As in etcd, the size includes the revision in the header, and not the other fields of the header.
                 let filled = self.shared.header(0).encoded_len();
-                let size = (answer.len() - PREFIX).saturating_sub(filled);
-                format!("{}size:{size}", self.counted())
+                let size = (response.len() - PREFIX_LEN).saturating_sub(filled);
+                format!("{}size:{size}", self.format_range_counts())
             }
             Err(_) => String::new(),
         };
@@ -136,17 +137,17 @@ impl SlowRequest<'_> {
     }
 
     fn report_request(&self) {
-        let (extent, method) = (self.extent(), self.method);
+        let (extent, method) = (self.stats(), self.method);
         let remote = self.remote.map(|remote| remote.to_string());
-        let is_counted = extent.asked >= 0;
+        let is_counted = extent.request_count >= 0;
         tracing::warn!(
             "time spent" = ?self.took,
             remote = remote.unwrap_or_default(),
             "response type" = %format!("/{}", method.path()),
-            "request count" = extent.asked,
-            "request size" = extent.asked_bytes,
-            "response count" = extent.answered,
-            "response size" = extent.answered_bytes,
+            "request count" = extent.request_count,
+            "request size" = extent.request_bytes,
+            "response count" = extent.response_count,
+            "response size" = extent.response_bytes,
             "request content" = if is_counted { self.content() } else { String::new() },
             "request stats"
         );
@@ -154,74 +155,81 @@ impl SlowRequest<'_> {
 
     fn content(&self) -> String {
         let method = Schema::get().method(self.method.path());
-        method.map_or_else(String::new, |method| text::describe(method.input, &self.asked))
+        method.map_or_else(String::new, |method| text::describe(method.input, &self.request))
     }
 
     fn is_read_only_txn(&self) -> bool {
-        pb::TxnRequest::decode(self.asked.clone())
+        pb::TxnRequest::decode(self.request.clone())
             .is_ok_and(|request| check::is_read_only(&request))
     }
 
     /// `range_response_count:5 `, if the whole response is in memory.
-    fn counted(&self) -> String {
-        let Some(answer) = self.answer() else { return String::new() };
+    fn format_range_counts(&self) -> String {
+        let Some(response) = self.response_body() else { return String::new() };
         let count = |range: &pb::RangeResponse| format!("range_response_count:{}", range.kvs.len());
         if self.method == Method::Range {
-            return count(&pb::RangeResponse::decode(answer).unwrap_or_default()) + " ";
+            return count(&pb::RangeResponse::decode(response).unwrap_or_default()) + " ";
         }
-        let answer = pb::TxnResponse::decode(answer).unwrap_or_default();
-        let ranges = answer.responses.iter().filter_map(|one| match &one.response {
+        let response = pb::TxnResponse::decode(response).unwrap_or_default();
+        let ranges = response.responses.iter().filter_map(|one| match &one.response {
             Some(pb::response_op::Response::ResponseRange(range)) => Some(count(range)),
             _ => None,
         });
         format!("responses:<{}> ", ranges.collect::<Vec<_>>().join(" "))
     }
 
-    fn extent(&self) -> Extent {
+    fn stats(&self) -> RequestStats {
         let bytes = |length: usize| i64::try_from(length).unwrap_or(i64::MAX);
-        let (asked_bytes, answer) = (bytes(self.asked.len()), self.answer());
-        let answered_bytes = self.result.as_ref().map_or(0, |answer| bytes(answer.len() - PREFIX));
-        let extent = |asked, answered| Extent { asked, asked_bytes, answered, answered_bytes };
+        let (asked_bytes, response) = (bytes(self.request.len()), self.response_body());
+        let answered_bytes =
+            self.result.as_ref().map_or(0, |response| bytes(response.len() - PREFIX_LEN));
+        let extent = |asked, answered| RequestStats {
+            request_count: asked,
+            request_bytes: asked_bytes,
+            response_count: answered,
+            response_bytes: answered_bytes,
+        };
         match self.method {
-            Method::Range => extent(0, self.range_count(answer)),
+            Method::Range => extent(0, self.range_count(response)),
             Method::Put => extent(1, 0),
             Method::DeleteRange => {
-                let answer = answer.and_then(|bytes| pb::DeleteRangeResponse::decode(bytes).ok());
-                extent(0, answer.map_or(0, |answer| answer.deleted))
+                let response =
+                    response.and_then(|bytes| pb::DeleteRangeResponse::decode(bytes).ok());
+                extent(0, response.map_or(0, |response| response.deleted))
             }
             Method::Txn => {
-                let request = pb::TxnRequest::decode(self.asked.clone()).unwrap_or_default();
-                let answer = answer.and_then(|bytes| pb::TxnResponse::decode(bytes).ok());
-                let operations = match answer.is_some_and(|answer| answer.succeeded) {
+                let request = pb::TxnRequest::decode(self.request.clone()).unwrap_or_default();
+                let response = response.and_then(|bytes| pb::TxnResponse::decode(bytes).ok());
+                let operations = match response.is_some_and(|response| response.succeeded) {
                     true => request.success,
                     false => request.failure,
                 };
                 let size = operations.iter().map(prost::Message::encoded_len).sum();
-                Extent { asked_bytes: bytes(size), ..extent(bytes(operations.len()), 0) }
+                RequestStats { request_bytes: bytes(size), ..extent(bytes(operations.len()), 0) }
             }
-            _ => NO_EXTENT,
+            _ => NO_STATS,
         }
     }
 
     /// The message of the response, if the whole response is in memory.
-    fn answer(&self) -> Option<Bytes> {
+    fn response_body(&self) -> Option<Bytes> {
         match self.result {
-            Ok(Framed::Whole(bytes)) => Some(bytes.slice(PREFIX..)),
+            Ok(Framed::Whole(bytes)) => Some(bytes.slice(PREFIX_LEN..)),
             _ => None,
         }
     }
 
     /// Number of keys in the range. In a large response this number comes last and is not known yet, so the keys are
     /// counted again.
-    fn range_count(&self, answer: Option<Bytes>) -> i64 {
+    fn range_count(&self, response: Option<Bytes>) -> i64 {
         if self.result.is_err() {
             return 0;
         }
-        if let Some(bytes) = answer {
+        if let Some(bytes) = response {
             return pb::RangeResponse::decode(bytes).unwrap_or_default().count;
         }
-        let mut request = pb::RangeRequest::decode(self.asked.clone()).unwrap_or_default();
+        let mut request = pb::RangeRequest::decode(self.request.clone()).unwrap_or_default();
         request.count_only = true;
-        self.shared.reader.range(&request).map_or(-1, |(answer, _)| answer.count)
+        self.shared.reader.range(&request).map_or(-1, |(response, _)| response.count)
     }
 }

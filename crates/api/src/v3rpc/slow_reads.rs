@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A small read that takes this long has waited for the disk.
-const SLOW: Duration = Duration::from_millis(40);
+const SLOW_THRESHOLD: Duration = Duration::from_millis(40);
 
 /// For this long after a slow read, small reads do not run on a network thread.
-const RECENT: Duration = Duration::from_secs(5);
+const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// When the last slow read was.
 #[derive(Debug)]
@@ -28,13 +28,13 @@ impl SlowReads {
     }
 
     /// Called after a small read that began at `started`.
-    pub(super) fn note(&self, started: Instant) {
-        self.note_between(started, Instant::now());
+    pub(super) fn record(&self, started: Instant) {
+        self.record_between(started, Instant::now());
     }
 
-    fn note_between(&self, started: Instant, ended: Instant) {
-        if ended - started >= SLOW {
-            self.until.store(self.millis(ended + RECENT), Ordering::Relaxed);
+    fn record_between(&self, started: Instant, ended: Instant) {
+        if ended - started >= SLOW_THRESHOLD {
+            self.until.store(self.millis(ended + COOLDOWN), Ordering::Relaxed);
         }
     }
 
@@ -55,10 +55,10 @@ mod tests {
     fn only_a_slow_read_counts_and_only_for_a_while() {
         let reads = SlowReads::new();
         let now = Instant::now();
-        reads.note_between(now, now + SLOW / 2);
-        assert!(!reads.are_recent(now + SLOW));
-        reads.note_between(now, now + SLOW);
-        assert!(reads.are_recent(now + RECENT));
-        assert!(!reads.are_recent(now + SLOW + RECENT));
+        reads.record_between(now, now + SLOW_THRESHOLD / 2);
+        assert!(!reads.are_recent(now + SLOW_THRESHOLD));
+        reads.record_between(now, now + SLOW_THRESHOLD);
+        assert!(reads.are_recent(now + COOLDOWN));
+        assert!(!reads.are_recent(now + SLOW_THRESHOLD + COOLDOWN));
     }
 }

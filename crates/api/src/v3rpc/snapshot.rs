@@ -29,19 +29,19 @@ use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_fr
 /// Bytes of messages in one chunk, so that not every message wakes a thread.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks that may wait for the client.
-const CHUNKS: usize = 2;
+const CHANNEL_CAPACITY: usize = 2;
 /// Most memory for measuring a snapshot with the key index. A store with more records is read twice.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
 /// All snapshots together use at most the memory limit divided by this for measuring.
-const MEASURING_PART: usize = 16;
+const MEASURING_MEMORY_DIVISOR: usize = 16;
 /// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
-const IDLE: Duration = Duration::from_secs(60);
-/// The total time for which a client may stall the snapshot. Each chunk that it reads refills this budget ([`RATE`]),
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The total time for which a client may stall the snapshot. Each chunk that it reads refills this budget ([`REFILL_BYTES_PER_SECOND`]),
 /// up to this maximum. After the budget is used up, the client is cut off once a quarter of the free disk space is
 /// gone.
-const PATIENCE: Duration = Duration::from_secs(15 * 60);
+const STALL_BUDGET: Duration = Duration::from_secs(15 * 60);
 /// Reading this many bytes refills the budget by one second. That is a third of the rate of a 100 Mbit/s link.
-const RATE: u64 = 4 << 20;
+const REFILL_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// The messages of a chunk, and their number.
 type Messages = Result<(Bytes, u64), Status>;
@@ -55,20 +55,20 @@ pub(super) async fn snapshot(
     credentials: Credentials,
 ) -> Response<Body> {
     let open = async {
-        let _: pb::SnapshotRequest = call.only_message(request).await?;
+        let _: pb::SnapshotRequest = call.read_single_message(request).await?;
         call.shared.member.catch_up_if_quorum().await?;
-        call.shared.member.require(&credentials, Action::Admin)?;
+        call.shared.member.authorize(&credentials, Action::Admin)?;
         open(&call.shared).await
     };
-    let (view, turn) = match call.in_time(open).await {
+    let (view, permit) = match call.with_deadline(open).await {
         Ok(opened) => opened,
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { shared, encoding, deadline, ending, .. } = call;
-    let (to, chunks) = mpsc::channel(CHUNKS);
+    let Call { shared, encoding, deadline, guard: ending, .. } = call;
+    let (to, chunks) = mpsc::channel(CHANNEL_CAPACITY);
     let writer = Arc::clone(&shared);
     let work = move || {
-        let _turn = turn;
+        let _permit = permit;
         etched_member::state::background::lower_priority();
         if let Err(status) = send(&writer.member, &view, &to) {
             // The client may have disconnected.
@@ -77,22 +77,22 @@ pub(super) async fn snapshot(
     };
     if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
         let status = Status::unknown(error.to_string());
-        ending.with(status.code());
+        ending.finish(status.code());
         return grpc::error(&status);
     }
     let (out, parts) = mpsc::channel(1);
     let (member, free) = (Arc::clone(&shared.member), shared.member.disk_available_bytes());
     let costs_space = move || member.disk_available_bytes() < free - free / 4;
-    tokio::task::spawn_local(pass_on(chunks, out, costs_space));
-    ending.stream(Parts { shared, parts, ended: false }, encoding, deadline)
+    tokio::task::spawn_local(forward_chunks(chunks, out, costs_space));
+    ending.stream(SnapshotStream { shared, parts, ended: false }, encoding, deadline)
 }
 
 /// Opens a view of the store that has all acknowledged writes.
 async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
-    let turn = Arc::clone(&shared.snapshots).acquire_owned().await;
-    let turn = turn.map_err(|_| Error::Stopped)?;
+    let permit = Arc::clone(&shared.snapshots).acquire_owned().await;
+    let permit = permit.map_err(|_| Error::Stopped)?;
     super::commit::commit(&shared.member).await?;
-    Ok((shared.member.store.view(), turn))
+    Ok((shared.member.store.view(), permit))
 }
 
 /// Makes the messages, on a thread of its own.
@@ -103,7 +103,7 @@ fn send(shared: &MemberState, view: &View, to: &mpsc::Sender<Messages>) -> Resul
     let (mut chunk, mut messages) = (empty(), 0);
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
     let memory_max = shared.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
-        MEASURING_BYTES_MAX.min(limit / MEASURING_PART / SNAPSHOTS_MAX)
+        MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / SNAPSHOTS_MAX)
     });
     let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {
         let (remaining_bytes, blob) = (part.remaining, part.bytes.into());
@@ -136,17 +136,21 @@ fn send(shared: &MemberState, view: &View, to: &mpsc::Sender<Messages>) -> Resul
 /// Passes chunks to the client until it reads so slowly that it costs too much disk space. Then the thread that makes
 /// them notices that the receiver is gone. When the server stops, this goes on for as long as other requests do. Only the
 /// time for which the client lets it wait counts, and not the time to make a chunk.
-async fn pass_on(
+async fn forward_chunks(
     mut chunks: mpsc::Receiver<Messages>,
     to: mpsc::Sender<Messages>,
     costs_space: impl Fn() -> bool,
 ) {
     let passing = async {
-        let mut patience = PATIENCE;
+        let mut stall_budget = STALL_BUDGET;
         while let Some(chunk) = chunks.recv().await {
             let bytes = chunk.as_ref().map_or(0, |(bytes, _)| bytes.len() as u64);
             let asked = tokio::time::Instant::now();
-            let limit = if patience < IDLE && costs_space() { patience } else { IDLE };
+            let limit = if stall_budget < IDLE_TIMEOUT && costs_space() {
+                stall_budget
+            } else {
+                IDLE_TIMEOUT
+            };
             match tokio::time::timeout(limit, to.send(chunk)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
@@ -155,8 +159,9 @@ async fn pass_on(
                     return;
                 }
             }
-            let earned = Duration::from_micros(bytes * 1_000_000 / RATE);
-            patience = (patience.saturating_sub(asked.elapsed()) + earned).min(PATIENCE);
+            let earned = Duration::from_micros(bytes * 1_000_000 / REFILL_BYTES_PER_SECOND);
+            stall_budget =
+                (stall_budget.saturating_sub(asked.elapsed()) + earned).min(STALL_BUDGET);
         }
     };
     tokio::select! {
@@ -166,20 +171,20 @@ async fn pass_on(
 }
 
 /// The body of the response. An end without [`END`] is an error.
-struct Parts {
+struct SnapshotStream {
     shared: Arc<Api>,
     parts: mpsc::Receiver<Messages>,
     ended: bool,
 }
 
-impl Parts {
+impl SnapshotStream {
     fn end(&mut self, status: Option<Status>) -> Poll<Option<Result<Bytes, Status>>> {
         self.ended = true;
         Poll::Ready(status.map(Err))
     }
 }
 
-impl ChunkSource for Parts {
+impl ChunkSource for SnapshotStream {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -190,7 +195,7 @@ impl ChunkSource for Parts {
         match std::task::ready!(self.parts.poll_recv(cx)) {
             Some(Ok((_, 0))) => self.end(None),
             Some(Ok((chunk, messages))) => {
-                self.shared.sent(Method::Snapshot, messages, chunk.len());
+                self.shared.record_sent(Method::Snapshot, messages, chunk.len());
                 Poll::Ready(Some(Ok(chunk)))
             }
             Some(Err(status)) => self.end(Some(status)),
@@ -217,10 +222,10 @@ mod tests {
         costs_space: bool,
         pause: impl Fn(usize) -> Duration,
     ) -> (usize, Duration) {
-        let (from, chunks) = mpsc::channel(CHUNKS);
+        let (from, chunks) = mpsc::channel(CHANNEL_CAPACITY);
         let (to, mut parts) = mpsc::channel(1);
         let chunk = Bytes::from(vec![0; CHUNK_BYTES]);
-        tokio::task::spawn_local(pass_on(chunks, to, move || costs_space));
+        tokio::task::spawn_local(forward_chunks(chunks, to, move || costs_space));
         tokio::task::spawn_local(async move {
             for _ in 0..ALL {
                 if from.send(Ok((chunk.clone(), 8))).await.is_err() {
@@ -239,17 +244,25 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_client_that_takes_a_little_now_and_then_is_given_up_after_a_quarter_of_an_hour() {
         let local = LocalSet::new();
-        let seldom = local.run_until(taken(|_| IDLE - Duration::from_secs(1)));
+        let seldom = local.run_until(taken(|_| IDLE_TIMEOUT - Duration::from_secs(1)));
         let (count, lasted) = seldom.await;
-        assert!(count < 20 && lasted < PATIENCE + 3 * IDLE, "{count} chunks in {lasted:?}");
+        assert!(
+            count < 20 && lasted < STALL_BUDGET + 3 * IDLE_TIMEOUT,
+            "{count} chunks in {lasted:?}"
+        );
         let slow = local.run_until(taken(|_| Duration::from_millis(500)));
         let (count, lasted) = slow.await;
-        assert!(count < ALL && lasted < PATIENCE * 5 / 4, "{count} chunks in {lasted:?}");
+        assert!(count < ALL && lasted < STALL_BUDGET * 5 / 4, "{count} chunks in {lasted:?}");
         // This client has read much before.
         let late =
-            local.run_until(taken(|count| if count < ALL / 2 { Duration::ZERO } else { IDLE / 2 }));
+            local.run_until(taken(
+                |count| if count < ALL / 2 { Duration::ZERO } else { IDLE_TIMEOUT / 2 },
+            ));
         let (count, lasted) = late.await;
-        assert!(count < ALL && lasted < PATIENCE + 3 * IDLE, "{count} chunks in {lasted:?}");
+        assert!(
+            count < ALL && lasted < STALL_BUDGET + 3 * IDLE_TIMEOUT,
+            "{count} chunks in {lasted:?}"
+        );
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
@@ -263,6 +276,6 @@ mod tests {
         assert_eq!(local.run_until(taken(burst)).await.0, ALL);
         // 250 kB each second, while the disk has space. A client that stops is still given up.
         assert_eq!(local.run_until(taken_while(false, |_| Duration::from_secs(1))).await.0, ALL);
-        assert!(local.run_until(taken_while(false, |_| 2 * IDLE)).await.0 < 5);
+        assert!(local.run_until(taken_while(false, |_| 2 * IDLE_TIMEOUT)).await.0 < 5);
     }
 }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_authentication::Credentials;
-use etched_net::grpc::{Body, GrpcRequestBody, Method, PREFIX};
-use etched_net::origin::Origin;
+use etched_net::grpc::{Body, GrpcRequestBody, Method, PREFIX_LEN};
+use etched_net::origin::CallContext;
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use prost::Message;
@@ -21,13 +21,13 @@ use tokio::task::coop::unconstrained;
 use tonic::codegen::{BoxFuture, Service as _};
 use tonic::{Code, Status};
 
-use super::answer_stream::{self, Answers};
 use super::auth::AuthService;
-use super::call::{Call, ResponseFuture, as_etcd_reads, malformed, stopped};
+use super::call::{Call, ResponseFuture, malformed, rewrite_like_etcd, stopped};
 use super::cluster::ClusterService;
 use super::concurrency::Client;
 use super::maintenance::MaintenanceService;
 use super::reply::{check_length, mismatch};
+use super::response_stream::{self, ResponseStream};
 use crate::services::auth_server::{self, AuthServer};
 use crate::services::cluster_server::{self, ClusterServer};
 use crate::services::election_server::ElectionServer;
@@ -44,12 +44,12 @@ pub(super) fn unary(
     let method = call.method;
     call.unary_bytes(request, move |api, origin, body| async move {
         // The call keeps `body` anyway, so an equal copy is dropped.
-        let rewritten = Some(as_etcd_reads(method, &body).map_err(malformed)?);
+        let rewritten = Some(rewrite_like_etcd(method, &body).map_err(malformed)?);
         let body = rewritten.filter(|rewritten| *rewritten != body).unwrap_or(body);
         let Ok(mut response) = route(&api, method, origin, credentials, body).await;
         // This must not yield: if the call ended here, a lock would be kept for a client that gets an error.
         let message = unconstrained(next_message(&mut response)).await?.ok_or_else(mismatch)?;
-        check_length(message.len() - PREFIX)?;
+        check_length(message.len() - PREFIX_LEN)?;
         Ok(message.into())
     })
 }
@@ -60,14 +60,14 @@ pub(super) async fn stream<M: Message + Default>(
     request: Request<GrpcRequestBody>,
     credentials: Credentials,
 ) -> Response<Body> {
-    let body = match call.in_time(call.only_message::<M>(request)).await {
+    let body = match call.with_deadline(call.read_single_message::<M>(request)).await {
         Ok(message) => message.encode_to_vec().into(),
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { shared, connection, origin, method, encoding, deadline, ending, .. } = call;
+    let Call { shared, connection, origin, method, encoding, deadline, guard: ending, .. } = call;
     let response = route(&shared, method, origin, credentials, body);
-    let (sender, answers) = Answers::new(shared, method);
-    let forward = async move |sender: &mut answer_stream::Sender| {
+    let (sender, responses) = ResponseStream::new(shared, method);
+    let forward = async move |sender: &mut response_stream::Sender| {
         let Ok(mut response) = response.await;
         while let Some(message) = next_message(&mut response).await? {
             if sender.send_framed(message).await.is_err() {
@@ -76,15 +76,15 @@ pub(super) async fn stream<M: Message + Default>(
         }
         Ok(())
     };
-    tokio::task::spawn_local(answer_stream::run(forward, sender, stopped(connection)));
-    ending.stream(answers, encoding, deadline)
+    tokio::task::spawn_local(response_stream::run(forward, sender, stopped(connection)));
+    ending.stream(responses, encoding, deadline)
 }
 
 /// Calls the generated server of `method` with the message `body`.
 fn route(
     api: &Api,
     method: Method,
-    origin: Origin,
+    origin: CallContext,
     credentials: Credentials,
     body: Bytes,
 ) -> BoxFuture<Response<tonic::body::Body>, Infallible> {

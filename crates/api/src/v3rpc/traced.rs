@@ -15,12 +15,12 @@ use etched_net::grpc::{Body, ChunkSource};
 pub(super) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> ResponseFuture {
     let answering = call.scope(serve);
     Box::pin(async move {
-        let response = call.clone().within(answering).await;
+        let response = call.clone().instrument(answering).await;
         let (head, body) = response.into_parts();
         let body = match body {
             Body::Stream(source) => Body::Stream(Box::pin(Traced { source, call })),
             whole => {
-                note(&call, Status::from_header_map(&head.headers).as_ref());
+                record_status(&call, Status::from_header_map(&head.headers).as_ref());
                 whole
             }
         };
@@ -43,19 +43,19 @@ impl ChunkSource for Traced {
         let chunk = ready!(this.call.scope(|| this.source.as_mut().poll_chunk(cx)));
         match &chunk {
             Some(Ok(_)) => {}
-            Some(Err(status)) => note(&this.call, Some(status)),
-            None => note(&this.call, None),
+            Some(Err(status)) => record_status(&this.call, Some(status)),
+            None => record_status(&this.call, None),
         }
         Poll::Ready(chunk)
     }
 }
 
 /// Called when the whole response was sent.
-fn note(call: &spans::Call, refused: Option<&Status>) {
+fn record_status(call: &spans::Call, refused: Option<&Status>) {
     let code = refused.map_or(Code::Ok, Status::code);
     let error =
         refused.filter(|_| is_servers_fault(code)).map(|status| status.message().to_owned());
-    call.answered(name(code), error);
+    call.record_outcome(name(code), error);
 }
 
 /// Whether a status code counts as an error of the server, by OpenTelemetry's conventions for gRPC.

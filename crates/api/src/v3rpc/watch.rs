@@ -1,7 +1,7 @@
 //! `etcdserverpb.Watch`.
 //!
 //! ```text
-//! requests ──> task: create, cancel, progress ──> Stream (hub) ──poll_replies──> body of the response
+//! requests ──> task: create, cancel, progress ──> Stream (hub) ──poll_responses──> body of the response
 //! ```
 //! All responses of the stream go through one queue. While that queue is full, the task that takes requests waits. So a
 //! client that only sends requests cannot fill the memory.
@@ -31,12 +31,12 @@ use tonic::Status;
 use super::call::{Call, decode_streamed};
 use super::intake;
 use super::watch_chunks::Chunks;
-use super::watch_shelved::ShelvedMessage;
+use super::watch_spilled::ShelvedMessage;
 use crate::state::Api;
 use etched_net::grpc::{
     Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method, gzip_chunk,
 };
-use etched_net::origin::{CallerId, Origin};
+use etched_net::origin::{CallContext, CallerId};
 
 use pb::watch_request::RequestUnion;
 
@@ -56,18 +56,18 @@ pub(super) fn watch(
     let shared = Arc::clone(&call.shared);
     let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
     let outbox_bytes = shared.memory.limit.map_or(OUTBOX_BYTES, |_| shared.memory.events / streams);
-    let stream = Arc::new(shared.member.hub.open_stream_with_shelf(Limits {
+    let stream = Arc::new(shared.member.hub.open_stream_with_spill(Limits {
         outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
         fragment_bytes: shared.member.config.message_limit(),
         group: network_thread::current(),
     }));
     let reader = call.reader(request);
-    let watching = call.ending.watching(&stream);
+    let watching = call.guard.on_watch_stream(&stream);
     let (api, own) = (Arc::clone(&shared), Arc::clone(&stream));
-    let requests = take_requests(api, call.origin, credentials, reader, own, watching);
+    let requests = handle_requests(api, call.origin, credentials, reader, own, watching);
     let ticker = tick(Arc::clone(&shared.member), Arc::clone(&stream));
-    let (encoding, deadline, ending) = (call.encoding, call.deadline, call.ending);
-    let replies = Replies {
+    let (encoding, deadline, ending) = (call.encoding, call.deadline, call.guard);
+    let replies = WatchResponses {
         shared,
         stream,
         requests: spans::spawn_local(requests),
@@ -83,17 +83,17 @@ pub(super) fn watch(
 }
 
 /// Handles the client's requests. If the client ends its side, the stream goes on.
-async fn take_requests(
+async fn handle_requests(
     shared: Arc<Api>,
-    origin: Origin,
+    origin: CallContext,
     credentials: Credentials,
     mut reader: MessageReader,
     stream: Arc<Stream>,
-    watching: super::ending::Watching,
+    watching: super::call_guard::WatchAudit,
 ) -> Result<(), Status> {
     let mut has_caught_up = false;
     while let Some(body) = intake::next(&shared, origin, &mut reader).await? {
-        shared.received(Method::Watch, body.len());
+        shared.record_received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
@@ -113,7 +113,7 @@ async fn take_requests(
                     // The response is in the stream.
                     Ok(Err(_)) => {}
                     Err(refused) => {
-                        watching.refused(&shared.member, &credentials, create, refused);
+                        watching.log_refusal(&shared.member, &credentials, create, refused);
                         stream.refuse(&watch_refusal(refused));
                     }
                 }
@@ -145,7 +145,7 @@ async fn tick(shared: Arc<MemberState>, stream: Arc<Stream>) {
     }
 }
 
-struct Replies {
+struct WatchResponses {
     shared: Arc<Api>,
     stream: Arc<Stream>,
     requests: JoinHandle<Result<(), Status>>,
@@ -160,7 +160,7 @@ struct Replies {
     encoding: Encoding,
 }
 
-impl ChunkSource for Replies {
+impl ChunkSource for WatchResponses {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -175,7 +175,7 @@ impl ChunkSource for Replies {
         if this.chunks.is_empty() && this.shelved.is_none() {
             let (header, out, mut last) =
                 (this.shared.member.header(0), &mut this.chunks.replies, None);
-            if !ready!(this.stream.poll_with_shelf(cx, &header, CHUNK_BYTES, out, &mut last)) {
+            if !ready!(this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last)) {
                 // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
             }
@@ -199,7 +199,7 @@ impl ChunkSource for Replies {
     }
 }
 
-impl Replies {
+impl WatchResponses {
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Option<Status> {
         if self.requests_ended {
             return None;
@@ -224,21 +224,21 @@ impl Replies {
         let (chunk, replies, events) = match shelved {
             Some(message) => {
                 let replies = usize::from(!message.is_begun());
-                (ready!(message.poll_piece(cx, self.caller, bytes))?, replies, message.events.count)
+                (ready!(message.poll_chunk(cx, self.caller, bytes))?, replies, message.events.count)
             }
             // Only whole messages can be compressed.
             None => self.chunks.next(if compresses { usize::MAX } else { bytes }),
         };
         self.shelved.take_if(|message| message.events.remaining() == 0);
         if replies > 0 {
-            self.time(started.elapsed().as_secs_f64(), events);
+            self.observe_duration(started.elapsed().as_secs_f64(), events);
         }
-        self.shared.sent(Method::Watch, replies as u64, chunk.len());
+        self.shared.record_sent(Method::Watch, replies as u64, chunk.len());
         Poll::Ready(if compresses { gzip_chunk(chunk) } else { Ok(chunk) })
     }
 
     /// Records the time that it took to encode a chunk with `events` events.
-    fn time(&self, seconds: f64, events: usize) {
+    fn observe_duration(&self, seconds: f64, events: usize) {
         let metrics = &self.shared.member.metrics;
         if events == 0 {
             metrics.watch_control.observe(seconds);
@@ -249,7 +249,7 @@ impl Replies {
     }
 }
 
-impl Drop for Replies {
+impl Drop for WatchResponses {
     fn drop(&mut self) {
         self.shared.watch_streams.fetch_sub(1, Ordering::Relaxed);
         self.requests.abort();

@@ -5,7 +5,7 @@
 use std::vec::IntoIter;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etched_proto::raw::{WatchReply, Wire};
+use etched_proto::raw::{RawWatchResponse, Wire};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 /// The number of the field `WatchResponse.events`.
@@ -14,7 +14,7 @@ const EVENTS: u32 = 11;
 /// Replies that are not encoded yet.
 #[derive(Default)]
 pub(super) struct Chunks {
-    pub(super) replies: Vec<WatchReply>,
+    pub(super) replies: Vec<RawWatchResponse>,
     /// The rest of the reply that is begun.
     events: IntoIter<Bytes>,
     /// An event whose length was in the last chunk.
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn chunks_of_any_size_make_the_same_messages() {
-        let replies = [&[3, 40, 1][..], &[], &[200]].map(|lengths| WatchReply {
+        let replies = [&[3, 40, 1][..], &[], &[200]].map(|lengths| RawWatchResponse {
             head: WatchResponse { watch_id: 7, ..Default::default() },
             events: lengths.iter().map(|length| vec![*length as u8; *length].into()).collect(),
         });
@@ -83,8 +83,8 @@ mod tests {
             let (mut sent, mut position) = (Vec::new(), MessagePosition::default());
             while !chunks.is_empty() {
                 let (chunk, begun, _) = chunks.next(bytes);
-                assert_eq!(position.pass(&chunk), begun as u64);
-                assert_eq!(chunks.is_inside_message(), !position.is_between());
+                assert_eq!(position.advance(&chunk), begun as u64);
+                assert_eq!(chunks.is_inside_message(), !position.is_at_boundary());
                 sent.extend(chunk);
             }
             assert_eq!(sent, whole);

@@ -4,12 +4,14 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_apply::answer::{Answer, Outcome};
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::{ApplyResponse, Outcome};
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
-use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply};
+use etched_proto::raw::{
+    RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
+};
 use etched_proto::{etcdserverpb as pb, txn};
 use pb::request_op::Request as Op;
 use prost::Message as _;
@@ -18,17 +20,17 @@ use tonic::Status;
 use super::blocking::on_read_pool;
 use super::estimate::{Estimate, Estimator};
 use super::prefetch;
-use super::reply::{mismatch, reply};
-use super::whole_answer::{Reserved, as_txn, check_size, exceeded_limit, send};
+use super::reply::{mismatch, respond};
+use super::whole_response::{Reservation, as_txn, check_size, exceeded_limit, send};
 use crate::state::Api;
-use crate::state::memory::{SMALL_BYTES, Share, TICK};
+use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 use etched_net::grpc::Framed;
-use etched_net::origin::Origin;
+use etched_net::origin::CallContext;
 
 /// A write that has passed its checks, with a quick estimate.
 pub(super) struct Write {
-    pub(super) origin: Origin,
-    pub(super) field: Field,
+    pub(super) origin: CallContext,
+    pub(super) kind: RequestKind,
     pub(super) body: Bytes,
     pub(super) estimate: Estimate,
 }
@@ -39,7 +41,7 @@ impl Write {
         api: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        if self.estimate.answer > SMALL_BYTES
+        if self.estimate.response_bytes > SMALL_BYTES
             || self.estimate.is_rough
             || self.must_catch_up(&api)
             || api.member.reader.is_cold()
@@ -50,9 +52,11 @@ impl Write {
         let outcome = self.propose(&api, credentials).await?;
         let header = Some(api.member.header(outcome.revision));
         match outcome.result? {
-            Answer::Put(answer) => reply(&PutReply { header, ..answer }),
-            Answer::DeleteRange(answer) => reply(&DeleteRangeReply { header, ..answer }),
-            Answer::Txn(answer) => reply(&TxnReply { header, ..answer }),
+            ApplyResponse::Put(response) => respond(&RawPutResponse { header, ..response }),
+            ApplyResponse::DeleteRange(response) => {
+                respond(&RawDeleteRangeResponse { header, ..response })
+            }
+            ApplyResponse::Txn(response) => respond(&RawTxnResponse { header, ..response }),
             _ => Err(mismatch()),
         }
     }
@@ -62,7 +66,7 @@ impl Write {
         api: &Api,
         credentials: impl HasCredentials,
     ) -> impl Future<Output = Result<Outcome, Error>> {
-        api.writes.propose(self.origin, credentials, self.field, &self.body, self.estimate.work)
+        api.writes.propose(self.origin, credentials, self.kind, &self.body, self.estimate.work)
     }
 
     /// Whether the response could exceed the memory limit, and this member may lack the keys or permissions that decide it.
@@ -84,28 +88,32 @@ impl Write {
     ) -> Result<Framed, Status> {
         if api.member.reader.is_cold()
             && let Ok(request) = self.decode()
-            && api.member.require(credentials.credentials(), Action::Txn(&request)).is_ok()
+            && api.member.authorize(credentials.credentials(), Action::Txn(&request)).is_ok()
         {
             Box::pin(prefetch::run(&api, &request)).await;
         }
         let (reserved, mut borrowed) = self.reserve(&api, credentials.credentials()).await?;
         let outcome = tokio::select! {
             outcome = self.propose(&api, credentials) => outcome?,
-            never = return_when_due(&mut borrowed) => match never {},
+            never = release_when_due(&mut borrowed) => match never {},
         };
-        let (origin, reserved) = (self.origin, borrowed.map_or(reserved, Reserved::Pieces));
+        let (origin, reserved) = (self.origin, borrowed.map_or(reserved, Reservation::Chunked));
         let header = Some(api.member.header(outcome.revision));
-        let answer = outcome.result?;
+        let response = outcome.result?;
         let summary = match api.member.audit.as_ref() {
-            Some(_) => summary(header, &answer)?.summary(),
+            Some(_) => summary(header, &response)?.summary(),
             None => Bytes::new(),
         };
-        let message = match answer {
-            Answer::Put(answer) => send(api, origin, reserved, PutReply { header, ..answer }).await,
-            Answer::DeleteRange(answer) => {
-                send(api, origin, reserved, DeleteRangeReply { header, ..answer }).await
+        let message = match response {
+            ApplyResponse::Put(response) => {
+                send(api, origin, reserved, RawPutResponse { header, ..response }).await
             }
-            Answer::Txn(answer) => send(api, origin, reserved, TxnReply { header, ..answer }).await,
+            ApplyResponse::DeleteRange(response) => {
+                send(api, origin, reserved, RawDeleteRangeResponse { header, ..response }).await
+            }
+            ApplyResponse::Txn(response) => {
+                send(api, origin, reserved, RawTxnResponse { header, ..response }).await
+            }
             _ => Err(mismatch()),
         };
         Ok(message?.with_summary(summary))
@@ -116,30 +124,31 @@ impl Write {
         &mut self,
         api: &Arc<Api>,
         credentials: &Credentials,
-    ) -> Result<(Reserved, Option<Share>), Status> {
+    ) -> Result<(Reservation, Option<MemoryPermit>), Status> {
         let caller = self.origin.caller;
         if self.must_catch_up(api) {
             api.writes.catch_up(&mut self.origin).await?;
             self.estimate = Estimator::quick(&api.member.reader).txn(&self.decode()?);
         }
         if !self.estimate.is_rough
-            && let Some(reserved) = Reserved::at_once(api, caller, self.estimate.answer)
+            && let Some(reserved) =
+                Reservation::try_acquire(api, caller, self.estimate.response_bytes)
         {
             return Ok((reserved, None));
         }
         let request = self.decode()?;
-        let is_allowed = || api.member.require(credentials, Action::Txn(&request)).is_ok();
+        let is_allowed = || api.member.authorize(credentials, Action::Txn(&request)).is_ok();
         if !is_allowed() {
             // Apply refuses it with etcd's error. Nothing that its caller sees may depend on the keys.
             self.estimate = Estimate::default();
-            return Ok((Reserved::OnePiece(None), None));
+            return Ok((Reservation::Whole(None), None));
         }
         if self.estimate.is_rough {
             let (reader, request) = (api.member.reader.clone(), request.clone());
             self.estimate =
                 on_read_pool(caller, move || Ok(Estimator::exact(&reader).txn(&request))).await?;
         }
-        let (bytes, pool) = (self.estimate.answer, &api.memory.write_answers);
+        let (bytes, pool) = (self.estimate.response_bytes, &api.memory.write_responses);
         if exceeded_limit(api, bytes).is_some() {
             // Even a leader may have been replaced, and would measure keys that are deleted already.
             api.writes.catch_up(&mut self.origin).await?;
@@ -147,11 +156,13 @@ impl Write {
                 check_size(api, caller, self.estimate, || request.clone()).await?;
             }
         }
-        let reserved =
-            api.writes.in_time(&mut self.origin, Reserved::of(api, caller, pool, bytes)).await?;
+        let reserved = api
+            .writes
+            .with_deadline(&mut self.origin, Reservation::acquire(api, caller, pool, bytes))
+            .await?;
         let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
             0 => None,
-            lacking => Some(api.memory.reads.share(caller, lacking).await),
+            lacking => Some(api.memory.reads.acquire(caller, lacking).await),
         };
         Ok((reserved, borrowed))
     }
@@ -159,9 +170,9 @@ impl Write {
     /// Decodes the request again, so that the future of a small write need not keep it.
     fn decode(&self) -> Result<pb::TxnRequest, Status> {
         let body = self.body.clone();
-        let request = match self.field {
-            Field::Put => pb::PutRequest::decode(body).ok().map(Op::RequestPut).map(as_txn),
-            Field::DeleteRange => {
+        let request = match self.kind {
+            RequestKind::Put => pb::PutRequest::decode(body).ok().map(Op::RequestPut).map(as_txn),
+            RequestKind::DeleteRange => {
                 pb::DeleteRangeRequest::decode(body).ok().map(Op::RequestDeleteRange).map(as_txn)
             }
             _ => txn::decode(body).ok(),
@@ -171,31 +182,35 @@ impl Write {
 }
 
 /// Reads must not wait for the quorum of a write.
-async fn return_when_due(borrowed: &mut Option<Share>) -> Infallible {
-    while borrowed.as_ref().is_some_and(|share| !share.is_due()) {
-        tokio::time::sleep(TICK).await;
+async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
+    while borrowed.as_ref().is_some_and(|share| !share.must_release()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     *borrowed = None;
     std::future::pending().await
 }
 
 /// A response without its values, for the audit log.
-fn summary(header: Option<pb::ResponseHeader>, answer: &Answer) -> Result<Framed, Status> {
-    fn of_delete(answer: &DeleteRangeReply) -> DeleteRangeReply {
-        DeleteRangeReply { deleted: answer.deleted, ..DeleteRangeReply::default() }
+fn summary(header: Option<pb::ResponseHeader>, answer: &ApplyResponse) -> Result<Framed, Status> {
+    fn summarize_delete(answer: &RawDeleteRangeResponse) -> RawDeleteRangeResponse {
+        RawDeleteRangeResponse { deleted: answer.deleted, ..RawDeleteRangeResponse::default() }
     }
-    fn of_txn(answer: &TxnReply) -> TxnReply {
+    fn summarize_txn(answer: &RawTxnResponse) -> RawTxnResponse {
         let responses = answer.responses.iter().map(|response| match response {
-            OpReply::Range(_) => OpReply::Range(RangeReply::default()),
-            OpReply::Put(_) => OpReply::Put(PutReply::default()),
-            OpReply::DeleteRange(answer) => OpReply::DeleteRange(of_delete(answer)),
-            OpReply::Txn(answer) => OpReply::Txn(of_txn(answer)),
+            RawResponseOp::Range(_) => RawResponseOp::Range(RawRangeResponse::default()),
+            RawResponseOp::Put(_) => RawResponseOp::Put(RawPutResponse::default()),
+            RawResponseOp::DeleteRange(answer) => {
+                RawResponseOp::DeleteRange(summarize_delete(answer))
+            }
+            RawResponseOp::Txn(answer) => RawResponseOp::Txn(summarize_txn(answer)),
         });
-        TxnReply { header: None, succeeded: answer.succeeded, responses: responses.collect() }
+        RawTxnResponse { header: None, succeeded: answer.succeeded, responses: responses.collect() }
     }
     match answer {
-        Answer::DeleteRange(answer) => reply(&DeleteRangeReply { header, ..of_delete(answer) }),
-        Answer::Txn(answer) => reply(&TxnReply { header, ..of_txn(answer) }),
-        _ => reply(&PutReply { header, prev_kv: None }),
+        ApplyResponse::DeleteRange(answer) => {
+            respond(&RawDeleteRangeResponse { header, ..summarize_delete(answer) })
+        }
+        ApplyResponse::Txn(answer) => respond(&RawTxnResponse { header, ..summarize_txn(answer) }),
+        _ => respond(&RawPutResponse { header, prev_kv: None }),
     }
 }

@@ -1,11 +1,11 @@
 //! Entries change the state in the order of the log, without a thread, a file or a clock.
 
 use bytes::Bytes;
-use etched_apply::answer::Answer;
 use etched_apply::applier::{FINISHED_COMPACTION, Notice, Options, SCHEDULED_COMPACTION};
 use etched_apply::error::Error;
 use etched_apply::quota::visit_deletions;
-use etched_apply::raft_request::{self, Field, Request};
+use etched_apply::raft_request::{self, Request, RequestKind};
+use etched_apply::response::ApplyResponse;
 use etched_mvcc::Revision;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::membershippb::ClusterVersionSetRequest;
@@ -36,14 +36,17 @@ fn alarm(action: pb::alarm_request::AlarmAction) -> Request {
 #[test]
 fn a_batch_is_one_change_of_the_file() {
     let mut member = Member::new();
-    assert!(matches!(member.apply(grant(5)).answer, Ok(Answer::LeaseGranted { id: 5, ttl: 60 })));
-    assert!(member.apply(put("a", 5)).answer.is_ok());
+    assert!(matches!(
+        member.apply(grant(5)).response,
+        Ok(ApplyResponse::LeaseGranted { id: 5, ttl: 60 })
+    ));
+    assert!(member.apply(put("a", 5)).response.is_ok());
     assert_eq!(member.refused(put("b", 6)), Error::LeaseNotFound);
     let batch = member.finish_batch();
     assert_eq!((batch.commit.applied.index, batch.commit.records.len()), (4, 1));
     assert!(matches!(batch.commit.rows[..], [(Table::Lease, ..)]));
     assert!(!batch.revoked_leases);
-    assert!(member.apply(revoke(5)).answer.is_ok());
+    assert!(member.apply(revoke(5)).response.is_ok());
     let batch = member.finish_batch();
     assert_eq!(batch.commit.records.len(), 1, "the key goes with its lease");
     assert!(batch.revoked_leases);
@@ -57,12 +60,12 @@ fn under_alarm_nospace_new_data_is_refused_and_deletions_are_not() {
     assert!(member.apply(alarm(Activate)).notice.is_none(), "it is raised already");
     assert_eq!(member.refused(put("a", 0)), Error::NoSpace);
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
-    assert!(member.apply(Request::DeleteRange(delete)).answer.is_ok());
+    assert!(member.apply(Request::DeleteRange(delete)).response.is_ok());
     let writes = txn([Op::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() })]);
     assert_eq!(member.refused(Request::Txn(writes)), Error::NoSpace);
     member.accept([Request::Txn(txn([deletion("a")]))]);
     assert!(member.apply(alarm(Deactivate)).notice.is_some());
-    assert!(member.apply(put("a", 0)).answer.is_ok());
+    assert!(member.apply(put("a", 0)).response.is_ok());
 }
 
 #[test]
@@ -71,7 +74,9 @@ fn alarms_are_listed_and_one_without_a_type_is_not_raised() {
     let none = pb::AlarmRequest { action: Activate as i32, member_id: 8, alarm: 0 };
     member.accept([Request::Alarm(none), alarm(Activate)]);
     let all = pb::AlarmRequest { action: Get as i32, ..Default::default() };
-    let Ok(Answer::Alarms(alarms)) = member.apply(Request::Alarm(all)).answer else { panic!() };
+    let Ok(ApplyResponse::Alarms(alarms)) = member.apply(Request::Alarm(all)).response else {
+        panic!()
+    };
     assert_eq!(alarms, [pb::AlarmMember { member_id: 7, alarm: pb::AlarmType::Nospace as i32 }]);
 }
 
@@ -107,7 +112,7 @@ fn records_reach_the_watch_hub_and_leave_memory_when_the_file_has_them() {
     let record_bytes = member.finish_batch().record_bytes;
     assert_eq!(member.state.hub.current_revision(), 3);
     assert!(member.applier.memory_bytes() >= record_bytes);
-    member.applier.flushed(Revision::start_of(3));
+    member.applier.evict_flushed(Revision::start_of(3));
     assert_eq!(member.applier.memory_bytes(), 0);
 }
 
@@ -149,8 +154,8 @@ fn each_deletion_of_a_transaction_is_visited_also_in_nested_ones() {
 
 #[test]
 fn an_entry_says_whether_it_revokes_a_lease_and_may_have_the_old_id() {
-    assert!(raft_request::revokes(&raft_request::encode(1, Field::LeaseRevoke, &[])));
-    assert!(!raft_request::revokes(&raft_request::encode(1, Field::Put, &[])));
+    assert!(raft_request::is_lease_revoke(&raft_request::encode(1, RequestKind::LeaseRevoke, &[])));
+    assert!(!raft_request::is_lease_revoke(&raft_request::encode(1, RequestKind::Put, &[])));
     assert_eq!(raft_request::decode(Bytes::from_static(b"\x08\x07\x22\x00")).expect("a put").id, 7);
 }
 

@@ -1,9 +1,9 @@
 //! The permissions at an entry's place in the log decide whether it is applied.
 
-use etched_apply::answer::{Answer, AuthAnswer};
 use etched_apply::applier::Notice;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{AuthRequest, Request};
+use etched_apply::response::{ApplyResponse, AuthResponse};
 use etched_auth_store::Caller;
 use etched_proto::authpb::{Permission, UserAddOptions, permission};
 use etched_proto::etcdserverpb as pb;
@@ -53,15 +53,15 @@ fn sign_in(member: &mut Member, username: &str) {
     member.caller = Caller { username: username.to_owned(), revision };
 }
 
-fn answer(member: &mut Member, request: Request) -> AuthAnswer {
-    match member.apply(request).answer {
-        Ok(Answer::Auth(answer)) => *answer,
+fn auth_response(member: &mut Member, request: Request) -> AuthResponse {
+    match member.apply(request).response {
+        Ok(ApplyResponse::Auth(response)) => *response,
         other => panic!("{other:?}"),
     }
 }
 
-fn names(names: &[&str]) -> AuthAnswer {
-    AuthAnswer::Names(names.iter().map(|name| (*name).to_owned()).collect())
+fn names(names: &[&str]) -> AuthResponse {
+    AuthResponse::Names(names.iter().map(|name| (*name).to_owned()).collect())
 }
 
 #[test]
@@ -78,8 +78,11 @@ fn a_user_writes_only_permitted_keys_also_through_a_lease() {
 fn a_user_reads_only_its_own_roles() {
     let mut member = guarded();
     sign_in(&mut member, "app");
-    assert_eq!(answer(&mut member, get_user("app")), names(&["app"]));
-    assert_eq!(answer(&mut member, get_role("app")), AuthAnswer::Permissions(vec![may_write_a()]));
+    assert_eq!(auth_response(&mut member, get_user("app")), names(&["app"]));
+    assert_eq!(
+        auth_response(&mut member, get_role("app")),
+        AuthResponse::Permissions(vec![may_write_a()])
+    );
     for request in [get_user("root"), get_role("root"), add_role("other")] {
         assert_eq!(member.refused(request), Error::PermissionDenied);
     }
@@ -90,7 +93,7 @@ fn the_member_hears_whether_a_request_has_changed_users_or_roles() {
     let mut member = guarded();
     sign_in(&mut member, "root");
     let list = || auth(AuthRequest::AuthUserList(pb::AuthUserListRequest {}));
-    assert_eq!(answer(&mut member, list()), names(&["app", "root"]));
+    assert_eq!(auth_response(&mut member, list()), names(&["app", "root"]));
     for (request, expected) in [(list(), false), (add_role("other"), true)] {
         let notice = member.apply(request).notice.expect("a notice");
         assert!(matches!(*notice, Notice::Auth { changed, .. } if changed == expected));

@@ -78,12 +78,12 @@ impl Member {
 
     pub(crate) fn accept(&mut self, requests: impl IntoIterator<Item = Request>) {
         for request in requests {
-            self.apply(request).answer.expect("it is accepted");
+            self.apply(request).response.expect("it is accepted");
         }
     }
 
     pub(crate) fn refused(&mut self, request: Request) -> Error {
-        self.apply(request).answer.expect_err("it is refused")
+        self.apply(request).response.expect_err("it is refused")
     }
 
     pub(crate) fn finish_batch(&mut self) -> BatchChanges {

@@ -21,7 +21,7 @@ const UNSUPPORTED: [&str; 7] = [
     "credential_source",
 ];
 /// Settings of a profile that mean the same as their variable.
-const PLAIN: [&str; 6] = [
+const DIRECT_SETTINGS: [&str; 6] = [
     "ca_bundle",
     "request_checksum_calculation",
     "ignore_configured_endpoint_urls",
@@ -29,7 +29,7 @@ const PLAIN: [&str; 6] = [
     "use_dualstack_endpoint",
     "ec2_metadata_service_endpoint",
 ];
-const NO_SCHEME: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the store has no TLS";
+const NO_SCHEME_HINT: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the store has no TLS";
 
 /// Adds the settings of the profile to `env`. Also returns a text for the end of errors.
 pub(super) fn s3(
@@ -53,7 +53,7 @@ pub(super) fn s3(
     }
     let endpoints = S3_ENDPOINTS.map(|name| env.remove_entry(name));
     if let Some((name, value)) = endpoints.into_iter().flatten().next() {
-        hint = if value.contains("://") { "" } else { NO_SCHEME };
+        hint = if value.contains("://") { "" } else { NO_SCHEME_HINT };
         let endpoint = endpoint(&name, &value)?;
         options = options.with_allow_http(endpoint.starts_with("http://"));
         env.insert("AWS_ENDPOINT".to_owned(), endpoint);
@@ -75,7 +75,7 @@ pub(super) fn s3(
         choose_host(env, bucket, is_virtual);
     }
     let sts = sts_endpoint(region(env));
-    fill(env, "AWS_ENDPOINT_URL_STS", sts.as_ref());
+    set_default(env, "AWS_ENDPOINT_URL_STS", sts.as_ref());
     // A backup removes one object at a time, and not each store has DeleteObjects.
     let builder =
         AmazonS3Builder::new().with_client_options(options).with_disable_bulk_delete(true);
@@ -92,12 +92,12 @@ fn needs_no_profile(env: &Variables) -> bool {
         && !has_any(&["AWS_PROFILE", "AWS_DEFAULT_PROFILE"])
 }
 
-fn variable_of(setting: &str) -> String {
+fn variable_name(setting: &str) -> String {
     format!("AWS_{}", setting.trim_start_matches("aws_").to_uppercase())
 }
 
 /// Sets a variable unless it has a value.
-fn fill(env: &mut Variables, variable: &str, value: Option<&String>) {
+fn set_default(env: &mut Variables, variable: &str, value: Option<&String>) {
     if let Some(value) = value {
         env.entry(variable.to_owned()).or_insert_with(|| value.clone());
     }
@@ -105,16 +105,16 @@ fn fill(env: &mut Variables, variable: &str, value: Option<&String>) {
 
 /// Adds what a profile says about the place of the store.
 fn add_settings(env: &mut Variables, profile: &Variables) {
-    let of_s3 = |key: &str| profile.get(&format!("s3.{key}")).or(profile.get(key));
-    for key in PLAIN {
-        fill(env, &variable_of(key), of_s3(key));
+    let s3_setting = |key: &str| profile.get(&format!("s3.{key}")).or(profile.get(key));
+    for key in DIRECT_SETTINGS {
+        set_default(env, &variable_name(key), s3_setting(key));
     }
-    fill(env, "AWS_DEFAULT_REGION", of_s3("region"));
+    set_default(env, "AWS_DEFAULT_REGION", s3_setting("region"));
     if is_true(env, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") {
         env.retain(|name, _| !name.starts_with("AWS_ENDPOINT_URL"));
     } else {
-        fill(env, "AWS_ENDPOINT", of_s3("endpoint_url"));
-        fill(env, "AWS_ENDPOINT_URL_STS", profile.get("sts.endpoint_url"));
+        set_default(env, "AWS_ENDPOINT", s3_setting("endpoint_url"));
+        set_default(env, "AWS_ENDPOINT_URL_STS", profile.get("sts.endpoint_url"));
     }
 }
 
@@ -124,7 +124,7 @@ fn add_credentials(env: &mut Variables, name: &str, profile: &Variables) -> Resu
         return Ok(());
     }
     for key in ["web_identity_token_file", "role_arn", "role_session_name"] {
-        fill(env, &variable_of(key), profile.get(key));
+        set_default(env, &variable_name(key), profile.get(key));
     }
     if env.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") {
         return Ok(());
@@ -137,9 +137,9 @@ fn add_credentials(env: &mut Variables, name: &str, profile: &Variables) -> Resu
         ));
     }
     for key in ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"] {
-        fill(env, &variable_of(key), profile.get(key));
+        set_default(env, &variable_name(key), profile.get(key));
     }
-    fill(env, "AWS_SESSION_TOKEN", profile.get("aws_security_token"));
+    set_default(env, "AWS_SESSION_TOKEN", profile.get("aws_security_token"));
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use url::Url;
 use super::profile::read_file;
 use super::variables::{Variables, check_name, endpoint, settings};
 
-const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
+const CONNECTION_STRING: &str = "AZURE_STORAGE_CONNECTION_STRING";
 const ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
 /// The variable of `object_store`, that of Azure's tools, and the field of a connection string.
 const NAMES: [(&str, &str, &str); 5] = [
@@ -26,7 +26,7 @@ const OTHER_FIELDS: [&str; 5] = [
 ];
 
 pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuilder, String> {
-    add_connection(&mut env)?;
+    apply_connection_string(&mut env)?;
     check_name(&env, ACCOUNT)?;
     let mut builder = MicrosoftAzureBuilder::new();
     for name in ["AZURE_ENDPOINT", "AZURE_STORAGE_ENDPOINT"] {
@@ -39,7 +39,8 @@ pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuild
         || url.starts_with("https:")
         || env.contains_key("AZURE_STORAGE_USE_EMULATOR");
     if !env.contains_key(ACCOUNT) && !is_named {
-        let account = env.get("AZURE_STORAGE_ENDPOINT").and_then(|endpoint| account_in(endpoint));
+        let account =
+            env.get("AZURE_STORAGE_ENDPOINT").and_then(|endpoint| account_from_endpoint(endpoint));
         let account =
             account.ok_or("set AZURE_STORAGE_ACCOUNT to the name of the storage account")?;
         env.insert(ACCOUNT.to_owned(), account);
@@ -91,12 +92,14 @@ fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), S
 /// Refuses a login for this account that is only in the file of Azure's tools.
 fn check_file(env: &Variables) -> Result<(), String> {
     let usual = env.get("HOME").map(|home| format!("{home}/.azure"));
-    let Some(folder) = env.get("AZURE_CONFIG_DIR").or(usual.as_ref()) else { return Ok(()) };
-    let path = format!("{folder}/config");
+    let Some(directory) = env.get("AZURE_CONFIG_DIR").or(usual.as_ref()) else { return Ok(()) };
+    let path = format!("{directory}/config");
     let storage =
         read_file(path.as_ref()).unwrap_or_default().remove("storage").unwrap_or_default();
-    let connection =
-        storage.get("connection_string").and_then(|text| fields(text).ok()).unwrap_or_default();
+    let connection = storage
+        .get("connection_string")
+        .and_then(|text| parse_connection_string(text).ok())
+        .unwrap_or_default();
     let account = connection.get("accountname").or(storage.get("account"));
     if account.zip(env.get(ACCOUNT)).is_some_and(|(one, other)| one != other) {
         return Ok(());
@@ -114,22 +117,24 @@ fn check_file(env: &Variables) -> Result<(), String> {
 }
 
 /// An emulator has the account in its path, and Azure in its host name. A signature works with any name.
-fn account_in(endpoint: &str) -> Option<String> {
+fn account_from_endpoint(endpoint: &str) -> Option<String> {
     let url = Url::parse(endpoint).ok()?;
     let in_path = url.path_segments()?.find(|part| !part.is_empty());
     in_path.or(url.host_str()?.split('.').next()).map(str::to_owned)
 }
 
 /// Sets the variables of `object_store` from those of Azure's tools.
-fn add_connection(env: &mut Variables) -> Result<(), String> {
-    let fields = fields(&env.remove(CONNECTION).unwrap_or_default())?;
+fn apply_connection_string(env: &mut Variables) -> Result<(), String> {
+    let fields = parse_connection_string(&env.remove(CONNECTION_STRING).unwrap_or_default())?;
     for (variable, usual, field) in NAMES {
         let given = env.get_key_value(variable).or(env.get_key_value(usual));
         let value = match (given, fields.get(field)) {
             (Some((name, one)), Some(other))
                 if one.trim_matches(['/', '?']) != other.trim_matches(['/', '?']) =>
             {
-                return Err(format!("{name} contradicts {CONNECTION}: set only one of them"));
+                return Err(format!(
+                    "{name} contradicts {CONNECTION_STRING}: set only one of them"
+                ));
             }
             (Some((_, value)), _) | (None, Some(value)) => value.clone(),
             (None, None) => continue,
@@ -145,7 +150,7 @@ fn add_connection(env: &mut Variables) -> Result<(), String> {
 }
 
 /// The fields of a connection string, by their names in lower case.
-fn fields(connection: &str) -> Result<Variables, String> {
+fn parse_connection_string(connection: &str) -> Result<Variables, String> {
     let is_known = |(name, _): &(String, String)| {
         NAMES.iter().any(|(_, _, field)| field == name)
             || OTHER_FIELDS.contains(&&**name)
@@ -156,9 +161,9 @@ fn fields(connection: &str) -> Result<Variables, String> {
             .split_once('=')
             .map(|(name, value)| (name.trim().to_lowercase(), value.trim().to_owned()));
         // The error does not quote the field, because it may contain a secret key.
-        field
-            .filter(is_known)
-            .ok_or_else(|| format!("{CONNECTION}: its field number {number} is not supported"))
+        field.filter(is_known).ok_or_else(|| {
+            format!("{CONNECTION_STRING}: its field number {number} is not supported")
+        })
     };
     (1..)
         .zip(connection.split(';'))

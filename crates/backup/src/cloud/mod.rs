@@ -31,7 +31,7 @@ use variables::Variables;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Variables with which Google's tools use another place or login, and the variable of `object_store` for each.
-const OF_GOOGLE: [(&str, &str); 6] = [
+const UNSUPPORTED_GOOGLE_VARIABLES: [(&str, &str); 6] = [
     ("STORAGE_EMULATOR_HOST", "GOOGLE_BASE_URL"),
     ("CLOUDSDK_API_ENDPOINT_OVERRIDES_STORAGE", "GOOGLE_BASE_URL"),
     ("CLOUDSDK_AUTH_ACCESS_TOKEN", "GOOGLE_APPLICATION_CREDENTIALS"),
@@ -84,9 +84,11 @@ pub(crate) fn open(
 fn check_google(env: &Variables) -> Result<(), String> {
     // `object_store` looks for this file only in the usual directory.
     let usual = env.get("HOME").map(|home| Path::new(home).join(".config/gcloud"));
-    if let Some(folder) =
-        env.get("CLOUDSDK_CONFIG").map(Path::new).filter(|folder| Some(*folder) != usual.as_deref())
-        && let login = folder.join("application_default_credentials.json")
+    if let Some(directory) = env
+        .get("CLOUDSDK_CONFIG")
+        .map(Path::new)
+        .filter(|directory| Some(*directory) != usual.as_deref())
+        && let login = directory.join("application_default_credentials.json")
         && login.exists()
         && !env.keys().any(|name| {
             name == "GOOGLE_APPLICATION_CREDENTIALS" || name.starts_with("GOOGLE_SERVICE_ACCOUNT")
@@ -97,7 +99,7 @@ fn check_google(env: &Variables) -> Result<(), String> {
             login.display()
         ));
     }
-    match OF_GOOGLE
+    match UNSUPPORTED_GOOGLE_VARIABLES
         .iter()
         .find(|(name, instead)| env.contains_key(*name) && !env.contains_key(*instead))
     {

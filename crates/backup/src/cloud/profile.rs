@@ -69,12 +69,12 @@ pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
     }
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
     // The line itself may have a secret.
-    sections(&String::from_utf8_lossy(&bytes))
+    parse_sections(&String::from_utf8_lossy(&bytes))
         .map_err(|line| format!("line {line} is neither a [section] nor a setting in one"))
 }
 
 /// The error is the number of a line.
-fn sections(text: &str) -> Result<Sections, usize> {
+fn parse_sections(text: &str) -> Result<Sections, usize> {
     let (mut all, mut title) = (Sections::new(), None);
     // The last setting without a value, and its indent.
     let mut parent: Option<(String, usize)> = None;

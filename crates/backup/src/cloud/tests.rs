@@ -7,7 +7,7 @@ fn env(pairs: &[(&str, &str)]) -> Variables {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-fn of_s3(pairs: &[(&str, &str)], key: &str) -> Result<Option<String>, String> {
+fn s3_option(pairs: &[(&str, &str)], key: &str) -> Result<Option<String>, String> {
     Ok(s3(&mut env(pairs), &Url::parse("s3://b").unwrap())?
         .0
         .get_config_value(&key.parse().unwrap()))
@@ -22,8 +22,8 @@ fn each_variable_for_an_endpoint_works_and_only_http_allows_plain_text() {
             ("localhost:9000", "https://localhost:9000", "false"),
         ] {
             let pairs = [(name, value), ("AWS_ACCESS_KEY_ID", "a")];
-            assert_eq!(of_s3(&pairs, "endpoint").unwrap().unwrap(), url);
-            assert_eq!(of_s3(&pairs, "allow_http").unwrap().unwrap(), plain);
+            assert_eq!(s3_option(&pairs, "endpoint").unwrap().unwrap(), url);
+            assert_eq!(s3_option(&pairs, "allow_http").unwrap().unwrap(), plain);
         }
     }
 }
@@ -38,7 +38,7 @@ fn a_setting_that_cannot_work_is_named() {
         ("AWS_CA_BUNDLE", "missing.pem"),
         ("AWS_PROFILE", "missing"),
     ] {
-        let said = of_s3(&[(name, value), ("AWS_ACCESS_KEY_ID", "a")], "region").unwrap_err();
+        let said = s3_option(&[(name, value), ("AWS_ACCESS_KEY_ID", "a")], "region").unwrap_err();
         assert!(said.starts_with(name), "{said}");
     }
     assert!(azure(env(&[]), "az://c").unwrap_err().contains("AZURE_STORAGE_ACCOUNT"));
@@ -46,9 +46,10 @@ fn a_setting_that_cannot_work_is_named() {
 
 #[test]
 fn a_profile_gives_what_the_environment_lacks() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join(".aws")).unwrap();
-    let write = |name, text| std::fs::write(folder.path().join(".aws").join(name), text).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join(".aws")).unwrap();
+    let write =
+        |name, text| std::fs::write(directory.path().join(".aws").join(name), text).unwrap();
     write(
         "credentials",
         "[default]\naws_access_key_id=usual\n[b]\n; a note\naws_access_key_id = of-b\n",
@@ -57,7 +58,7 @@ fn a_profile_gives_what_the_environment_lacks() {
         "config",
         "[profile b]\nregion = eu-1\nservices = own\n[services own]\ns3 =\n  endpoint_url = http://s3\nsts =\n  endpoint_url = http://sts\n[profile c]\nsso_session = x\n",
     );
-    let (home, b) = (("HOME", folder.path().to_str().unwrap()), ("AWS_PROFILE", "b"));
+    let (home, b) = (("HOME", directory.path().to_str().unwrap()), ("AWS_PROFILE", "b"));
     for (pairs, key, value) in [
         (&[home][..], "access_key_id", "usual"),
         (&[home, b], "access_key_id", "of-b"),
@@ -65,9 +66,11 @@ fn a_profile_gives_what_the_environment_lacks() {
         (&[home, b], "endpoint", "http://s3"),
         (&[home, b, ("AWS_ACCESS_KEY_ID", "own")], "access_key_id", "own"),
     ] {
-        assert_eq!(of_s3(pairs, key).unwrap().unwrap(), value);
+        assert_eq!(s3_option(pairs, key).unwrap().unwrap(), value);
     }
-    assert!(of_s3(&[home, ("AWS_PROFILE", "c")], "region").unwrap_err().contains("sso_session"));
+    assert!(
+        s3_option(&[home, ("AWS_PROFILE", "c")], "region").unwrap_err().contains("sso_session")
+    );
 }
 
 #[test]
@@ -87,7 +90,7 @@ fn with_file(text: &str, pairs: &[(&str, &str)], key: &str) -> Result<String, St
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("aws"), text).unwrap();
     let file = [("HOME", home.path().to_str().unwrap()), ("AWS_CONFIG_FILE", "~/aws")];
-    Ok(of_s3(&[&file, pairs].concat(), key)?.unwrap_or_default())
+    Ok(s3_option(&[&file, pairs].concat(), key)?.unwrap_or_default())
 }
 
 #[test]
@@ -199,7 +202,7 @@ fn a_connection_string_is_used_as_a_whole_or_refused() {
 
 #[test]
 fn another_place_or_login_for_googles_tools_is_not_ignored() {
-    for (name, instead) in OF_GOOGLE {
+    for (name, instead) in UNSUPPORTED_GOOGLE_VARIABLES {
         assert!(check_google(&env(&[(name, "a")])).unwrap_err().starts_with(name));
         check_google(&env(&[(name, "a"), (instead, "a")])).unwrap();
     }
@@ -217,18 +220,18 @@ fn a_profile_inherits_from_the_section_default_and_its_path_has_no_variables() {
 
 #[test]
 fn a_login_in_a_file_of_azure_or_google_is_not_replaced_by_that_of_the_machine() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().to_str().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
     let mut env = env(&[
         ("AZURE_CONFIG_DIR", path),
         ("AZURE_STORAGE_ACCOUNT", "one"),
         ("CLOUDSDK_CONFIG", path),
     ]);
     let refusals = |env: &Variables| [azure(env.clone(), "az://c").err(), check_google(env).err()];
-    std::fs::write(folder.path().join("config"), "[storage]\naccount = other\nkey = x").unwrap();
+    std::fs::write(directory.path().join("config"), "[storage]\naccount = other\nkey = x").unwrap();
     assert_eq!(refusals(&env), [None, None]);
-    std::fs::write(folder.path().join("config"), "[storage]\nsas_token = sig=x").unwrap();
-    std::fs::write(folder.path().join("application_default_credentials.json"), "{}").unwrap();
+    std::fs::write(directory.path().join("config"), "[storage]\nsas_token = sig=x").unwrap();
+    std::fs::write(directory.path().join("application_default_credentials.json"), "{}").unwrap();
     for (said, instead) in refusals(&env)
         .into_iter()
         .zip(["AZURE_STORAGE_SAS_TOKEN", "GOOGLE_APPLICATION_CREDENTIALS"])

@@ -20,7 +20,7 @@ use crate::error::causes;
 
 #[derive(Debug)]
 pub(super) struct Clients {
-    usual: HttpClient,
+    default_client: HttpClient,
     has_system_roots: bool,
     options: ClientOptions,
     bundle: Option<PathBuf>,
@@ -37,10 +37,10 @@ impl Clients {
     ) -> object_store::Result<Self> {
         let connect = |options: &ClientOptions| ReqwestConnector::default().connect(options);
         // This fails if the system has no CAs, although a store without TLS needs none.
-        let usual = connect(options);
+        let default_client = connect(options);
         Ok(Self {
-            has_system_roots: usual.is_ok(),
-            usual: usual
+            has_system_roots: default_client.is_ok(),
+            default_client: default_client
                 .or_else(|_| connect(&options.clone().with_no_system_certificates(true)))?,
             options: options.clone(),
             bundle,
@@ -60,9 +60,9 @@ impl Clients {
         };
         let client = match self.prefers_bundle.load(Ordering::Relaxed).then(for_bundle).flatten() {
             Some(client) => client,
-            None => match self.usual.execute(request.clone()).await {
+            None => match self.default_client.execute(request.clone()).await {
                 Err(error) if is_refused(&error) && !self.has_system_roots => {
-                    return Err(without_roots(&error));
+                    return Err(missing_roots_error(&error));
                 }
                 Err(error) if is_refused(&error) => for_bundle().ok_or(error)?,
                 result => return result,
@@ -74,7 +74,7 @@ impl Clients {
     }
 }
 
-fn without_roots(error: &HttpError) -> HttpError {
+fn missing_roots_error(error: &HttpError) -> HttpError {
     let cause = causes(error).last().unwrap_or(error);
     let text =
         format!("{cause}; the system has no CA certificates: install them, or set SSL_CERT_FILE");
@@ -87,8 +87,8 @@ fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
     let config = etched_tls::Client::new(&info, false).ok()?.config().ok()?;
     let option = |key| options.get_config_value(&key);
     let timeout = |key| {
-        let default = || duration(&ClientOptions::new().get_config_value(&key)?);
-        option(key).as_deref().and_then(duration).or_else(default)
+        let default = || parse_duration(&ClientOptions::new().get_config_value(&key)?);
+        option(key).as_deref().and_then(parse_duration).or_else(default)
     };
     let mut builder = reqwest::Client::builder()
         .tls_backend_preconfigured(Arc::unwrap_or_clone(config))
@@ -104,7 +104,7 @@ fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
 }
 
 /// Reads a time such as `90s` or `2 min`. `object_store` gives its settings only as text.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
     let seconds = match unit {
         "ms" | "msec" => 0.001,

@@ -24,8 +24,8 @@ const AGE_MAX: Millis = Duration::from_secs(24 * 3600).as_millis() as Millis;
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 /// The first pause after a failure, and the longest one. Each is twice as long as the one before.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// A base that was stored.
 #[derive(Debug)]
@@ -38,36 +38,36 @@ pub(super) struct StoredBase {
 
 /// Schedules the bases of a timeline.
 #[derive(Debug, Default)]
-pub(super) struct Bases {
+pub(super) struct BaseScheduler {
     last: Option<StoredBase>,
     /// The triggers so far. The next field has their counts at the start of the last base.
-    reasons: Reasons,
-    answered: Reasons,
+    triggers: Triggers,
+    handled: Triggers,
     /// Bytes of the changes that were stored since the last base.
-    pub(super) changed: u64,
+    pub(super) changed_bytes: u64,
     /// The present state of users and roles.
     pub(super) auth: Option<Auth>,
     /// When the running task began, and the bytes of changes and the reasons by then.
-    running: Option<(Instant, u64, Reasons)>,
+    running: Option<(Instant, u64, Triggers)>,
     not_before: Option<Instant>,
     failures: u32,
 }
 
 /// Counts the events that require a new base. A base that started before the event is not enough.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Reasons {
+struct Triggers {
     /// Gaps, after which changes cannot be restored from an earlier base.
     gaps: u64,
     /// Requests for a new base while the earlier one may still be usable.
-    wishes: u64,
+    requests: u64,
 }
 
-impl Bases {
+impl BaseScheduler {
     /// Those of a timeline that is continued. Nothing proves that the cluster has the passwords and old values of its last
     /// base, so a new one is due.
-    pub(super) fn after(base: Base, content: &BaseContent) -> Self {
+    pub(super) fn resume(base: Base, content: &BaseContent) -> Self {
         let last = Some(StoredBase { base, bytes: 0, auth: content.auth });
-        Self { last, reasons: Reasons { gaps: 0, wishes: 1 }, ..Self::default() }
+        Self { last, triggers: Triggers { gaps: 0, requests: 1 }, ..Self::default() }
     }
 
     /// The revision of the last base, if there is no gap after it. Changes without such a base cannot be restored.
@@ -75,55 +75,55 @@ impl Bases {
         self.last
             .as_ref()
             .map(|last| last.base.revision)
-            .filter(|_| self.reasons.gaps == self.answered.gaps)
+            .filter(|_| self.triggers.gaps == self.handled.gaps)
     }
 
     /// Whether a new base is due or is being stored, for another reason than its age or size.
     pub(super) fn is_pending(&self) -> bool {
-        self.reasons != self.answered || self.running.is_some()
+        self.triggers != self.handled || self.running.is_some()
     }
 
     /// Whether users or roles have changed since the last base.
-    pub(super) fn has_old_users(&self) -> bool {
+    pub(super) fn has_stale_auth(&self) -> bool {
         self.auth.is_some() && self.last.as_ref().is_some_and(|last| last.auth != self.auth)
     }
 
     /// Notes that later changes cannot be restored from the last base.
-    pub(super) fn note_gap(&mut self) {
-        self.reasons.gaps += 1;
+    pub(super) fn record_gap(&mut self) {
+        self.triggers.gaps += 1;
         self.not_before = None;
     }
 
     /// Asks for a base after the usual pause, or at once.
-    pub(super) fn wish(&mut self, at_once: bool) {
-        self.reasons.wishes += 1;
+    pub(super) fn request(&mut self, at_once: bool) {
+        self.triggers.requests += 1;
         self.not_before = self.not_before.filter(|_| !at_once);
     }
 
     /// Whether to store a base now.
-    pub(super) fn begin(&mut self, now: Millis) -> bool {
+    pub(super) fn try_start(&mut self, now: Millis) -> bool {
         let may_begin =
             self.running.is_none() && self.not_before.is_none_or(|time| time <= Instant::now());
         let is_due = may_begin
             && self.last.as_ref().is_none_or(|last| {
-                self.reasons != self.answered
-                    || self.changed > last.bytes.max(CHANGED_BYTES_MIN)
-                    || (self.changed > 0 && now - last.base.time > AGE_MAX)
-                    || self.has_old_users()
+                self.triggers != self.handled
+                    || self.changed_bytes > last.bytes.max(CHANGED_BYTES_MIN)
+                    || (self.changed_bytes > 0 && now - last.base.time > AGE_MAX)
+                    || self.has_stale_auth()
             });
         if is_due {
-            self.running = Some((Instant::now(), self.changed, self.reasons));
+            self.running = Some((Instant::now(), self.changed_bytes, self.triggers));
         }
         is_due
     }
 
-    /// Records the result of the base that [`begin`](Self::begin) started. None is a failure.
-    pub(super) fn end(&mut self, stored: Option<StoredBase>) {
+    /// Records the result of the base that [`try_start`](Self::try_start) started. None is a failure.
+    pub(super) fn finish(&mut self, stored: Option<StoredBase>) {
         let Some((began, changed, reasons)) = self.running.take() else { return };
         let pause = match stored {
             Some(stored) => {
-                (self.last, self.answered) = (Some(stored), reasons);
-                self.changed -= changed;
+                (self.last, self.handled) = (Some(stored), reasons);
+                self.changed_bytes -= changed;
                 self.failures = 0;
                 let pause = PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);
                 // There was a gap while this base was stored.
@@ -131,7 +131,7 @@ impl Bases {
             }
             None => {
                 self.failures += 1;
-                PAUSE_MAX.min(RETRY_MIN * 2u32.pow(self.failures.min(11) - 1))
+                BACKOFF_MAX.min(BACKOFF_MIN * 2u32.pow(self.failures.min(11) - 1))
             }
         };
         self.not_before = Some(Instant::now() + pause);
@@ -158,20 +158,20 @@ pub(super) async fn store_base(
             None => false,
         };
         if is_other || began.cluster_id != timeline.cluster {
-            return Err(ClusterError::Lost("another cluster has answered".to_owned()).into());
+            return Err(ClusterError::Unavailable("another cluster has answered".to_owned()).into());
         }
         Ok((session, began, BaseWriter::new(repository, timeline).map_err(Error::from)?))
     };
     let (session, began, mut writer) = connect.await.map_err(|error| (error, None))?;
     writer.set_fingerprint(fingerprint);
-    match fill(&mut writer, &session, &began).await {
+    match write_snapshot(&mut writer, &session, &began).await {
         Ok(stored) => Ok(stored),
         // Otherwise a full disk would become fuller with each attempt.
         Err(error) => Err((error, writer.discard().await.err())),
     }
 }
 
-async fn fill(
+async fn write_snapshot(
     writer: &mut BaseWriter,
     session: &Session,
     began: &Observation,
@@ -195,18 +195,18 @@ mod tests {
 
     #[test]
     fn a_base_that_began_before_a_gap_is_followed_by_another_one() {
-        let mut bases = Bases::default();
-        assert!(bases.begin(0));
-        bases.note_gap();
-        assert!(!bases.begin(0), "one at a time");
-        bases.end(stored(10));
+        let mut bases = BaseScheduler::default();
+        assert!(bases.try_start(0));
+        bases.record_gap();
+        assert!(!bases.try_start(0), "one at a time");
+        bases.finish(stored(10));
         assert_eq!(bases.revision(), None);
-        assert!(bases.begin(0));
-        bases.end(stored(50));
+        assert!(bases.try_start(0));
+        bases.finish(stored(50));
         assert_eq!(bases.revision(), Some(50));
-        assert!(!bases.begin(0));
+        assert!(!bases.try_start(0));
         // Also if nothing has changed since.
-        bases.note_gap();
-        assert!(bases.revision().is_none() && bases.begin(0));
+        bases.record_gap();
+        assert!(bases.revision().is_none() && bases.try_start(0));
     }
 }

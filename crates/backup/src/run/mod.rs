@@ -1,7 +1,7 @@
 //! Keeps a backup of a running cluster up to date.
 //!
 //! ```text
-//! watch ───────────────events──> Writing ──a piece each second──> Repository
+//! watch ───────────────events──> ActiveTimeline ──a piece each second──> Repository
 //! snapshot ────────────base────────────────────────────────────────^
 //! members, alarms, users ──state when it has changed───────────────'
 //! ```
@@ -15,56 +15,56 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_client::Access;
+use etched_client::ClientConfig;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::clock::Clock;
+use crate::clock::ClockStepDetector;
 use crate::encryption::Encryption;
 use crate::error::Error;
 use crate::format::State;
 use crate::names::now;
-use crate::prune::Keep;
+use crate::prune::Retention;
 use crate::repository::Repository;
 
 mod bases;
 pub(crate) mod cluster;
-mod figures;
 mod leases;
+mod metrics;
 mod open;
 mod small;
 mod tasks;
 mod writing;
 
 use bases::store_base;
-use cluster::{Answer, Cluster, ClusterError, Observation, Position, Session, Watch};
-use figures::Figures;
-use open::{End, Report, Verdict};
-use tasks::{Done, Tasks};
-use writing::Writing;
+use cluster::{Cluster, ClusterError, Observation, Position, Session, Watch, WatchBatch};
+use metrics::Metrics;
+use open::{Continuity, Reporter, TimelineEnd};
+use tasks::{TaskResult, Tasks};
+use writing::ActiveTimeline;
 
 /// The interval for polling the cluster's revision, and the minimum interval between two pieces.
 const TICK: Duration = Duration::from_secs(1);
 /// The bounds of the exponential backoff before a reconnect.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A watch that is silent for this many ticks is left. etcd needs minutes to split a revision with very many changes
 /// into fragments, and would begin anew for the next watch.
 const SILENT_TICKS_MAX: u32 = 1800;
 /// The interval for polling members, alarms, users and roles.
 const STATE_INTERVAL: Duration = Duration::from_secs(30);
 /// A cluster that was not seen for this long may have been replaced.
-const UNSEEN_MAX: Duration = Duration::from_secs(15);
+const DISCONNECTED_MAX: Duration = Duration::from_secs(15);
 /// Failures of TLS at the start after which the command ends. A load balancer without a server looks the same at first.
 const TLS_FAILURES_MAX: u32 = 4;
 /// Time for the last piece after a signal, and then again for its note and for the users.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is backed up, and where.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    pub access: Access,
+    pub access: ClientConfig,
     /// A directory, or a URL of an object store.
     pub repository: String,
     pub encryption: Encryption,
@@ -73,7 +73,7 @@ pub struct Settings {
     /// Address for `/metrics`.
     pub metrics: Option<String>,
     /// What stays when old data is removed; None removes nothing.
-    pub keep: Option<Keep>,
+    pub retention: Option<Retention>,
 }
 
 /// The reason why a backup has ended.
@@ -88,23 +88,23 @@ pub enum RunError {
     #[error("cannot listen on {0}: {1}")]
     Listen(String, io::Error),
     #[error("cannot begin: {0}")]
-    Begin(io::Error),
+    Runtime(io::Error),
 }
 
-/// Backs up a cluster until SIGINT or SIGTERM. SIGUSR1 asks for a base. Calls `tell` with one line for each event.
+/// Backs up a cluster until SIGINT or SIGTERM. SIGUSR1 asks for a base. Calls `log` with one line for each event.
 ///
 /// # Errors
 /// [`RunError`], if another attempt would not help.
-pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunError> {
+pub fn run(settings: &Settings, log: &mut dyn FnMut(&str)) -> Result<(), RunError> {
     // A backup has all secrets of the cluster.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let ran = block_on(async {
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::Begin)?;
-        let mut terminate = signal(SignalKind::terminate()).map_err(RunError::Begin)?;
-        let mut running = Running::new(settings, tell)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::Runtime)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(RunError::Runtime)?;
+        let mut running = BackupRunner::new(settings, log)?;
         if let Some(address) = &settings.metrics {
             let address = address.trim_start_matches("http://").trim_end_matches('/');
-            let listening = figures::serve(address, Arc::clone(&running.figures)).await;
+            let listening = metrics::serve(address, Arc::clone(&running.metrics)).await;
             listening.map_err(|error| RunError::Listen(address.to_owned(), error))?;
         }
         // Each step can be dropped: changes are either in the writer or will come with the next watch.
@@ -113,12 +113,12 @@ pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunErr
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
         };
-        ended.and(running.end().await)?;
-        running.note_end().await;
-        running.store_users().await;
+        ended.and(running.shutdown().await)?;
+        running.store_end_note().await;
+        running.store_final_auth().await;
         Ok(())
     });
-    ran.map_err(RunError::Begin)?
+    ran.map_err(RunError::Runtime)?
 }
 
 /// Runs a future that reads or writes a backup.
@@ -130,114 +130,114 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     Ok(runtime.block_on(future))
 }
 
-struct Running<'t> {
+struct BackupRunner<'t> {
     cluster: Arc<Cluster>,
     repository: Repository,
-    figures: Arc<Figures>,
-    tell: &'t mut dyn FnMut(&str),
+    metrics: Arc<Metrics>,
+    log: &'t mut dyn FnMut(&str),
     interval: Duration,
     base_signal: Signal,
-    clock: Clock,
+    clock: ClockStepDetector,
     /// None until the cluster has answered once.
-    writing: Option<Writing>,
+    writing: Option<ActiveTimeline>,
     /// The last connection.
     session: Option<Session>,
     tasks: Tasks,
     /// When the cluster last answered; None after a connection has failed.
-    seen: Option<Instant>,
+    last_contact: Option<Instant>,
     /// Whether the last connection was left only because its token had become invalid.
     was_logged_out: bool,
     /// Why the cluster does not answer; empty while it does.
-    lost: String,
+    cluster_error: String,
     /// Why the repository did not store the last piece; empty if it did.
-    refusal: String,
+    storage_error: String,
 }
 
 /// One connection with its watch. Its requests end with it.
-struct Following {
+struct WatchSession {
     session: Session,
     watch: Watch,
     positions: JoinSet<Result<Position, ClusterError>>,
     states: JoinSet<Result<State, ClusterError>>,
-    state_asked: Option<Instant>,
+    state_requested_at: Option<Instant>,
     /// Ticks since the last response of the watch.
-    silent: u32,
+    idle_ticks: u32,
 }
 
 enum Event {
-    Answer(Answer),
+    Response(WatchBatch),
     Tick(Instant),
     Position(Position),
     State(State),
-    Done(Done),
+    Done(TaskResult),
     BaseSignal,
 }
 
-impl<'t> Running<'t> {
-    fn new(settings: &Settings, tell: &'t mut dyn FnMut(&str)) -> Result<Self, RunError> {
+impl<'t> BackupRunner<'t> {
+    fn new(settings: &Settings, log: &'t mut dyn FnMut(&str)) -> Result<Self, RunError> {
         let cluster = Arc::new(Cluster::new(&settings.access)?);
-        let repository =
-            Repository::open(&settings.repository, true)?.with(settings.encryption.clone());
-        let figures = Arc::new(Figures::default());
+        let repository = Repository::open(&settings.repository, true)?
+            .with_encryption(settings.encryption.clone());
+        let figures = Arc::new(Metrics::default());
         Ok(Self {
             tasks: Tasks::new(
                 Arc::clone(&cluster),
                 repository.clone(),
                 Arc::clone(&figures),
-                settings.keep,
+                settings.retention,
             ),
             cluster,
             repository,
-            figures,
-            tell,
+            metrics: figures,
+            log,
             // Pieces are stored at ticks, and these are not exact.
             interval: settings.interval.saturating_sub(TICK * 3 / 4),
-            base_signal: signal(SignalKind::user_defined1()).map_err(RunError::Begin)?,
-            clock: Clock::new(),
+            base_signal: signal(SignalKind::user_defined1()).map_err(RunError::Runtime)?,
+            clock: ClockStepDetector::new(),
             writing: None,
             session: None,
-            seen: None,
+            last_contact: None,
             was_logged_out: false,
-            lost: String::new(),
-            refusal: String::new(),
+            cluster_error: String::new(),
+            storage_error: String::new(),
         })
     }
 
     async fn run(&mut self) -> Result<(), RunError> {
-        let (mut pause, mut tls_failures) = (PAUSE_MIN, 0);
+        let (mut backoff, mut tls_failures) = (BACKOFF_MIN, 0);
         loop {
             let began = Instant::now();
             let followed = self.follow().await;
             self.was_logged_out =
-                matches!(followed, Err(RunError::Cluster(ClusterError::LoggedOut(_))));
+                matches!(followed, Err(RunError::Cluster(ClusterError::Unauthenticated(_))));
             let Err(error) = followed else { continue };
             match error {
-                RunError::Cluster(error) => match self.cluster.without_user(error) {
+                RunError::Cluster(error) => match self.cluster.map_auth_error(error) {
                     ClusterError::Tls(reason) if self.writing.is_none() => {
                         tls_failures += 1;
                         if tls_failures == TLS_FAILURES_MAX {
                             return Err(ClusterError::Tls(reason).into());
                         }
                     }
-                    ClusterError::Lost(reason)
-                    | ClusterError::LoggedOut(reason)
+                    ClusterError::Unavailable(reason)
+                    | ClusterError::Unauthenticated(reason)
                     | ClusterError::Tls(reason) => {
-                        self.note_lost(reason);
+                        self.on_connection_lost(reason);
                     }
-                    ClusterError::Compacted(oldest) => self.note_gap(oldest),
+                    ClusterError::Compacted(oldest) => self.on_gap(oldest),
                     error => return Err(error.into()),
                 },
-                RunError::Backup(Error::Gap { got, .. }) => self.note_gap(got),
+                RunError::Backup(Error::Gap { got, .. }) => self.on_gap(got),
                 RunError::Backup(error @ Error::Storage { .. }) if self.writing.is_some() => {
-                    self.note_refusal(&error);
+                    self.on_storage_error(&error);
                 }
                 error => return Err(error),
             }
             self.store_collected().await;
-            self.note_end().await;
-            let was_long = began.elapsed() > PAUSE_MAX;
-            pause = if was_long { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
-            sleep(pause).await;
+            self.store_end_note().await;
+            let was_long = began.elapsed() > BACKOFF_MAX;
+            backoff = if was_long { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+            sleep(backoff).await;
         }
     }
 
@@ -246,25 +246,28 @@ impl<'t> Running<'t> {
         let writing = self.writing.as_mut().filter(|writing| writing.writer.has_changes());
         let Some(writing) = writing else { return };
         match writing.store().await {
-            Ok(()) => self.figures.note(writing),
-            Err(error) => self.note_refusal(&error),
+            Ok(()) => self.metrics.update(writing),
+            Err(error) => self.on_storage_error(&error),
         }
     }
 
     /// Notes the stored revisions. A failure is only counted, because no restore needs the note.
-    async fn note_end(&mut self) {
+    async fn store_end_note(&mut self) {
         let Some(writing) = &mut self.writing else { return };
-        if !matches!(timeout(END_TIMEOUT, writing.note_end(&self.repository)).await, Ok(Ok(()))) {
-            self.figures.errors.add(1);
+        if !matches!(
+            timeout(SHUTDOWN_TIMEOUT, writing.store_end_note(&self.repository)).await,
+            Ok(Ok(()))
+        ) {
+            self.metrics.errors.add(1);
         }
     }
 
     /// Stores the last piece.
-    async fn end(&mut self) -> Result<(), RunError> {
+    async fn shutdown(&mut self) -> Result<(), RunError> {
         let (Some(writing), Some(session)) = (&mut self.writing, &self.session) else {
             return Ok(());
         };
-        let reason = match timeout(END_TIMEOUT, writing.save_now(session)).await {
+        let reason = match timeout(SHUTDOWN_TIMEOUT, writing.save_now(session)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("{} does not answer", self.repository.name()),
@@ -272,20 +275,21 @@ impl<'t> Running<'t> {
         if writing.writer.has_changes() {
             return Err(RunError::Unsaved(reason));
         }
-        (self.tell)(&reason);
+        (self.log)(&reason);
         Ok(())
     }
 
     /// Stores a change of users or roles that was made shortly before the exit.
-    async fn store_users(&mut self) {
-        let (Some(writing), Some(session), Some(_)) = (&mut self.writing, &self.session, self.seen)
+    async fn store_final_auth(&mut self) {
+        let (Some(writing), Some(session), Some(_)) =
+            (&mut self.writing, &self.session, self.last_contact)
         else {
             return;
         };
         self.tasks.abort();
         let stored = async {
             writing.add_state(session.state(&writing.state).await?).await?;
-            if writing.bases.has_old_users() {
+            if writing.bases.has_stale_auth() {
                 let (change, fingerprint) =
                     (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
                 let base = store_base(
@@ -299,12 +303,12 @@ impl<'t> Running<'t> {
             }
             Ok::<_, RunError>(())
         };
-        let reason = match timeout(END_TIMEOUT, stored).await {
+        let reason = match timeout(SHUTDOWN_TIMEOUT, stored).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it takes too long".to_owned(),
         };
-        (self.tell)(&format!("the last changes of users and roles may not be stored: {reason}"));
+        (self.log)(&format!("the last changes of users and roles may not be stored: {reason}"));
     }
 
     /// Stores what one connection reports, until an error or a step of the clock.
@@ -315,15 +319,15 @@ impl<'t> Running<'t> {
         loop {
             let is_full = self.writing().writer.is_full();
             let event = tokio::select! {
-                answer = following.watch.next(), if !is_full => Event::Answer(answer?),
+                response = following.watch.next(), if !is_full => Event::Response(response?),
                 due = tick.tick() => Event::Tick(due),
-                Some(position) = following.positions.join_next() => Event::Position(answered(position)?),
-                Some(state) = following.states.join_next() => Event::State(answered(state)?),
+                Some(position) = following.positions.join_next() => Event::Position(flatten_join_result(position)?),
+                Some(state) = following.states.join_next() => Event::State(flatten_join_result(state)?),
                 Some(done) = self.tasks.next() => Event::Done(done?),
                 _ = self.base_signal.recv() => Event::BaseSignal,
             };
             // A response may have a time from before the step, so it is asked for again.
-            if !matches!(event, Event::Done(_) | Event::BaseSignal) && self.note_step() {
+            if !matches!(event, Event::Done(_) | Event::BaseSignal) && self.check_clock_step() {
                 return Ok(());
             }
             let due = if let Event::Tick(due) = &event { Some(*due) } else { None };
@@ -333,83 +337,93 @@ impl<'t> Running<'t> {
                 tick.reset_after(TICK / 2);
             }
             let writing = self.writing.as_ref().expect("it has begun");
-            self.figures.note(writing);
+            self.metrics.update(writing);
             if writing.writer.is_full() {
                 // Nobody reads the watch now.
-                following.silent = 0;
-            } else if following.silent > SILENT_TICKS_MAX {
-                return Err(ClusterError::Lost("the watch is silent".to_owned()).into());
+                following.idle_ticks = 0;
+            } else if following.idle_ticks > SILENT_TICKS_MAX {
+                return Err(ClusterError::Unavailable("the watch is silent".to_owned()).into());
             } else if writing.is_lagging() {
-                return Err(ClusterError::Lost("the member of the watch lags".to_owned()).into());
+                return Err(
+                    ClusterError::Unavailable("the member of the watch lags".to_owned()).into()
+                );
             }
         }
     }
 
-    fn writing(&mut self) -> &mut Writing {
+    fn writing(&mut self) -> &mut ActiveTimeline {
         self.writing.as_mut().expect("it has begun")
     }
 
-    async fn handle(&mut self, event: Event, following: &mut Following) -> Result<(), RunError> {
+    async fn handle(&mut self, event: Event, following: &mut WatchSession) -> Result<(), RunError> {
         let writing = self.writing.as_mut().expect("it has begun");
         match event {
-            Event::Answer(answer) => {
-                following.silent = 0;
+            Event::Response(response) => {
+                following.idle_ticks = 0;
                 if writing.writer.is_late(now()) {
-                    writing.writer.expect(following.session.revision().await?, now());
+                    writing.writer.await_revision(following.session.revision().await?, now());
                 }
-                writing.add(answer)?;
+                writing.add(response)?;
                 if writing.writer.is_full() {
                     self.save(&following.session).await;
                 }
             }
             Event::Tick(_) => {
-                following.silent += 1;
-                following.ask(writing);
+                following.idle_ticks += 1;
+                following.send_due_requests(writing);
                 self.tasks.start(writing);
                 self.save(&following.session).await;
             }
             Event::Position(position) => {
-                self.seen = Some(Instant::now());
+                self.last_contact = Some(Instant::now());
                 writing.add_position(position);
                 // Only now may a report without changes count: the member of the watch may lag.
-                following.watch.ask_for_progress();
+                following.watch.request_progress();
             }
             Event::State(state) => writing.add_state(state).await?,
-            Event::Done(done) => self.tasks.finish(done, writing, self.tell)?,
-            Event::BaseSignal => writing.bases.wish(true),
+            Event::Done(done) => self.tasks.finish(done, writing, self.log)?,
+            Event::BaseSignal => writing.bases.request(true),
         }
         Ok(())
     }
 
-    async fn connect(&mut self) -> Result<Following, RunError> {
-        let seen = self.seen.take();
-        self.note_step();
+    async fn connect(&mut self) -> Result<WatchSession, RunError> {
+        let seen = self.last_contact.take();
+        self.check_clock_step();
         let (session, began) = self.cluster.connect().await?;
-        let was_away = seen.is_none_or(|seen| seen.elapsed() > UNSEEN_MAX);
-        self.begin(&session, &began, was_away).await?;
-        (self.session, self.seen) = (Some(session.clone()), Some(Instant::now()));
+        let was_away = seen.is_none_or(|seen| seen.elapsed() > DISCONNECTED_MAX);
+        self.select_timeline(&session, &began, was_away).await?;
+        (self.session, self.last_contact) = (Some(session.clone()), Some(Instant::now()));
         let writing = self.writing.as_mut().expect("it has begun");
-        if std::mem::take(&mut writing.has_stepped) {
+        if std::mem::take(&mut writing.has_clock_step) {
             writing.writer.set_clock(began.time);
-            self.tasks.note_step(writing);
+            self.tasks.on_clock_step(writing);
         }
-        writing.begin_sample(&session).await?;
+        writing.load_key_hashes(&session).await?;
         // A base may be stored before the watch has reported this gap. A full disk must not keep `prune` from starting.
-        if writing.sample.is_none() && writing.note_skipped(&self.repository, &began).await.is_err()
+        if writing.key_hashes.is_none()
+            && writing.store_skipped_note(&self.repository, &began).await.is_err()
         {
-            self.figures.errors.add(1);
+            self.metrics.errors.add(1);
         }
         let first = writing.begin_watch(&session, &began).await?;
-        let watch = self.cluster.for_stream(&session).await?.watch(first).await?;
-        if !std::mem::take(&mut self.lost).is_empty() {
-            (self.tell)("the cluster answers again");
+        let watch = self.cluster.dial_for_stream(&session).await?.watch(first).await?;
+        if !std::mem::take(&mut self.cluster_error).is_empty() {
+            (self.log)("the cluster answers again");
         }
         let (positions, states) = Default::default();
-        Ok(Following { session, watch, positions, states, state_asked: None, silent: 0 })
+        Ok(WatchSession {
+            session,
+            watch,
+            positions,
+            states,
+            state_requested_at: None,
+            idle_ticks: 0,
+        })
     }
 
     /// Chooses where the changes of this cluster go.
-    async fn begin(
+    async fn select_timeline(
         &mut self,
         session: &Session,
         now: &Observation,
@@ -418,33 +432,33 @@ impl<'t> Running<'t> {
         if let Some(writing) = &mut self.writing {
             if was_away {
                 // A fingerprint does not cover passwords and old values.
-                writing.bases.wish(false);
+                writing.bases.request(false);
             }
             writing.store().await?;
             // A token can expire every few minutes, which is no reason to read all keys again.
-            let kept = writing.sample.take().filter(|_| self.was_logged_out && !was_away);
-            let end = End {
+            let kept = writing.key_hashes.take().filter(|_| self.was_logged_out && !was_away);
+            let end = TimelineEnd {
                 revision: writing.end(),
                 raft_term: writing.raft_term,
                 last_change: writing.writer.last_change.as_ref(),
                 fingerprint: writing.writer.fingerprint.as_ref().filter(|_| kept.is_none()),
             };
             if now.cluster_id == writing.timeline.cluster
-                && let Verdict::Continues(sample) = end.compare(session, now).await?
+                && let Continuity::Continues(sample) = end.compare(session, now).await?
             {
-                writing.sample = sample.or(kept);
-                writing.end_gap(&self.repository, now).await?;
+                writing.key_hashes = sample.or(kept);
+                writing.resume_after_gap(&self.repository, now).await?;
                 return Ok(());
             }
-            writing.bases.end(None);
+            writing.bases.finish(None);
         }
         self.tasks.abort();
-        let mut report = Report { tell: self.tell, damages: 0 };
+        let mut report = Reporter { log: self.log, damages: 0 };
         let writing = open::open(&self.repository, session, now, &mut report).await?;
-        self.figures.losses.add(report.damages);
+        self.metrics.losses.add(report.damages);
         let end = writing.writer.end().main - 1;
         let (cluster, timeline) = (now.cluster_id, writing.timeline);
-        (self.tell)(&format!(
+        (self.log)(&format!(
             "backing up cluster {cluster:x} after revision {end}, in timeline {timeline}"
         ));
         self.writing = Some(writing);
@@ -452,43 +466,43 @@ impl<'t> Running<'t> {
     }
 
     /// Says why the cluster does not answer, once for each reason. The next connection begins with another endpoint.
-    fn note_lost(&mut self, reason: String) {
-        if self.seen.is_some() {
+    fn on_connection_lost(&mut self, reason: String) {
+        if self.last_contact.is_some() {
             self.cluster.client.fail_over();
         }
-        if reason != self.lost {
-            (self.tell)(&format!("the cluster does not answer, trying again: {reason}"));
-            self.lost = reason;
+        if reason != self.cluster_error {
+            (self.log)(&format!("the cluster does not answer, trying again: {reason}"));
+            self.cluster_error = reason;
         }
     }
 
     /// Whether the clock was set since the last call.
-    fn note_step(&mut self) -> bool {
-        let Some(step) = self.clock.step() else { return false };
+    fn check_clock_step(&mut self) -> bool {
+        let Some(step) = self.clock.detect_step() else { return false };
         let (seconds, direction) =
             ((step.abs() + 500) / 1000, if step > 0 { "forward" } else { "back" });
-        (self.tell)(&format!(
+        (self.log)(&format!(
             "the clock was set {direction} by {seconds} s; the times before or after this are wrong"
         ));
-        self.figures.clock_steps.add(1);
+        self.metrics.clock_steps.add(1);
         if let Some(writing) = &mut self.writing {
-            writing.has_stepped = true;
+            writing.has_clock_step = true;
         }
         true
     }
 
     /// Notes that the cluster has no changes before `oldest`.
-    fn note_gap(&mut self, oldest: i64) {
+    fn on_gap(&mut self, oldest: i64) {
         let Some(writing) = &mut self.writing else { return };
         let (first, last) = (writing.writer.end().main, oldest - 1);
         writing.has_gap = true;
-        self.figures.gaps.add(1);
+        self.metrics.gaps.add(1);
         if first > last {
-            return (self.tell)(
+            return (self.log)(
                 "the cluster has compacted the last revision of the backup. A new base follows",
             );
         }
-        (self.tell)(&format!(
+        (self.log)(&format!(
             "revisions {first} to {last} are missing: the cluster compacted them before they were backed up. \
              A new base follows"
         ));
@@ -498,29 +512,29 @@ impl<'t> Running<'t> {
     async fn save(&mut self, session: &Session) {
         let interval = self.interval;
         match self.writing().save(session, interval).await {
-            Ok(true) if !self.refusal.is_empty() => {
-                self.refusal.clear();
-                (self.tell)("the backup can be stored again");
+            Ok(true) if !self.storage_error.is_empty() => {
+                self.storage_error.clear();
+                (self.log)("the backup can be stored again");
             }
             Ok(_) => {}
-            Err(error) => self.note_refusal(&error),
+            Err(error) => self.on_storage_error(&error),
         }
     }
 
     /// Counts that the repository has not stored a piece, and says so once for each reason.
-    fn note_refusal(&mut self, error: &Error) {
-        self.figures.errors.add(1);
+    fn on_storage_error(&mut self, error: &Error) {
+        self.metrics.errors.add(1);
         let reason = error.to_string();
-        if reason != self.refusal {
-            (self.tell)(&format!("{reason}; trying again"));
-            self.refusal = reason;
+        if reason != self.storage_error {
+            (self.log)(&format!("{reason}; trying again"));
+            self.storage_error = reason;
         }
     }
 }
 
-impl Following {
+impl WatchSession {
     /// Sends the requests that are due.
-    fn ask(&mut self, writing: &Writing) {
+    fn send_due_requests(&mut self, writing: &ActiveTimeline) {
         if self.positions.is_empty() {
             let (session, floor, end) =
                 (self.session.clone(), writing.writer.floor(), writing.end());
@@ -528,7 +542,7 @@ impl Following {
                 let position = session.position(floor).await?;
                 // A proxy may keep its connections while the cluster behind it is replaced.
                 if position.revision + 1 < end.main {
-                    return Err(ClusterError::Lost(
+                    return Err(ClusterError::Unavailable(
                         "it has gone back to an earlier revision".to_owned(),
                     ));
                 }
@@ -536,22 +550,22 @@ impl Following {
             });
         }
         if self.states.is_empty()
-            && self.state_asked.is_none_or(|asked| asked.elapsed() >= STATE_INTERVAL)
+            && self.state_requested_at.is_none_or(|asked| asked.elapsed() >= STATE_INTERVAL)
         {
-            self.state_asked = Some(Instant::now());
+            self.state_requested_at = Some(Instant::now());
             let (session, last) = (self.session.clone(), writing.state.clone());
             self.states.spawn(async move { session.state(&last).await });
         }
     }
 }
 
-/// The response to a request of [`Following::ask`].
-fn answered<T>(
+/// The response to a request of [`WatchSession::send_due_requests`].
+fn flatten_join_result<T>(
     joined: Result<Result<T, ClusterError>, tokio::task::JoinError>,
 ) -> Result<T, RunError> {
-    match joined.map_err(|error| RunError::Begin(error.into()))? {
+    match joined.map_err(|error| RunError::Runtime(error.into()))? {
         // For example, a user was removed between two requests.
-        Err(ClusterError::Refused(reason)) => Err(ClusterError::Lost(reason).into()),
-        answer => Ok(answer?),
+        Err(ClusterError::Refused(reason)) => Err(ClusterError::Unavailable(reason).into()),
+        response => Ok(response?),
     }
 }

@@ -6,14 +6,14 @@
 use etched_mvcc::Revision;
 
 use super::RunError;
-use super::bases::Bases;
+use super::bases::BaseScheduler;
 use super::cluster::{ClusterError, Observation, Session};
 use super::small::SmallPieces;
-use super::writing::Writing;
+use super::writing::ActiveTimeline;
 use crate::backup::Backup;
 use crate::clock::STEP_MIN;
 use crate::error::Error;
-use crate::fingerprint::Sample;
+use crate::fingerprint::KeyHashes;
 use crate::format::{BaseContent, Fingerprint, LastChange, PieceContent};
 use crate::names::TimelineName;
 use crate::repository::Repository;
@@ -22,7 +22,7 @@ use crate::timeline::Timeline;
 use crate::writer::Writer;
 
 /// What the backup knows of the end of a timeline.
-pub(super) struct End<'e> {
+pub(super) struct TimelineEnd<'e> {
     /// The position after the last change.
     pub(super) revision: Revision,
     pub(super) raft_term: u64,
@@ -30,58 +30,58 @@ pub(super) struct End<'e> {
     pub(super) fingerprint: Option<&'e Fingerprint>,
 }
 
-pub(super) enum Verdict {
+pub(super) enum Continuity {
     /// The cluster continues the timeline. Contains the key hashes, if the comparison has read them.
-    Continues(Option<Sample>),
+    Continues(Option<KeyHashes>),
     Differs,
 }
 
-impl End<'_> {
+impl TimelineEnd<'_> {
     pub(super) async fn compare(
         &self,
         session: &Session,
         now: &Observation,
-    ) -> Result<Verdict, ClusterError> {
+    ) -> Result<Continuity, ClusterError> {
         if now.raft_term < self.raft_term || self.revision > Revision::start_of(now.revision + 1) {
-            return Ok(Verdict::Differs);
+            return Ok(Continuity::Differs);
         }
         // Each revision needs an entry of the log, unless a restore has raised the revision.
         let new_revisions = (now.revision + 1).abs_diff(self.revision.main);
         if self.revision.main > 0 && new_revisions > session.raft_index().await? {
-            return Ok(Verdict::Differs);
+            return Ok(Continuity::Differs);
         }
         if let Some(change) = self.last_change
             && session.contradicts(change).await?
         {
-            return Ok(Verdict::Differs);
+            return Ok(Continuity::Differs);
         }
-        let Some(fingerprint) = self.fingerprint else { return Ok(Verdict::Continues(None)) };
-        Ok(match session.sample(fingerprint.revision).await? {
-            Some(sample) if !sample.has(fingerprint) => Verdict::Differs,
-            sample => Verdict::Continues(sample),
+        let Some(fingerprint) = self.fingerprint else { return Ok(Continuity::Continues(None)) };
+        Ok(match session.key_hashes(fingerprint.revision).await? {
+            Some(sample) if !sample.matches(fingerprint) => Continuity::Differs,
+            sample => Continuity::Continues(sample),
         })
     }
 }
 
 /// Reports problems, and counts the damaged objects.
-pub(super) struct Report<'r> {
-    pub(super) tell: &'r mut dyn FnMut(&str),
+pub(super) struct Reporter<'r> {
+    pub(super) log: &'r mut dyn FnMut(&str),
     pub(super) damages: i64,
 }
 
-impl Report<'_> {
-    fn unless_noted(&mut self, noted: Result<(), Error>) {
+impl Reporter<'_> {
+    fn warn_on_note_error(&mut self, noted: Result<(), Error>) {
         if let Err(error) = noted {
-            (self.tell)(&format!("{error}; the loss of a whole timeline may not be noticed"));
+            (self.log)(&format!("{error}; the loss of a whole timeline may not be noticed"));
         }
     }
 
     /// Reports damage, and returns None for it. A damaged object must not end all later backups.
-    fn unless_damaged<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
+    fn skip_damaged<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
         match read {
             Err(error) if error.is_damage() => {
                 self.damages += 1;
-                (self.tell)(&format!("{error}; the backup continues without it"));
+                (self.log)(&format!("{error}; the backup continues without it"));
                 Ok(None)
             }
             read => read.map(Some),
@@ -97,8 +97,8 @@ pub(super) async fn open(
     repository: &Repository,
     session: &Session,
     now: &Observation,
-    report: &mut Report<'_>,
-) -> Result<Writing, RunError> {
+    report: &mut Reporter<'_>,
+) -> Result<ActiveTimeline, RunError> {
     let mut name = TimelineName { cluster: now.cluster_id, serial: 1 };
     match Backup::open(repository.clone()).await {
         Err(Error::Empty(_)) => {}
@@ -108,30 +108,32 @@ pub(super) async fn open(
                 backup.timelines.iter().rfind(|timeline| timeline.name.cluster == name.cluster);
             check_encryption(&backup, report).await?;
             if let Some(timeline) = last {
-                if let Some(writing) = continued(&backup, timeline, session, now, report).await? {
-                    report.unless_noted(backup.note_missing(timeline.name, now.time).await);
+                if let Some(writing) = try_resume(&backup, timeline, session, now, report).await? {
+                    report.warn_on_note_error(
+                        backup.record_missing_timelines(timeline.name, now.time).await,
+                    );
                     return Ok(writing);
                 }
-                (report.tell)(
+                (report.log)(
                     "the cluster was restored from a snapshot or replaced; a new timeline begins",
                 );
             } else {
-                (report.tell)(
+                (report.log)(
                     "this place has the backup of another cluster; a new timeline begins beside it",
                 );
             }
             name = backup.next_name(name.cluster);
-            report.unless_noted(backup.note_missing(name, now.time).await);
-            report.unless_noted(backup.note_begin(name, now.time).await);
+            report.warn_on_note_error(backup.record_missing_timelines(name, now.time).await);
+            report.warn_on_note_error(backup.record_timeline_start(name, now.time).await);
         }
     }
     let writer =
         Writer::new(repository.clone(), name, Revision::start_of(now.revision + 1), now.time);
-    Ok(Writing::new(name, writer, now))
+    Ok(ActiveTimeline::new(name, writer, now))
 }
 
 /// A forgotten flag must not put the secrets next to their encrypted copies.
-async fn check_encryption(backup: &Backup, report: &mut Report<'_>) -> Result<(), Error> {
+async fn check_encryption(backup: &Backup, report: &mut Reporter<'_>) -> Result<(), Error> {
     let repository = backup.repository();
     let mut checksums = Vec::new();
     for timeline in &backup.timelines {
@@ -147,7 +149,7 @@ async fn check_encryption(backup: &Backup, report: &mut Report<'_>) -> Result<()
             return Err(Error::NoRecipient(repository.name().to_owned()));
         }
         true if checksums.contains(&None) => {
-            (report.tell)(
+            (report.log)(
                 "this place also has objects without encryption; they stay until they are pruned",
             );
         }
@@ -156,28 +158,28 @@ async fn check_encryption(backup: &Backup, report: &mut Report<'_>) -> Result<()
     Ok(())
 }
 
-async fn continued(
+async fn try_resume(
     backup: &Backup,
     timeline: &Timeline,
     session: &Session,
     now: &Observation,
-    report: &mut Report<'_>,
-) -> Result<Option<Writing>, RunError> {
+    report: &mut Reporter<'_>,
+) -> Result<Option<ActiveTimeline>, RunError> {
     let repository = backup.repository();
     let state = match backup.state(timeline, i64::MAX).await {
         Err(Error::NoIdentity) => None,
-        state => report.unless_damaged(state)?.flatten(),
+        state => report.skip_damaged(state)?.flatten(),
     };
-    let piece = report.unless_damaged(last_piece(repository, timeline).await)?;
+    let piece = report.skip_damaged(last_piece(repository, timeline).await)?;
     let mut base = None;
     if let Some(&last) = timeline.bases.last() {
         let content = repository.read::<BaseContent>(&base_name(timeline.name, last)).await;
-        base = report.unless_damaged(content)?.map(|content| (last, content));
+        base = report.skip_damaged(content)?.map(|content| (last, content));
     }
-    let of_piece = piece.as_ref().and_then(|piece| piece.fingerprint.as_ref());
-    let of_base = base.as_ref().and_then(|(_, content)| content.fingerprint.as_ref());
+    let piece_fingerprint = piece.as_ref().and_then(|piece| piece.fingerprint.as_ref());
+    let base_fingerprint = base.as_ref().and_then(|(_, content)| content.fingerprint.as_ref());
     let noted = timeline.last_noted().map(|last| Revision::start_of(last + 1));
-    let end = End {
+    let end = TimelineEnd {
         // Pieces without a base count too: a later base must not adopt those of another history.
         revision: timeline
             .moments()
@@ -187,13 +189,14 @@ async fn continued(
             .unwrap_or_default(),
         raft_term: state.as_ref().map_or(0, |state| state.raft_term),
         last_change: piece.as_ref().and_then(|piece| piece.last_change.as_ref()),
-        fingerprint: of_piece
+        fingerprint: piece_fingerprint
             .into_iter()
-            .chain(of_base)
+            .chain(base_fingerprint)
             .max_by_key(|fingerprint| fingerprint.revision),
     };
     // Another writer may have stored later revisions than that of `now`.
-    let Verdict::Continues(sample) = end.compare(session, &session.now().await?).await? else {
+    let Continuity::Continues(sample) = end.compare(session, &session.observe().await?).await?
+    else {
         return Ok(None);
     };
     // Without a base, the changes until now are of no use.
@@ -205,21 +208,22 @@ async fn continued(
     writer.first = timeline.bases.last().map_or(start.main, |base| base.revision + 1);
     let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
     writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));
-    let mut writing = Writing::new(timeline.name, writer, now);
-    writing.bases = base.map(|(base, content)| Bases::after(base, &content)).unwrap_or_default();
+    let mut writing = ActiveTimeline::new(timeline.name, writer, now);
+    writing.bases =
+        base.map(|(base, content)| BaseScheduler::resume(base, &content)).unwrap_or_default();
     match piece {
         Some(piece) => writing.writer.last_change = piece.last_change,
         // Later revisions cannot be restored across a damaged piece.
-        None => writing.bases.note_gap(),
+        None => writing.bases.record_gap(),
     }
     if !repository.encryption().encrypts() {
-        writing.small = SmallPieces::of(timeline);
+        writing.small = SmallPieces::from_timeline(timeline);
     }
     if has_stepped {
         let ahead = (until - now.time) / 1000;
-        (report.tell)(&format!("the backup ends {ahead} s in the future: a clock was or is wrong"));
+        (report.log)(&format!("the backup ends {ahead} s in the future: a clock was or is wrong"));
     }
-    (writing.state, writing.sample, writing.has_stepped) =
+    (writing.state, writing.key_hashes, writing.has_clock_step) =
         (state.unwrap_or_default(), sample, has_stepped);
     Ok(Some(writing))
 }

@@ -6,10 +6,10 @@ use crate::names::{Millis, Piece};
 use crate::timeline::Timeline;
 
 /// This many pieces become one: those of a minute, and then those of an hour.
-const MERGED: usize = 60;
+const MERGE_FAN_IN: usize = 60;
 const LEVELS: usize = 2;
 /// A piece of an earlier run that is shorter than this is merged.
-const SHORT: Millis = Duration::from_secs(60).as_millis() as Millis;
+const SMALL_PIECE_DURATION: Millis = Duration::from_secs(60).as_millis() as Millis;
 
 /// Pieces by how often they were merged, in ascending order.
 #[derive(Debug, Default)]
@@ -20,9 +20,10 @@ pub(super) struct SmallPieces {
 
 impl SmallPieces {
     /// Collects the small pieces that an earlier run has left.
-    pub(super) fn of(timeline: &Timeline) -> Self {
+    pub(super) fn from_timeline(timeline: &Timeline) -> Self {
         let mut small = Self::default();
-        let short = timeline.pieces.iter().filter(|piece| piece.until - piece.since < SHORT);
+        let short =
+            timeline.pieces.iter().filter(|piece| piece.until - piece.since < SMALL_PIECE_DURATION);
         // Only their own writer could decrypt the others.
         let short = short.filter(|piece| piece.checksum.is_none());
         small.levels[0].extend(short);
@@ -34,17 +35,17 @@ impl SmallPieces {
     }
 
     /// The next pieces to merge, and their level.
-    pub(super) fn take(&mut self) -> Option<(usize, Vec<Piece>)> {
+    pub(super) fn start_merge(&mut self) -> Option<(usize, Vec<Piece>)> {
         if self.is_merging {
             return None;
         }
-        let level = self.levels.iter().position(|pieces| pieces.len() >= MERGED)?;
+        let level = self.levels.iter().position(|pieces| pieces.len() >= MERGE_FAN_IN)?;
         self.is_merging = true;
         Some((level, std::mem::take(&mut self.levels[level])))
     }
 
     /// Adds the result of a merge. After an error there is none, and the next run of the backup tries again.
-    pub(super) fn end(&mut self, level: usize, merged: Vec<Piece>) {
+    pub(super) fn finish_merge(&mut self, level: usize, merged: Vec<Piece>) {
         self.is_merging = false;
         if let Some(next) = self.levels.get_mut(level + 1) {
             next.extend(merged);

@@ -11,18 +11,18 @@ use tokio::time::Instant;
 use super::RunError;
 use super::bases::{StoredBase, store_base};
 use super::cluster::{Cluster, ClusterError};
-use super::figures::Figures;
-use super::writing::Writing;
+use super::metrics::Metrics;
+use super::writing::ActiveTimeline;
 use crate::backup::Backup;
-use crate::check::{Depth, Written, check, check_state};
+use crate::check::{CheckDepth, WriterPosition, check, check_state};
 use crate::clock::STEP_MIN;
 use crate::error::Error;
 use crate::format::State;
 use crate::merge::merge;
 use crate::names::{Millis, Piece, TimelineName, now};
-use crate::prune::{Keep, Pruned, prune};
+use crate::prune::{Pruned, Retention, prune};
 use crate::repository::Repository;
-use crate::snapshot::parts_folder;
+use crate::snapshot::parts_directory;
 use crate::timeline::Timeline;
 
 /// Time between two checks that the repository has what a restore needs.
@@ -35,16 +35,16 @@ const PRUNE_PAUSE: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct Tasks {
     cluster: Arc<Cluster>,
     repository: Repository,
-    figures: Arc<Figures>,
-    keep: Option<Keep>,
-    running: JoinSet<Done>,
+    metrics: Arc<Metrics>,
+    keep: Option<Retention>,
+    running: JoinSet<TaskResult>,
     /// None while a check runs.
     next_check: Option<Instant>,
     next_prune: Instant,
 }
 
 /// The result of a task.
-pub(super) enum Done {
+pub(super) enum TaskResult {
     Base(Result<StoredBase, (RunError, Option<Error>)>),
     Merged(usize, Result<Vec<Piece>, Error>),
     /// The outer result is for bases and pieces. The inner one says whether the timeline has an intact state.
@@ -56,14 +56,14 @@ impl Tasks {
     pub(super) fn new(
         cluster: Arc<Cluster>,
         repository: Repository,
-        figures: Arc<Figures>,
-        keep: Option<Keep>,
+        figures: Arc<Metrics>,
+        keep: Option<Retention>,
     ) -> Self {
         let now = Instant::now();
         Self {
             cluster,
             repository,
-            figures,
+            metrics: figures,
             keep,
             running: JoinSet::new(),
             next_check: Some(now),
@@ -77,164 +77,173 @@ impl Tasks {
     }
 
     /// Waits for the end of a task; None if there is none. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Result<Done, RunError>> {
-        Some(self.running.join_next().await?.map_err(|error| RunError::Begin(error.into())))
+    pub(super) async fn next(&mut self) -> Option<Result<TaskResult, RunError>> {
+        Some(self.running.join_next().await?.map_err(|error| RunError::Runtime(error.into())))
     }
 
     /// Starts what is due.
-    pub(super) fn start(&mut self, writing: &mut Writing) {
+    pub(super) fn start(&mut self, writing: &mut ActiveTimeline) {
         let (timeline, instant) = (writing.timeline, Instant::now());
         if self.next_check.is_some_and(|next| next <= instant) {
             self.next_check = Some(instant + CHECK_INTERVAL);
             if let Some(written) = writing.written() {
                 // It is of no use to download a base that the next one replaces.
-                let depth = if writing.bases.is_pending() { Depth::Names } else { Depth::Contents };
+                let depth = if writing.bases.is_pending() {
+                    CheckDepth::Names
+                } else {
+                    CheckDepth::Contents
+                };
                 let (repository, state) = (self.repository.clone(), writing.state.time);
                 self.next_check = None;
                 self.running.spawn(async move {
-                    Done::Checked(check_written(&repository, timeline, depth, written, state).await)
+                    TaskResult::Checked(
+                        check_written(&repository, timeline, depth, written, state).await,
+                    )
                 });
             }
         }
-        if writing.bases.begin(now()) {
+        if writing.bases.try_start(now()) {
             let (cluster, repository) = (Arc::clone(&self.cluster), self.repository.clone());
             let (change, fingerprint) =
                 (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
             self.running.spawn(async move {
-                Done::Base(store_base(&cluster, repository, timeline, change, fingerprint).await)
+                TaskResult::Base(
+                    store_base(&cluster, repository, timeline, change, fingerprint).await,
+                )
             });
         }
-        if let Some((level, pieces)) = writing.small.take() {
+        if let Some((level, pieces)) = writing.small.start_merge() {
             let repository = self.repository.clone();
             self.running.spawn(async move {
-                Done::Merged(level, merge(&repository, timeline, &pieces).await)
+                TaskResult::Merged(level, merge(&repository, timeline, &pieces).await)
             });
         }
         if let Some(keep) = self.keep.filter(|_| self.next_prune <= instant) {
             self.next_prune = instant + PRUNE_INTERVAL;
             let repository = self.repository.clone();
             let pruned = async move { prune(&Backup::open(repository).await?, keep, false).await };
-            self.running.spawn(async move { Done::Pruned(pruned.await) });
+            self.running.spawn(async move { TaskResult::Pruned(pruned.await) });
         }
     }
 
     /// Replaces what has a time from before a step of the clock, and would otherwise look newer than all that follows.
-    pub(super) fn note_step(&mut self, writing: &mut Writing) {
+    pub(super) fn on_clock_step(&mut self, writing: &mut ActiveTimeline) {
         self.next_prune = Instant::now() + PRUNE_PAUSE;
         writing.state = State::default();
-        writing.bases.wish(false);
+        writing.bases.request(false);
         let (repository, timeline, revision) =
             (self.repository.clone(), writing.timeline, writing.writer.end().main - 1);
         let removed = async move { remove_future(&repository, timeline, revision).await };
-        self.running.spawn(async move { Done::Pruned(removed.await.map(|()| Pruned::default())) });
+        self.running
+            .spawn(async move { TaskResult::Pruned(removed.await.map(|()| Pruned::default())) });
     }
 
     /// # Errors
     /// The cluster gives this user no snapshot.
     pub(super) fn finish(
         &mut self,
-        done: Done,
-        writing: &mut Writing,
-        tell: &mut dyn FnMut(&str),
+        done: TaskResult,
+        writing: &mut ActiveTimeline,
+        log: &mut dyn FnMut(&str),
     ) -> Result<(), RunError> {
         match done {
-            Done::Base(stored) => return self.finish_base(stored, writing, tell),
-            Done::Merged(level, Ok(merged)) => writing.small.end(level, merged),
-            Done::Merged(level, Err(error)) => {
-                writing.small.end(level, Vec::new());
-                self.note_failure("merge pieces", &error, writing, tell);
+            TaskResult::Base(stored) => return self.finish_base(stored, writing, log),
+            TaskResult::Merged(level, Ok(merged)) => writing.small.finish_merge(level, merged),
+            TaskResult::Merged(level, Err(error)) => {
+                writing.small.finish_merge(level, Vec::new());
+                self.on_failure("merge pieces", &error, writing, log);
             }
-            Done::Checked(checked) => {
+            TaskResult::Checked(checked) => {
                 self.next_check = Some(Instant::now() + CHECK_INTERVAL);
                 match checked {
                     Ok(Ok(true)) => {}
                     Ok(Ok(false)) => writing.state = State::default(),
                     Ok(Err(error)) => {
-                        self.figures.errors.add(1);
+                        self.metrics.errors.add(1);
                         writing.state = State::default();
-                        tell(&format!("{error}. A new state follows"));
+                        log(&format!("{error}. A new state follows"));
                     }
-                    Err(error) => self.note_failure("check the backup", &error, writing, tell),
+                    Err(error) => self.on_failure("check the backup", &error, writing, log),
                 }
             }
-            Done::Pruned(Ok(Pruned { objects, bytes, .. })) if !objects.is_empty() => {
-                tell(&format!("removed {} old objects with {bytes} bytes", objects.len()));
+            TaskResult::Pruned(Ok(Pruned { objects, bytes, .. })) if !objects.is_empty() => {
+                log(&format!("removed {} old objects with {bytes} bytes", objects.len()));
             }
-            Done::Pruned(Ok(_) | Err(Error::Empty(_))) => {}
-            Done::Pruned(Err(error)) => {
-                self.figures.errors.add(1);
-                tell(&format!("cannot remove old data, trying again later: {error}"));
+            TaskResult::Pruned(Ok(_) | Err(Error::Empty(_))) => {}
+            TaskResult::Pruned(Err(error)) => {
+                self.metrics.errors.add(1);
+                log(&format!("cannot remove old data, trying again later: {error}"));
             }
         }
         Ok(())
     }
 
-    fn note_failure(
+    fn on_failure(
         &self,
         work: &str,
         error: &Error,
-        writing: &mut Writing,
-        tell: &mut dyn FnMut(&str),
+        writing: &mut ActiveTimeline,
+        log: &mut dyn FnMut(&str),
     ) {
-        self.figures.errors.add(1);
+        self.metrics.errors.add(1);
         let loss = match error {
             Error::NoBase => "the last base is missing from the backup".to_owned(),
             Error::MissingRevisions { first, last } => {
                 format!("revisions {first} to {last} are missing from the backup")
             }
             error if error.is_damage() => error.to_string(),
-            error => return tell(&format!("cannot {work}, trying again later: {error}")),
+            error => return log(&format!("cannot {work}, trying again later: {error}")),
         };
-        self.figures.losses.add(1);
-        writing.bases.note_gap();
+        self.metrics.losses.add(1);
+        writing.bases.record_gap();
         writing.state = State::default();
-        tell(&format!("{loss}. A new base follows"));
+        log(&format!("{loss}. A new base follows"));
     }
 
     fn finish_base(
         &self,
         stored: Result<StoredBase, (RunError, Option<Error>)>,
-        writing: &mut Writing,
-        tell: &mut dyn FnMut(&str),
+        writing: &mut ActiveTimeline,
+        log: &mut dyn FnMut(&str),
     ) -> Result<(), RunError> {
         let (error, leftover) = match stored {
             Ok(stored) => {
                 let (revision, bytes) = (stored.base.revision, stored.bytes);
                 // Only the parts of this base are checked from now on.
-                let own = parts_folder(writing.timeline, stored.base.id);
+                let own = parts_directory(writing.timeline, stored.base.id);
                 self.repository
-                    .forget(|name| !name.contains("/changes/") && !name.starts_with(&own));
-                self.figures.bases.add(1);
-                writing.bases.end(Some(stored));
-                tell(&format!("stored a base at revision {revision}, {bytes} bytes"));
+                    .evict_verified(|name| !name.contains("/changes/") && !name.starts_with(&own));
+                self.metrics.bases.add(1);
+                writing.bases.finish(Some(stored));
+                log(&format!("stored a base at revision {revision}, {bytes} bytes"));
                 return Ok(());
             }
             Err(failed) => failed,
         };
         if let RunError::Cluster(error) = &error
             && let error @ (ClusterError::NotRoot(_) | ClusterError::Refused(_)) =
-                self.cluster.without_user(error.clone())
+                self.cluster.map_auth_error(error.clone())
         {
             return Err(error.into());
         }
-        self.figures.errors.add(1);
+        self.metrics.errors.add(1);
         self.cluster.client.fail_over();
-        writing.bases.end(None);
-        tell(&format!("cannot store a base, trying again: {error}"));
+        writing.bases.finish(None);
+        log(&format!("cannot store a base, trying again: {error}"));
         if let Some(error) = leftover {
-            self.figures.errors.add(1);
-            tell(&format!("cannot remove the parts of this base: {error}"));
+            self.metrics.errors.add(1);
+            log(&format!("cannot remove the parts of this base: {error}"));
         }
         Ok(())
     }
 }
 
-/// See [`Done::Checked`]. `state` is the time of the last stored state, or 0. Also notes the stored revisions.
+/// See [`TaskResult::Checked`]. `state` is the time of the last stored state, or 0. Also notes the stored revisions.
 async fn check_written(
     repository: &Repository,
     name: TimelineName,
-    depth: Depth,
-    written: Written,
+    depth: CheckDepth,
+    written: WriterPosition,
     state: Millis,
 ) -> Result<Result<bool, Error>, Error> {
     let (timeline, _) = check(repository, name, depth, Some(written)).await?;
@@ -242,7 +251,7 @@ async fn check_written(
         let piece = name.split_once("/changes/").and_then(|(_, piece)| piece.parse::<Piece>().ok());
         piece.is_some_and(|piece| piece.end.main <= written.base || piece.start == piece.end)
     };
-    repository.forget(is_needless);
+    repository.evict_verified(is_needless);
     if state != 0 && timeline.states.iter().all(|stored| stored.time != state) {
         return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use etched_mvcc::Revision;
 use tokio::time::Instant;
 
-use super::bases::Bases;
-use super::cluster::{Answer, ClusterError, Observation, Position, Session};
-use super::leases::Leases;
+use super::bases::BaseScheduler;
+use super::cluster::{ClusterError, Observation, Position, Session, WatchBatch};
+use super::leases::LeaseTtlCache;
 use super::small::SmallPieces;
-use crate::check::Written;
+use crate::check::WriterPosition;
 use crate::error::Error;
-use crate::fingerprint::Sample;
+use crate::fingerprint::KeyHashes;
 use crate::format::State;
 use crate::names::{TimelineName, now};
 use crate::notes::Note;
@@ -27,48 +27,48 @@ const LAGGING_MAX: u32 = 5;
 const OVERTAKEN_MAX: u32 = 2;
 
 /// A timeline that grows.
-pub(super) struct Writing {
+pub(super) struct ActiveTimeline {
     pub(super) timeline: TimelineName,
     pub(super) writer: Writer,
     /// The last stored state.
     pub(super) state: State,
-    pub(super) bases: Bases,
+    pub(super) bases: BaseScheduler,
     pub(super) small: SmallPieces,
     /// None if the cluster has compacted the revision at which the watch begins.
-    pub(super) sample: Option<Sample>,
+    pub(super) key_hashes: Option<KeyHashes>,
     /// Whether the cluster has compacted the next changes.
     pub(super) has_gap: bool,
     /// Whether the clock was set after the last collected change.
-    pub(super) has_stepped: bool,
+    pub(super) has_clock_step: bool,
     /// It falls only if the cluster is restored from a snapshot.
     pub(super) raft_term: u64,
     /// The number of consecutive reads of the key hashes that a compaction has interrupted.
     overtaken: u32,
-    leases: Leases,
-    /// What [`note_end`](Self::note_end) has stored last.
+    leases: LeaseTtlCache,
+    /// What [`store_end_note`](Self::store_end_note) has stored last.
     noted: Option<Note>,
     /// When the last piece was stored; None if the next one must not wait.
-    saved: Option<Instant>,
+    saved_at: Option<Instant>,
     /// The last known revision of the cluster, and how often the watch has reported an earlier one since it had an event.
     lagging: (i64, u32),
 }
 
-impl Writing {
+impl ActiveTimeline {
     pub(super) fn new(timeline: TimelineName, writer: Writer, at: &Observation) -> Self {
         Self {
             timeline,
             writer,
             state: State::default(),
-            bases: Bases::default(),
+            bases: BaseScheduler::default(),
             small: SmallPieces::default(),
-            sample: None,
+            key_hashes: None,
             has_gap: false,
-            has_stepped: false,
+            has_clock_step: false,
             raft_term: at.raft_term,
             overtaken: 0,
-            leases: Leases::default(),
+            leases: LeaseTtlCache::default(),
             noted: None,
-            saved: None,
+            saved_at: None,
             lagging: (0, 0),
         }
     }
@@ -79,8 +79,8 @@ impl Writing {
     }
 
     /// What the repository must have. None while a base is missing anyway.
-    pub(super) fn written(&self) -> Option<Written> {
-        Some(Written {
+    pub(super) fn written(&self) -> Option<WriterPosition> {
+        Some(WriterPosition {
             base: self.bases.revision()?,
             end: self.writer.start(),
             note: self.writer.note(),
@@ -88,7 +88,7 @@ impl Writing {
     }
 
     /// Notes the stored revisions when no more may follow. Otherwise the loss of the last pieces would leave no trace.
-    pub(super) async fn note_end(&mut self, repository: &Repository) -> Result<(), Error> {
+    pub(super) async fn store_end_note(&mut self, repository: &Repository) -> Result<(), Error> {
         let note = self.written().and_then(|written| written.note);
         if let Some(note) = note.filter(|_| note != self.noted) {
             note.store(repository, self.timeline).await?;
@@ -98,23 +98,23 @@ impl Writing {
     }
 
     /// Continues after changes that the cluster has compacted.
-    pub(super) async fn end_gap(
+    pub(super) async fn resume_after_gap(
         &mut self,
         repository: &Repository,
         at: &Observation,
     ) -> Result<(), Error> {
         if self.has_gap {
-            self.note_skipped(repository, at).await?;
+            self.store_skipped_note(repository, at).await?;
             self.has_gap = false;
             let start = Revision::start_of(at.revision + 1);
             self.writer = Writer::new(repository.clone(), self.timeline, start, at.time);
-            self.bases.note_gap();
+            self.bases.record_gap();
         }
         Ok(())
     }
 
     /// Notes that the revisions after the collected ones are compacted, and were not lost by the repository.
-    pub(super) async fn note_skipped(
+    pub(super) async fn store_skipped_note(
         &self,
         repository: &Repository,
         at: &Observation,
@@ -125,23 +125,23 @@ impl Writing {
     }
 
     /// Reads the key hashes at the revision before the next watch, unless they are already loaded.
-    pub(super) async fn begin_sample(&mut self, session: &Session) -> Result<(), ClusterError> {
+    pub(super) async fn load_key_hashes(&mut self, session: &Session) -> Result<(), ClusterError> {
         let revision = self.writer.end().main - 1;
-        if self.sample.as_ref().is_none_or(|sample| sample.revision() != revision) {
-            self.sample = None;
+        if self.key_hashes.as_ref().is_none_or(|sample| sample.revision() != revision) {
+            self.key_hashes = None;
             if self.overtaken == OVERTAKEN_MAX {
                 self.overtaken = 0;
                 return Ok(());
             }
-            self.sample = session.sample(revision).await?;
-            self.overtaken = if self.sample.is_some() { 0 } else { self.overtaken + 1 };
+            self.key_hashes = session.key_hashes(revision).await?;
+            self.overtaken = if self.key_hashes.is_some() { 0 } else { self.overtaken + 1 };
         }
-        self.note_fingerprint();
+        self.update_fingerprint();
         Ok(())
     }
 
-    fn note_fingerprint(&mut self) {
-        if let Some(sample) = &self.sample {
+    fn update_fingerprint(&mut self) {
+        if let Some(sample) = &self.key_hashes {
             self.writer.fingerprint = Some(sample.fingerprint());
         }
     }
@@ -155,33 +155,33 @@ impl Writing {
         self.save_now(session).await?;
         // Whether there was a pause is known when the revision of the cluster has arrived.
         let first = self.writer.begin_watch(self.writer.until()).await?;
-        self.writer.expect(at.revision, at.time);
-        (self.lagging, self.saved) = ((at.revision, 0), None);
+        self.writer.await_revision(at.revision, at.time);
+        (self.lagging, self.saved_at) = ((at.revision, 0), None);
         Ok(first)
     }
 
     /// Collects the events of a response of the watch.
-    pub(super) fn add(&mut self, answer: Answer) -> Result<(), Error> {
-        let Answer { events, earlier, is_complete, revision } = answer;
+    pub(super) fn add(&mut self, response: WatchBatch) -> Result<(), Error> {
+        let WatchBatch { events, earlier, is_complete, revision } = response;
         if earlier.is_some() && earlier != self.writer.last_change {
-            (self.writer.last_change, self.saved) = (earlier, None);
+            (self.writer.last_change, self.saved_at) = (earlier, None);
         }
         if events.is_empty() {
             self.lagging.1 += u32::from(revision < self.lagging.0);
             // Later revisions without events were compacted. Then the next event shows the gap.
             if revision < self.writer.end().main {
-                self.writer.seen(now());
+                self.writer.advance_time(now());
             }
             return Ok(());
         }
         self.lagging.1 = 0;
-        if let Some(sample) = &mut self.sample {
-            sample.follow(&events, is_complete);
+        if let Some(sample) = &mut self.key_hashes {
+            sample.apply_events(&events, is_complete);
         }
         let added = self.writer.add(events, is_complete, now());
         match added {
-            Ok(()) => self.note_fingerprint(),
-            Err(_) => self.sample = None,
+            Ok(()) => self.update_fingerprint(),
+            Err(_) => self.key_hashes = None,
         }
         added
     }
@@ -194,12 +194,12 @@ impl Writing {
     /// Notes how far the cluster is. Its watch may come from a member that lags, and says nothing of compactions.
     pub(super) fn add_position(&mut self, position: Position) {
         if position.revision >= self.writer.end().main {
-            self.writer.expect(position.revision, position.time);
+            self.writer.await_revision(position.revision, position.time);
         }
         self.lagging.0 = position.revision;
         if position.floor > self.writer.floor() {
-            self.writer.note_floor(position.floor);
-            self.saved = None;
+            self.writer.record_floor(position.floor);
+            self.saved_at = None;
         }
     }
 
@@ -210,12 +210,12 @@ impl Writing {
         session: &Session,
         interval: Duration,
     ) -> Result<bool, Error> {
-        let is_idle = !self.writer.has_changes() && self.leases.owed.is_empty();
+        let is_idle = !self.writer.has_changes() && self.leases.pending.is_empty();
         let interval = if is_idle { interval.max(IDLE_INTERVAL) } else { interval };
         // A short lease may have ended before the next piece.
         self.leases.add(&mut self.writer, session).await;
         let is_due =
-            self.writer.is_full() || self.saved.is_none_or(|saved| saved.elapsed() >= interval);
+            self.writer.is_full() || self.saved_at.is_none_or(|saved| saved.elapsed() >= interval);
         if is_due {
             self.store().await?;
         }
@@ -230,15 +230,15 @@ impl Writing {
 
     /// Stores the collected changes. Later pieces get the TTLs that are not known yet.
     pub(super) async fn store(&mut self) -> Result<(), Error> {
-        self.leases.owed.extend(self.writer.unknown_leases());
+        self.leases.pending.extend(self.writer.unknown_leases());
         let (has_changes, before) = (self.writer.has_changes(), self.writer.stored_bytes());
         let began = Instant::now();
         if let Some(piece) = self.writer.save().await? {
             self.small.add(piece);
-            self.saved = Some(began);
+            self.saved_at = Some(began);
         }
         if has_changes {
-            self.bases.changed += self.writer.stored_bytes() - before;
+            self.bases.changed_bytes += self.writer.stored_bytes() - before;
         }
         Ok(())
     }

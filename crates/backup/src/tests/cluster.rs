@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use etched_bolt::snapshot::Hashed;
+use etched_bolt::snapshot::HashingWriter;
 use etched_bolt::{Builder, etcd};
 use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
@@ -80,7 +80,7 @@ impl Cluster {
             }
         }
         let (layout, _) = fill(Builder::measure(), &rows, floor);
-        let mut file = Hashed::new(Vec::new());
+        let mut file = HashingWriter::new(Vec::new());
         fill(Builder::write(layout, &mut file).unwrap(), &rows, floor);
         let (mut snapshot, hash) = file.finish();
         snapshot.extend_from_slice(&hash);
@@ -96,11 +96,11 @@ fn fill<W: io::Write>(
     builder.bucket(etcd::KEY.as_bytes()).unwrap();
     let mut buffer = [0; etcd::Revision::BYTES_MAX];
     for (revision, value) in rows {
-        builder.put(revision.bytes(&mut buffer), value).unwrap();
+        builder.put(revision.encode(&mut buffer), value).unwrap();
     }
     builder.bucket(etcd::META.as_bytes()).unwrap();
     let floor = etcd::Revision { main: floor, sub: 0, tombstone: false };
     let key = etcd::meta::FINISHED_COMPACT_REV.as_bytes();
-    builder.put(key, floor.bytes(&mut buffer)).unwrap();
+    builder.put(key, floor.encode(&mut buffer)).unwrap();
     builder.finish().unwrap()
 }

@@ -4,10 +4,10 @@ use age::secrecy::ExposeSecret as _;
 use etched_mvcc::Revision;
 
 use super::cluster::Cluster;
-use super::{NAME, assert_same_keys, folder, open, run, time, view, write_base, write_changes};
+use super::{NAME, assert_same_keys, directory, open, run, time, view, write_base, write_changes};
 use crate::format::Fingerprint;
 use crate::merge::merge;
-use crate::{Depth, Encryption, Error, Keys, Writer, health};
+use crate::{CheckDepth, Encryption, Error, KeyRange, Writer, health};
 
 #[test]
 #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
@@ -20,8 +20,8 @@ fn a_writer_with_only_a_public_key_merges_its_pieces_and_leaves_a_fingerprint() 
     assert!(Encryption::for_recipients(&format!("{}\n{}", pairs[0].0, pairs[1].0)).is_err());
     let cluster = Cluster::new(40);
     for (public, secret) in pairs {
-        let (_folder, keyless) = folder();
-        let writing = keyless.clone().with(Encryption::for_recipients(&public).unwrap());
+        let (_directory, keyless) = directory();
+        let writing = keyless.clone().with_encryption(Encryption::for_recipients(&public).unwrap());
         let mut keys = Encryption::default();
         keys.add_identities(secret.expose_secret()).unwrap();
         let fingerprint = Fingerprint { revision: 40, digest: vec![7; 16], ..Default::default() };
@@ -35,10 +35,10 @@ fn a_writer_with_only_a_public_key_merges_its_pieces_and_leaves_a_fingerprint() 
             assert_eq!((merged.len(), &timeline.pieces), (1, &merged));
             let found = keyless.fingerprint(&format!("{NAME}/changes/{}", merged[0])).await;
             assert_eq!(found.unwrap(), Some(fingerprint));
-            keyless.forget(|_| true);
-            assert_eq!(health(&backup, Depth::Contents).await.unwrap().revision, 40);
-            assert!(matches!(view(&keyless, 40, Keys::all()).await, Err(Error::NoIdentity)));
-            assert_same_keys(&keyless.clone().with(keys), &cluster, 40).await;
+            keyless.evict_verified(|_| true);
+            assert_eq!(health(&backup, CheckDepth::Contents).await.unwrap().revision, 40);
+            assert!(matches!(view(&keyless, 40, KeyRange::all()).await, Err(Error::NoIdentity)));
+            assert_same_keys(&keyless.clone().with_encryption(keys), &cluster, 40).await;
         });
     }
 }

@@ -15,7 +15,7 @@ use object_store::{
 /// A directory that stores only so many objects.
 #[derive(Debug)]
 pub(super) struct Killed {
-    pub(super) folder: LocalFileSystem,
+    pub(super) directory: LocalFileSystem,
     /// Objects that may still be stored.
     pub(super) left: AtomicUsize,
     /// Whether the last object is stored although its writer gets an error.
@@ -24,7 +24,7 @@ pub(super) struct Killed {
 
 impl fmt::Display for Killed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.folder.fmt(f)
+        self.directory.fmt(f)
     }
 }
 
@@ -41,7 +41,7 @@ impl ObjectStore for Killed {
             self.left.store(left - 1, Ordering::Relaxed);
         }
         if left > 1 || (left == 1 && self.stores_last) {
-            let put = self.folder.put_opts(at, object, options).await;
+            let put = self.directory.put_opts(at, object, options).await;
             if left > 1 {
                 return put;
             }
@@ -54,29 +54,29 @@ impl ObjectStore for Killed {
         at: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.folder.put_multipart_opts(at, options).await
+        self.directory.put_multipart_opts(at, options).await
     }
 
     async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
-        self.folder.get_opts(at, options).await
+        self.directory.get_opts(at, options).await
     }
 
     fn delete_stream(
         &self,
         objects: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.folder.delete_stream(objects)
+        self.directory.delete_stream(objects)
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.folder.list(prefix)
+        self.directory.list(prefix)
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.folder.list_with_delimiter(prefix).await
+        self.directory.list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.folder.copy_opts(from, to, options).await
+        self.directory.copy_opts(from, to, options).await
     }
 }

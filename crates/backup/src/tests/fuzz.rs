@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::NAME;
 use super::cluster::Cluster;
-use crate::changes::numbered;
+use crate::changes::assign_revisions;
 use crate::format::{BaseContent, Batch, EncodedPiece, PieceContent, pack, unpack};
 use crate::{Auth, Base, Piece, State, StateName, Timeline, TimelineName};
 
@@ -75,7 +75,7 @@ fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
             return shape(&others.map(usize::from));
         };
         assert!(memory.is_ok(), "a merge takes each piece that a restore takes");
-        let changes = match numbered(name, content.batches) {
+        let changes = match assign_revisions(name, content.batches) {
             Ok(changes) => changes,
             Err(reason) => return outcome(&reason),
         };
@@ -101,7 +101,7 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
     let others =
         [NAME.to_string(), StateName { revision: 9, time: 90, checksum: Some(7) }.to_string()];
     let seed = [&[base(6), base(15)][..], &pieces, &others].concat().join("\n");
-    target("names").seeds([seed]).words(&[".zst\n", "-"]).bytes_max(1024).run(|input| {
+    target("names").seeds([seed]).dictionary(&[".zst\n", "-"]).bytes_max(1024).run(|input| {
         let text = &String::from_utf8_lossy(input);
         let name = names::<TimelineName>(text).pop().unwrap_or(NAME);
         let timeline = Timeline {
@@ -110,7 +110,7 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
             pieces: names(text),
             states: names(text),
             notes: Vec::new(),
-            users_at: None,
+            auth_time: None,
         };
         let spans = timeline.spans();
         for span in spans.iter().filter(|span| span.first <= span.last) {
@@ -118,7 +118,7 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
                 assert!(timeline.newest_base(revision).is_ok(), "{revision} of {span:?}");
             }
         }
-        assert!(timeline.doubtful_times().iter().all(|(since, until)| since < until));
+        assert!(timeline.clock_overlaps().iter().all(|(since, until)| since < until));
         let is_whole = usize::from(timeline.last_span().is_ok());
         shape(&[spans.len(), timeline.pieces.len(), timeline.pauses().len(), is_whole])
     });

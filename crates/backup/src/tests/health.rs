@@ -3,15 +3,15 @@
 use etched_mvcc::Revision;
 
 use super::cluster::{Cluster, FIRST};
-use super::{NAME, folder, open, run, time, write_base, write_changes};
-use crate::fingerprint::Sample;
+use super::{NAME, directory, open, run, time, write_base, write_changes};
+use crate::fingerprint::KeyHashes;
 use crate::format::Fingerprint;
 use crate::prune::prune_at;
-use crate::{BaseWriter, Error, Keep, Writer};
+use crate::{BaseWriter, Error, Retention, Writer};
 
 #[test]
 fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(200);
     run(async {
         for (last, floor) in [(1, 1), (2, 1), (90, 90), (150, 30), (199, 1)] {
@@ -33,27 +33,30 @@ fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
 fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
     let cluster = Cluster::new(120);
     let read = |keys: &[crate::KeyValue], revision| {
-        let mut sample = Sample::default();
+        let mut sample = KeyHashes::default();
         keys.iter().for_each(|kv| sample.put(kv));
-        sample.complete(revision);
+        sample.mark_complete(revision);
         sample
     };
     let mut followed = read(&[], 1);
     for revision in FIRST..=120 {
         let events = cluster.events(revision);
-        followed.follow(&events[..1], false);
+        followed.apply_events(&events[..1], false);
         assert!(
-            read(&cluster.keys(revision - 1), 0).has(&followed.fingerprint()),
+            read(&cluster.keys(revision - 1), 0).matches(&followed.fingerprint()),
             "within {revision}"
         );
-        followed.follow(&events[1..], true);
+        followed.apply_events(&events[1..], true);
         let (mut keys, fingerprint) = (cluster.keys(revision), followed.fingerprint());
         assert_eq!(fingerprint.revision, revision);
-        assert!(read(&keys, revision).has(&fingerprint), "at {revision}");
+        assert!(read(&keys, revision).matches(&fingerprint), "at {revision}");
         let partial = Fingerprint { is_whole: false, ..read(&keys[..1], revision).fingerprint() };
-        assert!(read(&keys, revision).has(&partial) && !read(&keys[1..], revision).has(&partial));
+        assert!(
+            read(&keys, revision).matches(&partial)
+                && !read(&keys[1..], revision).matches(&partial)
+        );
         keys.last_mut().unwrap().value = "another one".into();
-        assert!(!read(&keys, revision).has(&fingerprint), "at {revision}");
+        assert!(!read(&keys, revision).matches(&fingerprint), "at {revision}");
     }
 }
 
@@ -62,7 +65,7 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
     let cluster = Cluster::new(80);
     // The revisions 41 to 43 get the times of 61 to 63, or those of 21 to 23.
     for (step, asked) in [(20, 62), (-20, 22)] {
-        let (_folder, repository) = folder();
+        let (_directory, repository) = directory();
         run(async {
             write_base(&repository, &cluster, 10, 1).await.unwrap();
             let mut writer =
@@ -76,12 +79,12 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
                 writer.save().await.unwrap();
             }
             let (backup, timeline) = open(&repository).await;
-            assert_eq!(timeline.times(), Some((time(10), time(80))));
-            let found = backup.at(time(asked) + 1).await.unwrap();
-            assert_eq!((found.revision, found.doubt.is_some()), (asked, true));
+            assert_eq!(timeline.time_range(), Some((time(10), time(80))));
+            let found = backup.revision_at(time(asked) + 1).await.unwrap();
+            assert_eq!((found.revision, found.clock_overlap.is_some()), (asked, true));
             for sure in [15, 70] {
-                let found = backup.at(time(sure)).await.unwrap();
-                assert_eq!((found.revision, found.doubt), (sure, None));
+                let found = backup.revision_at(time(sure)).await.unwrap();
+                assert_eq!((found.revision, found.clock_overlap), (sure, None));
             }
         });
     }
@@ -89,7 +92,7 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
 
 #[test]
 fn the_last_revision_before_a_gap_stays_as_long_as_the_states_of_the_days() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -97,7 +100,7 @@ fn the_last_revision_before_a_gap_stays_as_long_as_the_states_of_the_days() {
         write_changes(&mut writer, &cluster, 40, 6).await.unwrap();
         write_base(&repository, &cluster, 70, 60).await.unwrap();
         for (days, stays) in [(2, true), (2, true), (1, false)] {
-            let keep = Keep { hours: 0, days };
+            let keep = Retention { hours: 0, days };
             prune_at(&open(&repository).await.0, keep, false, time(100_000)).await.unwrap();
             assert_eq!(open(&repository).await.1.newest_base(40).is_ok(), stays, "{days} days");
         }

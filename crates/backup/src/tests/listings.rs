@@ -20,10 +20,10 @@ use tempfile::TempDir;
 
 use super::cluster::Cluster;
 use super::fault::Killed;
-use super::{NAME, folder, objects, open, run, time};
+use super::{NAME, directory, objects, open, run, time};
 use crate::prune::prune_at;
 use crate::{
-    BaseWriter, Gap, Keep, Millis, Repository, TimelineName, Writer, verify, verify_base,
+    BaseWriter, Gap, Millis, Repository, Retention, TimelineName, Writer, verify, verify_base,
     verify_timeline,
 };
 
@@ -96,17 +96,17 @@ fn at(revision: i64) -> Millis {
 
 /// Two timelines, with the revisions 10 to 19 and 20 to 29. Each has two bases, and a piece for each revision.
 async fn ten_days() -> (TempDir, Repository) {
-    let ((folder, repository), cluster) = (folder(), Cluster::new(30));
+    let ((directory, repository), cluster) = (directory(), Cluster::new(30));
     for (name, first) in [(NAME, 10), (NEXT, 20)] {
         if name == NEXT {
-            open(&repository).await.0.note_begin(name, at(first)).await.unwrap();
+            open(&repository).await.0.record_timeline_start(name, at(first)).await.unwrap();
         }
         for revision in [first, first + 5] {
             let mut base = BaseWriter::new(repository.clone(), name).unwrap();
             base.write(&cluster.snapshot(revision, revision)).await.unwrap();
             let id = base.finish(revision, at(revision)).await.unwrap().id;
             let part =
-                File::open(folder.path().join(format!("{name}/snapshots/{id:08x}/000000.zst")));
+                File::open(directory.path().join(format!("{name}/snapshots/{id:08x}/000000.zst")));
             part.unwrap()
                 .set_modified(UNIX_EPOCH + Duration::from_millis(at(revision) as u64))
                 .unwrap();
@@ -118,17 +118,20 @@ async fn ten_days() -> (TempDir, Repository) {
             writer.save().await.unwrap();
         }
     }
-    (folder, repository)
+    (directory, repository)
 }
 
 async fn planned(repository: &Repository, hours: u32, days: u32) -> Vec<String> {
-    prune_at(&open(repository).await.0, Keep { hours, days }, true, at(30)).await.unwrap().objects
+    prune_at(&open(repository).await.0, Retention { hours, days }, true, at(30))
+        .await
+        .unwrap()
+        .objects
 }
 
 #[test]
 fn prune_removes_nothing_because_listings_lack_something() {
     run(async {
-        let (folder, repository) = ten_days().await;
+        let (directory, repository) = ten_days().await;
         let mut patterns =
             ["/bases/", "/base", "/changes/", "/notes/", "/snapshots/"].map(str::to_owned).to_vec();
         for timeline in open(&repository).await.0.timelines {
@@ -140,7 +143,7 @@ fn prune_removes_nothing_because_listings_lack_something() {
             let old = planned(&repository, hours, days).await;
             assert!(!old.is_empty());
             for hidden in &patterns {
-                let directory = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
+                let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
                 let hiding = Repository::new(
                     "hiding",
                     Arc::new(Hiding { directory, hidden: hidden.clone() }),
@@ -159,15 +162,15 @@ fn prune_removes_nothing_because_listings_lack_something() {
 #[test]
 fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
     run(async {
-        let (folder, repository) = ten_days().await;
+        let (directory, repository) = ten_days().await;
         let base = open(&repository).await.0.timelines[0].bases[0];
         let part = format!("{NAME}/snapshots/{:08x}/000000.zst", base.id);
         for kind in ["bases", "notes"] {
-            remove_file(&objects(folder.path(), kind)[0]).unwrap();
+            remove_file(&objects(directory.path(), kind)[0]).unwrap();
         }
         assert!(!planned(&repository, 48, 30).await.contains(&part));
         assert!(planned(&repository, 48, 7).await.contains(&part));
-        let file = File::create(folder.path().join(&part)).unwrap();
+        let file = File::create(directory.path().join(&part)).unwrap();
         for (revision, is_removed) in [(29, false), (27, true)] {
             file.set_modified(UNIX_EPOCH + Duration::from_millis(at(revision) as u64)).unwrap();
             assert_eq!(planned(&repository, 48, 30).await.contains(&part), is_removed);
@@ -178,12 +181,12 @@ fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
 #[test]
 fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
     run(async {
-        let (folder, repository) = ten_days().await;
+        let (directory, repository) = ten_days().await;
         let (backup, _) = open(&repository).await;
         for (days, expected) in
             [(30, [Some(10), Some(19), Some(20), Some(29)]), (0, [None, None, None, Some(29)])]
         {
-            prune_at(&open(&repository).await.0, Keep { hours: 0, days }, false, at(30))
+            prune_at(&open(&repository).await.0, Retention { hours: 0, days }, false, at(30))
                 .await
                 .unwrap();
             let mut revisions = Vec::new();
@@ -203,7 +206,7 @@ fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
             assert_eq!(revisions, expected);
         }
         let last = &backup.timelines[1];
-        remove_file(folder.path().join(format!("{NEXT}/bases/{}", last.bases[1]))).unwrap();
+        remove_file(directory.path().join(format!("{NEXT}/bases/{}", last.bases[1]))).unwrap();
         assert!(verify_base(&backup, last, last.bases[1]).await.is_err());
         assert!(verify(&backup, None, None).await.is_err());
     });
@@ -212,10 +215,10 @@ fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
 #[test]
 fn a_base_that_was_stored_despite_an_error_keeps_its_parts() {
     for stores_last in [false, true] {
-        let (directory, repository) = folder();
-        let folder = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
+        let (directory, repository) = directory();
+        let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
         let killed =
-            Repository::new("killed", Arc::new(Killed { folder, left: 2.into(), stores_last }));
+            Repository::new("killed", Arc::new(Killed { directory, left: 2.into(), stores_last }));
         run(async {
             let mut base = BaseWriter::new(killed, NAME).unwrap();
             base.write(&Cluster::new(10).snapshot(10, 1)).await.unwrap();
@@ -229,7 +232,7 @@ fn a_base_that_was_stored_despite_an_error_keeps_its_parts() {
 
 #[test]
 fn a_listed_file_has_the_etag_with_which_it_was_stored() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     run(async {
         repository.put_plain("a/b", b"c").await.unwrap();
         assert_eq!(repository.has_changed(&repository.objects("a").await.unwrap()[0]), Some(false));

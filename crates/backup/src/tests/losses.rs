@@ -6,16 +6,17 @@ use etched_mvcc::Revision;
 
 use super::cluster::Cluster;
 use super::moments::write_timeline;
-use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
+use super::{NAME, directory, objects, open, run, time, write_base, write_changes};
 use crate::GapKind::{Lost, LostTimes, Pruned, Skipped, WithoutTimes};
 use crate::merge::merge;
 use crate::notes::Note;
 use crate::prune::prune_at;
 use crate::{
-    Depth, Error, GapKind, Keep, Repository, State, TimelineName, Writer, gaps, health, verify,
+    CheckDepth, Error, GapKind, Repository, Retention, State, TimelineName, Writer, gaps, health,
+    verify,
 };
 
-const NOTHING: Keep = Keep { hours: 0, days: 0 };
+const NOTHING: Retention = Retention { hours: 0, days: 0 };
 
 /// A base at revision 20, a piece for each revision from 21 to 25, and their note.
 async fn write_noted(repository: &Repository, cluster: &Cluster) -> Writer {
@@ -39,22 +40,22 @@ async fn found(repository: &Repository) -> Vec<(i64, i64, GapKind)> {
     gaps.iter().map(|gap| (gap.first, gap.last, gap.kind)).collect()
 }
 
-async fn prune(repository: &Repository, keep: Keep) {
+async fn prune(repository: &Repository, keep: Retention) {
     prune_at(&open(repository).await.0, keep, false, time(100)).await.unwrap();
 }
 
 #[test]
 fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
-    let ((folder, repository), cluster) = (folder(), Cluster::new(50));
+    let ((directory, repository), cluster) = (directory(), Cluster::new(50));
     run(async {
         write_noted(&repository, &cluster).await;
         assert_eq!(found(&repository).await, []);
-        for piece in &objects(folder.path(), "changes")[3..] {
+        for piece in &objects(directory.path(), "changes")[3..] {
             remove_file(piece).unwrap();
         }
         assert_eq!(found(&repository).await, [(24, 25, Lost)]);
         let (backup, _) = open(&repository).await;
-        let status = health(&backup, Depth::Names).await;
+        let status = health(&backup, CheckDepth::Names).await;
         assert!(matches!(status, Err(Error::MissingRevisions { first: 24, last: 25 })));
         assert_eq!(verify(&backup, Some(23), None).await.unwrap().hash.revision, 23);
         Note::Skipped { first: 24, last: 40 }.store(&repository, NAME).await.unwrap();
@@ -68,17 +69,17 @@ fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
 
 #[test]
 fn lost_times_are_a_loss_until_prune_has_passed_them() {
-    let ((folder, repository), cluster) = (folder(), Cluster::new(50));
+    let ((directory, repository), cluster) = (directory(), Cluster::new(50));
     run(async {
         write_noted(&repository, &cluster).await;
         write_base(&repository, &cluster, 25, 10).await.unwrap();
-        let pieces = objects(folder.path(), "changes");
+        let pieces = objects(directory.path(), "changes");
         for at in [0, 3, 4] {
             remove_file(&pieces[at]).unwrap();
         }
         let lost = [(21, 21, LostTimes), (24, 25, LostTimes)];
         assert_eq!(found(&repository).await, lost);
-        remove_file(&objects(folder.path(), "bases")[0]).unwrap();
+        remove_file(&objects(directory.path(), "bases")[0]).unwrap();
         assert_eq!(found(&repository).await, lost, "without the first base");
         prune(&repository, NOTHING).await;
         assert_eq!(found(&repository).await, []);
@@ -87,7 +88,7 @@ fn lost_times_are_a_loss_until_prune_has_passed_them() {
 
 #[test]
 fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
-    let ((_folder, repository), cluster) = (folder(), Cluster::new(50));
+    let ((_directory, repository), cluster) = (directory(), Cluster::new(50));
     run(async {
         let mut killed = write_noted(&repository, &cluster).await;
         killed.add(cluster.events(26), true, time(26)).unwrap();
@@ -105,7 +106,7 @@ fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
 
 #[test]
 fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
-    let ((_folder, repository), cluster) = (folder(), Cluster::new(50));
+    let ((_directory, repository), cluster) = (directory(), Cluster::new(50));
     run(async {
         let mut writer = write_noted(&repository, &cluster).await;
         write_base(&repository, &cluster, 30, 10).await.unwrap();
@@ -124,7 +125,7 @@ fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
 
 #[test]
 fn a_backup_without_notes_says_where_it_ends_and_that_the_cluster_went_on() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     run(async {
         write_timeline(&repository, NAME, 20, 30).await;
         let writer = Writer::new(repository.clone(), NAME, Revision::start_of(31), time(30));
@@ -140,7 +141,7 @@ fn a_backup_without_notes_says_where_it_ends_and_that_the_cluster_went_on() {
 
 async fn write_two_timelines(repository: &Repository, next: TimelineName) {
     write_timeline(repository, NAME, 20, 30).await;
-    open(repository).await.0.note_begin(next, time(40)).await.unwrap();
+    open(repository).await.0.record_timeline_start(next, time(40)).await.unwrap();
     write_timeline(repository, next, 40, 50).await;
     assert!(open(repository).await.0.lost.is_empty());
 }
@@ -149,14 +150,14 @@ async fn write_two_timelines(repository: &Repository, next: TimelineName) {
 fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
     let (same, other) = (TimelineName { serial: 2, ..NAME }, TimelineName { cluster: 1, ..NAME });
     for (next, part) in [(same, ""), (same, "bases"), (other, "")] {
-        let (folder, repository) = folder();
+        let (directory, repository) = directory();
         run(async {
             write_two_timelines(&repository, next).await;
-            remove_dir_all(folder.path().join(NAME.to_string()).join(part)).unwrap();
-            prune(&repository, Keep { hours: 0, days: 1 }).await;
+            remove_dir_all(directory.path().join(NAME.to_string()).join(part)).unwrap();
+            prune(&repository, Retention { hours: 0, days: 1 }).await;
             let (backup, _) = open(&repository).await;
             assert_eq!(backup.lost, [(NAME, time(30))].into());
-            assert!(backup.only(&next.to_string()).unwrap().lost.is_empty());
+            assert!(backup.select_timeline(&next.to_string()).unwrap().lost.is_empty());
             prune(&repository, NOTHING).await;
             assert!(open(&repository).await.0.lost.is_empty());
         });
@@ -165,7 +166,7 @@ fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
 
 #[test]
 fn a_pruned_timeline_is_not_lost_wherever_prune_is_killed() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     run(async {
         write_two_timelines(&repository, TimelineName { serial: 2, ..NAME }).await;
         let planned = prune_at(&open(&repository).await.0, NOTHING, true, time(100)).await.unwrap();
@@ -183,15 +184,15 @@ fn a_lost_base_among_skipped_or_pruned_revisions_is_a_loss_until_it_is_too_old()
     for (note, kind) in
         [(Note::Skipped { first: 11, last: 40 }, Skipped), (Note::Pruned(40), Pruned)]
     {
-        let ((folder, repository), cluster) = (folder(), Cluster::new(50));
+        let ((directory, repository), cluster) = (directory(), Cluster::new(50));
         run(async {
             for revision in [10, 25, 40] {
                 write_base(&repository, &cluster, revision, revision - 1).await.unwrap();
             }
             note.store(&repository, NAME).await.unwrap();
             assert_eq!(found(&repository).await, [(11, 23, kind), (26, 38, kind)]);
-            remove_file(&objects(folder.path(), "bases")[1]).unwrap();
-            prune(&repository, Keep { hours: 1, days: 0 }).await;
+            remove_file(&objects(directory.path(), "bases")[1]).unwrap();
+            prune(&repository, Retention { hours: 1, days: 0 }).await;
             assert_eq!(found(&repository).await, [(11, 23, kind), (24, 25, Lost), (26, 38, kind)]);
             prune(&repository, NOTHING).await;
             assert_eq!(found(&repository).await, [(9, 38, Pruned)]);

@@ -22,8 +22,8 @@ use fault::Killed;
 
 use crate::merge::merge;
 use crate::{
-    Backup, BaseWriter, Error, Keys, Millis, Moment, Repository, State, Timeline, TimelineName,
-    View, Writer,
+    Backup, BaseWriter, Error, KeyRange, Millis, PointInTime, Repository, State, Timeline,
+    TimelineName, View, Writer,
 };
 
 const NAME: TimelineName = TimelineName { cluster: 0xabc, serial: 1 };
@@ -32,10 +32,10 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-fn folder() -> (TempDir, Repository) {
-    let folder = tempfile::tempdir().unwrap();
-    let repository = Repository::open(folder.path().to_str().unwrap(), true).unwrap();
-    (folder, repository)
+fn directory() -> (TempDir, Repository) {
+    let directory = tempfile::tempdir().unwrap();
+    let repository = Repository::open(directory.path().to_str().unwrap(), true).unwrap();
+    (directory, repository)
 }
 
 /// The time of a revision in these tests.
@@ -58,18 +58,18 @@ async fn write_base(
 }
 
 /// Writes the changes up to `last`, some revisions in each piece. The number of events in a response of the watch is
-/// `answer`, so that some pieces end within a revision. Returns the last revision that was surely stored.
+/// `response`, so that some pieces end within a revision. Returns the last revision that was surely stored.
 async fn write_changes(
     writer: &mut Writer,
     cluster: &Cluster,
     last: i64,
-    answer: usize,
+    response: usize,
 ) -> Result<(), Error> {
     let first = writer.begin_watch(time(writer.end().main - 1)).await?;
     let events = (first..=last).flat_map(|revision| cluster.events(revision)).collect::<Vec<_>>();
-    let answers = events.chunks(answer);
-    let count = answers.len();
-    for (number, events) in answers.enumerate() {
+    let responses = events.chunks(response);
+    let count = responses.len();
+    for (number, events) in responses.enumerate() {
         let now = time(events.last().unwrap().kv.as_ref().unwrap().mod_revision);
         writer.add(events.to_vec(), number + 1 == count, now)?;
         if number % 5 == 4 {
@@ -85,13 +85,13 @@ async fn open(repository: &Repository) -> (Backup, Timeline) {
     (backup, timeline)
 }
 
-async fn view(repository: &Repository, revision: i64, keys: Keys) -> Result<View, Error> {
+async fn view(repository: &Repository, revision: i64, keys: KeyRange) -> Result<View, Error> {
     let (backup, timeline) = open(repository).await;
     View::at(&backup, &timeline, revision, keys, &std::env::temp_dir()).await
 }
 
 async fn assert_same_keys(repository: &Repository, cluster: &Cluster, revision: i64) {
-    let view = view(repository, revision, Keys::all()).await.unwrap();
+    let view = view(repository, revision, KeyRange::all()).await.unwrap();
     // A view has all revisions since the floor of its base.
     for revision in [revision, view.base().floor.max(revision - 5)] {
         let keys: Result<Vec<_>, Error> = view.rows_at(revision).collect();
@@ -105,15 +105,15 @@ fn spans(timeline: &Timeline) -> Vec<(i64, i64)> {
 
 #[test]
 fn every_revision_since_the_first_base_is_restored_as_it_was() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(200);
     run(async {
         write_base(&repository, &cluster, 60, 30).await.unwrap();
         // Two writers with other pieces, and one that begins at a later base.
-        for (start, answer) in [(61, 3), (61, 4), (121, 7)] {
+        for (start, response) in [(61, 3), (61, 4), (121, 7)] {
             let start = Revision::start_of(start);
             let mut writer = Writer::new(repository.clone(), NAME, start, time(start.main - 1));
-            write_changes(&mut writer, &cluster, 200, answer).await.unwrap();
+            write_changes(&mut writer, &cluster, 200, response).await.unwrap();
         }
         write_base(&repository, &cluster, 120, 100).await.unwrap();
         assert_eq!(spans(&open(&repository).await.1), [(30, 200)]);
@@ -121,7 +121,7 @@ fn every_revision_since_the_first_base_is_restored_as_it_was() {
             assert_same_keys(&repository, &cluster, revision).await;
         }
         for outside in [29, 201] {
-            let refused = view(&repository, outside, Keys::all()).await;
+            let refused = view(&repository, outside, KeyRange::all()).await;
             assert!(matches!(refused, Err(Error::NoRevision(_))), "revision {outside}");
         }
     });
@@ -129,7 +129,7 @@ fn every_revision_since_the_first_base_is_restored_as_it_was() {
 
 #[test]
 fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(150);
     run(async {
         write_base(&repository, &cluster, 50, 1).await.unwrap();
@@ -138,7 +138,7 @@ fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
         write_base(&repository, &cluster, 130, 129).await.unwrap();
         let (backup, timeline) = open(&repository).await;
         let (key, scratch) = (b"/registry/pods/07", std::env::temp_dir());
-        let keys = Keys::one(key);
+        let keys = KeyRange::single(key);
         let view =
             View::with_oldest_history(&backup, &timeline, 140, keys, &scratch).await.unwrap();
         let mut found = Vec::new();
@@ -188,10 +188,10 @@ fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_cont
     for left in 1.. {
         let mut complete = true;
         for stores_last in [false, true] {
-            let folder = tempfile::tempdir().unwrap();
-            let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
-            let killed = Killed { folder: store, left: left.into(), stores_last };
-            let clean = Repository::open(folder.path().to_str().unwrap(), true).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            let store = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
+            let killed = Killed { directory: store, left: left.into(), stores_last };
+            let clean = Repository::open(directory.path().to_str().unwrap(), true).unwrap();
             run(async {
                 let (stored, whole) =
                     write_until_killed(&Repository::new("killed", Arc::new(killed)), &cluster)
@@ -218,8 +218,8 @@ fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_cont
     assert!(steps > 8, "there are {steps} steps");
 }
 
-fn objects(folder: &Path, kind: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder.join(NAME.to_string()).join(kind)).unwrap();
+fn objects(directory: &Path, kind: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory.join(NAME.to_string()).join(kind)).unwrap();
     let mut objects: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     objects.sort();
     objects
@@ -227,13 +227,13 @@ fn objects(folder: &Path, kind: &str) -> Vec<PathBuf> {
 
 #[test]
 fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
-    let (folder, repository) = folder();
+    let (directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
         let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
-        let pieces = objects(folder.path(), "changes");
+        let pieces = objects(directory.path(), "changes");
         let sound = std::fs::read(&pieces[1]).unwrap();
         let mut damaged = sound.clone();
         damaged[sound.len() / 2] ^= 1;
@@ -242,7 +242,8 @@ fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
             [damaged, sound[..sound.len() - 1].to_vec(), std::fs::read(&pieces[0]).unwrap()]
         {
             std::fs::write(&pieces[1], wrong).unwrap();
-            let Err(Error::Damaged { name, .. }) = view(&repository, 80, Keys::all()).await else {
+            let Err(Error::Damaged { name, .. }) = view(&repository, 80, KeyRange::all()).await
+            else {
                 panic!("the damage was not found");
             };
             assert!(pieces[1].ends_with(&name), "{name}");
@@ -252,15 +253,15 @@ fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
         let last = timeline.pieces[0].end.main - 1;
         assert_eq!(spans(&timeline), [(10, last)]);
         assert_same_keys(&repository, &cluster, last).await;
-        let part = std::fs::read_dir(objects(folder.path(), "snapshots")[0].as_path()).unwrap();
+        let part = std::fs::read_dir(objects(directory.path(), "snapshots")[0].as_path()).unwrap();
         std::fs::remove_file(part.last().unwrap().unwrap().path()).unwrap();
-        assert!(matches!(view(&repository, 15, Keys::all()).await, Err(Error::Missing { .. })));
+        assert!(matches!(view(&repository, 15, KeyRange::all()).await, Err(Error::Missing { .. })));
     });
 }
 
 #[test]
 fn a_snapshot_that_ends_early_becomes_no_base() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let snapshot = Cluster::new(40).snapshot(40, 1);
     run(async {
         let mut base = BaseWriter::new(repository.clone(), NAME).unwrap();
@@ -274,11 +275,11 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
     let cluster = Cluster::new(80);
     let mut has_merged = false;
     for left in 1.. {
-        let (folder, repository) = folder();
-        let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
+        let (directory, repository) = directory();
+        let store = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
         let killed = Repository::new(
             "killed",
-            Arc::new(Killed { folder: store, left: left.into(), stores_last: left % 2 == 0 }),
+            Arc::new(Killed { directory: store, left: left.into(), stores_last: left % 2 == 0 }),
         );
         run(async {
             write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -289,7 +290,7 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
             writer.begin_watch(time(65)).await.unwrap();
             write_changes(&mut writer, &cluster, 80, 2).await.unwrap();
             let (backup, before) = open(&repository).await;
-            let mut reading = backup.changes(&before, 21..=80, Keys::all()).unwrap();
+            let mut reading = backup.changes(&before, 21..=80, KeyRange::all()).unwrap();
             let mut found = reading.next().await.unwrap().unwrap().changes;
             has_merged = merge(&killed, NAME, &before.pieces).await.is_ok();
             while let Some(part) = reading.next().await.unwrap() {
@@ -315,20 +316,20 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
 
 #[test]
 fn folders_without_a_backup_are_refused() {
-    let (folder, repository) = folder();
+    let (directory, repository) = directory();
     run(async {
         assert!(matches!(Backup::open(repository.clone()).await, Err(Error::Empty(_))));
-        std::fs::write(folder.path().join("notes.txt"), "a file").unwrap();
+        std::fs::write(directory.path().join("notes.txt"), "a file").unwrap();
         assert!(matches!(Backup::open(repository).await, Err(Error::Foreign(_))));
     });
-    let absent = folder.path().join("absent");
+    let absent = directory.path().join("absent");
     assert!(matches!(Repository::open(absent.to_str().unwrap(), false), Err(Error::Empty(_))));
     assert!(!absent.exists());
 }
 
 #[test]
 fn a_time_has_the_revision_that_was_the_last_one_then() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -336,7 +337,7 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
         for revision in 21..=40 {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
         }
-        writer.seen(time(45));
+        writer.advance_time(time(45));
         // Nothing watches for the time of five revisions. Then they arrive together.
         assert_eq!(writer.begin_watch(time(50)).await.unwrap(), 41);
         let missed = (41..=50).flat_map(|revision| cluster.events(revision)).collect();
@@ -352,19 +353,23 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
             (time(47), 40, paused),
             (time(50) + 1, 50, None),
         ] {
-            let found = backup.at(at).await.unwrap();
-            assert_eq!(found, Moment { timeline: NAME, revision, pause, doubt: None }, "{at}");
+            let found = backup.revision_at(at).await.unwrap();
+            assert_eq!(
+                found,
+                PointInTime { timeline: NAME, revision, pause, clock_overlap: None },
+                "{at}"
+            );
         }
-        let begin = backup.at(time(20) - 1).await;
+        let begin = backup.revision_at(time(20) - 1).await;
         assert!(matches!(begin, Err(Error::BeforeBegin { begin }) if begin == time(20)));
-        let end = backup.at(time(51)).await;
+        let end = backup.revision_at(time(51)).await;
         assert!(matches!(end, Err(Error::AfterEnd { end }) if end == time(50) + 1));
     });
 }
 
 #[test]
 fn leases_and_other_state_are_found_for_a_revision() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(40);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -389,14 +394,14 @@ fn leases_and_other_state_are_found_for_a_revision() {
             let state = backup.state(&timeline, revision).await.unwrap();
             assert_eq!(state.map(|state| state.raft_term), term);
         }
-        let view = view(&repository, 24, Keys::all()).await.unwrap();
+        let view = view(&repository, 24, KeyRange::all()).await.unwrap();
         assert_eq!((view.ttl(3).unwrap(), view.ttl(9).unwrap()), (Some(603), None));
     });
 }
 
 #[test]
 fn a_watch_that_begins_again_within_a_revision_adds_no_change_twice_and_misses_none() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(40);
     let large = (21..=30).find(|&revision| cluster.events(revision).len() > 2).unwrap();
     run(async {
@@ -414,7 +419,7 @@ fn a_watch_that_begins_again_within_a_revision_adds_no_change_twice_and_misses_n
         );
         writer.save().await.unwrap();
         let (backup, timeline) = open(&repository).await;
-        let mut changes = backup.changes(&timeline, large..=large, Keys::all()).unwrap();
+        let mut changes = backup.changes(&timeline, large..=large, KeyRange::all()).unwrap();
         let mut found = Vec::new();
         while let Some(part) = changes.next().await.unwrap() {
             found.extend(part.changes.into_iter().map(|change| change.event));

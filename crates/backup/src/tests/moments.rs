@@ -5,9 +5,9 @@ use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
 
 use super::cluster::Cluster;
-use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
+use super::{NAME, directory, objects, open, run, time, write_base, write_changes};
 use crate::prune::prune_at;
-use crate::{BaseWriter, Error, Keep, Repository, TimelineName, VerifyError, Writer, verify};
+use crate::{BaseWriter, Error, Repository, Retention, TimelineName, VerifyError, Writer, verify};
 
 /// A timeline with a base at the revision `first`, and the changes up to `last`.
 pub(super) async fn write_timeline(
@@ -27,7 +27,7 @@ pub(super) async fn write_timeline(
 
 #[test]
 fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -36,7 +36,7 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
         writer.save().await.unwrap();
         assert!(!writer.is_late(time(22)) && writer.is_late(time(40)));
         // The watch needs the time of five more revisions for those up to 40.
-        writer.expect(40, time(40));
+        writer.await_revision(40, time(40));
         for revision in 22..=45 {
             writer.add(cluster.events(revision), true, time(45)).unwrap();
             if revision % 10 == 0 {
@@ -44,7 +44,7 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
             }
             if revision == 40 {
                 assert!(writer.is_late(time(45)));
-                writer.expect(45, time(45));
+                writer.await_revision(45, time(45));
             }
             if revision == 30 {
                 assert_eq!(open(&repository).await.1.spans()[0].until, time(21));
@@ -61,7 +61,7 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
             (45, 45, None),
             (46, 46, None),
         ] {
-            let found = backup.at(time(at)).await.unwrap();
+            let found = backup.revision_at(time(at)).await.unwrap();
             assert_eq!((found.revision, found.pause), (revision, pause), "{at}");
         }
     });
@@ -69,7 +69,7 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
 
 #[test]
 fn a_missing_piece_fails_a_verification_of_the_last_revision() {
-    let (folder, repository) = folder();
+    let (directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -78,7 +78,7 @@ fn a_missing_piece_fails_a_verification_of_the_last_revision() {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
             writer.save().await.unwrap();
         }
-        std::fs::remove_file(&objects(folder.path(), "changes")[1]).unwrap();
+        std::fs::remove_file(&objects(directory.path(), "changes")[1]).unwrap();
         let (backup, _) = open(&repository).await;
         let last = verify(&backup, None, None).await;
         let Err(VerifyError::Backup(Error::MissingRevisions { first: 22, last: 22 })) = last else {
@@ -90,51 +90,51 @@ fn a_missing_piece_fails_a_verification_of_the_last_revision() {
 
 #[test]
 fn the_timeline_that_was_written_last_is_verified_whatever_the_id_of_its_cluster() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let restored = TimelineName { cluster: NAME.cluster - 1, serial: 1 };
     run(async {
         write_timeline(&repository, NAME, 20, 30).await;
         write_timeline(&repository, restored, 40, 50).await;
         let (backup, _) = open(&repository).await;
         assert_eq!(verify(&backup, None, None).await.unwrap().timeline, restored);
-        assert_eq!(backup.at(time(30)).await.unwrap().timeline, NAME);
-        let between = backup.at(time(35)).await;
+        assert_eq!(backup.revision_at(time(30)).await.unwrap().timeline, NAME);
+        let between = backup.revision_at(time(35)).await;
         assert!(matches!(between, Err(Error::AfterEnd { end }) if end == time(30)));
     });
 }
 
 #[test]
 fn of_two_clusters_that_were_backed_up_at_the_same_time_none_is_chosen() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let other = TimelineName { cluster: NAME.cluster + 1, serial: 1 };
     run(async {
         write_timeline(&repository, NAME, 20, 60).await;
         write_timeline(&repository, other, 30, 40).await;
         let (backup, _) = open(&repository).await;
         assert!(matches!(backup.newest(|_| true), Err(Error::TwoTimelines(..))));
-        assert!(matches!(backup.at(time(35)).await, Err(Error::TwoTimelines(..))));
-        assert_eq!(backup.at(time(50)).await.unwrap().timeline, NAME);
-        let chosen = backup.only(&other.to_string()).unwrap();
-        assert_eq!(chosen.at(time(35)).await.unwrap().timeline, other);
+        assert!(matches!(backup.revision_at(time(35)).await, Err(Error::TwoTimelines(..))));
+        assert_eq!(backup.revision_at(time(50)).await.unwrap().timeline, NAME);
+        let chosen = backup.select_timeline(&other.to_string()).unwrap();
+        assert_eq!(chosen.revision_at(time(35)).await.unwrap().timeline, other);
     });
 }
 
 #[test]
 fn an_old_timeline_stays_until_the_next_one_has_a_base() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let next = TimelineName { serial: 2, ..NAME };
-    let (keep, now) = (Keep { hours: 1, days: 1 }, time(1_000_000));
+    let (keep, now) = (Retention { hours: 1, days: 1 }, time(1_000_000));
     run(async {
         write_timeline(&repository, NAME, 20, 30).await;
         let mut writer = Writer::new(repository.clone(), next, Revision::start_of(2), now - 1);
-        writer.seen(now);
+        writer.advance_time(now);
         writer.save().await.unwrap();
         assert_eq!(
             prune_at(&open(&repository).await.0, keep, false, now).await.unwrap().objects.len(),
             0
         );
         write_timeline(&repository, next, 40, 50).await;
-        let always = Keep { hours: u32::MAX, days: u32::MAX };
+        let always = Retention { hours: u32::MAX, days: u32::MAX };
         assert_eq!(
             prune_at(&open(&repository).await.0, always, false, now).await.unwrap().objects.len(),
             0
@@ -145,7 +145,7 @@ fn an_old_timeline_stays_until_the_next_one_has_a_base() {
 
 #[test]
 fn small_deletions_fill_a_piece_by_their_memory() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let mut writer = Writer::new(repository, NAME, Revision::start_of(2), 0);
     let kv = KeyValue { key: "k".into(), mod_revision: 2, ..KeyValue::default() };
     let event = Event { r#type: EventType::Delete.into(), kv: Some(kv), ..Event::default() };

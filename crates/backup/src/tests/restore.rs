@@ -14,17 +14,17 @@ use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::cluster::Cluster;
-use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
+use super::{NAME, directory, objects, open, run, time, write_base, write_changes};
 use crate::prune::prune_at;
 use crate::restore::UNKNOWN_TTL;
-use crate::{Error, History, Keep, RestoreError, Server, Writer, restore};
+use crate::{Error, HistoryRetention, RestoreError, Retention, TargetServer, Writer, restore};
 
-fn plan(folder: &Path) -> Restore {
+fn plan(directory: &Path) -> Restore {
     let name = "default".to_owned();
     Restore {
         snapshot: "".into(),
         skip_hash_check: false,
-        data_dir: folder.join("data"),
+        data_dir: directory.join("data"),
         wal_dir: None,
         members: BTreeMap::from([(name.clone(), vec!["http://localhost:2380".to_owned()])]),
         name,
@@ -42,7 +42,7 @@ fn contents(data_dir: &Path) -> (Vec<KeyValue>, BTreeMap<i64, i64>) {
     let mut records = bucket(etcd::KEY).entries().unwrap();
     while let Some(record) = records.next().unwrap() {
         let kv = KeyValue::decode(record.value).unwrap();
-        match etcd::Revision::read(record.key).unwrap().tombstone {
+        match etcd::Revision::parse(record.key).unwrap().tombstone {
             true => keys.remove(&kv.key),
             false => keys.insert(kv.key.clone(), kv),
         };
@@ -57,7 +57,7 @@ fn contents(data_dir: &Path) -> (Vec<KeyValue>, BTreeMap<i64, i64>) {
 
 #[test]
 fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
-    let (_folder, repository) = folder();
+    let (_directory, repository) = directory();
     let cluster = Cluster::new(120);
     run(async {
         write_base(&repository, &cluster, 60, 30).await.unwrap();
@@ -77,9 +77,9 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
                 &backup,
                 &timeline,
                 revision,
-                History::OfCluster,
+                HistoryRetention::Uncompacted,
                 &plan,
-                Server::Etcd(Release::OWN),
+                TargetServer::Etcd(Release::OWN),
                 &progress,
             )
             .await;
@@ -99,21 +99,28 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
 
 #[test]
 fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
-    let (place_folder, repository) = folder();
+    let (place_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
         let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
-        let piece = objects(place_folder.path(), "changes").pop().unwrap();
+        let piece = objects(place_directory.path(), "changes").pop().unwrap();
         std::fs::write(piece, "no piece").unwrap();
         let (backup, timeline) = open(&repository).await;
-        for server in [Server::Etched, Server::Etcd(Release::OWN)] {
+        for server in [TargetServer::Etched, TargetServer::Etcd(Release::OWN)] {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
-            let made =
-                restore(&backup, &timeline, 80, History::OfCluster, &plan, server, &Arc::default())
-                    .await;
+            let made = restore(
+                &backup,
+                &timeline,
+                80,
+                HistoryRetention::Uncompacted,
+                &plan,
+                server,
+                &Arc::default(),
+            )
+            .await;
             let Err(RestoreError::Backup(Error::Damaged { .. })) = made else {
                 panic!("{server:?}: {made:?}");
             };
@@ -124,15 +131,15 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
 
 #[test]
 fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
-    let (place_folder, repository) = folder();
+    let (place_directory, repository) = directory();
     let cluster = Cluster::new(80);
     run(async {
         write_base(&repository, &cluster, 20, 10).await.unwrap();
-        let older = objects(place_folder.path(), "snapshots").remove(0);
+        let older = objects(place_directory.path(), "snapshots").remove(0);
         let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
         write_base(&repository, &cluster, 60, 50).await.unwrap();
-        let snapshots = objects(place_folder.path(), "snapshots");
+        let snapshots = objects(place_directory.path(), "snapshots");
         let newer = snapshots.iter().find(|snapshot| **snapshot != older).unwrap();
         std::fs::write(newer.join("000000.zst"), "no part").unwrap();
         let (backup, timeline) = open(&repository).await;
@@ -141,9 +148,9 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
                 &backup,
                 &timeline,
                 80,
-                History::OfCluster,
+                HistoryRetention::Uncompacted,
                 &plan(out),
-                Server::Etcd(Release::OWN),
+                TargetServer::Etcd(Release::OWN),
                 &Arc::default(),
             )
             .await
@@ -155,7 +162,7 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
         let [damage] = &restored.damaged_bases[..] else { panic!("{restored:?}") };
         assert!(damage.contains("is damaged"), "{damage}");
 
-        let nothing = Keep { hours: 0, days: 0 };
+        let nothing = Retention { hours: 0, days: 0 };
         assert_eq!(
             prune_at(&backup, nothing, false, time(99)).await.unwrap_err().to_string(),
             *damage

@@ -30,7 +30,7 @@ fn every_shorter_file_is_refused() {
 #[test]
 fn every_turned_bit_of_a_snapshot_is_found() {
     let file = fixtures().swap_remove(0);
-    let mut rng = Rng::of_run("every_turned_bit_of_a_snapshot_is_found");
+    let mut rng = Rng::for_test("every_turned_bit_of_a_snapshot_is_found");
     for _ in 0..300 {
         let mut damaged = file.clone();
         let bit = rng.below(file.len() * 8);

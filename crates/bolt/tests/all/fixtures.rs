@@ -79,7 +79,7 @@ fn the_buckets_of_a_snapshot_hold_what_their_names_promise() {
     let bucket = |name: &str| &contents[name.as_bytes()];
     let mut tombstones = 0;
     for (key, value) in bucket(etcd::KEY) {
-        let revision = Revision::read(key).unwrap();
+        let revision = Revision::parse(key).unwrap();
         let record = KeyValue::decode(&**value).unwrap();
         assert_eq!(record.mod_revision, if revision.tombstone { 0 } else { revision.main });
         tombstones += usize::from(revision.tombstone);
@@ -92,7 +92,7 @@ fn the_buckets_of_a_snapshot_hold_what_their_names_promise() {
     assert!(meta(etcd::meta::CONF_STATE).starts_with(b"{\"voters\":["));
     let compacted = Revision { main: 6, sub: 0, tombstone: false };
     for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
-        assert_eq!(Revision::read(meta(name)), Some(compacted));
+        assert_eq!(Revision::parse(meta(name)), Some(compacted));
     }
     let counts = [etcd::AUTH_USERS, etcd::AUTH_ROLES, etcd::LEASE, etcd::MEMBERS]
         .map(|name| bucket(name).len());

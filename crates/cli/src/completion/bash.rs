@@ -1,6 +1,6 @@
 //! For bash, from 3.2 on.
 
-use super::{Tool, Value, any, written};
+use super::{Tool, ValueHint, case_pattern, spellings};
 
 /// What does not depend on the commands: where on the line we are.
 const BEGIN: &str = r#"# bash completion for @TOOL@. To load it: source <(@TOOL@ completion bash)
@@ -59,25 +59,28 @@ pub(super) fn script(tool: &Tool) -> String {
         let words = words.join("\\n");
         format!(
             "        {}) COMPREPLY=( $(compgen -W $'{words}' -- \"$word\") ); return ;;\n",
-            any(&flags)
+            case_pattern(&flags)
         )
     });
     let mut script = BEGIN
-        .replace("@VALUED@", &any(&tool.flags_with(|value| value != Value::Nothing)))
-        .replace("@PLACES@", &any(&named))
-        .replace("@FOLDERS@", &any(&tool.flags_with(|value| value == Value::Folder)))
-        .replace("@FILES@", &any(&tool.flags_with(|value| value == Value::File)))
+        .replace("@VALUED@", &case_pattern(&tool.flags_with(|value| value != ValueHint::Nothing)))
+        .replace("@PLACES@", &case_pattern(&named))
+        .replace(
+            "@FOLDERS@",
+            &case_pattern(&tool.flags_with(|value| value == ValueHint::Directory)),
+        )
+        .replace("@FILES@", &case_pattern(&tool.flags_with(|value| value == ValueHint::File)))
         .replace("@CHOICES@", &choices.collect::<String>());
-    for place in &tool.places {
+    for place in &tool.contexts {
         let words: Vec<&str> = place.words.iter().map(|(word, _)| *word).collect();
         let (long, short): (Vec<String>, Vec<String>) =
-            place.flags.iter().flat_map(written).partition(|name| name.starts_with("--"));
+            place.flags.iter().flat_map(spellings).partition(|name| name.starts_with("--"));
         script += &format!(
             "        \"{}\") words=$'{}' flags=$'{}' file=\"{}\" ;;\n",
-            place.at,
+            place.command_path,
             words.join("\\n"),
             [long, short].concat().join("\\n"),
-            if place.file { "yes" } else { "" },
+            if place.takes_file { "yes" } else { "" },
         );
     }
     (script + END).replace("@TOOL@", tool.name)

@@ -1,6 +1,6 @@
 //! For fish, from 3.0 on.
 
-use super::{Tool, Value};
+use super::{Tool, ValueHint};
 
 const BEGIN: &str = r#"# fish completion for @TOOL@. To load it: @TOOL@ completion fish | source
 function __@TOOL@_at
@@ -30,12 +30,12 @@ complete -c @TOOL@ -f
 pub(super) fn script(tool: &Tool) -> String {
     let named: Vec<String> = tool.commands().iter().map(|at| quoted(at)).collect();
     let mut script = BEGIN
-        .replace("@VALUED@", &tool.flags_with(|value| value != Value::Nothing).join(" "))
+        .replace("@VALUED@", &tool.flags_with(|value| value != ValueHint::Nothing).join(" "))
         .replace("@PLACES@", &named.join(" "));
-    for place in &tool.places {
-        let when = quoted(&format!("__@TOOL@_at {}", place.at));
+    for place in &tool.contexts {
+        let when = quoted(&format!("__@TOOL@_at {}", place.command_path));
         let when = format!("complete -c @TOOL@ -n {when}");
-        if place.file {
+        if place.takes_file {
             script += &format!("{when} -F\n");
         }
         for (word, about) in &place.words {
@@ -43,12 +43,12 @@ pub(super) fn script(tool: &Tool) -> String {
         }
         for flag in &place.flags {
             let short = flag.short.map(|short| format!(" -s {short}")).unwrap_or_default();
-            let value = match (tool.value)(flag) {
-                Value::Nothing => String::new(),
-                Value::Folder => " -x -a '(__fish_complete_directories)'".to_owned(),
-                Value::File => " -r -F".to_owned(),
-                Value::Words(words) => format!(" -x -a {}", quoted(&words.join(" "))),
-                Value::Free => " -x".to_owned(),
+            let value = match (tool.value_hint)(flag) {
+                ValueHint::Nothing => String::new(),
+                ValueHint::Directory => " -x -a '(__fish_complete_directories)'".to_owned(),
+                ValueHint::File => " -r -F".to_owned(),
+                ValueHint::Choices(words) => format!(" -x -a {}", quoted(&words.join(" "))),
+                ValueHint::Any => " -x".to_owned(),
             };
             script += &format!("{when} -l {}{short}{value} -d {}\n", flag.name, quoted(flag.help));
         }

@@ -22,37 +22,37 @@ pub struct Tool {
     /// Its name.
     pub name: &'static str,
     /// One context for each command, starting with the root command.
-    pub places: Vec<CompletionContext>,
+    pub contexts: Vec<CompletionContext>,
     /// Returns how the value of a flag is completed.
-    pub value: fn(&Flag) -> Value,
+    pub value_hint: fn(&Flag) -> ValueHint,
 }
 
 /// The completions that are offered after one command.
 #[derive(Debug)]
 pub struct CompletionContext {
     /// The commands before, separated by blanks; empty at the beginning.
-    pub at: String,
+    pub command_path: String,
     /// Commands or other words, with what they are for.
     pub words: Vec<(&'static str, &'static str)>,
     /// The flags that can stand there.
     pub flags: Vec<Flag>,
     /// A file is wanted.
-    pub file: bool,
+    pub takes_file: bool,
 }
 
 /// How the value of a flag is completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Value {
+pub enum ValueHint {
     /// No value.
     Nothing,
     /// The path of a directory.
-    Folder,
+    Directory,
     /// The path of a file.
     File,
     /// One of these words.
-    Words(&'static [&'static str]),
+    Choices(&'static [&'static str]),
     /// Any text; nothing is offered.
-    Free,
+    Any,
 }
 
 impl Tool {
@@ -69,14 +69,18 @@ impl Tool {
 
     /// The paths of all commands except the root command.
     fn commands(&self) -> Vec<&str> {
-        self.places.iter().map(|place| place.at.as_str()).filter(|at| !at.is_empty()).collect()
+        self.contexts
+            .iter()
+            .map(|place| place.command_path.as_str())
+            .filter(|at| !at.is_empty())
+            .collect()
     }
 
     /// All flags with such a value, as they are written, without repetition.
-    fn flags_with(&self, wanted: impl Fn(Value) -> bool) -> Vec<String> {
-        let flags = self.places.iter().flat_map(|place| &place.flags);
+    fn flags_with(&self, wanted: impl Fn(ValueHint) -> bool) -> Vec<String> {
+        let flags = self.contexts.iter().flat_map(|place| &place.flags);
         let mut names: Vec<String> =
-            flags.filter(|flag| wanted((self.value)(flag))).flat_map(written).collect();
+            flags.filter(|flag| wanted((self.value_hint)(flag))).flat_map(spellings).collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -84,10 +88,10 @@ impl Tool {
 
     /// The flags that take one of some words, with these words.
     fn choices(&self) -> Vec<(Vec<String>, &'static [&'static str])> {
-        let flags = self.places.iter().flat_map(|place| &place.flags);
+        let flags = self.contexts.iter().flat_map(|place| &place.flags);
         let mut choices: Vec<_> = flags
-            .filter_map(|flag| match (self.value)(flag) {
-                Value::Words(words) => Some((written(flag), words)),
+            .filter_map(|flag| match (self.value_hint)(flag) {
+                ValueHint::Choices(words) => Some((spellings(flag), words)),
                 _ => None,
             })
             .collect();
@@ -98,18 +102,18 @@ impl Tool {
 }
 
 /// The forms of a flag on a command line, the long one first.
-fn written(flag: &Flag) -> Vec<String> {
+fn spellings(flag: &Flag) -> Vec<String> {
     let short = flag.short.map(|short| format!("-{short}"));
     std::iter::once(format!("--{}", flag.name)).chain(short).collect()
 }
 
 /// The names that start with two dashes.
-fn long(names: &[String]) -> Vec<&str> {
+fn long_names(names: &[String]) -> Vec<&str> {
     names.iter().filter(|name| name.starts_with("--")).map(String::as_str).collect()
 }
 
 /// Alternatives of a pattern. A pattern needs one at least; no flag has the name `--`.
-fn any<T: AsRef<str>>(names: &[T]) -> String {
+fn case_pattern<T: AsRef<str>>(names: &[T]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     if names.is_empty() { "--".to_owned() } else { names.join("|") }
 }

@@ -1,6 +1,6 @@
 //! For PowerShell, from 5.0 on.
 
-use super::{Tool, Value, quoted};
+use super::{Tool, ValueHint, quoted};
 
 const BEGIN: &str = r#"# PowerShell completion for @TOOL@. To load it: @TOOL@ completion powershell | Out-String | Invoke-Expression
 Register-ArgumentCompleter -Native -CommandName '@TOOL@' -ScriptBlock {
@@ -48,13 +48,13 @@ pub(super) fn script(tool: &Tool) -> String {
             list(&words)
         )
     });
-    let is_path = |value| matches!(value, Value::Folder | Value::File);
+    let is_path = |value| matches!(value, ValueHint::Directory | ValueHint::File);
     let mut script = BEGIN
-        .replace("@VALUED@", &list(&tool.flags_with(|value| value != Value::Nothing)))
+        .replace("@VALUED@", &list(&tool.flags_with(|value| value != ValueHint::Nothing)))
         .replace("@PLACES@", &list(&named))
         .replace("@PATHS@", &list(&tool.flags_with(is_path)))
         .replace("@CHOICES@", &choices.collect::<String>());
-    for place in &tool.places {
+    for place in &tool.contexts {
         let flags = place.flags.iter().map(|flag| (format!("--{}", flag.name), flag.help));
         let words = place.words.iter().map(|(word, about)| ((*word).to_owned(), *about));
         let pairs = words.chain(flags).map(|(word, about)| {
@@ -64,8 +64,8 @@ pub(super) fn script(tool: &Tool) -> String {
         });
         script += &format!(
             "            {} {{ $file = ${}; $found = @({}) }}\n",
-            quoted(&place.at, "''"),
-            place.file,
+            quoted(&place.command_path, "''"),
+            place.takes_file,
             pairs.collect::<Vec<_>>().join(", "),
         );
     }

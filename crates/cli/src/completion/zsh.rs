@@ -1,6 +1,6 @@
 //! For zsh, from 5.0 on.
 
-use super::{Tool, Value, any, long, quoted, written};
+use super::{Tool, ValueHint, case_pattern, long_names, quoted, spellings};
 
 const BEGIN: &str = r#"#compdef @TOOL@
 # zsh completion for @TOOL@. To load it: source <(@TOOL@ completion zsh)
@@ -54,30 +54,33 @@ fi
 
 pub(super) fn script(tool: &Tool) -> String {
     let named: Vec<String> = tool.commands().iter().map(|at| format!("\"{at}\"")).collect();
-    let valued = tool.flags_with(|value| value != Value::Nothing);
+    let valued = tool.flags_with(|value| value != ValueHint::Nothing);
     let choices = tool.choices().into_iter().map(|(flags, words)| {
-        format!("        ({}) compadd -- {}; return ;;\n", any(&flags), words.join(" "))
+        format!("        ({}) compadd -- {}; return ;;\n", case_pattern(&flags), words.join(" "))
     });
     let mut script = BEGIN
-        .replace("@VALUED@", &any(&valued))
-        .replace("@KNOWN@", &any(&long(&valued)))
-        .replace("@PLACES@", &any(&named))
-        .replace("@FOLDERS@", &any(&tool.flags_with(|value| value == Value::Folder)))
-        .replace("@FILES@", &any(&tool.flags_with(|value| value == Value::File)))
+        .replace("@VALUED@", &case_pattern(&valued))
+        .replace("@KNOWN@", &case_pattern(&long_names(&valued)))
+        .replace("@PLACES@", &case_pattern(&named))
+        .replace(
+            "@FOLDERS@",
+            &case_pattern(&tool.flags_with(|value| value == ValueHint::Directory)),
+        )
+        .replace("@FILES@", &case_pattern(&tool.flags_with(|value| value == ValueHint::File)))
         .replace("@CHOICES@", &choices.collect::<String>());
-    for place in &tool.places {
+    for place in &tool.contexts {
         let commands: Vec<String> =
             place.words.iter().map(|(word, about)| described(word, about)).collect();
         let flags = place
             .flags
             .iter()
-            .flat_map(|flag| written(flag).into_iter().map(|name| described(&name, flag.help)));
+            .flat_map(|flag| spellings(flag).into_iter().map(|name| described(&name, flag.help)));
         script += &format!(
             "        ({}) commands=({}) flags=({}) file={} ;;\n",
-            quoted(&place.at, "'\\''"),
+            quoted(&place.command_path, "'\\''"),
             commands.join(" "),
             flags.collect::<Vec<_>>().join(" "),
-            if place.file { "yes" } else { "" },
+            if place.takes_file { "yes" } else { "" },
         );
     }
     (script + END).replace("@TOOL@", tool.name)

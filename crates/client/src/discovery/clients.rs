@@ -23,7 +23,7 @@ pub struct ClientUrl {
 /// # Errors
 /// Neither service has a record; the text is etcd's.
 pub async fn find_client_urls(domain: &str, suffix: &str) -> Result<Vec<ClientUrl>, String> {
-    let names = NameServers::of_system()?;
+    let names = NameServers::from_system_config()?;
     let dash = if suffix.is_empty() { "" } else { "-" };
     let [tls, plain] =
         SERVICES.map(|(_, service)| format!("_{service}{dash}{suffix}._tcp.{domain}"));
@@ -31,12 +31,12 @@ pub async fn find_client_urls(domain: &str, suffix: &str) -> Result<Vec<ClientUr
     if let (Err(tls), Err(plain)) = (&tls, &plain) {
         return Err(format!("dns lookup errors: {tls} and {plain}"));
     }
-    let of_service = |((scheme, _), records): (_, Vec<SrvRecord>)| {
+    let service_urls = |((scheme, _), records): (_, Vec<SrvRecord>)| {
         records.into_iter().map(move |record| {
             let url = format!("{scheme}://{}:{}", record.host, record.port);
             ClientUrl { url, record }
         })
     };
     let found = [tls, plain].map(Result::unwrap_or_default);
-    Ok(SERVICES.into_iter().zip(found).flat_map(of_service).collect())
+    Ok(SERVICES.into_iter().zip(found).flat_map(service_urls).collect())
 }

@@ -50,11 +50,13 @@ pub struct DnsDiscovery {
 pub fn find_members(wanted: &DnsDiscovery) -> Result<Vec<String>, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_io().enable_time().build().map_err(|error| error.to_string())?;
-    runtime.block_on(async { Search::new(wanted, &NameServers::of_system()?).await?.members() })
+    runtime.block_on(async {
+        SrvLookup::new(wanted, &NameServers::from_system_config()?).await?.members()
+    })
 }
 
 /// What the name servers answered.
-struct Search<'a> {
+struct SrvLookup<'a> {
     wanted: &'a DnsDiscovery,
     /// Host and port of each record, or the reason why there are none, in the order of [`SERVICES`].
     records: [Result<Vec<(String, u16)>, String>; 2],
@@ -64,12 +66,12 @@ struct Search<'a> {
 
 type Addresses = BTreeMap<String, Result<Vec<IpAddr>, String>>;
 
-impl<'a> Search<'a> {
+impl<'a> SrvLookup<'a> {
     async fn new(wanted: &'a DnsDiscovery, names: &NameServers) -> Result<Self, String> {
         let [tls, plain] = SERVICES.map(|(_, service)| names.records(wanted.service(service)));
         let (tls, plain) = tokio::join!(tls, plain);
         let records = [tls, plain];
-        let own = wanted.peer_urls.iter().filter_map(|url| parts(url));
+        let own = wanted.peer_urls.iter().filter_map(|url| split_url(url));
         let own = own.map(|(_, host, _)| (host.to_owned(), host.to_owned()));
         // The dot says that the name is complete: the search list is not for it.
         let listed = records.iter().flatten().flatten();
@@ -77,7 +79,7 @@ impl<'a> Search<'a> {
         let hosts = own.chain(listed).collect();
         let addresses = names.addresses(hosts).await;
         let search = Self { wanted, records, addresses };
-        match search.lost() {
+        match search.resolution_error() {
             // etcd says it once for each service.
             Some(reason) => Err(format!("{reason}\n{reason}")),
             None => Ok(search),
@@ -85,8 +87,8 @@ impl<'a> Search<'a> {
     }
 
     /// Why an advertised URL cannot be found among the records: none contains its host, and the host has no address.
-    fn lost(&self) -> Option<&String> {
-        let own = self.wanted.peer_urls.iter().filter_map(|url| parts(url));
+    fn resolution_error(&self) -> Option<&String> {
+        let own = self.wanted.peer_urls.iter().filter_map(|url| split_url(url));
         let mut unlisted = own.filter(|&(_, own, own_port)| {
             let mut records = self.records.iter().flatten().flatten();
             !records.any(|(host, port)| host.eq_ignore_ascii_case(own) && *port == own_port)
@@ -99,7 +101,7 @@ impl<'a> Search<'a> {
         for ((scheme, service), records) in SERVICES.into_iter().zip(&self.records) {
             let found = records
                 .clone()
-                .and_then(|records| self.members_of(scheme, service, &records, &mut number));
+                .and_then(|records| self.service_members(scheme, service, &records, &mut number));
             let name = self.wanted.service_name(service);
             let found = found
                 .map_err(|error| format!("error querying DNS SRV records for _{name} {error}"));
@@ -129,7 +131,7 @@ impl<'a> Search<'a> {
     }
 
     /// The members that one service lists. `number` is the name of the next member whose name is not known.
-    fn members_of(
+    fn service_members(
         &self,
         scheme: &str,
         service: &str,
@@ -166,7 +168,7 @@ impl<'a> Search<'a> {
     fn own_url(&self, host: &str, port: u16) -> Option<&String> {
         let addresses = |host: &str| self.addresses.get(host)?.as_ref().ok();
         self.wanted.peer_urls.iter().find(|url| {
-            let Some((_, own, own_port)) = parts(url) else { return false };
+            let Some((_, own, own_port)) = split_url(url) else { return false };
             let is_same = || {
                 let (theirs, ours) = (addresses(host)?, addresses(own)?);
                 Some(theirs.iter().any(|address| ours.contains(address)))
@@ -198,9 +200,9 @@ impl DnsDiscovery {
 }
 
 /// Scheme, host and port of a URL; None for a socket file.
-fn parts(url: &str) -> Option<(&str, &str, u16)> {
-    let (scheme, place) = url.split_once("://")?;
-    let (host, port) = place.rsplit_once(':')?;
+fn split_url(url: &str) -> Option<(&str, &str, u16)> {
+    let (scheme, authority) = url.split_once("://")?;
+    let (host, port) = authority.rsplit_once(':')?;
     Some((scheme, host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
@@ -225,7 +227,7 @@ pub(super) struct NameServers {
 
 impl NameServers {
     /// Servers, search list, attempts and timeouts are those of `/etc/resolv.conf`.
-    pub(super) fn of_system() -> Result<Self, String> {
+    pub(super) fn from_system_config() -> Result<Self, String> {
         // The type of the first error differs between systems.
         let failed =
             |error: &dyn std::fmt::Display| format!("cannot use /etc/resolv.conf: {error}");
@@ -243,16 +245,16 @@ impl NameServers {
     /// Hosts and ports of the SRV records, in an order that is the same for all members.
     async fn records(&self, name: String) -> Result<Vec<(String, u16)>, String> {
         let records = self.services(&name).await?;
-        let places = records.into_iter().map(|record| (record.host, record.port));
-        let mut places: Vec<_> = places.collect();
-        places.dedup();
-        Ok(places)
+        let targets = records.into_iter().map(|record| (record.host, record.port));
+        let mut targets: Vec<_> = targets.collect();
+        targets.dedup();
+        Ok(targets)
     }
 
     /// The SRV records of a name, at least one, in the order of [`SrvRecord`].
     pub(super) async fn services(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
         let found = self.resolver.srv_lookup(name).await;
-        let found = found.map_err(|error| failed(name, &self.servers, &error))?;
+        let found = found.map_err(|error| lookup_error(name, &self.servers, &error))?;
         let mut records = Vec::new();
         for record in found.answers() {
             if let RData::SRV(srv) = &record.data {
@@ -284,7 +286,7 @@ impl NameServers {
                 }
                 let found = resolver.lookup_ip(name).await;
                 let found = found.map(|found| found.iter().collect());
-                let found = found.map_err(|error| failed(&host, &servers, &error));
+                let found = found.map_err(|error| lookup_error(&host, &servers, &error));
                 (host, found)
             });
         }
@@ -293,7 +295,7 @@ impl NameServers {
 }
 
 /// A failed look-up in the words of Go, which are etcd's.
-fn failed(name: &str, servers: &str, error: &NetError) -> String {
+fn lookup_error(name: &str, servers: &str, error: &NetError) -> String {
     let reason = match error {
         NetError::Dns(DnsError::NoRecordsFound(_)) => "no such host".to_owned(),
         NetError::Dns(_) => "server misbehaving".to_owned(),
@@ -327,15 +329,15 @@ mod tests {
         plain: &[&str],
         known: &[(&str, u8)],
     ) -> Vec<String> {
-        let place = |host: &&str| ((*host).to_owned(), 2380);
+        let authority = |host: &&str| ((*host).to_owned(), 2380);
         let hosts = tls.iter().chain(plain).copied();
         let unknown = hosts.map(|host| (host.to_owned(), Err("no such host".to_owned())));
         let mut addresses: Addresses = unknown.collect();
         for (host, last) in known {
             addresses.insert((*host).to_owned(), Ok(vec![IpAddr::from([10, 0, 0, *last])]));
         }
-        let records = [tls, plain].map(|hosts| Ok(hosts.iter().map(place).collect()));
-        Search { wanted, records, addresses }.members().unwrap_or_default()
+        let records = [tls, plain].map(|hosts| Ok(hosts.iter().map(authority).collect()));
+        SrvLookup { wanted, records, addresses }.members().unwrap_or_default()
     }
 
     #[test]

@@ -19,29 +19,29 @@ use raft::eraftpb::{Message, MessageType};
 use super::Node;
 
 /// How long a report that a member is down stays valid. The transport repeats it three times within this time.
-const REPORT_HOLDS: Duration = Duration::from_millis(300);
+const DOWN_REPORT_TTL: Duration = Duration::from_millis(300);
 
 /// At least one whole heartbeat interval.
-const LOYAL_TICKS: usize = 2;
+const IGNORE_RIVAL_TICKS: usize = 2;
 
 /// The members that are down, and the search for a new leader.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     /// The time of the last report about each member that has sent nothing since.
     down: BTreeMap<u64, Duration>,
-    search: Option<Search>,
+    search: Option<LeaderSearch>,
     /// Ticks since a leader was found to be down, up to the election timeout.
     ticks: Option<usize>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Search {
+struct LeaderSearch {
     /// The term of the leader that is down.
     term: u64,
     /// The better candidate whose pre-vote this member has granted; 0 is none.
-    supports: u64,
+    supported_candidate: u64,
     /// The tick at which this member first ignored the rival of a candidate that has its vote.
-    loyal_since: Option<usize>,
+    ignores_rival_since: Option<usize>,
 }
 
 impl Node {
@@ -63,14 +63,17 @@ impl Node {
                 "the leader has closed its connections and refuses new ones; asking the other members"
             );
             self.raw.raft.leader_id = raft::INVALID_ID;
-            self.failover.search =
-                Some(Search { term: self.term(), supports: 0, loyal_since: None });
+            self.failover.search = Some(LeaderSearch {
+                term: self.term(),
+                supported_candidate: 0,
+                ignores_rival_since: None,
+            });
             self.failover.ticks = Some(0);
         }
         if self.raw.raft.state != StateRole::PreCandidate {
             self.search_leader();
         }
-        self.settle();
+        self.after_step();
     }
 
     /// Whether a leader was reported down during the last election timeout. If the report was wrong, the old leader may
@@ -85,7 +88,7 @@ impl Node {
 
     pub(super) fn tick_failover(&mut self) {
         let (failover, now) = (&mut self.failover, self.now);
-        failover.down.retain(|_, reported| now < *reported + REPORT_HOLDS);
+        failover.down.retain(|_, reported| now < *reported + DOWN_REPORT_TTL);
         let ticks = failover.ticks.map(|ticks| ticks + 1);
         failover.ticks = ticks.filter(|ticks| *ticks < self.config.election_ticks);
         if failover.ticks.is_none() {
@@ -109,12 +112,13 @@ impl Node {
         let (log, state) = (&self.raw.raft.raft_log, self.raw.raft.state);
         let (own, theirs) =
             ((log.last_term(), log.last_index()), (message.log_term, message.index));
-        let is_better = match self.is_eager() || state != StateRole::Follower {
+        let is_better = match self.may_campaign_early() || state != StateRole::Follower {
             true => (own, Reverse(self.config.id)) > (theirs, Reverse(message.from)),
             false => own > theirs,
         };
         if !is_better {
-            self.failover.search = Some(Search { supports: message.from, ..search });
+            self.failover.search =
+                Some(LeaderSearch { supported_candidate: message.from, ..search });
             if state == StateRole::PreCandidate {
                 self.step_down();
             }
@@ -122,7 +126,7 @@ impl Node {
         }
         match state {
             // The sender may have ignored the first request, because it still had a leader.
-            StateRole::PreCandidate => self.ask_for_pre_vote(message.from),
+            StateRole::PreCandidate => self.request_pre_vote(message.from),
             StateRole::Follower => self.begin_pre_vote(),
             StateRole::Candidate | StateRole::Leader => {}
         }
@@ -132,7 +136,7 @@ impl Node {
 
     /// A candidate that has lost cannot tell a split vote from the victory of another one. If the voters of the winner
     /// supported it, it would depose the new leader. So they wait a moment for the first message of that leader.
-    fn ignores_rival(&mut self, search: Search, rival: u64) -> bool {
+    fn ignores_rival(&mut self, search: LeaderSearch, rival: u64) -> bool {
         let (raft, ticks) = (&self.raw.raft, self.failover.ticks.unwrap_or_default());
         let has_chosen = raft.term > search.term
             && ![raft::INVALID_ID, raft.id, rival].contains(&raft.vote)
@@ -140,20 +144,20 @@ impl Node {
         if !has_chosen {
             return false;
         }
-        let since = search.loyal_since.unwrap_or(ticks);
-        self.failover.search = Some(Search { loyal_since: Some(since), ..search });
-        ticks < since + LOYAL_TICKS
+        let since = search.ignores_rival_since.unwrap_or(ticks);
+        self.failover.search = Some(LeaderSearch { ignores_rival_since: Some(since), ..search });
+        ticks < since + IGNORE_RIVAL_TICKS
     }
 
     /// Called after raft has got a vote. After a split vote, the next election begins at once.
-    pub(super) fn follow_vote(&mut self) {
+    pub(super) fn on_vote_response(&mut self) {
         if self.raw.raft.state == StateRole::Candidate {
             self.search_leader();
         }
     }
 
     /// The search, unless it is over.
-    fn search(&mut self) -> Option<Search> {
+    fn search(&mut self) -> Option<LeaderSearch> {
         if self.leader() != raft::INVALID_ID {
             self.failover.search = None;
         }
@@ -164,27 +168,27 @@ impl Node {
     fn search_leader(&mut self) {
         let Some(search) = self.search() else { return };
         let raft = &self.raw.raft;
-        let supports = if raft.term > search.term { raft.vote } else { search.supports };
+        let supports = if raft.term > search.term { raft.vote } else { search.supported_candidate };
         let is_due = match raft.state {
             StateRole::Follower => supports == 0 || self.failover.down.contains_key(&supports),
             StateRole::PreCandidate => true,
             StateRole::Candidate => !self.is_quorum_without(raft.prs().tally_votes().1),
             StateRole::Leader => false,
         };
-        if !is_due || !self.is_eager() {
+        if !is_due || !self.may_campaign_early() {
             return;
         }
         if raft.state != StateRole::PreCandidate {
             return self.begin_pre_vote();
         }
         for voter in self.conf_state().voters {
-            self.ask_for_pre_vote(voter);
+            self.request_pre_vote(voter);
         }
     }
 
     /// Whether this member may campaign during a failover. One that avoids the leadership waits half an election
     /// timeout first.
-    fn is_eager(&self) -> bool {
+    fn may_campaign_early(&self) -> bool {
         !self.config.avoids_leadership
             || self.failover.ticks.is_some_and(|ticks| 2 * ticks >= self.config.election_ticks)
     }
@@ -207,7 +211,7 @@ impl Node {
     }
 
     /// Repeats the request of this pre-candidate. It keeps the pre-votes that it has.
-    fn ask_for_pre_vote(&mut self, to: u64) {
+    fn request_pre_vote(&mut self, to: u64) {
         let raft = &mut self.raw.raft;
         if to == raft.id {
             return;

@@ -18,7 +18,7 @@ use super::Node;
 /// After losses, the window still holds this many messages of the maximum size.
 const MESSAGES_AFTER_LOSS: usize = 2;
 /// A response widens a narrowed window by the acknowledged bytes divided by this.
-const REGAINED_PART: usize = 4;
+const WINDOW_RECOVERY_DIVISOR: usize = 4;
 
 /// Limits for unanswered messages to one follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Flow {
     }
 
     /// Counts a message that is sent.
-    pub(crate) fn sent(&mut self, message: &Message) {
+    pub(crate) fn on_sent(&mut self, message: &Message) {
         if message.get_msg_type() != MessageType::MsgAppend {
             return;
         }
@@ -85,7 +85,7 @@ impl Flow {
         let bytes =
             message.entries.iter().map(|entry| entry.data.len() + entry.context.len()).sum();
         let in_flight = self.followers.entry(message.to).or_default();
-        in_flight.is_lost_from(first.index);
+        in_flight.truncate_from(first.index);
         in_flight.messages.push_back((last.index, bytes));
         in_flight.bytes += bytes;
     }
@@ -96,12 +96,12 @@ impl Flow {
         let (limits, mut opened) = (self.limits, Vec::new());
         self.followers.retain(|id, in_flight| match progress.get_mut(*id) {
             Some(follower) if follower.state == ProgressState::Replicate => {
-                in_flight.answered(follower.matched);
+                in_flight.acknowledge(follower.matched);
                 if follower.matched == last_index {
                     in_flight.lost_bytes = 0;
                 }
                 // A probe may have found that the follower lacks entries. These are sent again.
-                in_flight.is_lost_from(follower.next_idx);
+                in_flight.truncate_from(follower.next_idx);
                 let bytes = in_flight.counted_bytes(limits);
                 let is_full = bytes >= limits.bytes || in_flight.messages.len() >= limits.messages;
                 follower.ins.set_cap(if is_full {
@@ -117,9 +117,9 @@ impl Flow {
             }
             // During a probe there is only one message, and the window is empty after it.
             Some(follower) => {
-                in_flight.answered(follower.matched);
+                in_flight.acknowledge(follower.matched);
                 in_flight.lost_bytes += in_flight.bytes;
-                in_flight.is_lost_from(0);
+                in_flight.truncate_from(0);
                 in_flight.is_closed = false;
                 follower.ins.set_cap(limits.window(0, in_flight.counted_bytes(limits)));
                 true
@@ -152,16 +152,16 @@ impl InFlight {
         self.bytes + self.lost_bytes
     }
 
-    fn answered(&mut self, matched: u64) {
+    fn acknowledge(&mut self, matched: u64) {
         while let Some((_, bytes)) = self.messages.front().filter(|(last, _)| *last <= matched) {
             self.bytes -= bytes;
-            self.lost_bytes = self.lost_bytes.saturating_sub(bytes / REGAINED_PART);
+            self.lost_bytes = self.lost_bytes.saturating_sub(bytes / WINDOW_RECOVERY_DIVISOR);
             self.messages.pop_front();
         }
     }
 
     /// Forgets messages with entries from `first` on, because these entries are sent again.
-    fn is_lost_from(&mut self, first: u64) {
+    fn truncate_from(&mut self, first: u64) {
         while let Some((_, bytes)) = self.messages.back().filter(|(last, _)| *last >= first) {
             self.bytes -= bytes;
             self.messages.pop_back();
@@ -180,7 +180,7 @@ impl Node {
     }
 
     /// Sends more entries to followers whose responses have opened their window.
-    pub(crate) fn send_after_answers(&mut self) {
+    pub(crate) fn resume_replication(&mut self) {
         let raft = &mut self.raw.raft;
         for peer in self.flow.adjust(raft.raft_log.last_index(), raft.mut_prs()) {
             let next = |raft: &raft::Raft<_>| raft.prs().get(peer).map(|of| of.next_idx);

@@ -22,7 +22,7 @@ use crate::check::NUMBER_MAX;
 /// recently active one is evicted.
 const SENDERS_MAX: usize = 256;
 /// A message is dropped if this many later ones of its sender have overtaken it.
-const OVERTAKEN_MAX: usize = 4096;
+const REORDER_WINDOW: usize = 4096;
 
 /// Where a batch of proposals went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,26 +52,26 @@ pub(crate) struct Forwarded {
     /// The term of `senders`.
     term: u64,
     /// The one with the latest message comes first.
-    senders: VecDeque<Sender>,
+    senders: VecDeque<DedupWindow>,
 }
 
 /// The sequence numbers that this leader has received from one boot of a member.
 #[derive(Debug, Default)]
-struct Sender {
-    start: (u64, u64),
+struct DedupWindow {
+    boot_id: (u64, u64),
     /// All numbers up to this one count as received.
     upto: u64,
     later: BTreeSet<u64>,
 }
 
-impl Sender {
+impl DedupWindow {
     /// Returns false if this number was taken before.
-    fn take(&mut self, number: u64) -> bool {
+    fn insert(&mut self, number: u64) -> bool {
         if number <= self.upto || !self.later.insert(number) {
             return false;
         }
         while let Some(first) = self.later.first().copied()
-            && (first == self.upto + 1 || self.later.len() > OVERTAKEN_MAX)
+            && (first == self.upto + 1 || self.later.len() > REORDER_WINDOW)
         {
             self.later.pop_first();
             self.upto = first;
@@ -90,7 +90,7 @@ impl Node {
         batch: impl IntoIterator<Item = Bytes>,
     ) -> Result<Proposed, crate::Error> {
         let (term, number) = (self.term(), self.forwarded.last.1 + 1);
-        if !self.is_leader() && self.takes_proposals() && self.forwarded.last.0 == term {
+        if !self.is_leader() && self.accepts_proposals() && self.forwarded.last.0 == term {
             self.forwarded.last.1 = number;
             self.forward(Binding { term, number }, batch);
             return Ok(Proposed::Bound(Binding { term, number }));
@@ -107,7 +107,7 @@ impl Node {
     /// Sends proposals of a bound batch, perhaps not for the first time. The leader drops them if it has had the batch.
     pub fn forward(&mut self, binding: Binding, batch: impl IntoIterator<Item = Bytes>) {
         let Binding { term, number } = binding;
-        if term != self.term() || self.is_leader() || !self.takes_proposals() {
+        if term != self.term() || self.is_leader() || !self.accepts_proposals() {
             return;
         }
         let (from, to) = (self.config.id, self.leader());
@@ -120,7 +120,7 @@ impl Node {
     }
 
     /// The leader of `term` has said that it binds proposals.
-    pub(super) fn leader_binds(&mut self, term: u64) {
+    pub(super) fn enable_binding(&mut self, term: u64) {
         if self.config.fast_failover && term > self.forwarded.last.0 {
             self.forwarded.last = (term, 0);
         }
@@ -137,11 +137,12 @@ impl Node {
             senders.clear();
         }
         let start = (proposal.from, proposal.commit);
-        let at = senders.iter().position(|sender| sender.start == start);
+        let at = senders.iter().position(|sender| sender.boot_id == start);
         let known = at.and_then(|at| senders.remove(at));
-        senders.push_front(known.unwrap_or(Sender { start, ..Sender::default() }));
+        senders
+            .push_front(known.unwrap_or(DedupWindow { boot_id: start, ..DedupWindow::default() }));
         senders.truncate(SENDERS_MAX);
-        senders[0].take(proposal.index)
+        senders[0].insert(proposal.index)
     }
 }
 
@@ -151,10 +152,10 @@ mod tests {
 
     #[test]
     fn each_number_is_taken_once_in_any_order_with_bounded_memory() {
-        let mut sender = Sender::default();
-        let taken = [2, 1, 2, 1, 4, 0].map(|number| sender.take(number));
+        let mut sender = DedupWindow::default();
+        let taken = [2, 1, 2, 1, 4, 0].map(|number| sender.insert(number));
         assert_eq!(taken, [true, true, false, false, true, false]);
-        assert!((5..5 + OVERTAKEN_MAX as u64).all(|number| sender.take(number)));
-        assert!(!sender.take(3) && !sender.take(4) && sender.later.is_empty());
+        assert!((5..5 + REORDER_WINDOW as u64).all(|number| sender.insert(number)));
+        assert!(!sender.insert(3) && !sender.insert(4) && sender.later.is_empty());
     }
 }

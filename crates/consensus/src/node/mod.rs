@@ -43,7 +43,7 @@ pub use types::{Config, InitialState, Output, PeerProgress, Role, SoftState};
 
 /// An append that was returned and is not known to be on disk.
 #[derive(Debug)]
-pub(crate) struct Unsynced {
+pub(crate) struct UnsyncedAppend {
     pub(crate) number: u64,
     /// raft-rs's number of the `Ready` that this append belongs to.
     pub(crate) ready: u64,
@@ -73,7 +73,7 @@ const HOLD_BYTES_MAX: usize = 2 << 30;
 const UNSTORED_MAX: u64 = 1 << 20;
 const UNSTORED_BYTES_MAX: usize = 320 << 20;
 /// A peer's higher limit is forgotten after this time.
-const HOLD_REMEMBERED: Duration = Duration::from_secs(600);
+const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
 
 /// Entries that are kept for a follower that gets a snapshot.
 #[derive(Debug, Clone, Copy)]
@@ -107,8 +107,8 @@ pub struct Node {
     pub(crate) config: Config,
     pub(crate) hard_state: HardState,
     /// Term and vote of the last append that was returned.
-    pub(crate) handed: (u64, u64),
-    pub(crate) unsynced: VecDeque<Unsynced>,
+    pub(crate) appended_term_vote: (u64, u64),
+    pub(crate) unsynced: VecDeque<UnsyncedAppend>,
     /// Number of the last append that was returned.
     pub(crate) appends: u64,
     /// raft-rs's number of the last `Ready`.
@@ -121,19 +121,19 @@ pub struct Node {
     /// The last acknowledgement that was sent, or waits for the disk.
     pub(crate) acknowledged: Option<Acknowledgement>,
     /// Messages that wait until the append of this number is on disk.
-    pub(crate) held: VecDeque<(u64, eraftpb::Message)>,
+    pub(crate) held_messages: VecDeque<(u64, eraftpb::Message)>,
     /// A snapshot whose mark is on disk. The next [`Self::advance`] returns it.
     pub(crate) installed: Option<SnapshotMark>,
     pub(crate) reads: ReadContexts,
     pub(crate) flow: Flow,
     pub(crate) stall: Stall,
-    /// See [`Self::replace_useless_leaders`].
+    /// See [`Self::enable_fitness_checks`].
     fitness: Option<Fitness>,
     failover: Failover,
     forwarded: Forwarded,
     preference: Preference,
     /// The entries that are kept for each follower that gets a snapshot.
-    pub(crate) holds: BTreeMap<u64, SnapshotHold>,
+    pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
     /// See [`Self::set_stored`].
     stored: Option<u64>,
     pub(crate) now: Duration,
@@ -170,8 +170,8 @@ impl Node {
         let raft_config = raft::Config {
             id: config.id,
             election_tick: config.election_ticks,
-            min_election_tick: config.campaigns_after(),
-            max_election_tick: config.campaigns_after() + config.election_ticks,
+            min_election_tick: config.min_election_ticks(),
+            max_election_tick: config.min_election_ticks() + config.election_ticks,
             heartbeat_tick: 1,
             applied: start.applied,
             max_size_per_msg: config.flow.message_bytes,
@@ -187,7 +187,7 @@ impl Node {
             raw,
             config: config.clone(),
             hard_state,
-            handed: (hard_state.term, hard_state.vote),
+            appended_term_vote: (hard_state.term, hard_state.vote),
             unsynced: VecDeque::new(),
             appends: 0,
             last_ready: 0,
@@ -195,7 +195,7 @@ impl Node {
             own_removal: None,
             removed_leader: None,
             acknowledged: None,
-            held: VecDeque::new(),
+            held_messages: VecDeque::new(),
             installed: None,
             reads: ReadContexts::new(config.id, config.boot),
             flow: Flow::new(config.flow),
@@ -204,11 +204,11 @@ impl Node {
             failover: Failover::default(),
             forwarded: Forwarded::default(),
             preference: Preference::default(),
-            holds: BTreeMap::new(),
+            snapshot_holds: BTreeMap::new(),
             stored: None,
             now: Duration::ZERO,
         };
-        node.settle();
+        node.after_step();
         Ok(node)
     }
 
@@ -225,12 +225,12 @@ impl Node {
         self.send_commit_index();
         self.tick_failover();
         self.tick_preference();
-        self.hand_over_if_useless();
-        self.hand_over_if_overtaken();
-        if self.stalls() {
-            self.give_up_leading();
+        self.transfer_if_unfit();
+        self.transfer_if_overtaken();
+        if self.check_stalled() {
+            self.tick_stalled_leader();
         } else if self.is_leader()
-            || self.may_campaign() && !self.yields()
+            || self.may_campaign() && !self.defers_campaign()
             || !self.campaign_is_due()
         {
             self.raw.tick();
@@ -238,7 +238,7 @@ impl Node {
             // Raft ignores requests for votes until it has counted an election timeout without its leader.
             self.raw.raft.election_elapsed += 1;
         }
-        self.settle();
+        self.after_step();
     }
 
     /// Handles a message of a peer. The contents of a snapshot must be durable before its message gets here.
@@ -249,7 +249,7 @@ impl Node {
         use raftpb::MessageType as Type;
         let kind = check(&message, &self.view())?;
         if kind == Type::MsgProp && self.is_leader() {
-            self.keep_a_voter(&mut message.entries);
+            self.drop_last_voter_removals(&mut message.entries);
             if message.entries.is_empty() {
                 return Err(InvalidMessage::Dropped);
             }
@@ -257,21 +257,21 @@ impl Node {
         let number = kind.into();
         let mut message = message::from_wire(message).ok_or(InvalidMessage::Type(number))?;
         if !self.passes_failover(&message) {
-            self.settle();
+            self.after_step();
             return Ok(());
         }
-        self.note_fitness(&message);
+        self.read_fitness_fields(&message);
         let (from, is_marked) = (message.from, message::is_marked(&message));
         match kind {
             Type::MsgProp if message.term != 0 && !self.unbind(&mut message) => return Ok(()),
-            Type::MsgHeartbeat if is_marked => self.leader_binds(message.term),
-            Type::MsgHeartbeatResp => self.peer_avoids(from, is_marked),
+            Type::MsgHeartbeat if is_marked => self.enable_binding(message.term),
+            Type::MsgHeartbeatResp => self.record_peer_preference(from, is_marked),
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
             Type::MsgTimeoutNow => self.preference.predecessor = (from, message.term),
             // The last vote would make this member the leader at once.
             Type::MsgVoteResp | Type::MsgPreVoteResp if !self.may_campaign() => return Ok(()),
-            Type::MsgPreVoteResp => self.accept_old_refusal(&mut message),
-            Type::MsgVote => self.tell_term_to_stale_candidate(&message),
+            Type::MsgPreVoteResp => self.accept_stale_rejection(&mut message),
+            Type::MsgVote => self.reject_stale_candidate(&message),
             Type::MsgReadIndex => {
                 message = self.reads.request_for_peer(message).ok_or(InvalidMessage::Dropped)?;
                 if !self.committed_in_term() {
@@ -287,7 +287,7 @@ impl Node {
             && message.commit > self.raw.raft.raft_log.committed;
         let stepped = self.raw.step(message);
         if only_commits {
-            self.drop_repeated_answer();
+            self.drop_duplicate_ack();
         }
         if kind == Type::MsgHeartbeatResp {
             self.probe_for_lost_entries(from);
@@ -295,9 +295,9 @@ impl Node {
             // The followers should know that this leader binds proposals before they forward any.
             self.raw.ping();
         } else if kind == Type::MsgVoteResp {
-            self.follow_vote();
+            self.on_vote_response();
         }
-        self.settle();
+        self.after_step();
         match stepped {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound) => Err(InvalidMessage::UnknownPeer(from)),
@@ -308,10 +308,11 @@ impl Node {
     /// Drops the response to an append without entries, if it repeats the previous acknowledgement. Such appends only
     /// carry a commit index, and with few writes half of all responses would be such repetitions. The next one is sent,
     /// in case the leader has missed the first.
-    fn drop_repeated_answer(&mut self) {
-        let Some(told) = self.acknowledged else { return };
-        let says_so = |answer: &mut eraftpb::Message| acknowledgement(answer) == Some(told);
-        if self.raw.raft.msgs.pop_if(says_so).is_some() {
+    fn drop_duplicate_ack(&mut self) {
+        let Some(last_ack) = self.acknowledged else { return };
+        let is_duplicate =
+            |response: &mut eraftpb::Message| acknowledgement(response) == Some(last_ack);
+        if self.raw.raft.msgs.pop_if(is_duplicate).is_some() {
             self.acknowledged = None;
         }
     }
@@ -324,7 +325,7 @@ impl Node {
         if self.raw.raft.promotable() && self.may_campaign() {
             self.raw.campaign()?;
         }
-        self.settle();
+        self.after_step();
         Ok(())
     }
 
@@ -355,7 +356,7 @@ impl Node {
     /// Whether a membership change may be proposed now. A leader accepts one only after it has applied the previous
     /// one: otherwise raft-rs, like etcd's raft, replaces it by an empty entry without an error. A leader that
     /// transfers its leadership accepts none.
-    pub fn takes_changes(&self) -> bool {
+    pub fn accepts_conf_changes(&self) -> bool {
         let raft = &self.raw.raft;
         !self.is_leader() || !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
@@ -372,7 +373,7 @@ impl Node {
     /// Removes changes that [leave no voter](Self::leaves_no_voter) from another member's proposal. The sender may not
     /// know yet which members have left. Changes that are not applied yet need no check, because raft accepts only one
     /// at a time.
-    fn keep_a_voter(&self, entries: &mut Vec<raftpb::Entry>) {
+    fn drop_last_voter_removals(&self, entries: &mut Vec<raftpb::Entry>) {
         entries.retain(|entry| {
             let is_change = entry.r#type() == raftpb::EntryType::EntryConfChange;
             let change =
@@ -388,7 +389,7 @@ impl Node {
     }
 
     /// Whether this member or its leader accepts proposals now. A leader that transfers its leadership accepts none.
-    pub fn takes_proposals(&self) -> bool {
+    pub fn accepts_proposals(&self) -> bool {
         let raft = &self.raw.raft;
         raft.leader_id != raft::INVALID_ID && raft.lead_transferee.is_none()
     }
@@ -433,8 +434,8 @@ impl Node {
 
     /// Lets a leader retain all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log
     /// in memory is at most `bytes_max`.
-    pub fn keep_lacked_entries(&mut self, bytes_max: usize) {
-        self.raw.mut_store().lacked_bytes_max = bytes_max;
+    pub fn set_backlog_bytes_max(&mut self, bytes_max: usize) {
+        self.raw.mut_store().backlog_bytes_max = bytes_max;
     }
 
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
@@ -452,13 +453,14 @@ impl Node {
         let waits = |peer: u64, until: Duration| {
             progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
         };
-        self.holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_REMEMBERED));
+        self.snapshot_holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_LIMIT_TTL));
         let followers =
             progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
-        let lacked = followers.filter_map(|(_, of)| self.raw.store().lacked_by(of.matched));
+        let lacked = followers.filter_map(|(_, of)| self.raw.store().backlog_after(of.matched));
         let lacked = lacked.min_by_key(|lacked| lacked.above);
         let holds = || {
-            let active = self.holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
+            let active =
+                self.snapshot_holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
             active.map(|(_, hold)| hold.held).chain(unstored).chain(lacked)
         };
         let held = holds().map(|held| held.above).min().map(|above| RetainedEntries {
@@ -480,18 +482,18 @@ impl Node {
             logger::configuration(self.config.id, &state);
         }
         if self.is_leader() && !self.raw.raft.promotable() {
-            self.leave();
+            self.step_down_after_removal();
         } else if change.kind == ConfChangeKind::RemoveNode && change.node_id == self.leader() {
             self.removed_leader = Some((self.leader(), self.term()));
         }
-        self.settle();
+        self.after_step();
         Ok(self.conf_state())
     }
 
     /// Transfers the leadership to `to`.
     pub fn transfer_leader(&mut self, to: u64) {
         self.raw.transfer_leader(to);
-        self.settle();
+        self.after_step();
     }
 
     /// Reports that messages to `peer` do not arrive.
@@ -504,7 +506,7 @@ impl Node {
         let status =
             if arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.raw.report_snapshot(peer, status);
-        if let Some(hold) = self.holds.get_mut(&peer) {
+        if let Some(hold) = self.snapshot_holds.get_mut(&peer) {
             // Installing the snapshot is expected to take no longer than sending it.
             let took = self.now.saturating_sub(hold.since).max(HOLD_AFTER_SNAPSHOT);
             hold.until = if arrived { self.now + took } else { self.now };
@@ -512,7 +514,7 @@ impl Node {
     }
 
     /// Whether this leader is transferring its leadership. It accepts no proposals during that time.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring_leadership(&self) -> bool {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
     }
 
@@ -534,12 +536,12 @@ impl Node {
         let is_kept = !is_sent && !log_reaches && self.raw.store().has_snapshot(peer);
         if is_sent || is_kept {
             let until = self.now + HOLD_AFTER_SNAPSHOT;
-            let bytes_max = self.holds.get(&peer).map_or(HOLD_BYTES, |before| {
+            let bytes_max = self.snapshot_holds.get(&peer).map_or(HOLD_BYTES, |before| {
                 let again = before.held.above < mark.index;
                 (before.held.bytes_max << usize::from(again)).min(HOLD_BYTES_MAX)
             });
             let held = RetainedEntries { above: mark.index, bytes_max };
-            self.holds.insert(peer, SnapshotHold { held, since: self.now, until });
+            self.snapshot_holds.insert(peer, SnapshotHold { held, since: self.now, until });
         } else {
             self.raw.mut_store().remove_snapshot(peer);
         }
@@ -646,7 +648,7 @@ impl Node {
         let raft = &self.raw.raft;
         !self.unsynced.is_empty()
             || !raft.raft_log.unstable_entries().is_empty()
-            || self.handed != (raft.term, raft.vote)
+            || self.appended_term_vote != (raft.term, raft.vote)
     }
 
     /// As [`Self::is_unsynced`], but ignores appends that have only a commit index.
@@ -654,7 +656,7 @@ impl Node {
         let raft = &self.raw.raft;
         self.unsynced.iter().any(|append| append.blocks_messages || append.has_entries)
             || !raft.raft_log.unstable_entries().is_empty()
-            || self.handed != (raft.term, raft.vote)
+            || self.appended_term_vote != (raft.term, raft.vote)
     }
 
     /// Whether this member may start an election. Not while a snapshot is being installed, because raft-rs then reads
@@ -666,7 +668,7 @@ impl Node {
         let waits_for_disk = if raft.prs().is_singleton() {
             self.is_unsynced()
         } else {
-            self.handed != (raft.term, raft.vote)
+            self.appended_term_vote != (raft.term, raft.vote)
                 || self.unsynced.iter().any(|own| own.blocks_messages)
         };
         !self.is_installing() && !waits_for_disk
@@ -683,13 +685,13 @@ impl Node {
     }
 
     /// Called after every step that may have changed the term or the role.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn after_step(&mut self) {
         self.forget_removed_leader();
         let raft = &mut self.raw.raft;
         if let Some(seed) = self.config.seed {
             let ticks = self.config.election_ticks;
-            let more = mixed([seed, raft.id, raft.term]) as usize % ticks;
-            raft.set_randomized_election_timeout(self.config.campaigns_after() + more);
+            let more = mix_hash([seed, raft.id, raft.term]) as usize % ticks;
+            raft.set_randomized_election_timeout(self.config.min_election_ticks() + more);
         }
         if raft.state == StateRole::Leader {
             self.reads.set_leader_term(raft.term);
@@ -698,7 +700,7 @@ impl Node {
             self.flow.clear(raft.mut_prs());
             self.stall.clear();
             raft.mut_store().clear_snapshots();
-            self.holds.clear();
+            self.snapshot_holds.clear();
         }
     }
 
@@ -718,7 +720,7 @@ impl Node {
 
 /// Hashes the numbers. If the timeouts of two members differed by the same amount in each term, they could split the
 /// votes forever.
-fn mixed(numbers: [u64; 3]) -> u64 {
+fn mix_hash(numbers: [u64; 3]) -> u64 {
     numbers.into_iter().fold(0, |sum: u64, number| {
         let mut mixed = (sum ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
         mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

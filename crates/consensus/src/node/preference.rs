@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use super::{Node, PeerProgress};
 
 /// Election timeouts before another attempt, after a transfer has failed.
-const RETRY_AFTER: usize = 10;
+const RETRY_ELECTION_TIMEOUTS: usize = 10;
 /// Election timeouts in which a leader does not return the leadership to the member that has given it away. That member
 /// may be stopping, or its disk may hang.
-const NO_RETURN: usize = 60;
+const COOLDOWN_ELECTION_TIMEOUTS: usize = 60;
 
 #[derive(Debug, Default)]
 pub(crate) struct Preference {
@@ -20,11 +20,11 @@ pub(crate) struct Preference {
     avoiding: BTreeSet<u64>,
     /// The willing members that have answered a heartbeat since the last tick. A transfer to a silent one would stop
     /// proposals for an election timeout.
-    answered: Vec<u64>,
+    responded: Vec<u64>,
     /// Ticks since this member became leader.
-    led: usize,
+    ticks_as_leader: usize,
     /// Further ticks before the next transfer.
-    pause: usize,
+    backoff_ticks: usize,
     /// The commit index at the last tick.
     commit: u64,
     /// The member that has transferred the leadership to this one, and the term of that transfer.
@@ -33,9 +33,9 @@ pub(crate) struct Preference {
 
 impl Node {
     /// Notes what a response to a heartbeat says.
-    pub(super) fn peer_avoids(&mut self, peer: u64, avoids: bool) {
+    pub(super) fn record_peer_preference(&mut self, peer: u64, avoids: bool) {
         if !avoids {
-            let Preference { avoiding, answered, .. } = &mut self.preference;
+            let Preference { avoiding, responded: answered, .. } = &mut self.preference;
             avoiding.remove(&peer);
             if self.config.avoids_leadership && !answered.contains(&peer) {
                 answered.push(peer);
@@ -74,18 +74,23 @@ impl Node {
     /// Lets a leader that avoids the leadership hand it over. It leads for one election timeout first, in which it
     /// learns which members are willing.
     pub(super) fn tick_preference(&mut self) {
-        let answered = std::mem::take(&mut self.preference.answered);
+        let answered = std::mem::take(&mut self.preference.responded);
         if !self.config.avoids_leadership || !self.is_leader() {
-            (self.preference.led, self.preference.pause) = (0, 0);
+            (self.preference.ticks_as_leader, self.preference.backoff_ticks) = (0, 0);
             return;
         }
         let (ticks, commit, term) = (self.config.election_ticks, self.commit(), self.term());
         let state = &mut self.preference;
-        (state.led, state.pause) = (state.led + 1, state.pause.saturating_sub(1));
+        (state.ticks_as_leader, state.backoff_ticks) =
+            (state.ticks_as_leader + 1, state.backoff_ticks.saturating_sub(1));
         let commit = std::mem::replace(&mut state.commit, commit);
-        let (predecessor, gave_in) = state.predecessor;
-        let is_recent = gave_in + 1 == term && state.led < NO_RETURN * ticks;
-        if state.led < ticks || state.pause > 0 || self.is_handing_over() {
+        let (predecessor, transfer_term) = state.predecessor;
+        let is_recent =
+            transfer_term + 1 == term && state.ticks_as_leader < COOLDOWN_ELECTION_TIMEOUTS * ticks;
+        if state.ticks_as_leader < ticks
+            || state.backoff_ticks > 0
+            || self.is_transferring_leadership()
+        {
             return;
         }
         let fits = |peer: &PeerProgress| {
@@ -98,7 +103,7 @@ impl Node {
                 "transferee-member-id" = %format!("{:x}", peer.id),
                 "this member avoids the leadership, and another one can lead"
             );
-            self.preference.pause = RETRY_AFTER * ticks;
+            self.preference.backoff_ticks = RETRY_ELECTION_TIMEOUTS * ticks;
             self.raw.transfer_leader(peer.id);
         }
     }

@@ -29,7 +29,7 @@ pub(crate) struct RemovedLeader {
 
 impl Node {
     /// Called when this leader has applied its own removal.
-    pub(crate) fn leave(&mut self) {
+    pub(crate) fn step_down_after_removal(&mut self) {
         let commit = self.commit();
         let has_all =
             |peer: &crate::PeerProgress| peer.id != self.config.id && peer.matched >= commit;
@@ -49,12 +49,12 @@ impl Node {
     /// Gives a refused pre-vote of an older term the current term, if it shows that more of this log is committed.
     /// Otherwise raft-rs would ignore it. A pre-vote does not raise the term of its receiver, so each further refusal would
     /// be as old.
-    pub(crate) fn accept_old_refusal(&self, answer: &mut Message) {
+    pub(crate) fn accept_stale_rejection(&self, response: &mut Message) {
         let log = &self.raw.raft.raft_log;
-        let commits_more = answer.commit > log.committed
-            && self.term_of(answer.commit) == Some(answer.commit_term);
-        if answer.reject && commits_more {
-            answer.term = answer.term.max(self.term());
+        let commits_more = response.commit > log.committed
+            && self.term_of(response.commit) == Some(response.commit_term);
+        if response.reject && commits_more {
+            response.term = response.term.max(self.term());
         }
     }
 

@@ -12,7 +12,7 @@ use super::Node;
 
 impl Node {
     /// Refuses a vote request of an older term, unless a leader or this member's own requests will tell the term.
-    pub(crate) fn tell_term_to_stale_candidate(&mut self, request: &Message) {
+    pub(crate) fn reject_stale_candidate(&mut self, request: &Message) {
         let raft = &mut self.raw.raft;
         // A learner does not forget its leader.
         let has_leader =

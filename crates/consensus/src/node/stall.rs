@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Node;
-use super::fitness::{Facts, Fitness, Trouble, Verdict};
+use super::fitness::{Fitness, TickInput, TransferDecision, TransferReason};
 use crate::message;
 
 /// A leader gives up if its oldest append is not on disk after this time.
@@ -38,13 +38,13 @@ impl Stall {
 
 impl Node {
     /// The time since the oldest append was returned that is not on disk yet.
-    pub fn disk_waits(&self) -> Duration {
+    pub fn disk_wait_time(&self) -> Duration {
         self.unsynced.front().map_or(Duration::ZERO, |append| self.now.saturating_sub(append.since))
     }
 
     /// Whether this leader has waited too long for its disk or its links, and other members could lead.
-    pub(crate) fn stalls(&mut self) -> bool {
-        let stalls = (self.disk_waits() >= DISK_STALL_MAX || self.stall.is_cut_off)
+    pub(crate) fn check_stalled(&mut self) -> bool {
+        let stalls = (self.disk_wait_time() >= DISK_STALL_MAX || self.stall.is_cut_off)
             && self.is_leader()
             && !self.raw.raft.prs().is_singleton();
         if !stalls {
@@ -55,7 +55,7 @@ impl Node {
 
     /// Transfers the leadership before [`DISK_STALL_MAX`] if, for an election timeout, only this leader's disk has been late.
     /// If the disks of its followers are slow too, some late append is not committed.
-    pub(super) fn hand_over_if_overtaken(&mut self) {
+    pub(super) fn transfer_if_overtaken(&mut self) {
         let late = self.unsynced.iter().take_while(|append| self.now >= append.since + APPEND_LATE);
         let newest = late.filter(|append| append.has_entries).last();
         let is_overtaken =
@@ -64,27 +64,27 @@ impl Node {
         self.stall.has_tried &= is_overtaken;
         if self.stall.overtaken_ticks > self.config.election_ticks
             && !self.stall.has_tried
-            && !self.is_handing_over()
+            && !self.is_transferring_leadership()
             && self.successors().first().is_some_and(|peer| self.is_willing(peer.id))
         {
             self.stall.has_tried = true;
-            let waited = self.disk_waits();
+            let waited = self.disk_wait_time();
             tracing::error!(
                 "the log's disk has not answered for {waited:?}: another member is to lead"
             );
-            self.hand_over(0);
+            self.transfer_to_successor(0);
         }
     }
 
     /// Replaces a tick of a leader that stalls. No heartbeats are sent.
-    pub(crate) fn give_up_leading(&mut self) {
+    pub(crate) fn tick_stalled_leader(&mut self) {
         let ticks = self.stall.ticks.map_or(0, |ticks| ticks + 1);
         self.stall.ticks = Some(ticks);
         if ticks == 0 {
             tracing::error!(
                 "the log's disk has not answered for {DISK_STALL_MAX:?}: another member is to lead"
             );
-            self.hand_over(0);
+            self.transfer_to_successor(0);
         } else if ticks >= self.config.election_ticks {
             self.step_down();
         }
@@ -92,7 +92,7 @@ impl Node {
 
     /// Transfers the leadership to the best successor, or to the next ones in later `attempt`s.
     /// Returns false if there is none.
-    pub fn hand_over(&mut self, attempt: usize) -> bool {
+    pub fn transfer_to_successor(&mut self, attempt: usize) -> bool {
         let others = self.successors();
         let Some(peer) = others.iter().cycle().nth(attempt) else { return false };
         self.transfer_leader(peer.id);
@@ -100,41 +100,41 @@ impl Node {
     }
 
     /// Lets this member give up the leadership when another one would do better, and take it from such a leader.
-    /// `heartbeat` is the time between two ticks. The caller must then send [`Self::probes_wanted`].
-    pub fn replace_useless_leaders(&mut self, heartbeat: Duration) {
+    /// `heartbeat` is the time between two ticks. The caller must then send [`Self::take_probe_targets`].
+    pub fn enable_fitness_checks(&mut self, heartbeat: Duration) {
         self.fitness = Some(Fitness::new(heartbeat, self.config.election_ticks));
     }
 
     /// The members that should get a probe now that is larger than any packet. Call it after each tick.
-    pub fn probes_wanted(&mut self) -> Vec<u64> {
+    pub fn take_probe_targets(&mut self) -> Vec<u64> {
         self.fitness.as_mut().map(Fitness::take_probes).unwrap_or_default()
     }
 
     /// Reports how long such a probe took, or None if it was refused. A probe that times out is not reported.
     pub fn report_probe(&mut self, peer: u64, took: Option<Duration>) {
         if let Some(fitness) = &mut self.fitness {
-            fitness.probed(peer, took, self.now);
+            fitness.on_probe_result(peer, took, self.now);
         }
     }
 
     /// Notes the question in a heartbeat, or the offer in its response.
-    pub(super) fn note_fitness(&mut self, message: &Message) {
+    pub(super) fn read_fitness_fields(&mut self, message: &Message) {
         let is_current = message.term == self.term();
         let Some(fitness) = self.fitness.as_mut().filter(|_| is_current) else { return };
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
-            fitness.answered(message.from, message::offer(message), self.now);
+            fitness.on_heartbeat_response(message.from, message::offer(message), self.now);
         } else if message.get_msg_type() == MessageType::MsgHeartbeat
-            && let Some(asked) = message::question(message)
+            && let Some(asked) = message::offer_request(message)
         {
-            fitness.asked(message.term, asked, self.now);
+            fitness.on_offer_request(message.term, asked, self.now);
         }
     }
 
     /// Adds the question to a heartbeat, or the offer to its response.
-    pub(crate) fn tell_fitness(&self, message: &mut Message) {
+    pub(crate) fn write_fitness_fields(&self, message: &mut Message) {
         let Some(fitness) = &self.fitness else { return };
-        if message.get_msg_type() == MessageType::MsgHeartbeat && fitness.asks() {
-            message::set_question(message, self.now);
+        if message.get_msg_type() == MessageType::MsgHeartbeat && fitness.requests_offers() {
+            message::set_offer_request(message, self.now);
         } else if message.get_msg_type() == MessageType::MsgHeartbeatResponse
             && let Some(offer) = fitness.offer(message.term)
         {
@@ -142,23 +142,25 @@ impl Node {
         }
     }
 
-    pub(super) fn hand_over_if_useless(&mut self) {
-        if self.is_alone() || self.is_handing_over() {
+    pub(super) fn transfer_if_unfit(&mut self) {
+        if self.is_alone() || self.is_transferring_leadership() {
             return;
         }
-        let facts = self.facts();
+        let facts = self.tick_input();
         let verdict = self.fitness.as_mut().and_then(|fitness| fitness.tick(&facts));
-        let Some(Verdict { trouble, successor }) = verdict else { return };
+        let Some(TransferDecision { reason: trouble, successor }) = verdict else { return };
         let what = match trouble {
-            Trouble::Starved => "this member gets too little processor time",
-            Trouble::LosesLargePackets => "this member's links lose large packets (check the MTU)",
+            TransferReason::Starved => "this member gets too little processor time",
+            TransferReason::LosesLargePackets => {
+                "this member's links lose large packets (check the MTU)"
+            }
         };
         tracing::error!(
             "transferee-member-id" = %format!("{successor:x}"),
             "{what}: another member is to lead"
         );
         self.raw.transfer_leader(successor);
-        if trouble == Trouble::LosesLargePackets {
+        if trouble == TransferReason::LosesLargePackets {
             (self.stall.ticks, self.stall.is_cut_off) = (Some(0), true);
             // A transfer waits until the successor has all entries, which cannot happen. The votes protect the committed ones.
             self.raw.raft.send_timeout_now(successor);
@@ -166,29 +168,29 @@ impl Node {
     }
 
     /// Whether this member has just given up the leadership, and starts no election yet.
-    pub(super) fn yields(&self) -> bool {
-        self.fitness.as_ref().is_some_and(|fitness| fitness.yields(self.now))
+    pub(super) fn defers_campaign(&self) -> bool {
+        self.fitness.as_ref().is_some_and(|fitness| fitness.defers_campaign(self.now))
     }
 
-    fn facts(&self) -> Facts {
+    fn tick_input(&self) -> TickInput {
         let raft = &self.raw.raft;
         let voters = raft.prs().conf().voters().ids();
         let others = voters.iter().filter(|id| *id != raft.id && !self.is_down(*id));
         let mut others: Vec<_> =
             others.filter_map(|id| Some((id, raft.prs().get(id)?.matched))).collect();
         others.sort_unstable();
-        Facts {
+        TickInput {
             now: self.now,
             term: raft.term,
             is_leader: self.is_leader(),
             leader: raft.leader_id,
             is_willing: raft.promotable() && !self.config.avoids_leadership && self.may_campaign(),
-            disk_waits: self.disk_waits(),
+            disk_wait_time: self.disk_wait_time(),
             applied: raft.raft_log.applied(),
             commit: self.commit(),
             last: self.last_index(),
-            others,
-            needed: voters.len() / 2,
+            peers: others,
+            peers_for_quorum: voters.len() / 2,
         }
     }
 }

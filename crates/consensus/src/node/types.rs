@@ -35,7 +35,7 @@ pub struct Config {
 
 impl Config {
     /// The fewest ticks without a leader before a campaign. A member that avoids the leadership lets all others try first.
-    pub(super) const fn campaigns_after(&self) -> usize {
+    pub(super) const fn min_election_ticks(&self) -> usize {
         if self.avoids_leadership { 2 * self.election_ticks } else { self.election_ticks }
     }
 }

@@ -11,7 +11,7 @@ use crate::support::{ELECTION_TICKS, Group, Member, config};
 
 /// A group that member 1 leads, with these changes to the settings.
 fn group(voters: &[u64], change: impl Fn(Config) -> Config) -> Group {
-    let member = |id: &u64| (*id, Member::of(&change(config(*id)), voters, &[]));
+    let member = |id: &u64| (*id, Member::from_config(&change(config(*id)), voters, &[]));
     let mut group = Group { members: voters.iter().map(member).collect(), ..Group::default() };
     group.at(1).node.campaign().unwrap();
     group.run();

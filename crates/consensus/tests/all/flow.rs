@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_consensus::Config;
 use etched_proto::raftpb::{Message, MessageType};
 
-use crate::support::{Group, Member, of_type};
+use crate::support::{Group, Member, filter_by_type};
 
 const LARGE: usize = 1 << 20;
 
@@ -38,11 +38,11 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
     assert_eq!(bytes(&sent), 64 * LARGE);
 
     // What it answers for makes space for as much again.
-    for message in of_type(&sent, MessageType::MsgApp).into_iter().take(10) {
+    for message in filter_by_type(&sent, MessageType::MsgApp).into_iter().take(10) {
         let _ = group.at(2).node.step(message);
     }
-    for answer in group.at(2).drain() {
-        group.at(1).node.step(answer).unwrap();
+    for response in group.at(2).drain() {
+        group.at(1).node.step(response).unwrap();
     }
     let mut more = group.at(1).drain();
     more.retain(|message| message.to() == 2);
@@ -64,7 +64,7 @@ fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
     // Else the leader would look for the end of its log first, and hear of it that way.
     let member = |id| {
         let config = Config { catch_up_entries: 5000, ..crate::support::config(id) };
-        (id, Member::of(&config, &voters, &[]))
+        (id, Member::from_config(&config, &voters, &[]))
     };
     let mut group = Group { members: voters.map(member).into(), ..Group::default() };
     group.at(1).node.campaign().unwrap();
@@ -87,7 +87,7 @@ fn answers_to_heartbeats_let_no_more_go_to_a_follower_whose_disk_hangs() {
     group.cut.insert(3);
     group.at(2).disk_works = false;
     let sent = sent_to_2(&mut group, 100);
-    for message in of_type(&sent, MessageType::MsgApp) {
+    for message in filter_by_type(&sent, MessageType::MsgApp) {
         let _ = group.at(2).node.step(message);
     }
     let _ = group.at(2).drain();
@@ -110,11 +110,11 @@ fn what_is_sent_again_counts_once() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let sent = sent_to_2(&mut group, 40);
     group.at(2).node.step(sent[0].clone()).unwrap();
-    let answers = group.at(2).drain();
+    let responses = group.at(2).drain();
     // The rest was lost; the response comes late, so that the follower is never seen as one that is probed.
     group.at(1).node.report_unreachable(2);
-    for answer in answers {
-        group.at(1).node.step(answer).unwrap();
+    for response in responses {
+        group.at(1).node.step(response).unwrap();
     }
     let mut again = group.at(1).drain();
     again.retain(|message| message.to() == 2);
@@ -130,10 +130,10 @@ fn what_is_lost_does_not_keep_the_window_closed() {
     assert_eq!(bytes(&sent), 64 * LARGE);
     // The first one's response comes when the rest is known to be lost, before anything goes out.
     group.at(2).node.step(sent[0].clone()).unwrap();
-    let answers = group.at(2).drain();
+    let responses = group.at(2).drain();
     group.at(1).node.report_unreachable(2);
-    for answer in answers {
-        group.at(1).node.step(answer).unwrap();
+    for response in responses {
+        group.at(1).node.step(response).unwrap();
     }
     group.run();
     assert_eq!(group.at(2).node.last_index(), group.at(1).node.last_index());
@@ -175,8 +175,8 @@ fn a_follower_that_has_dropped_its_window_gets_a_narrow_one_that_answers_widen()
     let mut sent = sent_to_2(&mut group, 64).split_off(63);
     let rounds = [(); 8].map(|()| {
         sent.drain(..).for_each(|message| group.at(2).node.step(message).unwrap());
-        for answer in group.at(2).drain() {
-            group.at(1).node.step(answer).unwrap();
+        for response in group.at(2).drain() {
+            group.at(1).node.step(response).unwrap();
         }
         sent.extend(group.at(1).drain().into_iter().filter(|message| message.to() == 2));
         bytes(&sent) / LARGE
@@ -187,24 +187,24 @@ fn a_follower_that_has_dropped_its_window_gets_a_narrow_one_that_answers_widen()
 #[test]
 fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
     let mut group = Group::led_by(1, &[1, 2]);
-    let is_answer = |message: &Message| message.r#type() == MessageType::MsgAppResp;
+    let is_response = |message: &Message| message.r#type() == MessageType::MsgAppResp;
     group.propose(1, "a");
-    group.run_holding(is_answer);
-    let answer = group.held.pop().unwrap();
-    group.at(1).node.step(answer).unwrap();
+    group.run_holding(is_response);
+    let response = group.held.pop().unwrap();
+    group.at(1).node.step(response).unwrap();
     let [news] = &group.at(1).drain()[..] else { panic!("one message") };
     // The response to a heartbeat acknowledges nothing.
     let heartbeat = Some(MessageType::MsgHeartbeat.into());
     group.at(2).node.step(Message { r#type: heartbeat, commit: None, ..news.clone() }).unwrap();
     group.at(2).drain();
-    let mut answers = |message: Message| {
+    let mut responses = |message: Message| {
         group.at(2).node.step(message).unwrap();
-        group.at(2).drain().iter().filter(|message| is_answer(message)).count()
+        group.at(2).drain().iter().filter(|message| is_response(message)).count()
     };
-    assert_eq!(answers(news.clone()), 0);
-    assert_eq!(answers(news.clone()), 1, "a repetition may mean that the leader has missed it");
-    assert_eq!(answers(news.clone()), 1);
-    assert_eq!(answers(Message { commit: Some(1), ..news.clone() }), 1);
+    assert_eq!(responses(news.clone()), 0);
+    assert_eq!(responses(news.clone()), 1, "a repetition may mean that the leader has missed it");
+    assert_eq!(responses(news.clone()), 1);
+    assert_eq!(responses(Message { commit: Some(1), ..news.clone() }), 1);
 }
 
 #[test]
@@ -221,7 +221,11 @@ fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
             ..Message { from: Some(1), to: Some(2), term: Some(1), ..Message::default() }
         };
         group.at(2).node.step(news).unwrap();
-        assert_eq!(of_type(&group.at(2).drain(), MessageType::MsgAppResp).len(), 1, "{index}");
+        assert_eq!(
+            filter_by_type(&group.at(2).drain(), MessageType::MsgAppResp).len(),
+            1,
+            "{index}"
+        );
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, Config, EntryKind};
 use etched_proto::raftpb::{EntryType, Message, MessageType};
 
-use crate::support::{ELECTION_TICKS, Group, Member, of_type};
+use crate::support::{ELECTION_TICKS, Group, Member, filter_by_type};
 
 fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
     ConfChange { id: 77, kind, node_id, context: Bytes::from_static(b"{\"id\":4}") }
@@ -28,7 +28,7 @@ fn all_four_changes_travel_in_etcds_bytes_from_a_leader_and_from_a_follower() {
             assert!(group.at(proposer).node.propose_conf_change(&change).unwrap());
             let sent = group.at(proposer).drain();
             let carrying = if proposer == 1 { MessageType::MsgApp } else { MessageType::MsgProp };
-            let carried = &of_type(&sent, carrying)[0].entries[0];
+            let carried = &filter_by_type(&sent, carrying)[0].entries[0];
             assert_eq!(carried.data, Some(change.encode()), "{kind:?} of {proposer}");
             assert_eq!(carried.r#type, Some(EntryType::EntryConfChange.into()));
             group.wire.extend(sent);
@@ -116,9 +116,9 @@ fn leadership_is_handed_to_whom_the_leader_or_a_follower_says() {
 fn a_leader_that_is_handing_over_takes_no_change() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.transfer_leader(2);
-    assert!(!group.at(1).node.takes_changes(), "raft would drop it");
+    assert!(!group.at(1).node.accepts_conf_changes(), "raft would drop it");
     group.run();
-    assert!(group.at(1).node.takes_changes(), "the new leader gets it");
+    assert!(group.at(1).node.accepts_conf_changes(), "the new leader gets it");
 }
 
 /// Pre-votes are for that: it asks in no new term before somebody would vote for it.
@@ -163,7 +163,7 @@ fn followers_forward_what_is_proposed_to_them() {
 fn proposals_need_a_leader_that_is_not_handing_over() {
     let states = |group: &mut Group, id| {
         let node = &group.at(id).node;
-        (node.takes_proposals(), node.is_handing_over(), node.term())
+        (node.accepts_proposals(), node.is_transferring_leadership(), node.term())
     };
     assert_eq!(states(&mut Group::new(&[1, 2, 3]), 1), (false, false, 0));
     let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -192,8 +192,8 @@ fn only_the_sole_voter_without_learners_writes_its_log_itself() {
 fn with_a_member_behind(voters: &[u64], learners: &[u64]) -> Group {
     let config = |id| Config { pre_vote: false, ..crate::support::config(id) };
     let mut group = Group::default();
-    group.members.insert(3, Member::of(&config(3), voters, learners));
-    group.members.insert(4, Member::of(&config(4), &[3, 4], &[]));
+    group.members.insert(3, Member::from_config(&config(3), voters, learners));
+    group.members.insert(4, Member::from_config(&config(4), &[3, 4], &[]));
     group
 }
 
@@ -202,8 +202,8 @@ fn refusals(group: &mut Group, kind: MessageType, from: u64, term: u64) -> Vec<u
     let (kind, from, term) = (Some(kind.into()), Some(from), Some(term));
     let message = Message { r#type: kind, from, to: Some(3), term, ..Message::default() };
     group.at(3).node.step(message).unwrap();
-    let answers = of_type(&group.at(3).drain(), MessageType::MsgVoteResp);
-    answers.iter().filter(|answer| answer.reject()).map(Message::term).collect()
+    let responses = filter_by_type(&group.at(3).drain(), MessageType::MsgVoteResp);
+    responses.iter().filter(|response| response.reject()).map(Message::term).collect()
 }
 
 #[test]

@@ -188,7 +188,7 @@ fn an_answer_beyond_the_log_is_refused() {
     let term = group.at(1).node.term();
     let beyond = Message { index: Some(9), ..message(MessageType::MsgAppResp, term) };
     let said = group.at(1).node.step(beyond);
-    assert_eq!(said, Err(InvalidMessage::AnswerBeyondLog { index: 9, last: 1 }));
+    assert_eq!(said, Err(InvalidMessage::ResponseBeyondLog { index: 9, last: 1 }));
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn a_vote_that_nobody_asked_for_makes_no_leader() {
     group.at(1).node.step(message(MessageType::MsgPreVoteResp, 1)).unwrap();
     assert_eq!(group.at(1).drain(), [], "its own vote is not on disk yet");
     let granted = message(MessageType::MsgVoteResp, 1);
-    assert_eq!(group.at(1).node.step(granted), Err(InvalidMessage::Unasked));
+    assert_eq!(group.at(1).node.step(granted), Err(InvalidMessage::UnsolicitedVote));
     assert!(!group.at(1).node.is_leader());
 }
 
@@ -270,8 +270,8 @@ fn a_context_and_the_entries_of_a_message_have_limits() {
         assert_eq!(follower_says(message(entries(512))), Ok(()));
         assert_eq!(follower_says(message(entries(513))), Err(InvalidMessage::TooLong(513 << 20)));
     }
-    let answer = message(MessageType::MsgReadIndexResp, 5);
-    assert_eq!(follower_says(answer), Err(InvalidMessage::EntryCount(0)));
+    let response = message(MessageType::MsgReadIndexResp, 5);
+    assert_eq!(follower_says(response), Err(InvalidMessage::EntryCount(0)));
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
     }
     let sent = group.at(1).drain();
     assert_eq!(group.at(1).reads, [], "a stale read");
-    assert!(crate::support::of_type(&sent, MessageType::MsgReadIndexResp).is_empty());
+    assert!(crate::support::filter_by_type(&sent, MessageType::MsgReadIndexResp).is_empty());
 }
 
 #[test]

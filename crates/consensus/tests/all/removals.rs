@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, EntryKind};
 use etched_proto::raftpb::{Message, MessageType};
 
-use crate::support::{ELECTION_TICKS, Group, of_type};
+use crate::support::{ELECTION_TICKS, Group, filter_by_type};
 
 fn remove(node_id: u64) -> ConfChange {
     ConfChange { id: 1, kind: ConfChangeKind::RemoveNode, node_id, context: Bytes::new() }
@@ -87,12 +87,12 @@ fn an_old_refusal_that_commits_nothing_new_does_not_end_a_campaign() {
     member.node.step(from_1(MessageType::MsgHeartbeat, old + 1)).unwrap();
     member.drain();
     member.node.campaign().unwrap();
-    assert_eq!(of_type(&member.drain(), MessageType::MsgPreVote).len(), 1);
+    assert_eq!(filter_by_type(&member.drain(), MessageType::MsgPreVote).len(), 1);
     let (commit, log_term) = (Some(member.node.commit()), Some(old));
-    let answer = from_1(MessageType::MsgPreVoteResp, old);
-    member.node.step(Message { reject: Some(true), commit, log_term, ..answer }).unwrap();
+    let response = from_1(MessageType::MsgPreVoteResp, old);
+    member.node.step(Message { reject: Some(true), commit, log_term, ..response }).unwrap();
     member.node.step(from_1(MessageType::MsgPreVoteResp, old + 2)).unwrap();
-    assert_eq!(of_type(&member.drain(), MessageType::MsgVote).len(), 1);
+    assert_eq!(filter_by_type(&member.drain(), MessageType::MsgVote).len(), 1);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
     group.tick(1);
     group.run();
     assert!(!group.propose(2, "lost"), "it would be sent to the removed one");
-    assert!(!group.at(2).node.takes_proposals());
+    assert!(!group.at(2).node.accepts_proposals());
     let leader = group.elect(&[2, 3]);
     assert!(group.propose(5 - leader, "kept"));
     group.run();
@@ -129,7 +129,7 @@ fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
 fn a_forwarded_removal_of_the_last_voter_is_dropped() {
     let mut group = Group::led_by(1, &[1, 2]);
     assert!(group.at(2).node.propose_conf_change(&remove(1)).unwrap());
-    let late = of_type(&group.at(2).drain(), MessageType::MsgProp).pop().unwrap();
+    let late = filter_by_type(&group.at(2).drain(), MessageType::MsgProp).pop().unwrap();
     group.at(1).node.propose_conf_change(&remove(2)).unwrap();
     group.run();
     assert_eq!(group.at(1).node.conf_state().voters, [1]);
@@ -155,14 +155,14 @@ fn members_change_only_when_the_disk_knows_that_the_change_is_committed() {
     // The disk of 1 stops as soon as it has the entries.
     let answered = Cell::new(false);
     group.run_holding(|message| {
-        let answers = message.r#type() == MessageType::MsgAppResp && message.index() >= index;
-        answered.set(answered.get() || answers);
-        answers
+        let responses = message.r#type() == MessageType::MsgAppResp && message.index() >= index;
+        answered.set(answered.get() || responses);
+        responses
     });
     assert!(answered.get());
     group.at(1).disk_works = false;
-    let answers = std::mem::take(&mut group.held);
-    answers.into_iter().for_each(|answer| group.at(1).node.step(answer).unwrap());
+    let responses = std::mem::take(&mut group.held);
+    responses.into_iter().for_each(|response| group.at(1).node.step(response).unwrap());
     group.run();
     assert!(group.at(1).node.commit() > index);
     assert_eq!(group.at(1).node.conf_state().voters.len(), 2);
@@ -216,9 +216,9 @@ fn a_removed_leader_tells_nobody_who_lacks_entries() {
 #[test]
 fn a_leader_takes_a_change_when_it_has_applied_the_one_before() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    assert!(group.at(1).node.takes_changes());
+    assert!(group.at(1).node.accepts_conf_changes());
     group.at(1).node.propose_conf_change(&remove(3)).unwrap();
-    assert!(!group.at(1).node.takes_changes() && group.at(2).node.takes_changes());
+    assert!(!group.at(1).node.accepts_conf_changes() && group.at(2).node.accepts_conf_changes());
     group.run();
-    assert!(group.at(1).node.takes_changes());
+    assert!(group.at(1).node.accepts_conf_changes());
 }

@@ -7,7 +7,7 @@ use etched_consensus::{ConfChange, ConfChangeKind, InvalidMessage};
 use etched_proto::raftpb::{Entry, Message, MessageType};
 use etched_wal::SnapshotMark;
 
-use crate::support::{ELECTION_TICKS, Group, of_type};
+use crate::support::{ELECTION_TICKS, Group, filter_by_type};
 
 /// A group whose follower 3 lags by more than the log keeps, and the leader has been asked for a snapshot.
 fn lagging() -> Group {
@@ -36,7 +36,7 @@ fn offered(group: &mut Group) -> Message {
         conf_state: Some(leader.node.conf_state()),
     };
     assert!(leader.node.offer_snapshot(3, &mark));
-    let sent = of_type(&leader.drain(), MessageType::MsgSnap);
+    let sent = filter_by_type(&leader.drain(), MessageType::MsgSnap);
     assert_eq!(sent.len(), 1);
     let snapshot = sent[0].snapshot.as_ref().unwrap();
     assert_eq!(snapshot.metadata.as_ref().unwrap().index(), mark.index);
@@ -134,8 +134,8 @@ fn nobody_campaigns_while_a_snapshot_is_installed() {
     group.at(3).node.step(hurry).unwrap();
     group.at(3).node.campaign().unwrap();
     let sent = group.at(3).drain();
-    assert_eq!(of_type(&sent, MessageType::MsgVote), []);
-    assert_eq!(of_type(&sent, MessageType::MsgPreVote), []);
+    assert_eq!(filter_by_type(&sent, MessageType::MsgVote), []);
+    assert_eq!(filter_by_type(&sent, MessageType::MsgPreVote), []);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_snapshot_that_the_log_has_moved_away_from_is_not_sent() {
     let mut group = lagging();
     let mark = SnapshotMark { index: 3, term: 1, conf_state: Some(Default::default()) };
     assert!(!group.at(1).node.offer_snapshot(3, &mark));
-    assert_eq!(of_type(&group.at(1).drain(), MessageType::MsgSnap), []);
+    assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn the_sender_of_a_snapshot_hears_whether_it_is_wanted() {
     for peer in [1, 2, 9] {
         assert!(!group.at(1).node.offer_snapshot(peer, &mark), "{peer} needs none");
     }
-    assert_eq!(of_type(&group.at(1).drain(), MessageType::MsgSnap), []);
+    assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_snapshot_for_a_member_that_is_silent_is_kept_until_it_is_heard_of() {
     let conf_state = Some(group.at(1).node.conf_state());
     let mark = SnapshotMark { index: last, term: 1, conf_state };
     assert!(group.at(1).node.offer_snapshot(3, &mark));
-    assert_eq!(of_type(&group.at(1).drain(), MessageType::MsgSnap), []);
+    assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
     group.cut.clear();
     group.tick(1);
     group.run_holding(|message| message.r#type() == MessageType::MsgSnap);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use etched_consensus::Config;
 use etched_proto::raftpb::{Message, MessageType};
 
-use crate::support::{ELECTION_TICKS, Member, config, of_type};
+use crate::support::{ELECTION_TICKS, Member, config, filter_by_type};
 
 fn message(kind: MessageType, from: u64, term: u64) -> Message {
     Message {
@@ -22,7 +22,8 @@ fn a_member_that_holds_its_campaign_back_votes_after_an_election_timeout_and_not
     // Some of the seeds give the shortest election timeout.
     for seed in 0..50 {
         for (ticks, votes) in [(ELECTION_TICKS - 1, 0), (ELECTION_TICKS, 1)] {
-            let mut member = Member::of(&Config { seed: Some(seed), ..config(3) }, &[1, 2, 3], &[]);
+            let mut member =
+                Member::from_config(&Config { seed: Some(seed), ..config(3) }, &[1, 2, 3], &[]);
             member.disk_works = false;
             member.node.step(message(MessageType::MsgHeartbeat, 1, 2)).unwrap();
             member.drain();
@@ -32,8 +33,12 @@ fn a_member_that_holds_its_campaign_back_votes_after_an_election_timeout_and_not
             member.persist();
             member.node.step(message(MessageType::MsgPreVote, 2, 3)).unwrap();
             let sent = member.drain();
-            assert_eq!(of_type(&sent, MessageType::MsgPreVoteResp).len(), votes, "seed {seed}");
-            assert_eq!(of_type(&sent, MessageType::MsgPreVote), []);
+            assert_eq!(
+                filter_by_type(&sent, MessageType::MsgPreVoteResp).len(),
+                votes,
+                "seed {seed}"
+            );
+            assert_eq!(filter_by_type(&sent, MessageType::MsgPreVote), []);
         }
     }
 }

@@ -39,7 +39,7 @@ fn syncs(writer: &mut Writer<SimDisk>) -> usize {
 #[test]
 fn a_joined_append_replaces_the_entries_from_its_first_index_on() {
     let mut joined = append(1, 1..=3, 0);
-    joined.join(append(2, 2..=2, 1)).unwrap();
+    joined.merge(append(2, 2..=2, 1)).unwrap();
     let entries: Vec<_> = joined.entries.iter().map(|entry| (entry.index, entry.term)).collect();
     assert_eq!(entries, [(1, 1), (2, 2)]);
 }
@@ -91,16 +91,16 @@ fn entries_stay_for_slow_followers_up_to_a_quarter_of_the_free_space() {
 fn on_a_full_disk_the_writer_says_what_is_left_and_tries_again_after_a_removal() {
     let disk = SimDisk::new();
     let mut writer = writer(&disk);
-    assert_eq!(writer.last_bytes(), None);
+    assert_eq!(writer.remaining_bytes_if_full(), None);
     disk.set_capacity(Some(disk.reserved_bytes()));
     let mut append = append(1, 1..=1, 1);
     append.entries[0].data = vec![7; SEGMENT].into();
     writer.write(&append).unwrap();
     disk.set_capacity(Some(disk.reserved_bytes()));
     writer.reserve(1).unwrap();
-    assert!(writer.last_bytes().is_some_and(|left| left > 100));
+    assert!(writer.remaining_bytes_if_full().is_some_and(|left| left > 100));
     disk.set_capacity(None);
     writer.finish_removal().unwrap();
     writer.reserve(1).unwrap();
-    assert_eq!(writer.last_bytes(), None);
+    assert_eq!(writer.remaining_bytes_if_full(), None);
 }

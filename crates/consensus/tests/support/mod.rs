@@ -49,10 +49,10 @@ pub(crate) fn config(id: u64) -> Config {
 
 impl Member {
     pub(crate) fn new(id: u64, voters: &[u64], learners: &[u64]) -> Self {
-        Self::of(&config(id), voters, learners)
+        Self::from_config(&config(id), voters, learners)
     }
 
-    pub(crate) fn of(config: &Config, voters: &[u64], learners: &[u64]) -> Self {
+    pub(crate) fn from_config(config: &Config, voters: &[u64], learners: &[u64]) -> Self {
         let start = InitialState {
             hard_state: Default::default(),
             mark: (0, 0),
@@ -211,6 +211,6 @@ impl Group {
     }
 }
 
-pub(crate) fn of_type(messages: &[Message], kind: MessageType) -> Vec<Message> {
+pub(crate) fn filter_by_type(messages: &[Message], kind: MessageType) -> Vec<Message> {
     messages.iter().filter(|message| message.r#type() == kind).cloned().collect()
 }

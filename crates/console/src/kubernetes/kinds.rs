@@ -57,7 +57,8 @@ pub(super) struct Kinds {
     pub(super) schema: usize,
 }
 
-pub(super) static KINDS: LazyLock<Kinds> = LazyLock::new(|| Kinds::read(include_str!("kinds.txt")));
+pub(super) static KINDS: LazyLock<Kinds> =
+    LazyLock::new(|| Kinds::parse(include_str!("kinds.txt")));
 
 impl Kinds {
     /// The type of a kind.
@@ -65,7 +66,7 @@ impl Kinds {
         self.by_name.get(&(api_version, kind)).copied()
     }
 
-    fn read(table: &'static str) -> Self {
+    fn parse(table: &'static str) -> Self {
         let mut kinds = Self { by_name: HashMap::new(), types: Vec::new(), schema: 0 };
         for line in table.lines() {
             let words: Vec<&str> = line.split(' ').collect();
@@ -76,7 +77,7 @@ impl Kinds {
                 ["T"] => kinds.types.push(Vec::new()),
                 [number, name, shape] => {
                     let fields = kinds.types.last_mut().expect("a field belongs to a type");
-                    fields.push(Field::read(self::number(number), name, shape));
+                    fields.push(Field::parse(self::number(number), name, shape));
                 }
                 _ => unreachable!("the table has no such line: {line}"),
             }
@@ -91,7 +92,7 @@ fn number<N: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> N {
 }
 
 impl Field {
-    fn read(number: u32, name: &'static str, text: &str) -> Self {
+    fn parse(number: u32, name: &'static str, text: &str) -> Self {
         let (text, omit) = match (text.strip_suffix('?'), text.strip_suffix('!')) {
             (Some(text), _) => (text, Omit::Empty),
             (_, Some(text)) => (text, Omit::Zero),
@@ -99,12 +100,12 @@ impl Field {
         };
         let shape = text.strip_prefix('*');
         let is_pointer = shape.is_some();
-        Self { number, name, is_pointer, shape: Shape::read(shape.unwrap_or(text)), omit }
+        Self { number, name, is_pointer, shape: Shape::parse(shape.unwrap_or(text)), omit }
     }
 }
 
 impl Shape {
-    fn read(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         let (letter, rest) = text.split_at(1);
         match letter {
             "s" => Self::Text,
@@ -124,8 +125,8 @@ impl Shape {
             "S" => Self::SchemaOrBool,
             "B" => Self::SchemaOrSchemas,
             "A" => Self::SchemaOrTexts,
-            "[" => Self::List(Box::new(Self::read(rest))),
-            "{" => Self::Map(Box::new(Self::read(rest))),
+            "[" => Self::List(Box::new(Self::parse(rest))),
+            "{" => Self::Map(Box::new(Self::parse(rest))),
             _ => unreachable!("the table has no such shape: {text}"),
         }
     }

@@ -20,14 +20,14 @@ use jiff::Timestamp;
 
 use crate::tree::{DEPTH_MAX, Tree};
 use kinds::{Field, KINDS, Omit, Shape};
-use wire::{Wire, fields};
+use wire::{WireValue, fields};
 
 /// The first bytes of objects that are stored as protobuf.
 const PREFIX: &[u8] = b"k8s\0";
 /// Seconds before 1970 of Go's zero time.
 const GO_ZERO_SECONDS: i64 = -62_135_596_800;
 
-type Wires<'a> = [(u32, Wire<'a>)];
+type WireFields<'a> = [(u32, WireValue<'a>)];
 
 /// A decoded object.
 pub(crate) struct Object<'a> {
@@ -39,14 +39,14 @@ pub(crate) struct Object<'a> {
 /// Decodes a stored object. None if the value is no such object.
 pub(crate) fn decode(value: &[u8]) -> Option<Object<'_>> {
     let envelope = fields(value.strip_prefix(PREFIX)?)?;
-    let of_type = fields(last(&envelope, 1)?.bytes()?)?;
-    let text = |number| last(&of_type, number).and_then(Wire::text).unwrap_or_default();
+    let type_meta = fields(last(&envelope, 1)?.bytes()?)?;
+    let text = |number| last(&type_meta, number).and_then(WireValue::text).unwrap_or_default();
     let (api_version, kind) = (text(1), text(2));
     let raw = last(&envelope, 2)?.bytes()?;
     let known = KINDS.find(api_version, kind);
     let mut named = match known {
         Some(number) => message(raw, number, 0)?,
-        None => numbered(raw, 0)?,
+        None => decode_unknown_message(raw, 0)?,
     };
     named.push(("apiVersion".into(), Tree::Text(api_version.into())));
     named.push(("kind".into(), Tree::Text(kind.into())));
@@ -55,14 +55,14 @@ pub(crate) fn decode(value: &[u8]) -> Option<Object<'_>> {
 }
 
 /// Of a field that is there several times, the last one counts.
-fn last<'a>(wires: &Wires<'a>, number: u32) -> Option<Wire<'a>> {
+fn last<'a>(wires: &WireFields<'a>, number: u32) -> Option<WireValue<'a>> {
     wires.iter().rev().find(|(other, _)| *other == number).map(|(_, wire)| *wire)
 }
 
-type Named<'a> = Vec<(Cow<'a, str>, Tree<'a>)>;
+type NamedFields<'a> = Vec<(Cow<'a, str>, Tree<'a>)>;
 
 /// The fields of a message, sorted by name.
-fn message(bytes: &[u8], number: usize, depth: usize) -> Option<Named<'_>> {
+fn message(bytes: &[u8], number: usize, depth: usize) -> Option<NamedFields<'_>> {
     if depth > DEPTH_MAX {
         return None;
     }
@@ -83,26 +83,26 @@ fn message(bytes: &[u8], number: usize, depth: usize) -> Option<Named<'_>> {
 
 /// The value of a field, or None if JSON leaves it out. The outer None stands for damaged bytes.
 #[allow(clippy::option_option, reason = "damaged and left out are different things")]
-fn value<'a>(wires: &Wires<'a>, field: &Field, depth: usize) -> Option<Option<Tree<'a>>> {
+fn value<'a>(wires: &WireFields<'a>, field: &Field, depth: usize) -> Option<Option<Tree<'a>>> {
     let mut all = wires.iter().filter(|(number, _)| *number == field.number).map(|(_, wire)| *wire);
     let tree = match &field.shape {
         Shape::List(shape) => {
-            Tree::List(all.map(|wire| single(wire, shape, depth)).collect::<Option<_>>()?)
+            Tree::List(all.map(|wire| decode_single(wire, shape, depth)).collect::<Option<_>>()?)
         }
         Shape::Map(shape) => {
             let mut entries = all
                 .map(|wire| {
                     let entry = fields(wire.bytes()?)?;
-                    let name = last(&entry, 1).and_then(Wire::text).unwrap_or_default();
-                    let value = last(&entry, 2).unwrap_or(Wire::Bytes(&[]));
-                    Some((name.into(), single(value, shape, depth)?))
+                    let name = last(&entry, 1).and_then(WireValue::text).unwrap_or_default();
+                    let value = last(&entry, 2).unwrap_or(WireValue::Bytes(&[]));
+                    Some((name.into(), decode_single(value, shape, depth)?))
                 })
-                .collect::<Option<Named<'_>>>()?;
+                .collect::<Option<NamedFields<'_>>>()?;
             entries.sort_by(|(a, _), (b, _)| a.cmp(b));
             Tree::Map(entries)
         }
         shape => match all.next_back() {
-            Some(wire) => single(wire, shape, depth)?,
+            Some(wire) => decode_single(wire, shape, depth)?,
             None => return Some(None),
         },
     };
@@ -125,7 +125,7 @@ fn value<'a>(wires: &Wires<'a>, field: &Field, depth: usize) -> Option<Option<Tr
     Some((!is_left_out).then(|| if is_nil { Tree::null() } else { tree }))
 }
 
-fn single<'a>(wire: Wire<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
+fn decode_single<'a>(wire: WireValue<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
     let literal = |text: String| Tree::Literal(text.into());
     let inner = || fields(wire.bytes()?);
     Some(match shape {
@@ -140,15 +140,17 @@ fn single<'a>(wire: Wire<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
         Shape::Time => time(&inner()?, "%Y-%m-%dT%H:%M:%SZ"),
         Shape::MicroTime => time(&inner()?, "%Y-%m-%dT%H:%M:%S.%6fZ"),
         Shape::Duration => {
-            Tree::Text(duration(last(&inner()?, 1).and_then(Wire::int).unwrap_or(0)).into())
+            Tree::Text(duration(last(&inner()?, 1).and_then(WireValue::int).unwrap_or(0)).into())
         }
         Shape::Quantity => Tree::Text(last(&inner()?, 1)?.text()?.into()),
         Shape::IntOrText => {
             let parts = inner()?;
-            let number = |at| last(&parts, at).and_then(Wire::int).unwrap_or(0);
+            let number = |at| last(&parts, at).and_then(WireValue::int).unwrap_or(0);
             match number(1) {
                 0 => literal(number(2).to_string()),
-                _ => Tree::Text(last(&parts, 3).and_then(Wire::text).unwrap_or_default().into()),
+                _ => {
+                    Tree::Text(last(&parts, 3).and_then(WireValue::text).unwrap_or_default().into())
+                }
             }
         }
         Shape::Raw => last(&inner()?, 1).map_or_else(Tree::null, raw),
@@ -161,47 +163,48 @@ fn single<'a>(wire: Wire<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
     })
 }
 
-fn float(wire: Wire<'_>) -> Option<f64> {
+fn float(wire: WireValue<'_>) -> Option<f64> {
     match wire {
-        Wire::Fixed64(bits) => Some(f64::from_bits(bits)),
-        Wire::Fixed32(bits) => Some(f32::from_bits(bits).into()),
+        WireValue::Fixed64(bits) => Some(f64::from_bits(bits)),
+        WireValue::Fixed32(bits) => Some(f32::from_bits(bits).into()),
         _ => None,
     }
 }
 
-fn texts<'a>(wires: &Wires<'a>, number: u32) -> Option<Tree<'a>> {
+fn texts<'a>(wires: &WireFields<'a>, number: u32) -> Option<Tree<'a>> {
     let all = wires.iter().filter(|(other, _)| *other == number);
     Some(Tree::List(
         all.map(|(_, wire)| Some(Tree::Text(wire.text()?.into()))).collect::<Option<_>>()?,
     ))
 }
 
-fn raw(wire: Wire<'_>) -> Tree<'_> {
+fn raw(wire: WireValue<'_>) -> Tree<'_> {
     let bytes = wire.bytes().unwrap_or_default();
     let json = std::str::from_utf8(bytes).ok().and_then(Tree::from_json);
     json.unwrap_or_else(|| Tree::Text(BASE64_STANDARD.encode(bytes).into()))
 }
 
 /// The types of a schema that accept a schema or something simpler.
-fn schema_or<'a>(wires: &Wires<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
-    let schema = |wire: Wire<'a>| single(wire, &Shape::Message(KINDS.schema), depth + 1);
-    let of_schema = |number| last(wires, number).map(schema);
+fn schema_or<'a>(wires: &WireFields<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
+    let schema =
+        |wire: WireValue<'a>| decode_single(wire, &Shape::Message(KINDS.schema), depth + 1);
+    let schema_field = |number| last(wires, number).map(schema);
     match shape {
-        Shape::SchemaOrBool => of_schema(2).unwrap_or_else(|| {
-            let allows = last(wires, 1).and_then(Wire::int).unwrap_or(0) != 0;
+        Shape::SchemaOrBool => schema_field(2).unwrap_or_else(|| {
+            let allows = last(wires, 1).and_then(WireValue::int).unwrap_or(0) != 0;
             Some(Tree::Literal(allows.to_string().into()))
         }),
-        Shape::SchemaOrSchemas => of_schema(1).unwrap_or_else(|| {
+        Shape::SchemaOrSchemas => schema_field(1).unwrap_or_else(|| {
             let all = wires.iter().filter(|(number, _)| *number == 2);
             Some(Tree::List(all.map(|(_, wire)| schema(*wire)).collect::<Option<_>>()?))
         }),
-        _ => of_schema(1).unwrap_or_else(|| texts(wires, 2)),
+        _ => schema_field(1).unwrap_or_else(|| texts(wires, 2)),
     }
 }
 
 /// A time in Go's format. Go's zero time is null.
-fn time<'a>(wires: &Wires<'_>, format: &str) -> Tree<'a> {
-    let part = |number| last(wires, number).and_then(Wire::int).unwrap_or(0);
+fn time<'a>(wires: &WireFields<'_>, format: &str) -> Tree<'a> {
+    let part = |number| last(wires, number).and_then(WireValue::int).unwrap_or(0);
     let (seconds, nanos) = (part(1), part(2));
     if (seconds, nanos) == (0, 0) || seconds == GO_ZERO_SECONDS {
         return Tree::null();
@@ -233,13 +236,13 @@ fn duration(nanos: i64) -> String {
 }
 
 /// The fields of an unknown message by their numbers.
-fn numbered(bytes: &[u8], depth: usize) -> Option<Named<'_>> {
+fn decode_unknown_message(bytes: &[u8], depth: usize) -> Option<NamedFields<'_>> {
     if depth > DEPTH_MAX {
         return None;
     }
     let mut by_number: BTreeMap<u32, Vec<Tree<'_>>> = BTreeMap::new();
     for (number, wire) in fields(bytes)? {
-        by_number.entry(number).or_default().push(guessed(wire, depth));
+        by_number.entry(number).or_default().push(guess_value(wire, depth));
     }
     let named = by_number.into_iter().map(|(number, mut values)| {
         let only = if values.len() == 1 { values.pop() } else { None };
@@ -249,15 +252,17 @@ fn numbered(bytes: &[u8], depth: usize) -> Option<Named<'_>> {
 }
 
 /// The wire does not say whether bytes are a text or a message: what reads as a text is one.
-fn guessed(wire: Wire<'_>, depth: usize) -> Tree<'_> {
+fn guess_value(wire: WireValue<'_>, depth: usize) -> Tree<'_> {
     match wire {
-        Wire::Varint(value) | Wire::Fixed64(value) => Tree::Literal(value.to_string().into()),
-        Wire::Fixed32(value) => Tree::Literal(value.to_string().into()),
-        Wire::Bytes(bytes) => {
+        WireValue::Varint(value) | WireValue::Fixed64(value) => {
+            Tree::Literal(value.to_string().into())
+        }
+        WireValue::Fixed32(value) => Tree::Literal(value.to_string().into()),
+        WireValue::Bytes(bytes) => {
             let is_special = |char: char| char.is_control() && char != '\n';
             let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains(is_special));
             text.map(|text| Tree::Text(text.into()))
-                .or_else(|| numbered(bytes, depth + 1).map(Tree::Map))
+                .or_else(|| decode_unknown_message(bytes, depth + 1).map(Tree::Map))
                 .unwrap_or_else(|| Tree::Text(BASE64_STANDARD.encode(bytes).into()))
         }
     }

@@ -3,7 +3,7 @@
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Wire<'a> {
+pub(super) enum WireValue<'a> {
     Varint(u64),
     Fixed64(u64),
     Fixed32(u32),
@@ -11,19 +11,19 @@ pub(super) enum Wire<'a> {
 }
 
 /// The numbers and values of all fields, in their order. None if the bytes are no message.
-pub(super) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
+pub(super) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, WireValue<'_>)>> {
     let mut fields = Vec::new();
     while !rest.is_empty() {
         let (number, wire_type) = decode_key(&mut rest).ok()?;
         let value = match wire_type {
-            WireType::Varint => Wire::Varint(decode_varint(&mut rest).ok()?),
-            WireType::SixtyFourBit => Wire::Fixed64(u64::from_le_bytes(take(&mut rest)?)),
-            WireType::ThirtyTwoBit => Wire::Fixed32(u32::from_le_bytes(take(&mut rest)?)),
+            WireType::Varint => WireValue::Varint(decode_varint(&mut rest).ok()?),
+            WireType::SixtyFourBit => WireValue::Fixed64(u64::from_le_bytes(take(&mut rest)?)),
+            WireType::ThirtyTwoBit => WireValue::Fixed32(u32::from_le_bytes(take(&mut rest)?)),
             WireType::LengthDelimited => {
                 let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-                let (bytes, behind) = rest.split_at_checked(length)?;
-                rest = behind;
-                Wire::Bytes(bytes)
+                let (bytes, tail) = rest.split_at_checked(length)?;
+                rest = tail;
+                WireValue::Bytes(bytes)
             }
             WireType::StartGroup | WireType::EndGroup => return None,
         };
@@ -33,12 +33,12 @@ pub(super) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (bytes, behind) = rest.split_first_chunk()?;
-    *rest = behind;
+    let (bytes, tail) = rest.split_first_chunk()?;
+    *rest = tail;
     Some(*bytes)
 }
 
-impl<'a> Wire<'a> {
+impl<'a> WireValue<'a> {
     pub(super) fn bytes(self) -> Option<&'a [u8]> {
         if let Self::Bytes(bytes) = self { Some(bytes) } else { None }
     }

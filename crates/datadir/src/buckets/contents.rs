@@ -19,10 +19,10 @@ use etched_storage::{Options, Storage, View};
 use super::Sink;
 use crate::error::RestoreError;
 use crate::import::{Import, ImportError};
-use crate::known_versions::known;
+use crate::known_versions::supported_version;
 
 /// The first bytes of a store's file of etched.
-const OWN_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
+const REDB_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
 /// A bit in the next byte: the writer of the file has not closed it.
 const NOT_CLOSED: u8 = 2;
 
@@ -41,7 +41,7 @@ pub trait RestoreSource {
     ///
     /// # Errors
     /// [`ImportError`].
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError>;
+    fn import_into(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError>;
 }
 
 impl<S: Source> RestoreSource for Database<S> {
@@ -54,7 +54,7 @@ impl<S: Source> RestoreSource for Database<S> {
             }
         }
         let version = snapshot::version(self).map_err(ImportError::from)?;
-        if !version.is_empty() && known(&version).is_none() {
+        if !version.is_empty() && supported_version(&version).is_none() {
             return Err(RestoreError::Version { version });
         }
         Ok(())
@@ -64,8 +64,8 @@ impl<S: Source> RestoreSource for Database<S> {
         Self::size(self)
     }
 
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-        filling.take(self)
+    fn import_into(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        importer.import_database(self)
     }
 }
 
@@ -83,11 +83,11 @@ impl EtchedStoreCopy {
     /// # Errors
     /// The file is not closed, or cannot be read.
     pub(crate) fn open(path: &Path, file: &File) -> Result<Option<Self>, RestoreError> {
-        let mut head = [0; OWN_MAGIC.len() + 1];
-        if file.read_exact_at(&mut head, 0).is_err() || !head.starts_with(OWN_MAGIC) {
+        let mut head = [0; REDB_MAGIC.len() + 1];
+        if file.read_exact_at(&mut head, 0).is_err() || !head.starts_with(REDB_MAGIC) {
             return Ok(None);
         }
-        if head[OWN_MAGIC.len()] & NOT_CLOSED != 0 {
+        if head[REDB_MAGIC.len()] & NOT_CLOSED != 0 {
             return Err(RestoreError::NotClosed { path: path.to_owned() });
         }
         let opened = Storage::open_read_only(path, Options::default());
@@ -107,8 +107,8 @@ impl RestoreSource for EtchedStoreCopy {
         self.size
     }
 
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-        import_view(&self.view, filling)
+    fn import_into(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        import_view(&self.view, importer)
     }
 }
 
@@ -116,13 +116,13 @@ impl RestoreSource for EtchedStoreCopy {
 ///
 /// # Errors
 /// [`ImportError`].
-pub fn import_view(view: &View, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-    super::write_to(view, &mut BucketImport { filling, bucket: "" })
+pub fn import_view(view: &View, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
+    super::write_to(view, &mut BucketImport { importer, bucket: "" })
 }
 
 /// Passes buckets to an [`Import`].
 struct BucketImport<'f, 'scope, 'env> {
-    filling: &'f mut Import<'scope, 'env>,
+    importer: &'f mut Import<'scope, 'env>,
     bucket: &'static str,
 }
 
@@ -131,10 +131,10 @@ impl Sink for BucketImport<'_, '_, '_> {
 
     fn bucket(&mut self, name: &'static str) -> Result<(), ImportError> {
         self.bucket = name;
-        self.filling.begin(name)
+        self.importer.begin_bucket(name)
     }
 
     fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), ImportError> {
-        self.filling.pair(self.bucket, key, Bytes::copy_from_slice(value))
+        self.importer.pair(self.bucket, key, Bytes::copy_from_slice(value))
     }
 }

@@ -22,7 +22,8 @@ pub(crate) fn while_hashing<'f>(
     restore: impl FnOnce(&dyn RestoreSource) -> Result<(), RestoreError>,
 ) -> Result<(), RestoreError> {
     let verified = LazyLock::new(|| snapshot::verify(file));
-    let wait = || verified.as_ref().map(drop).map_err(|error| ImportError::from(copy_of(error)));
+    let wait =
+        || verified.as_ref().map(drop).map_err(|error| ImportError::from(clone_error(error)));
     if !file.metadata().is_ok_and(|about| snapshot::has_hash(about.len())) {
         wait()?;
     }
@@ -36,7 +37,7 @@ pub(crate) fn while_hashing<'f>(
 }
 
 /// The file is hashed only once: it may have other bytes later than those that were imported.
-fn copy_of(error: &Error) -> Error {
+fn clone_error(error: &Error) -> Error {
     match error {
         Error::MissingHash => Error::MissingHash,
         &Error::OtherHash { expected, found } => Error::OtherHash { expected, found },
@@ -59,8 +60,8 @@ impl RestoreSource for Hashed<'_> {
         self.contents.size()
     }
 
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-        self.contents.import_into(filling)?;
+    fn import_into(&self, importer: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        self.contents.import_into(importer)?;
         (self.wait)()
     }
 }

@@ -37,7 +37,7 @@ pub fn write_to<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
 }
 
 /// As [`write_to`], with zeros of these `sizes` in the place of the records. That is enough to measure a file.
-pub(crate) fn write_blanks_to<S: Sink>(
+pub(crate) fn write_placeholders_to<S: Sink>(
     view: &View,
     sizes: &[RecordSize],
     sink: &mut S,
@@ -47,7 +47,7 @@ pub(crate) fn write_blanks_to<S: Sink>(
         let mut key = [0; Revision::BYTES_MAX];
         sizes.iter().try_for_each(|&RecordSize { revision, tombstone, bytes }| {
             let revision = Revision { main: revision.main, sub: revision.sub, tombstone };
-            sink.pair(revision.bytes(&mut key), &zeros[..bytes as usize])
+            sink.pair(revision.encode(&mut key), &zeros[..bytes as usize])
         })
     })
 }
@@ -78,13 +78,13 @@ fn write_buckets<S: Sink>(
 
 fn write_records<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     let mut key = [0; Revision::BYTES_MAX];
-    let mut given = Ok(());
+    let mut result = Ok(());
     view.scan_counted(&mut |etched_mvcc::Revision { main, sub }, record| {
         let revision = Revision { main, sub, tombstone: record.tombstone };
-        given = sink.pair(revision.bytes(&mut key), record.bytes);
-        if given.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        result = sink.pair(revision.encode(&mut key), record.bytes);
+        if result.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    given
+    result
 }
 
 /// Rows that etched keeps in the state of the file, and not in a table.

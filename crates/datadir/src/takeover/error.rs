@@ -228,7 +228,7 @@ pub struct TwoLogs {
 pub struct Ids(pub(super) Vec<(u64, bool)>);
 
 impl Ids {
-    pub(super) fn of(cluster: &Cluster) -> Self {
+    pub(super) fn from_cluster(cluster: &Cluster) -> Self {
         Self(cluster.members.values().map(|member| (member.id, member.is_learner)).collect())
     }
 

@@ -6,9 +6,9 @@
 use std::io;
 
 use bytes::Bytes;
-use etched_apply::entry::{has_clear_password, with_decoded};
-use etched_apply::raft_request::{Decoded, Request};
-use etched_apply::v2_request::OldRequest;
+use etched_apply::entry::{has_plaintext_password, with_decoded};
+use etched_apply::raft_request::{DecodedEntry, Request};
+use etched_apply::v2_request::V2Request;
 use etched_bolt::etcd::{self, meta};
 use etched_bolt::{Bucket, Database, Source};
 use etched_cluster::member::Member;
@@ -25,15 +25,15 @@ use super::error::TakeOverError;
 use super::members::{self, OLD_LEARNERS_MAX};
 use super::rows::check_rows;
 use super::{two_logs, v2};
-use crate::known_versions::known;
+use crate::known_versions::supported_version;
 use crate::paths::Paths;
 use crate::snap_file;
 use crate::takeover::Ids;
 
 /// The version that stores the members twice.
-const OLD: &str = "3.5";
+const VERSION_3_5: &str = "3.5";
 /// The version that stores no term, and whose index can be behind its leases, alarms and members.
-pub const OLDEST: &str = "3.4";
+pub const VERSION_3_4: &str = "3.4";
 
 /// A data directory of etcd that can be converted.
 #[derive(Debug, Clone, PartialEq)]
@@ -109,40 +109,43 @@ pub fn examine<D: Disk, S: Source>(
     if !etched_wal::exists(disk, &paths.wal)? {
         return Err(TakeOverError::NoLog { dir: paths.wal.clone() });
     }
-    two_logs::refuse(disk, paths, state.index)?;
+    two_logs::check(disk, paths, state.index)?;
     let mark = newest_mark(disk, paths, state.index)?;
     let log = etched_wal::read(disk, &paths.wal, &mark, state.index)?;
     let (member_id, cluster_id) = ids(&log)?;
     let term = term_at(&state, &mark, &log)?;
     check_commit(&mark, &log)?;
-    let (before, behind) = log.entries.split_at((state.index - mark.index) as usize);
+    let (before, unapplied) = log.entries.split_at((state.index - mark.index) as usize);
     if !state.cluster.version_at_least(3, 6) {
-        v2::refuse_keys(disk, paths, &mark, state.index + behind.len() as u64)?;
+        v2::check_no_keys(disk, paths, &mark, state.index + unapplied.len() as u64)?;
     }
     let members = state.members_in_v2_store(disk, paths);
     if let Some(cluster) = &members {
         state.cluster.clone_from(cluster);
     } else {
-        compare(&state, &Ids::of(&members_by_log(&mark, before, &state.cluster, learners_max)?))?;
+        compare_members(
+            &state,
+            &Ids::from_cluster(&members_by_log(&mark, before, &state.cluster, learners_max)?),
+        )?;
     }
-    let at_index = Ids::of(&state.cluster);
+    let at_index = Ids::from_cluster(&state.cluster);
     if state.index > 0 {
-        is_member(member_id, &at_index)?;
+        check_is_member(member_id, &at_index)?;
     }
     let mut cluster = state.cluster;
-    cluster.follow(behind, learners_max)?;
+    cluster.apply_conf_changes(unapplied, learners_max)?;
     check_version(&cluster)?;
-    if state.index > 0 || !behind.is_empty() {
-        is_member(member_id, &Ids::of(&cluster))?;
+    if state.index > 0 || !unapplied.is_empty() {
+        check_is_member(member_id, &Ids::from_cluster(&cluster))?;
     }
-    check_requests(behind)?;
+    check_requests(unapplied)?;
     let found = EtcdDirectory {
         version: state.version,
         member_id,
         cluster_id,
         index: state.index,
         term,
-        waiting: behind.len() as u64,
+        waiting: unapplied.len() as u64,
         database_bytes: database.size(),
         conf_state: (state.index > 0).then(|| at_index.conf_state()),
     };
@@ -189,11 +192,13 @@ impl DatabaseState {
         let version = match version.map(|text| String::from_utf8_lossy(&text).into_owned()) {
             // That release leaves a version and a term as they are, if a restored snapshot had them.
             _ if cluster.version_at_least(3, 4) && !cluster.version_at_least(3, 5) => {
-                Some(OLDEST.to_owned())
+                Some(VERSION_3_4.to_owned())
             }
-            Some(version) => Some(known(&version).ok_or(TakeOverError::Version { version })?),
+            Some(version) => {
+                Some(supported_version(&version).ok_or(TakeOverError::Version { version })?)
+            }
             // Without a version the schema is that of 3.5 if it has a term, which 3.5 added.
-            None if term > 0 => Some(OLD.to_owned()),
+            None if term > 0 => Some(VERSION_3_5.to_owned()),
             None if index > 0 => return Err(TakeOverError::TooOld),
             None => None,
         };
@@ -206,7 +211,7 @@ impl DatabaseState {
     }
 
     fn is_before_3_6(&self) -> bool {
-        matches!(self.version.as_deref(), Some(OLD | OLDEST))
+        matches!(self.version.as_deref(), Some(VERSION_3_5 | VERSION_3_4))
     }
 
     fn members_in_v2_store(&self, disk: &impl Disk, paths: &Paths) -> Option<Cluster> {
@@ -217,8 +222,8 @@ impl DatabaseState {
         members::from_directory(disk, paths, &self.cluster, self.index)
     }
 
-    fn is_oldest(&self) -> bool {
-        self.version.as_deref() == Some(OLDEST)
+    fn is_3_4(&self) -> bool {
+        self.version.as_deref() == Some(VERSION_3_4)
     }
 }
 
@@ -226,8 +231,10 @@ impl DatabaseState {
 /// conversion. In a larger cluster, the other members would keep theirs, so it needs a downgrade first.
 fn check_version(cluster: &Cluster) -> Result<(), TakeOverError> {
     let version = &cluster.version;
-    let Some(Err(error)) = Version::parse(version).map(version::part_of) else { return Ok(()) };
-    match (known(version), cluster.members.len()) {
+    let Some(Err(error)) = Version::parse(version).map(version::check_compatible) else {
+        return Ok(());
+    };
+    match (supported_version(version), cluster.members.len()) {
         (None, _) => Err(TakeOverError::Rows(error.to_string())),
         (Some(_), 1) => Ok(()),
         (Some(_), _) => Err(TakeOverError::NewerCluster { version: version.clone() }),
@@ -301,7 +308,7 @@ fn term_at(
         _ if index > last => return Err(TakeOverError::Ahead { database: index, last }),
         place => log.entries[place as usize - 1].term,
     };
-    if index > 0 && term != database && !state.is_oldest() {
+    if index > 0 && term != database && !state.is_3_4() {
         return Err(TakeOverError::Term { index, log: term, database });
     }
     Ok(term)
@@ -331,14 +338,14 @@ fn members_by_log(
             (id, Member { id, peer_urls, is_learner, ..Member::default() })
         }));
     }
-    cluster.follow(entries, learners_max)?;
+    cluster.apply_conf_changes(entries, learners_max)?;
     Ok(cluster)
 }
 
 /// Compares the members in the log and in the database, where no v2 store decides. Before etcd 3.6 that store is then
 /// lost, and rows that differ are stale. Later releases use the rows.
-fn compare(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError> {
-    let database = Ids::of(&state.cluster);
+fn compare_members(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError> {
+    let database = Ids::from_cluster(&state.cluster);
     if *log == database {
         return Ok(());
     }
@@ -353,7 +360,7 @@ fn compare(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError> {
     Ok(())
 }
 
-fn is_member(own: u64, ids: &Ids) -> Result<(), TakeOverError> {
+fn check_is_member(own: u64, ids: &Ids) -> Result<(), TakeOverError> {
     if ids.0.iter().any(|(id, _)| *id == own) {
         return Ok(());
     }
@@ -366,12 +373,14 @@ fn check_requests(entries: &[Entry]) -> Result<(), TakeOverError> {
     let normal = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
     for entry in normal {
         let version = with_decoded(entry, |decoded| match decoded {
-            Some(Decoded { request: Some(Request::ClusterVersionSet(set)), .. }) => {
+            Some(DecodedEntry { request: Some(Request::ClusterVersionSet(set)), .. }) => {
                 Ok(Some(set.ver))
             }
             _ => Ok(None),
         });
-        if has_clear_password(entry) || (version.is_err() && OldRequest::of(entry).is_some()) {
+        if has_plaintext_password(entry)
+            || (version.is_err() && V2Request::from_entry(entry).is_some())
+        {
             return Err(TakeOverError::Entry(format!(
                 "only etcd can apply entry {} of the log: start etcd again, write any key with the v3 API, and stop it",
                 entry.index
@@ -379,9 +388,11 @@ fn check_requests(entries: &[Entry]) -> Result<(), TakeOverError> {
         }
         if let Some(version) = version.map_err(|fatal| TakeOverError::Entry(fatal.to_string()))? {
             let index = entry.index;
-            version::accept(&version).map_err(|reason| match known(&version) {
-                Some(_) => TakeOverError::NewerCluster { version },
-                None => TakeOverError::Entry(format!("entry {index} of the log: {reason}")),
+            version::parse_compatible(&version).map_err(|reason| {
+                match supported_version(&version) {
+                    Some(_) => TakeOverError::NewerCluster { version },
+                    None => TakeOverError::Entry(format!("entry {index} of the log: {reason}")),
+                }
             })?;
         }
     }
@@ -408,22 +419,22 @@ mod tests {
     #[test]
     fn without_a_v2_store_rows_that_differ_from_the_log_are_refused_only_before_3_6() {
         let (one, more) = (Ids(vec![(1, false)]), Ids(vec![(1, false), (0x2f, true)]));
-        assert!(compare(&state_of("3.5", &one.0), &one).is_ok());
-        let error = compare(&state_of("3.5", &more.0), &one).expect_err("another member");
+        assert!(compare_members(&state_of("3.5", &one.0), &one).is_ok());
+        let error = compare_members(&state_of("3.5", &more.0), &one).expect_err("another member");
         assert!(error.to_string().contains("1, 2f (learner)"), "{error}");
-        let voter = compare(&state_of("3.5", &[(1, false), (0x2f, false)]), &more);
+        let voter = compare_members(&state_of("3.5", &[(1, false), (0x2f, false)]), &more);
         assert!(
             matches!(voter, Err(TakeOverError::Disagree { .. })),
             "not promoted in one of both"
         );
         for version in ["3.6", "3.7"] {
-            assert!(compare(&state_of(version, &more.0), &one).is_ok());
+            assert!(compare_members(&state_of(version, &more.0), &one).is_ok());
         }
     }
 
     #[test]
     fn a_member_must_be_one_of_its_cluster() {
-        let is_member = |members: &[(u64, bool)]| is_member(1, &Ids(members.to_vec()));
+        let is_member = |members: &[(u64, bool)]| check_is_member(1, &Ids(members.to_vec()));
         for one in [&[(1, false)][..], &[(1, true), (2, false)]] {
             assert!(is_member(one).is_ok(), "{one:?}");
         }
@@ -450,12 +461,12 @@ mod tests {
             entry(7, ConfChangeKind::RemoveNode, 4, ""),
             entry(8, ConfChangeKind::RemoveNode, 2, ""),
         ];
-        let behind = |count| {
+        let unapplied = |count| {
             let cluster = members_by_log(&mark, &entries[..count], &known, 1).expect("it reads");
-            Ids::of(&cluster).0
+            Ids::from_cluster(&cluster).0
         };
-        assert_eq!(behind(2), [(1, false), (2, true)]);
-        assert_eq!(behind(3), [(1, false)]);
+        assert_eq!(unapplied(2), [(1, false), (2, true)]);
+        assert_eq!(unapplied(3), [(1, false)]);
     }
 
     /// The bytes that a `.snap` file has its checksum over.
@@ -484,11 +495,11 @@ mod tests {
     fn a_snap_file_whose_checksum_does_not_fit_has_no_members() {
         let disk = SimDisk::new();
         let paths = Paths::below("/data".as_ref(), None);
-        let folder = paths.store.parent().expect("a folder");
-        disk.create_dir(folder).expect("a working disk");
+        let directory = paths.store.parent().expect("a folder");
+        disk.create_dir(directory).expect("a working disk");
         let mark = SnapshotMark { index: 5, term: 1, conf_state: None };
         let members = |file: &[u8]| {
-            let path = folder.join("0000000000000001-0000000000000005.snap");
+            let path = directory.join("0000000000000001-0000000000000005.snap");
             disk.put(&path, file).expect("a working disk");
             members_of_snap_file(&disk, &paths, &mark)
         };
@@ -502,9 +513,10 @@ mod tests {
 
     #[test]
     fn fuzzed_v2_stores_are_read_or_refused() {
-        let seeds =
-            [etched_cluster::v2store::of(&state_of(OLDEST, &[(1, false), (2, true)]).cluster)
-                .to_vec()];
+        let seeds = [etched_cluster::v2store::encode(
+            &state_of(VERSION_3_4, &[(1, false), (2, true)]).cluster,
+        )
+        .to_vec()];
         Target::new(env!("CARGO_MANIFEST_DIR"), "v2-stores").seeds(seeds).run(|input| {
             let store = etched_cluster::v2store::read(input).unwrap_or_default();
             shape(&[store.cluster.members.len(), store.keys.len()])

@@ -47,13 +47,14 @@ pub fn from_directory(
     if rows.version_at_least(3, 6) {
         return None;
     }
-    let (marks, _) = etched_wal::valid_snapshots_to_damage(disk, &paths.wal).ok()?;
+    let (marks, _) = etched_wal::valid_snapshots_until_damage(disk, &paths.wal).ok()?;
     // Like etcd, this skips marks without a file. A copy of a running member can lack the newest file.
     let mut marks = marks.iter().rev().filter(|mark| mark.index <= index);
     let (first, mut cluster) =
         marks.find_map(|mark| Some((mark.index + 1, at_mark(disk, paths, rows, mark)?)))?;
     let next = etched_wal::stream(disk, &paths.wal, first..=index, &mut |entry| {
-        follow(&mut cluster, rows, &entry).map_or(ControlFlow::Break(()), ControlFlow::Continue)
+        apply_entry(&mut cluster, rows, &entry)
+            .map_or(ControlFlow::Break(()), ControlFlow::Continue)
     });
     (next.ok()? > index).then_some(cluster)
 }
@@ -72,12 +73,14 @@ fn at_mark(
 }
 
 /// Applies the effect of an entry on the members. None if it is a malformed membership change.
-fn follow(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<()> {
+fn apply_entry(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<()> {
     if entry.kind != EntryKind::Normal {
         // A row proves that etcd has accepted a learner, whatever its limit or its count was.
         let id = conf_change::decode(entry).ok()?.node_id;
         let has_row = rows.members.contains_key(&id) || rows.removed.contains(&id);
-        return cluster.follow([entry], if has_row { usize::MAX } else { OLD_LEARNERS_MAX }).ok();
+        return cluster
+            .apply_conf_changes([entry], if has_row { usize::MAX } else { OLD_LEARNERS_MAX })
+            .ok();
     }
     // etcd has applied the entry, so a request that etched does not know is no error.
     let _ = with_decoded(entry, |decoded| {

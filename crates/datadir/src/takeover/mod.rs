@@ -104,7 +104,7 @@ pub fn check(
 
 /// The members and versions at the index of etcd's database, and whether authentication is enabled.
 /// None if there is no such database, or if it is in use.
-pub fn cluster_of(paths: &Paths) -> Option<(Cluster, bool)> {
+pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
     let (disk, progress) = (&etched_wal::disk::RealDisk, &Progress::default());
     let conversion =
         Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began: Instant::now() };
@@ -131,7 +131,7 @@ pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined
 }
 
 /// The hard link that preserves etcd's database.
-struct SecondName {
+struct BackupLink {
     path: PathBuf,
     /// Whether this conversion has created it.
     is_new: bool,
@@ -164,7 +164,7 @@ impl<D: Disk> Conversion<'_, D> {
         );
         self.remove_unfinished()?;
         let filled = self.fill(&database, &examined, open);
-        match filled.and_then(|prepared| Ok((prepared, self.put_in_place(found)?))) {
+        match filled.and_then(|prepared| Ok((prepared, self.install(found)?))) {
             Ok((prepared, kept)) => {
                 tracing::info!(
                     "kept-as" = %kept.display(),
@@ -187,7 +187,7 @@ impl<D: Disk> Conversion<'_, D> {
         &self,
         open: impl FnOnce(&D, &Path) -> io::Result<D::File>,
     ) -> Result<Option<DiskSource<D::File>>, TakeOverError> {
-        if !self.is_etcds()? {
+        if !self.is_bbolt()? {
             return Ok(None);
         }
         let store = &self.paths.store;
@@ -196,11 +196,11 @@ impl<D: Disk> Conversion<'_, D> {
             return Err(TakeOverError::InUse);
         }
         // The previous owner of the lock may have converted the directory.
-        Ok(self.is_etcds()?.then_some(DiskSource(file)))
+        Ok(self.is_bbolt()?.then_some(DiskSource(file)))
     }
 
     /// Whether the file is a database of etcd. For other and missing files, opening the store reports the error.
-    fn is_etcds(&self) -> Result<bool, TakeOverError> {
+    fn is_bbolt(&self) -> Result<bool, TakeOverError> {
         let store = &self.paths.store;
         let file = match self.disk.open(store, OpenMode::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -222,7 +222,7 @@ impl<D: Disk> Conversion<'_, D> {
         open: &OpenStore<'_>,
     ) -> Result<Option<PreparedIndex>, TakeOverError> {
         let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
-        let options = Options { sums: Some(sums.clone()), ..import::options() };
+        let options = Options { checksums: Some(sums.clone()), ..import::options() };
         let (storage, _) = open(&self.sibling(UNFINISHED), options).map_err(ImportError::from)?;
         self.transfer(database, examined, Some(&storage), &mut indexing)?;
         check_rows(|table| storage.rows(table))?;
@@ -238,23 +238,23 @@ impl<D: Disk> Conversion<'_, D> {
         indexing: &mut Option<IndexLoader>,
     ) -> Result<(), TakeOverError> {
         let total = database.size();
-        let mut report = Report { total, next: self.began + REPORT_INTERVAL };
+        let mut report = ProgressLogger { total, next: self.began + REPORT_INTERVAL };
         self.progress.set(0, total);
         let mut progress = |read| {
             self.progress.set(read, total);
             report.show(read);
         };
-        let kept = if members.is_some() { Members::Others } else { Members::Kept };
-        import::fill(storage, kept, indexing, &mut progress, |filling| {
+        let kept = if members.is_some() { Members::Replaced } else { Members::Kept };
+        import::fill(storage, kept, indexing, &mut progress, |importer| {
             // Only a cluster of one member can have a higher version here.
-            filling.lowers_version = true;
+            importer.lowers_version = true;
             // The start needs this memory next anyway.
-            filling.indexing_bytes_max = usize::MAX;
-            filling.take(database)?;
-            filling.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
-            (filling.commit.applied, filling.commit.conf_state) =
+            importer.indexing_bytes_max = usize::MAX;
+            importer.import_database(database)?;
+            importer.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
+            (importer.commit.applied, importer.commit.conf_state) =
                 (found.applied(), found.conf_state.clone());
-            filling.commit(Durability::Checkpoint)
+            importer.commit(Durability::Checkpoint)
         })?;
         // Free pages were not read, so the last report is below the total.
         self.progress.set(total, total);
@@ -262,20 +262,20 @@ impl<D: Disk> Conversion<'_, D> {
     }
 
     /// Replaces etcd's database by the new store. Returns the new path of the database.
-    fn put_in_place(&self, found: &EtcdDirectory) -> Result<PathBuf, TakeOverError> {
+    fn install(&self, found: &EtcdDirectory) -> Result<PathBuf, TakeOverError> {
         let store = &self.paths.store;
-        let folder = store.parent().expect("the store lies in a folder");
+        let directory = store.parent().expect("the store lies in a folder");
         // If etcd was killed, the end of its log may not be on the disk yet.
         etched_wal::make_durable(self.disk, &self.paths.wal)?;
-        let SecondName { path: kept, is_new } = self.keep(found)?;
+        let BackupLink { path: kept, is_new } = self.link_backup(found)?;
         let unfinished = self.sibling(UNFINISHED);
-        let sync = || self.disk.sync_dir(folder);
-        let switched = sync().map_err(io_error("sync", folder)).and_then(|()| {
+        let sync = || self.disk.sync_dir(directory);
+        let switched = sync().map_err(io_error("sync", directory)).and_then(|()| {
             self.disk.rename(&unfinished, store).map_err(io_error("rename", &unfinished))
         });
         if let Err(reason) = switched {
             // If the rename was done in spite of the error, this is the only name of the database.
-            if is_new && self.is_etcds().unwrap_or(false) {
+            if is_new && self.is_bbolt().unwrap_or(false) {
                 let _ = self.disk.remove(&kept);
             }
             return Err(reason);
@@ -285,20 +285,20 @@ impl<D: Disk> Conversion<'_, D> {
     }
 
     /// Creates a hard link to etcd's database, with the version in its name.
-    fn keep(&self, found: &EtcdDirectory) -> Result<SecondName, TakeOverError> {
+    fn link_backup(&self, found: &EtcdDirectory) -> Result<BackupLink, TakeOverError> {
         let store = &self.paths.store;
         let name = found.kept_name();
         for number in 1..=KEPT_MAX {
             let suffix = if number == 1 { String::new() } else { format!("-{number}") };
             let path = self.sibling(&format!("{name}{suffix}"));
             match self.disk.link(store, &path) {
-                Ok(()) => return Ok(SecondName { path, is_new: true }),
+                Ok(()) => return Ok(BackupLink { path, is_new: true }),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(io_error("link etcd's database as", &path)(error)),
             }
             // A conversion that was killed may have created this name already.
             if self.head(store)? == self.head(&path)? {
-                return Ok(SecondName { path, is_new: false });
+                return Ok(BackupLink { path, is_new: false });
             }
         }
         let source = io::ErrorKind::AlreadyExists.into();
@@ -336,12 +336,12 @@ impl<D: Disk> Conversion<'_, D> {
 }
 
 /// Logs the progress from time to time.
-struct Report {
+struct ProgressLogger {
     total: u64,
     next: Instant,
 }
 
-impl Report {
+impl ProgressLogger {
     fn show(&mut self, read: u64) {
         let now = Instant::now();
         if now < self.next {

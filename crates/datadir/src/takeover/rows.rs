@@ -5,7 +5,7 @@ use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
 use etched_storage::Table;
 
-use crate::load::{UNSERVED, compact_rows};
+use crate::load::{OFFLINE_LEASE_OPTIONS, compact_rows};
 use crate::takeover::error::TakeOverError;
 
 /// Reads all rows that a start reads, except the keys. So a later start cannot fail because of them.
@@ -21,6 +21,6 @@ where
     let (auth, users, roles) =
         (rows(Table::Auth)?, rows(Table::AuthUsers)?, rows(Table::AuthRoles)?);
     etched_auth_store::Store::restore(auth, users, roles).map_err(|error| wrong(&error))?;
-    Lessor::restore(UNSERVED, rows(Table::Lease)?).map_err(|error| wrong(&error))?;
+    Lessor::restore(OFFLINE_LEASE_OPTIONS, rows(Table::Lease)?).map_err(|error| wrong(&error))?;
     Ok(())
 }

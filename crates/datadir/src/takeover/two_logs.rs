@@ -17,14 +17,14 @@ use crate::takeover::error::TwoLogs;
 ///
 /// # Errors
 /// [`TwoLogs`].
-pub fn refuse<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs> {
+pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs> {
     let (inside, given) = (paths.member.join("wal"), &paths.wal);
     // If a log cannot be listed, opening it later reports the error.
     let is_there = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
     if is_same(&inside, given) || !is_there(&inside) || !is_there(given) {
         return Ok(());
     }
-    if end_of(disk, &inside).is_ok_and(|end| end < store) {
+    if last_index(disk, &inside).is_ok_and(|end| end < store) {
         tracing::warn!(
             dir = %inside.display(),
             "an old write-ahead log lies in the data directory; it is not read and can be removed"
@@ -40,7 +40,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 }
 
 /// Index of the last entry.
-fn end_of<D: Disk>(disk: &D, dir: &Path) -> Result<u64, etched_wal::Error> {
+fn last_index<D: Disk>(disk: &D, dir: &Path) -> Result<u64, etched_wal::Error> {
     let marks = etched_wal::valid_snapshots(disk, dir)?;
     let newest: SnapshotMark = marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default();
     // The data of the entries is not needed.

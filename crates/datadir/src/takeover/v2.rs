@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::ControlFlow;
 
-use etched_apply::v2_request::OldRequest;
+use etched_apply::v2_request::V2Request;
 use etched_cluster::v2store::{self, V2Store};
 use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, OpenMode};
@@ -16,7 +16,7 @@ use crate::paths::Paths;
 use crate::snap_file;
 
 /// A file in the directory `member`, with which an operator gives up the keys of the v2 API.
-const CONSENT: &str = "drop-v2-data";
+const DROP_V2_MARKER: &str = "drop-v2-data";
 
 /// The store at a mark.
 fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V2Store> {
@@ -28,13 +28,13 @@ fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V
 }
 
 /// Fails if the store has keys after the entry `last`, unless the operator has given them up.
-pub(super) fn refuse_keys(
+pub(super) fn check_no_keys(
     disk: &impl Disk,
     paths: &Paths,
     mark: &SnapshotMark,
     last: u64,
 ) -> Result<(), TakeOverError> {
-    let consent = paths.member.join(CONSENT);
+    let consent = paths.member.join(DROP_V2_MARKER);
     if disk.open(&consent, OpenMode::Read).is_ok() {
         tracing::warn!(file = %consent.display(), "data of the v2 API are not converted, as this file asks");
         return Ok(());
@@ -47,8 +47,8 @@ pub(super) fn refuse_keys(
         }
     };
     etched_wal::stream(disk, &paths.wal, mark.index + 1..=last, &mut |entry| {
-        if let Some(request) = OldRequest::of(&entry) {
-            follow(&mut keys, &request);
+        if let Some(request) = V2Request::from_entry(&entry) {
+            apply_request(&mut keys, &request);
         }
         ControlFlow::Continue(())
     })?;
@@ -57,17 +57,17 @@ pub(super) fn refuse_keys(
 }
 
 /// Follows a request. In doubt a key stays: conditions and expiries are not evaluated.
-fn follow(keys: &mut BTreeSet<String>, request: &OldRequest) {
+fn apply_request(keys: &mut BTreeSet<String>, request: &V2Request) {
     let path = &request.path;
     match request.method.as_str() {
-        "PUT" if v2store::is_of_clients(path) => drop(keys.insert(path.clone())),
+        "PUT" if v2store::is_client_data(path) => drop(keys.insert(path.clone())),
         // The server chooses the name below this directory.
         "POST" => drop(keys.insert(format!("{path}/"))),
         "DELETE" if !request.has_condition => {
             keys.remove(path);
             if request.is_recursive {
-                let folder = format!("{path}/");
-                keys.retain(|key| !key.starts_with(&folder));
+                let directory = format!("{path}/");
+                keys.retain(|key| !key.starts_with(&directory));
             }
         }
         _ => {}

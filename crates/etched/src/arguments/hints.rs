@@ -30,7 +30,7 @@ pub(crate) fn for_value(flag: &Flag, value: &str) -> Option<String> {
             (milliseconds > 0).then(|| format!("write milliseconds without a unit: {milliseconds}"))
         }
         _ if flag.name.ends_with("-bytes") => {
-            let bytes = size(value)?;
+            let bytes = parse_size(value)?;
             Some(format!("write bytes without a unit: {bytes}"))
         }
         _ => None,
@@ -38,7 +38,7 @@ pub(crate) fn for_value(flag: &Flag, value: &str) -> Option<String> {
 }
 
 /// The bytes of a size such as `8GB` or `1.5 Mi`. The units are powers of 1024, as in etcd's own limits.
-fn size(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic())?);
     let unit = unit.to_ascii_lowercase();
     let unit = unit.trim_end_matches('b').trim_end_matches('i');
@@ -48,7 +48,7 @@ fn size(text: &str) -> Option<u64> {
 }
 
 /// For a word among the flags.
-pub(crate) fn for_word(word: &str) -> Option<String> {
+pub(crate) fn for_positional(word: &str) -> Option<String> {
     Some(match word {
         "help" | "version" => format!("use etched --{word}"),
         "true" | "false" => format!("write the value of a switch after =, as in --pre-vote={word}"),

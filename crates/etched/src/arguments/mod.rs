@@ -103,7 +103,7 @@ pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, A
         };
         if let Some(successor) = old::successor(name) {
             let text = value(old::is_switch(name))?;
-            values.add_old(OldSetting { written: format!("--{name}"), successor, text });
+            values.add_old(OldSetting { name: format!("--{name}"), successor, text });
             continue;
         }
         let flag = find(name).ok_or_else(|| match name {

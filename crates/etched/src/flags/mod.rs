@@ -25,7 +25,7 @@ pub struct Flag {
     /// Its key in a config file, dots for nesting; none when a file cannot set it.
     pub yaml: Option<&'static str>,
     /// Whether it does something.
-    pub scope: FlagSupport,
+    pub support: FlagSupport,
 }
 
 /// A group of flags in help.
@@ -142,7 +142,7 @@ impl Flag {
         default: &'static str,
         help: &'static str,
     ) -> Self {
-        Self { name, group, kind, default, help, yaml: None, scope: FlagSupport::Effective }
+        Self { name, group, kind, default, help, yaml: None, support: FlagSupport::Effective }
     }
 
     const fn ignored(name: &'static str) -> Self {
@@ -155,7 +155,7 @@ impl Flag {
     }
 
     const fn no_effect(mut self, why: &'static str) -> Self {
-        self.scope = FlagSupport::NoEffect(why);
+        self.support = FlagSupport::NoEffect(why);
         self
     }
 

@@ -14,7 +14,7 @@ pub(crate) enum Successor {
     /// `log-outputs` takes its value.
     LogOutput,
     /// It has no effect, for this reason.
-    Nothing(&'static str),
+    NoEffect(&'static str),
     /// It makes the server a server or a proxy of the v2 API, unless it is off.
     V2Api,
     /// The proxy of that API. The process would be a member instead.
@@ -48,7 +48,7 @@ const GRADUATED: [&str; 19] = [
 
 /// The successor of the old flag or config key `name`. None if there was no such setting.
 pub(crate) fn successor(name: &str) -> Option<Successor> {
-    use Successor::{Debug, Gate, LogOutput, Nothing, V2Api, V2Discovery, V2Proxy};
+    use Successor::{Debug, Gate, LogOutput, NoEffect, V2Api, V2Discovery, V2Proxy};
     let flag = |name| super::find(name).map(Successor::Flag);
     Some(match name {
         "experimental-compact-hash-check-enabled" => Gate("CompactHashCheck"),
@@ -61,17 +61,17 @@ pub(crate) fn successor(name: &str) -> Option<Successor> {
         "experimental-snapshot-catch-up-entries" => flag("snapshot-catchup-entries")?,
         "log-output" => LogOutput,
         "debug" => Debug,
-        "log-package-levels" => Nothing("--log-level counts for the whole log"),
-        "next-cluster-version-compatible" => Nothing("it only lets etcd 3.4 read data of 3.5"),
+        "log-package-levels" => NoEffect("--log-level counts for the whole log"),
+        "next-cluster-version-compatible" => NoEffect("it only lets etcd 3.4 read data of 3.5"),
         "enable-v2" | "experimental-enable-v2v3" => V2Api,
         "proxy" => V2Proxy,
         "discovery" => V2Discovery,
-        "discovery-proxy" => Nothing("there is no v2 discovery"),
+        "discovery-proxy" => NoEffect("there is no v2 discovery"),
         "proxy-dial-timeout"
         | "proxy-failure-wait"
         | "proxy-read-timeout"
         | "proxy-refresh-interval"
-        | "proxy-write-timeout" => Nothing("there is no v2 proxy"),
+        | "proxy-write-timeout" => NoEffect("there is no v2 proxy"),
         _ => flag(name.strip_prefix("experimental-").filter(|now| GRADUATED.contains(now))?)?,
     })
 }
@@ -89,7 +89,7 @@ pub(crate) fn is_switch(name: &str) -> bool {
 #[derive(Debug, Clone)]
 pub(crate) struct OldSetting {
     /// The flag with its dashes, the variable or the key.
-    pub(crate) written: String,
+    pub(crate) name: String,
     pub(crate) successor: Successor,
     /// The value, in the form of the command line.
     pub(crate) text: String,
@@ -98,6 +98,6 @@ pub(crate) struct OldSetting {
 impl OldSetting {
     /// Whether it is on the command line. An etcd that does not know it refuses it there, and ignores it elsewhere.
     pub(crate) fn is_flag(&self) -> bool {
-        self.written.starts_with('-')
+        self.name.starts_with('-')
     }
 }

@@ -7,7 +7,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata};
 
 use super::{Format, Level};
-use etched_cli::go_values::with_gos_reasons;
+use etched_cli::go_values::with_go_error_texts;
 
 /// Message and level of an event: what has to be known before it is worth encoding.
 #[derive(Default)]
@@ -41,7 +41,7 @@ pub(super) fn line(
 ) -> String {
     let mut line = String::with_capacity(256);
     let metadata = event.metadata();
-    let level = summary.level.unwrap_or_else(|| Level::of(metadata)).name();
+    let level = summary.level.unwrap_or_else(|| Level::from_metadata(metadata)).name();
     let caller = caller(metadata);
     let written = match (format, logger(metadata)) {
         (Format::Json, logger) => {
@@ -71,7 +71,7 @@ pub(super) fn line(
 }
 
 /// The line that says how many others were lost.
-pub(super) fn lost(format: Format, time: Timestamp, lines: u64) -> String {
+pub(super) fn dropped_lines_warning(format: Format, time: Timestamp, lines: u64) -> String {
     const TEXT: &str = "lines of the log were lost: its outputs did not take them in time";
     match format {
         Format::Json => {
@@ -84,7 +84,7 @@ pub(super) fn lost(format: Format, time: Timestamp, lines: u64) -> String {
 }
 
 impl Level {
-    pub(super) fn of(metadata: &Metadata<'_>) -> Self {
+    pub(super) fn from_metadata(metadata: &Metadata<'_>) -> Self {
         match *metadata.level() {
             tracing::Level::ERROR => Self::Error,
             tracing::Level::WARN => Self::Warn,
@@ -107,7 +107,7 @@ pub(super) fn caller(metadata: &Metadata<'_>) -> String {
     let mut parts = file.rsplit(['/', '\\']).filter(|part| *part != "src");
     let name = parts.next().unwrap_or_default();
     match parts.next() {
-        Some(folder) => format!("{folder}/{name}:{line}"),
+        Some(directory) => format!("{directory}/{name}:{line}"),
         None => format!("{name}:{line}"),
     }
 }
@@ -168,12 +168,12 @@ impl Visit for Fields {
             self.text.extend([if comma { "," } else { "" }, value]);
             return;
         }
-        self.push(field, format_args!("{}", json(&*with_gos_reasons(value))));
+        self.push(field, format_args!("{}", json(&*with_go_error_texts(value))));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
-        let text = with_gos_reasons(&text);
+        let text = with_go_error_texts(&text);
         match string_list(&text) {
             Some(list) if self.format == Format::Json => {
                 self.push(field, format_args!("{}", json(&list)));

@@ -43,7 +43,7 @@ impl Journal {
         line: &[u8],
     ) -> io::Result<()> {
         let caller = metadata.map(encode::caller).unwrap_or_default();
-        let package = caller.split_once('/').map_or(".", |(folder, _)| folder);
+        let package = caller.split_once('/').map_or(".", |(directory, _)| directory);
         let mut fields = Vec::with_capacity(line.len() + 128);
         for (name, value) in [
             ("PRIORITY", priority(level).as_bytes()),

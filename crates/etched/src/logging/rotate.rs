@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 /// The time in the name of an old file.
-const NAME_TIME: &str = "%Y-%m-%dT%H-%M-%S.%3f";
+const BACKUP_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 
 /// When the log file is rotated, and which old files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,7 +95,7 @@ fn invalid(error: &serde_json::Error) -> String {
 }
 
 pub(super) struct RotatingFile {
-    aside: RotatedFiles,
+    backups: RotatedFiles,
     file: File,
     size: u64,
     /// The thread that compresses rotated files.
@@ -109,12 +109,12 @@ impl RotatingFile {
         }
         let file = OpenOptions::new().append(true).create(true).open(path)?;
         let size = file.metadata()?.len();
-        let aside = RotatedFiles { path: path.to_owned(), rotation };
-        Ok(Self { aside, file, size, compressing: None })
+        let backups = RotatedFiles { path: path.to_owned(), rotation };
+        Ok(Self { backups, file, size, compressing: None })
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.size > 0 && self.size + line.len() as u64 > self.aside.rotation.max_bytes {
+        if self.size > 0 && self.size + line.len() as u64 > self.backups.rotation.max_bytes {
             self.rotate(SystemTime::now())?;
         }
         self.size += line.len() as u64;
@@ -122,22 +122,22 @@ impl RotatingFile {
     }
 
     fn rotate(&mut self, now: SystemTime) -> io::Result<()> {
-        let path = &self.aside.path;
-        match fs::rename(path, self.aside.name_at(now)) {
+        let path = &self.backups.path;
+        match fs::rename(path, self.backups.name_at(now)) {
             // Somebody has moved or deleted the file. Without a new one, no line would be written any more.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
         self.file = OpenOptions::new().append(true).create(true).open(path)?;
         self.size = 0;
-        self.aside.remove_old(now)?;
+        self.backups.remove_old(now)?;
         // If the previous compression is still running, the new file is compressed after the next rotation.
         let is_free = self.compressing.as_ref().is_none_or(JoinHandle::is_finished);
-        if self.aside.rotation.compress && is_free {
-            let aside = self.aside.clone();
+        if self.backups.rotation.compress && is_free {
+            let backups = self.backups.clone();
             let work = move || {
                 // What fails stays as it is, and is tried again.
-                let _ = aside.compress();
+                let _ = backups.compress();
             };
             let thread = std::thread::Builder::new().name("log-compress".to_owned());
             self.compressing = thread.spawn(work).ok();
@@ -166,7 +166,7 @@ impl RotatedFiles {
         let (prefix, extension) = self.name_parts();
         let zone = if self.rotation.local_time { TimeZone::system() } else { TimeZone::UTC };
         let time = Timestamp::try_from(now).unwrap_or_default().to_zoned_datetime(zone);
-        let time = time.strftime(NAME_TIME);
+        let time = time.strftime(BACKUP_TIME_FORMAT);
         self.path.with_file_name(format!("{prefix}{time}{extension}"))
     }
 
@@ -183,7 +183,7 @@ impl RotatedFiles {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let plain = name.strip_suffix(".gz").unwrap_or(&name);
             let time = plain.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(&extension));
-            if let Some(time) = time.filter(|time| is_name_time(time)) {
+            if let Some(time) = time.filter(|time| is_backup_time(time)) {
                 files.entry(time.to_owned()).or_default().push(path);
             }
         }
@@ -228,10 +228,10 @@ impl RotatedFiles {
     }
 }
 
-/// Whether a text has exactly the form of [`NAME_TIME`]. The parser also takes shorter forms.
-fn is_name_time(text: &str) -> bool {
-    DateTime::strptime(NAME_TIME, text)
-        .is_ok_and(|time| time.strftime(NAME_TIME).to_string() == text)
+/// Whether a text has exactly the form of [`BACKUP_TIME_FORMAT`]. The parser also takes shorter forms.
+fn is_backup_time(text: &str) -> bool {
+    DateTime::strptime(BACKUP_TIME_FORMAT, text)
+        .is_ok_and(|time| time.strftime(BACKUP_TIME_FORMAT).to_string() == text)
 }
 
 #[cfg(test)]
@@ -314,22 +314,22 @@ mod tests {
             file.rotate(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
             file.compressing.take().map(JoinHandle::join);
         }
-        let aside =
+        let backups =
             ["etched-1970-01-01T00-00-02.000.log.gz", "etched-1970-01-01T00-00-03.000.log.gz"];
-        assert_eq!(names(directory.path()), [&aside[..], &["etched.log"]].concat());
+        assert_eq!(names(directory.path()), [&backups[..], &["etched.log"]].concat());
         let mut text = String::new();
-        let compressed = File::open(directory.path().join(aside[0])).unwrap();
+        let compressed = File::open(directory.path().join(backups[0])).unwrap();
         io::Read::read_to_string(&mut flate2::read::GzDecoder::new(compressed), &mut text).unwrap();
         assert_eq!(text, "2\n");
     }
 
     #[test]
     fn only_a_time_is_taken_for_the_time_in_a_file_name() {
-        assert!(is_name_time("1970-01-01T00-00-00.000"));
+        assert!(is_backup_time("1970-01-01T00-00-00.000"));
         for other in
             ["notes", "1970-01-01T00:00:00.000", "1970-01-01T00-00-00", "1970-13-01T00-00-00.000"]
         {
-            assert!(!is_name_time(other), "{other}");
+            assert!(!is_backup_time(other), "{other}");
         }
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::Level;
 
-/// In each second, the first `ALL_UP_TO` equal lines are written, and then one in `THEN_EACH`.
-const ALL_UP_TO: u64 = 100;
-const THEN_EACH: u64 = 100;
+/// In each second, the first `INITIAL` equal lines are written, and then one in `THEREAFTER`.
+const INITIAL: u64 = 100;
+const THEREAFTER: u64 = 100;
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Slots per level; lines whose messages share one are counted together, which only matters in a
@@ -24,7 +24,7 @@ pub(super) struct Sampler {
 #[derive(Default)]
 struct Slot {
     /// Nanoseconds since the subscriber's start.
-    ends_at: AtomicU64,
+    expires_at: AtomicU64,
     count: AtomicU64,
 }
 
@@ -35,17 +35,17 @@ impl Sampler {
     }
 
     /// Whether a line is written; `now` is the time since the subscriber's start.
-    pub(super) fn admits(&self, level: Level, message: &str, now: Duration) -> bool {
+    pub(super) fn should_log(&self, level: Level, message: &str, now: Duration) -> bool {
         let hash = self.hasher.hash_one(message) as usize % SLOTS;
         let slot = &self.slots[level as usize * SLOTS + hash];
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        if slot.ends_at.load(Ordering::Relaxed) <= nanos(now) {
-            slot.ends_at.store(nanos(now + PERIOD), Ordering::Relaxed);
+        if slot.expires_at.load(Ordering::Relaxed) <= nanos(now) {
+            slot.expires_at.store(nanos(now + PERIOD), Ordering::Relaxed);
             slot.count.store(1, Ordering::Relaxed);
             return true;
         }
         let count = slot.count.fetch_add(1, Ordering::Relaxed) + 1;
-        count <= ALL_UP_TO || (count - ALL_UP_TO).is_multiple_of(THEN_EACH)
+        count <= INITIAL || (count - INITIAL).is_multiple_of(THEREAFTER)
     }
 }
 
@@ -57,10 +57,10 @@ mod tests {
     fn a_flood_is_thinned_out_and_a_new_second_starts_anew() {
         let sampler = Sampler::new();
         let admitted =
-            |now| (0..1000).filter(|_| sampler.admits(Level::Info, "again", now)).count();
+            |now| (0..1000).filter(|_| sampler.should_log(Level::Info, "again", now)).count();
         assert_eq!(admitted(Duration::from_millis(5)), 100 + 9);
         assert_eq!(admitted(Duration::from_millis(1004)), 10, "still the same second");
         assert_eq!(admitted(Duration::from_millis(1005)), 100 + 9);
-        assert!(sampler.admits(Level::Warn, "again", Duration::from_millis(6)));
+        assert!(sampler.should_log(Level::Warn, "again", Duration::from_millis(6)));
     }
 }

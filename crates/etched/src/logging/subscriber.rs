@@ -48,7 +48,7 @@ impl LogSubscriber {
         let report = move |lines| Line {
             level: Level::Warn,
             metadata: None,
-            text: encode::lost(format, Timestamp::now(), lines),
+            text: encode::dropped_lines_warning(format, Timestamp::now(), lines),
         };
         let writer = Writer::start(sinks, report);
         let writer = writer.map_err(|error| OutputError(format!("start a thread: {error}")))?;
@@ -68,7 +68,7 @@ impl Subscriber for LogSubscriber {
             return false;
         }
         // An error event may turn out to be fatal.
-        let level = match Level::of(metadata) {
+        let level = match Level::from_metadata(metadata) {
             Level::Error => Level::Fatal,
             level => level,
         };
@@ -88,8 +88,8 @@ impl Subscriber for LogSubscriber {
     fn event(&self, event: &Event<'_>) {
         let mut summary = Summary::default();
         event.record(&mut summary);
-        let level = summary.level.unwrap_or_else(|| Level::of(event.metadata()));
-        let admitted = self.sampler.admits(level, &summary.message, self.start.elapsed());
+        let level = summary.level.unwrap_or_else(|| Level::from_metadata(event.metadata()));
+        let admitted = self.sampler.should_log(level, &summary.message, self.start.elapsed());
         if level < self.level || !admitted {
             return;
         }

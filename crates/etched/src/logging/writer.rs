@@ -5,8 +5,8 @@
 //!   └── waits until its line is written, but not for long
 //! ```
 //! A pipe that nobody reads, or a disk that hangs, can block this thread without limit. A caller waits for its line for
-//! [`PATIENCE`] at most; after one such timeout, no caller waits until the queue is empty again. A line that would take the
-//! queue above [`WAITING_BYTES_MAX`] is dropped; the number of dropped lines is written when the queue is empty.
+//! [`WRITE_TIMEOUT`] at most; after one such timeout, no caller waits until the queue is empty again. A line that would take the
+//! queue above [`QUEUED_BYTES_MAX`] is dropped; the number of dropped lines is written when the queue is empty.
 //! As long as the outputs work, a line is written when the call returns, so the last line before an exit is not lost.
 
 use std::collections::VecDeque;
@@ -21,9 +21,9 @@ use super::Level;
 use super::output::Sink;
 
 /// How long a caller waits for its line.
-const PATIENCE: Duration = Duration::from_millis(100);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Bytes of lines that may wait for the outputs.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 /// A line and what an output needs to know of it.
 pub(super) struct Line {
@@ -38,10 +38,10 @@ struct State {
     waiting: VecDeque<Line>,
     bytes: usize,
     /// The numbers of lines that were enqueued and written.
-    taken: u64,
+    enqueued: u64,
     written: u64,
     /// An output is too slow, so callers do not wait for their lines.
-    is_late: bool,
+    is_stalled: bool,
     /// Lines that were dropped since the last warning.
     lost: u64,
     is_closed: bool,
@@ -72,9 +72,9 @@ impl Writer {
         report: impl Fn(u64) -> Line + Send + 'static,
     ) -> io::Result<Self> {
         let queue = Arc::new(Queue::default());
-        let of_thread = Arc::clone(&queue);
+        let thread_queue = Arc::clone(&queue);
         let name = Builder::new().name("log-writer".to_owned());
-        name.spawn(move || of_thread.write_to(sinks, report))?;
+        name.spawn(move || thread_queue.write_to(sinks, report))?;
         Ok(Self(queue))
     }
 
@@ -82,25 +82,25 @@ impl Writer {
     pub(super) fn write(&self, line: Line) {
         let mut state = self.0.lock();
         let bytes = line.text.len();
-        if state.bytes + bytes > WAITING_BYTES_MAX {
+        if state.bytes + bytes > QUEUED_BYTES_MAX {
             state.lost += 1;
             return;
         }
         state.bytes += bytes;
-        state.taken += 1;
+        state.enqueued += 1;
         state.waiting.push_back(line);
         self.0.changed.notify_all();
-        if state.is_late {
+        if state.is_stalled {
             return;
         }
-        let own = state.taken;
-        let is_waiting = |state: &mut State| state.written < own && !state.is_late;
+        let sequence = state.enqueued;
+        let is_waiting = |state: &mut State| state.written < sequence && !state.is_stalled;
         let (mut state, waited) = self
             .0
             .changed
-            .wait_timeout_while(state, PATIENCE, is_waiting)
+            .wait_timeout_while(state, WRITE_TIMEOUT, is_waiting)
             .unwrap_or_else(std::sync::PoisonError::into_inner);
-        state.is_late |= waited.timed_out();
+        state.is_stalled |= waited.timed_out();
     }
 }
 
@@ -116,9 +116,9 @@ impl Queue {
         let mut state = self.lock();
         loop {
             let line = state.waiting.pop_front();
-            let is_own = line.is_none() && state.lost > 0;
-            let Some(line) = line.or_else(|| is_own.then(|| report(state.lost))) else {
-                state.is_late = false;
+            let is_drop_report = line.is_none() && state.lost > 0;
+            let Some(line) = line.or_else(|| is_drop_report.then(|| report(state.lost))) else {
+                state.is_stalled = false;
                 if state.is_closed {
                     return;
                 }
@@ -126,7 +126,7 @@ impl Queue {
                 state = waited.unwrap_or_else(std::sync::PoisonError::into_inner);
                 continue;
             };
-            if is_own {
+            if is_drop_report {
                 state.lost = 0;
             }
             drop(state);
@@ -134,7 +134,7 @@ impl Queue {
                 sink.write(line.level, line.metadata, line.text.as_bytes());
             }
             state = self.lock();
-            if !is_own {
+            if !is_drop_report {
                 state.bytes -= line.text.len();
                 state.written += 1;
             }
@@ -178,7 +178,7 @@ mod tests {
             let read = next();
             if let Some(lost) = read.strip_prefix("lost ") {
                 assert_eq!(lost, (LINES - number).to_string());
-                assert!(number * long.len() > WAITING_BYTES_MAX / 2);
+                assert!(number * long.len() > QUEUED_BYTES_MAX / 2);
                 break;
             }
             assert!(read.starts_with(&format!("{number} x")), "{}", &read[..9]);
@@ -189,8 +189,8 @@ mod tests {
 
     #[test]
     fn a_line_is_written_when_its_call_returns() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("log");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("log");
         let sink = Sink::open(&Output::File(path.clone()), None).expect("a file");
         let writer = Writer::start(vec![sink], |_| line(String::new())).expect("a thread");
         for number in 1..=100 {

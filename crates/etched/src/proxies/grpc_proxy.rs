@@ -31,19 +31,19 @@ const DOMAIN: Flag = flag(
     "",
     "domain name to query for SRV records describing cluster endpoints",
 );
-const PING_SERVERS: Flag = flag(
+const DIAL_KEEPALIVE_TIME: Flag = flag(
     "dial-keepalive-time",
     Kind::Duration,
     "0s",
     "keepalive time for client(grpc-proxy) connections (default 0, disable).",
 );
-const PING_SERVERS_TIMEOUT: Flag = flag(
+const DIAL_KEEPALIVE_TIMEOUT: Flag = flag(
     "dial-keepalive-timeout",
     Kind::Duration,
     "20s",
     "keepalive timeout for client(grpc-proxy) connections (default 20s).",
 );
-const PING_ALWAYS: Flag = flag(
+const PERMIT_WITHOUT_STREAM: Flag = flag(
     "permit-without-stream",
     Kind::Switch,
     "",
@@ -90,19 +90,19 @@ const RECEIVE_BYTES: Flag = flag(
     "message receive limits in bytes (default value is math.MaxInt32)",
 );
 /// It has no effect: clients may ping as often as they like, as with the server.
-const PING_PAUSE: Flag = flag(
+const KEEPALIVE_MIN_TIME: Flag = flag(
     "grpc-keepalive-min-time",
     Kind::Duration,
     "5s",
     "Minimum interval duration that a client should wait before pinging proxy.",
 );
-const PING_CLIENTS: Flag = flag(
+const KEEPALIVE_INTERVAL: Flag = flag(
     "grpc-keepalive-interval",
     Kind::Duration,
     "2h0m0s",
     "Frequency duration of server-to-client ping to check if a connection is alive (0 to disable).",
 );
-const PING_CLIENTS_TIMEOUT: Flag = flag(
+const KEEPALIVE_TIMEOUT: Flag = flag(
     "grpc-keepalive-timeout",
     Kind::Duration,
     "20s",
@@ -157,7 +157,7 @@ const CIPHER_SUITES: Flag = flag(
     "Comma-separated list of supported TLS cipher suites between client/proxy (empty will be auto-populated by Go).",
 );
 const AUTO_TLS: Flag = flag("auto-tls", Kind::Switch, "", "proxy TLS using generated certificates");
-const REVOKED: Flag =
+const CRL_FILE: Flag =
     flag("client-crl-file", Kind::Text, "", "proxy client certificate revocation list file.");
 const VALIDITY: Flag = flag(
     "self-signed-cert-validity",
@@ -211,9 +211,9 @@ pub(super) const FLAGS: [Flag; 39] = [
     INSECURE_DISCOVERY,
     ENDPOINTS,
     SYNC,
-    PING_SERVERS,
-    PING_SERVERS_TIMEOUT,
-    PING_ALWAYS,
+    DIAL_KEEPALIVE_TIME,
+    DIAL_KEEPALIVE_TIMEOUT,
+    PERMIT_WITHOUT_STREAM,
     ADVERTISE,
     RESOLVER_PREFIX,
     RESOLVER_TTL,
@@ -222,9 +222,9 @@ pub(super) const FLAGS: [Flag; 39] = [
     DATA_DIR,
     SEND_BYTES,
     RECEIVE_BYTES,
-    PING_PAUSE,
-    PING_CLIENTS,
-    PING_CLIENTS_TIMEOUT,
+    KEEPALIVE_MIN_TIME,
+    KEEPALIVE_INTERVAL,
+    KEEPALIVE_TIMEOUT,
     SERVER_CERT,
     SERVER_KEY,
     SERVER_CA,
@@ -234,7 +234,7 @@ pub(super) const FLAGS: [Flag; 39] = [
     CA,
     CIPHER_SUITES,
     AUTO_TLS,
-    REVOKED,
+    CRL_FILE,
     VALIDITY,
     TLS_MIN,
     TLS_MAX,
@@ -311,17 +311,17 @@ fn bytes(given: &ParsedArguments, flag: &Flag, default: usize) -> usize {
 
 /// The certificates for clients, generated if the flags say so.
 fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
-    let mut info = files(given, [&CERT, &KEY, &CA]);
+    let mut info = tls_files(given, [&CERT, &KEY, &CA]);
     if info.is_none() && given.is_on(AUTO_TLS.name) {
-        let folder = PathBuf::from(given.text(&DATA_DIR)).join("fixtures").join("proxy");
+        let directory = PathBuf::from(given.text(&DATA_DIR)).join("fixtures").join("proxy");
         let address = given.text(&LISTEN);
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let years = u64::try_from(number(given, &VALIDITY)).unwrap_or(u64::MAX);
-        info = Some(self_signed(&folder, &[host], years).map_err(StartError::line)?);
+        info = Some(self_signed(&directory, &[host], years).map_err(StartError::line)?);
     }
     let Some(mut info) = info else { return Ok(None) };
-    info.crl_file = path(given, &REVOKED);
+    info.crl_file = path(given, &CRL_FILE);
     info.cipher_suites = given.texts(&CIPHER_SUITES);
     check_cipher_suites(&info.cipher_suites).map_err(StartError::line)?;
     (info.min_version, info.max_version) = (version(given, &TLS_MIN)?, version(given, &TLS_MAX)?);
@@ -329,7 +329,7 @@ fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
 }
 
 /// Certificate, key and CA, if one of them is given.
-fn files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
+fn tls_files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
     let (cert_file, key_file) = (path(given, cert), path(given, key));
     let trusted_ca_file = path(given, ca);
     let has_one = cert_file.is_some() || key_file.is_some() || trusted_ca_file.is_some();
@@ -338,7 +338,7 @@ fn files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo
 
 fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
     let text = |flag: &Flag| given.text(flag).to_owned();
-    let time = |flag: &Flag| duration(given, flag).saturating();
+    let time = |flag: &Flag| duration(given, flag).to_duration();
     let (prefix, ttl) = (text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));
     Ok(Settings {
         listen_addr: text(&LISTEN),
@@ -347,12 +347,12 @@ fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
         endpoints: given.texts(&ENDPOINTS),
         discovery: discovery(given, &DOMAIN, &SERVER_CA),
         sync_interval: time(&SYNC),
-        server_tls: files(given, [&SERVER_CERT, &SERVER_KEY, &SERVER_CA]),
+        server_tls: tls_files(given, [&SERVER_CERT, &SERVER_KEY, &SERVER_CA]),
         skip_verify: given.is_on(SKIP_VERIFY.name),
         keep_alive: KeepAlive {
-            interval: time(&PING_SERVERS),
-            timeout: time(&PING_SERVERS_TIMEOUT),
-            without_calls: given.is_on(PING_ALWAYS.name),
+            interval: time(&DIAL_KEEPALIVE_TIME),
+            timeout: time(&DIAL_KEEPALIVE_TIMEOUT),
+            without_calls: given.is_on(PERMIT_WITHOUT_STREAM.name),
         },
         // What etcd's client library takes without a limit.
         max_send_bytes: bytes(given, &SEND_BYTES, 2 << 20),
@@ -361,8 +361,8 @@ fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
         resolver: (!prefix.is_empty()).then_some(Resolver { prefix, ttl }),
         namespace: text(&NAMESPACE),
         max_streams: u32::try_from(number(given, &STREAMS)).unwrap_or(u32::MAX),
-        ping_interval: time(&PING_CLIENTS),
-        ping_timeout: time(&PING_CLIENTS_TIMEOUT),
+        ping_interval: time(&KEEPALIVE_INTERVAL),
+        ping_timeout: time(&KEEPALIVE_TIMEOUT),
         pprof: given.is_on(PPROF.name),
         ordering: given.is_on(ORDERING.name),
         log_messages: given.is_on(LOG_MESSAGES.name),

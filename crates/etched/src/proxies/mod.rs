@@ -14,8 +14,8 @@ use tracing::dispatcher::{self, Dispatch};
 use crate::logging::{Level, LogSubscriber, Options, Output};
 use crate::signals;
 use crate::terminal::{default_format, print_err, print_out};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments, list};
-use etched_cli::go_values::{GoDuration, with_gos_reasons};
+use etched_cli::cobra::{Flag, Kind, ParsedArguments, format_flags};
+use etched_cli::go_values::{GoDuration, with_go_error_texts};
 
 /// A command whose only subcommand is `start`.
 struct Proxy {
@@ -90,7 +90,8 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
     let name = arguments.get(1)?;
     let proxy = PROXIES.iter().find(|proxy| proxy.name == name)?;
     let mut rest = arguments[2..].to_vec();
-    let starts = first_word(&rest).filter(|at| rest[*at] == "start").map(|at| rest.remove(at));
+    let starts =
+        first_positional(&rest).filter(|at| rest[*at] == "start").map(|at| rest.remove(at));
     let flags = if starts.is_some() { proxy.flags } else { &[] };
     let usage = if starts.is_some() { proxy.usage_of_start() } else { proxy.usage() };
     let given = match ParsedArguments::parse(&rest, &[flags, &[HELP]].concat()) {
@@ -110,8 +111,8 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
             match refusal {
-                StartError::Stdout(text) => print_out(&with_gos_reasons(&text)),
-                StartError::Stderr(text) => print_err(&with_gos_reasons(&text)),
+                StartError::Stdout(text) => print_out(&with_go_error_texts(&text)),
+                StartError::Stderr(text) => print_err(&with_go_error_texts(&text)),
             }
             ExitCode::FAILURE
         }
@@ -119,7 +120,7 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
 }
 
 /// The first argument that is neither a flag nor a flag's value. Before it, cobra takes every flag for one with a value.
-fn first_word(arguments: &[String]) -> Option<usize> {
+fn first_positional(arguments: &[String]) -> Option<usize> {
     let mut at = 0;
     while let Some(argument) = arguments.get(at).filter(|argument| *argument != "--") {
         if !argument.starts_with('-') {
@@ -138,12 +139,12 @@ impl Proxy {
         format!(
             "Usage:\n  etched {name} [command]\n\nAvailable Commands:\n  start       {start_about}\n\nFlags:\n{}\n\
              Use \"etched {name} [command] --help\" for more information about a command.\n",
-            list(&[], Some(name))
+            format_flags(&[], Some(name))
         )
     }
 
     fn usage_of_start(&self) -> String {
-        let flags = list(self.flags, Some("start"));
+        let flags = format_flags(self.flags, Some("start"));
         format!("Usage:\n  etched {} start [flags]\n\nFlags:\n{flags}", self.name)
     }
 }
@@ -163,7 +164,7 @@ fn start_gateway(given: &ParsedArguments, arguments: &[String]) -> Result<(), St
         listen_addr: given.text(&LISTEN).to_owned(),
         endpoints: given.texts(&ENDPOINTS),
         discovery: discovery(given, &GATEWAY_DOMAIN, &GATEWAY_CA),
-        retry_delay: duration(given, &RETRY_DELAY).saturating(),
+        retry_delay: duration(given, &RETRY_DELAY).to_duration(),
     })
 }
 

@@ -9,7 +9,7 @@ use super::{variables, words};
 use crate::environment::{self, Environment};
 use crate::yaml::Node;
 
-const NOT_WHOLE: &str =
+const INCOMPLETE_FILE: &str =
     "a part of its services is in another file: give the output of `docker compose config`";
 
 pub(super) fn read(path: &Path, root: &Node) -> Result<Vec<Invocation>, String> {
@@ -20,11 +20,11 @@ pub(super) fn read(path: &Path, root: &Node) -> Result<Vec<Invocation>, String> 
         || services.values().any(|service| service.get("extends").is_some())
         || ["override.yaml", "override.yml"].iter().any(|end| path.with_extension(end).exists())
     {
-        return Err(NOT_WHOLE.to_owned());
+        return Err(INCOMPLETE_FILE.to_owned());
     }
     let dir = std::path::absolute(path).map_err(|error| io_reason(&error))?.with_file_name("");
     let mut variables = variables::load_commented(&dir.join(".env"), true)?;
-    variables.extend(environment::of_process());
+    variables.extend(environment::from_process());
     let project = Project { dir, variables };
     let mut found = Vec::new();
     for (name, service) in services.iter().filter(|(_, service)| project.runs_server(service)) {

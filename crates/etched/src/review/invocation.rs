@@ -91,7 +91,7 @@ impl Invocation {
     }
 
     /// Whether the server would find at `path` what this process finds there.
-    pub(super) fn shares(&self, path: &Path) -> bool {
+    pub(super) fn shares_path(&self, path: &Path) -> bool {
         self.mounts.as_ref().is_none_or(|mounts| mounts.iter().any(|mount| path.starts_with(mount)))
     }
 }

@@ -22,14 +22,15 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::flags::{self, Group};
 use crate::logging::Output;
-use crate::old_settings::{self, Data};
+use crate::old_settings::{self, ExistingData};
 use crate::settings::{Logging, Settings, logging};
 use crate::values::Values;
 use crate::{arguments, command, environment, feature_gates};
 use invocation::Invocation;
 
 /// The functions for [`etched_cli::settings_review::REVIEWER`].
-pub const REVIEWER: Reviewer = Reviewer { review, own_settings: || own_settings(None) };
+pub const REVIEWER: Reviewer =
+    Reviewer { review, etched_only_settings: || etched_only_settings(None) };
 
 fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Review, String> {
     let (sender, warnings) = channel();
@@ -59,8 +60,8 @@ fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Revie
         let prefix = service.map(|name| format!("service {name}: ")).unwrap_or_default();
         let refused = one.refused.into_iter().chain(checked.err());
         all.refused.extend(refused.map(|reason| format!("{prefix}{reason}")));
-        one.own.retain(|name| !all.own.contains(name));
-        all.own.extend(one.own);
+        one.etched_only.retain(|name| !all.etched_only.contains(name));
+        all.etched_only.extend(one.etched_only);
         all.condition = all.condition.or(one.condition);
         all.member =
             all.member.into_iter().chain(one.member).reduce(|first, next| MemberSettings {
@@ -86,11 +87,11 @@ fn check(
     }
     let has_config_file = !values.text("config-file").is_empty()
         || environment::config_file(&invocation.environment).is_some();
-    let gathered = command::gather(values, &invocation.environment);
+    let gathered = command::merge_sources(values, &invocation.environment);
     let mut values = gathered.map_err(|error| error.to_string())?;
-    review.own = own_settings(Some(&values));
-    let serves_v2 = old_settings::asks_for_v2(values.clone());
-    old_settings::translate(&mut values, Data::Etcd, |_, _| Ok(()))?;
+    review.etched_only = etched_only_settings(Some(&values));
+    let serves_v2 = old_settings::enables_v2(values.clone());
+    old_settings::translate(&mut values, ExistingData::Etcd, |_, _| Ok(()))?;
     let settings = logging(&values).and_then(|logging| Settings::new(&values, logging));
     let Settings { config, logging, .. } = settings.map_err(|error| error.to_string())?;
     review.refused.extend(missing_log_directory(invocation, &logging));
@@ -105,14 +106,14 @@ fn check(
     review.member = Some(MemberSettings {
         wal_dir: config
             .wal_dir
-            .map(|dir| if invocation.shares(&dir) { dir } else { "WAL_DIR".into() }),
+            .map(|dir| if invocation.shares_path(&dir) { dir } else { "WAL_DIR".into() }),
         has_gates_variable: invocation.environment.contains_key("ETCD_FEATURE_GATES"),
         has_config_file,
         serves_v2,
         quota_bytes: config.quota_bytes,
         timing: (config.heartbeat_interval, config.election_timeout),
         data_dir: Some(config.data_dir)
-            .filter(|dir| !values.text("data-dir").is_empty() && invocation.shares(dir)),
+            .filter(|dir| !values.text("data-dir").is_empty() && invocation.shares_path(dir)),
     });
     Ok(())
 }
@@ -123,18 +124,18 @@ fn missing_log_directory(invocation: &Invocation, logging: &Logging) -> Option<S
         let Output::File(path) = output else { return None };
         let dir = path
             .parent()
-            .filter(|dir| dir.is_absolute() && !invocation.is_pod && invocation.shares(dir))?;
+            .filter(|dir| dir.is_absolute() && !invocation.is_pod && invocation.shares_path(dir))?;
         (logging.rotation.is_none() && matches!(dir.try_exists(), Ok(false)))
             .then(|| format!("--log-outputs: the directory {} is missing", dir.display()))
     })
 }
 
 /// The flags and gates that etcd refuses: those that `values` set, or all.
-fn own_settings(values: Option<&Values>) -> Vec<String> {
+fn etched_only_settings(values: Option<&Values>) -> Vec<String> {
     let flags = flags::all().filter(|flag| flag.group == Group::Audit);
     let flags = flags.filter(|flag| values.is_none_or(|values| values.is_set(flag.name)));
     let named =
-        values.map(|values| feature_gates::FeatureGates::default().missing_of(&values.gates()));
+        values.map(|values| feature_gates::FeatureGates::default().inherited_from(&values.gates()));
     let gates = Gate::ALL
         .iter()
         .filter(|gate| !gate.is_of_etcd())

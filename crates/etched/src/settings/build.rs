@@ -11,7 +11,7 @@ use etched_server::{
 };
 use tracing::{info, warn};
 
-use super::{Logging, Refused, Settings, Urls};
+use super::{Logging, Settings, SettingsError, Urls};
 use crate::logging::{AuditOptions, Format, Level, Output, Rotation};
 use crate::values::{Allowed, ValueOrigin, Values};
 use etched_cli::go_values::GoDuration;
@@ -23,28 +23,29 @@ const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Builds the logging settings. They are needed before anything else is checked and reported.
 ///
 /// # Errors
-/// [`Refused`] when the logging flags do not go together.
-pub fn logging(values: &Values) -> Result<Logging, Refused> {
+/// [`SettingsError`] when the logging flags do not go together.
+pub fn logging(values: &Values) -> Result<Logging, SettingsError> {
     let logger = values.text("logger");
     if logger != "zap" {
-        return Err(Refused::Logger(logger.to_owned()));
+        return Err(SettingsError::Logger(logger.to_owned()));
     }
-    let outputs = Output::parse_list(values.texts("log-outputs")).map_err(Refused::LogOutput)?;
+    let outputs =
+        Output::parse_list(values.texts("log-outputs")).map_err(SettingsError::LogOutput)?;
     let rotation = rotation(values, &outputs)?;
     let level = values.text("log-level");
-    let level = Level::parse(level).ok_or_else(|| Refused::LogLevel(level.to_owned()))?;
+    let level = Level::parse(level).ok_or_else(|| SettingsError::LogLevel(level.to_owned()))?;
     let format = match values.text("log-format") {
         _ if !values.is_set("log-format") => None,
         "json" | "" => Some(Format::Json),
         "console" => Some(Format::Console),
-        other => return Err(Refused::LogFormat(other.to_owned())),
+        other => return Err(SettingsError::LogFormat(other.to_owned())),
     };
-    let audit = audit(values, &outputs).map_err(Refused::Audit)?;
+    let audit = audit(values, &outputs).map_err(SettingsError::Audit)?;
     Ok(Logging { outputs, level, format, rotation, audit })
 }
 
-/// `taken` are the outputs of the server's log.
-fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, String> {
+/// `log_outputs` are the outputs of the server's log.
+fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>, String> {
     let given = |flag| {
         // An item of a list in a config file is exact. A text may have spaces after its commas, or be a whole file.
         let is_exact = values.source(flag) == ValueOrigin::File;
@@ -70,7 +71,10 @@ fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, Stri
     let outputs = Output::parse_list(&names).map_err(|error| {
         format!("--audit-log-outputs: {}", error.0.replace("--log", "--audit-log"))
     })?;
-    if outputs.iter().any(|output| matches!(output, Output::File(_)) && taken.contains(output)) {
+    if outputs
+        .iter()
+        .any(|output| matches!(output, Output::File(_)) && log_outputs.contains(output))
+    {
         return Err("--audit-log-outputs and --log-outputs name the same file".to_owned());
     }
     let json = values.text("audit-log-rotation-config-json");
@@ -82,7 +86,7 @@ fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, Stri
     Ok(Some(AuditOptions { outputs, rotation, excluded }))
 }
 
-fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Refused> {
+fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, SettingsError> {
     if !values.bool("enable-log-rotation") {
         return Ok(None);
     }
@@ -90,10 +94,10 @@ fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Ref
     let files = outputs.iter().filter(is_file).count();
     // As in etcd, stderr together with stdout is accepted without a file.
     if files > 1 || (files == 0 && outputs.len() == 1) {
-        return Err(Refused::RotationWithoutFile);
+        return Err(SettingsError::RotationWithoutFile);
     }
     let json = values.text("log-rotation-config-json");
-    Rotation::parse(json).map(Some).map_err(Refused::Rotation)
+    Rotation::parse(json).map(Some).map_err(SettingsError::Rotation)
 }
 
 /// The settings that the values mean. Nothing is checked yet: what has no meaning gets a default
@@ -118,13 +122,13 @@ pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> S
 /// Everything except the initial cluster and the password of root.
 fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
     let (default, name, discovery) = (Config::default(), values.text("name"), discovery(values));
-    let span_or = |flag, default| match values.duration(flag).0 {
+    let duration_or = |flag, default| match values.duration(flag).0 {
         0 => default,
-        _ => span(values, flag),
+        _ => duration(values, flag),
     };
     let cluster_token =
         if discovery.is_some() { "discovery-token" } else { "initial-cluster-token" };
-    let keepalive_timeout = span(values, "grpc-keepalive-timeout");
+    let keepalive_timeout = duration(values, "grpc-keepalive-timeout");
     Config {
         name: name.to_owned(),
         data_dir: data_dir(values, name),
@@ -161,7 +165,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         max_txn_ops: size(values.unsigned("max-txn-ops")),
         max_concurrent_streams: u32::try_from(values.unsigned("max-concurrent-streams"))
             .expect("a number of 32 bits by its kind"),
-        keepalive_interval: Some(span(values, "grpc-keepalive-interval"))
+        keepalive_interval: Some(duration(values, "grpc-keepalive-interval"))
             .filter(|interval| !interval.is_zero() && !keepalive_timeout.is_zero()),
         keepalive_timeout,
         quota_bytes: match values.signed("quota-backend-bytes") {
@@ -172,9 +176,9 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
             ..=0 => default.compaction_batch,
             limit => size(limit.unsigned_abs()),
         },
-        compaction_pause: span_or("compaction-sleep-interval", default.compaction_pause),
+        compaction_pause: duration_or("compaction-sleep-interval", default.compaction_pause),
         auto_compaction: auto_compaction(values).unwrap_or(AutoCompaction::Off),
-        watch_progress_interval: span_or(
+        watch_progress_interval: duration_or(
             "watch-progress-notify-interval",
             default.watch_progress_interval,
         )
@@ -183,12 +187,12 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         defragment_at_start_bytes: values
             .unsigned("bootstrap-defrag-threshold-megabytes")
             .saturating_mul(1 << 20),
-        downgrade_check_time: span(values, "downgrade-check-time"),
+        downgrade_check_time: duration(values, "downgrade-check-time"),
         // etcd exits at the start for a negative one. Here nothing is checked, as with zero.
-        corrupt_check_time: span(values, "corrupt-check-time"),
-        compact_hash_check_time: span(values, "compact-hash-check-time"),
-        warning_apply: span(values, "warning-apply-duration"),
-        warning_request: span_or("warning-unary-request-duration", default.warning_request),
+        corrupt_check_time: duration(values, "corrupt-check-time"),
+        compact_hash_check_time: duration(values, "compact-hash-check-time"),
+        warning_apply: duration(values, "warning-apply-duration"),
+        warning_request: duration_or("warning-unary-request-duration", default.warning_request),
         features: values
             .gates()
             .all()
@@ -220,28 +224,29 @@ fn auth(values: &Values, token: TokenKind) -> AuthConfig {
 }
 
 fn urls(values: &Values) -> Urls {
-    let of = |flag| values.urls(flag).to_vec();
-    let (listen_peer, listen_client) = (of("listen-peer-urls"), of("listen-client-urls"));
-    let mut clients = of("advertise-client-urls");
+    let flag_urls = |flag| values.urls(flag).to_vec();
+    let (listen_peer, listen_client) =
+        (flag_urls("listen-peer-urls"), flag_urls("listen-client-urls"));
+    let mut clients = flag_urls("advertise-client-urls");
     // On the command line, own client URLs need own advertised ones; a file keeps the default.
     let given = values.source("listen-client-urls") == ValueOrigin::Given;
     if given && !values.is_set("advertise-client-urls") {
         clients.clear();
     }
-    let advertised = |listen: &[Url], urls: Vec<Url>, untouched| {
-        default_host(listen, &urls, untouched).map_or(urls, |host| vec![host])
+    let advertised = |listen: &[Url], urls: Vec<Url>, default_url| {
+        default_host(listen, &urls, default_url).map_or(urls, |host| vec![host])
     };
     Urls {
         advertise_peer: advertised(
             &listen_peer,
-            of("initial-advertise-peer-urls"),
+            flag_urls("initial-advertise-peer-urls"),
             "http://localhost:2380",
         ),
         advertise_client: advertised(&listen_client, clients, "http://localhost:2379"),
         listen_peer,
         listen_client,
-        listen_client_http: of("listen-client-http-urls"),
-        listen_metrics: of("listen-metrics-urls"),
+        listen_client_http: flag_urls("listen-client-http-urls"),
+        listen_metrics: flag_urls("listen-metrics-urls"),
     }
 }
 
@@ -251,8 +256,8 @@ fn discovery(values: &Values) -> Option<Discovery> {
     let endpoints = values.texts("discovery-endpoints");
     (!endpoints.is_empty()).then(|| Discovery {
         endpoints: endpoints.to_vec(),
-        dial_timeout: span(values, "discovery-dial-timeout"),
-        request_timeout: span(values, "discovery-request-timeout"),
+        dial_timeout: duration(values, "discovery-dial-timeout"),
+        request_timeout: duration(values, "discovery-request-timeout"),
         insecure: values.bool("discovery-insecure-transport"),
         skip_verify: values.bool("discovery-insecure-skip-tls-verify"),
         cert_file: path(values, "discovery-cert"),
@@ -269,7 +274,7 @@ fn data_dir(values: &Values, name: &str) -> PathBuf {
 }
 
 fn raft_timeout(values: &Values, flag: &'static str) -> Duration {
-    let timeout = span(values, flag);
+    let timeout = duration(values, flag);
     if timeout < RAFT_TIMEOUT_MIN {
         info!("{flag} increased to minimum value: 5s");
     }
@@ -297,9 +302,9 @@ fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
 }
 
 /// The machine's default address. It is advertised if the member listens on 0.0.0.0 and has the default URL.
-fn default_host(listen: &[Url], advertise: &[Url], untouched: &str) -> Option<Url> {
+fn default_host(listen: &[Url], advertise: &[Url], default_url: &str) -> Option<Url> {
     let first = listen.first()?;
-    if first.host() != "0.0.0.0" || join(advertise) != untouched {
+    if first.host() != "0.0.0.0" || join(advertise) != default_url {
         return None;
     }
     // Binds and connects a datagram socket: that asks the routing table and sends nothing.
@@ -319,7 +324,7 @@ fn default_host(listen: &[Url], advertise: &[Url], untouched: &str) -> Option<Ur
 }
 
 /// How much history stays; needs a known mode.
-pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, Refused> {
+pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, SettingsError> {
     // As in etcd, an empty value means 0: unit files and charts have `--x=${X}`.
     let retention = Some(values.text("auto-compaction-retention")).filter(|text| !text.is_empty());
     let retention = retention.unwrap_or("0");
@@ -328,25 +333,28 @@ pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, Refused
     let nanos = match (mode, count) {
         ("revision", Some(count)) => count,
         (_, Some(hours)) => hours.saturating_mul(3600 * 1_000_000_000),
-        (_, None) => GoDuration::parse(retention).map_err(Refused::CompactionRetention)?.0,
+        (_, None) => GoDuration::parse(retention).map_err(SettingsError::CompactionRetention)?.0,
     };
     if nanos < 0 {
-        return Err(Refused::CompactionRetentionNegative(retention.to_owned()));
+        return Err(SettingsError::CompactionRetentionNegative(retention.to_owned()));
     }
     match (mode, nanos) {
         ("revision", 1..) => Ok(AutoCompaction::Revision(nanos)),
-        ("periodic", 1..) => Ok(AutoCompaction::Periodic(GoDuration(nanos).saturating())),
+        ("periodic", 1..) => Ok(AutoCompaction::Periodic(GoDuration(nanos).to_duration())),
         _ => Ok(AutoCompaction::Off),
     }
 }
 
 /// The TLS version that a flag names; none when it is empty.
-pub(super) fn tls_version(values: &Values, flag: &str) -> Result<Option<TlsVersion>, Refused> {
+pub(super) fn tls_version(
+    values: &Values,
+    flag: &str,
+) -> Result<Option<TlsVersion>, SettingsError> {
     match values.text(flag) {
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
         "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
         "" => Ok(None),
-        other => Err(Refused::TlsVersion(other.to_owned())),
+        other => Err(SettingsError::TlsVersion(other.to_owned())),
     }
 }
 
@@ -453,8 +461,8 @@ fn size(value: u64) -> usize {
 }
 
 /// The value of a duration flag. A negative one becomes zero.
-fn span(values: &Values, flag: &str) -> Duration {
-    values.duration(flag).saturating()
+fn duration(values: &Values, flag: &str) -> Duration {
+    values.duration(flag).to_duration()
 }
 
 fn path(values: &Values, flag: &str) -> Option<PathBuf> {

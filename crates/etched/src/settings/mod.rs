@@ -20,7 +20,7 @@ use crate::values::Values;
 use etched_cli::urls::Url;
 
 pub use build::logging;
-pub use refused::Refused;
+pub use refused::SettingsError;
 
 /// All settings of a server.
 #[derive(Debug, Clone, PartialEq)]
@@ -73,8 +73,8 @@ impl Settings {
     /// The settings that the values of the flags mean, with the log as [`logging`] gave it.
     ///
     /// # Errors
-    /// [`Refused`] for what etcd refuses, and for what has an effect only in a later version.
-    pub fn new(values: &Values, logging: Logging) -> Result<Self, Refused> {
+    /// [`SettingsError`] for what etcd refuses, and for what has an effect only in a later version.
+    pub fn new(values: &Values, logging: Logging) -> Result<Self, SettingsError> {
         let token = token::parse(values.text("auth-token"));
         let settings = build::settings(values, logging, token.clone().unwrap_or_default());
         validate::combinations(values, &settings, token.is_some())?;

@@ -6,7 +6,7 @@ use etched_cli::urls::{Url, join};
 
 /// A combination of settings that no server starts with.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum SettingsError {
     /// `--logger` is not `zap`.
     #[error("unknown logger option {}", quote(.0))]
     Logger(String),
@@ -55,7 +55,7 @@ pub enum Refused {
     ConflictingBootstrap,
     /// A discovery token without endpoints, or the other way round.
     #[error("both --discovery-token and --discovery-endpoints must be set")]
-    DiscoveryHalf,
+    DiscoveryIncomplete,
     /// An empty discovery endpoint.
     #[error("--discovery-endpoints must not contain empty endpoints")]
     DiscoveryEndpoint,

@@ -44,7 +44,7 @@ fn jwt(options: &[(&str, &str)]) -> Option<TokenKind> {
     }
     let ttl = match option("ttl").map(GoDuration::parse) {
         None => TTL_DEFAULT,
-        Some(Ok(ttl)) => ttl.saturating(),
+        Some(Ok(ttl)) => ttl.to_duration(),
         Some(Err(_)) => return None,
     };
     Some(TokenKind::Jwt(JwtOptions {

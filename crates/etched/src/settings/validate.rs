@@ -6,7 +6,7 @@ use tracing::warn;
 
 use super::Settings;
 use super::build::{auto_compaction, tls_version};
-use super::refused::Refused;
+use super::refused::SettingsError;
 use crate::flags::FlagSupport;
 use crate::values::Values;
 use etched_cli::urls::{Scheme, Url};
@@ -19,21 +19,21 @@ pub(super) fn combinations(
     values: &Values,
     settings: &Settings,
     has_valid_token: bool,
-) -> Result<(), Refused> {
+) -> Result<(), SettingsError> {
     check_urls(settings)?;
     check_bootstrap(values, settings)?;
     check_timing(values)?;
     if settings.urls.advertise_client.is_empty() {
-        return Err(Refused::AdvertiseClientMissing);
+        return Err(SettingsError::AdvertiseClientMissing);
     }
     match values.text("auto-compaction-mode") {
         "periodic" | "revision" => {}
-        "" => return Err(Refused::CompactionModeEmpty),
-        other => return Err(Refused::CompactionMode(other.to_owned())),
+        "" => return Err(SettingsError::CompactionModeEmpty),
+        other => return Err(SettingsError::CompactionMode(other.to_owned())),
     }
     let rate = values.signed("distributed-tracing-sampling-rate");
     if settings.config.tracing.is_some() && !(0..=1_000_000).contains(&rate) {
-        return Err(Refused::SamplingRate(rate));
+        return Err(SettingsError::SamplingRate(rate));
     }
     let gates = values.gates();
     if gates.is_on(Gate::LeaseCheckpoint) && !gates.is_on(Gate::LeaseCheckpointPersist) {
@@ -43,11 +43,11 @@ pub(super) fn combinations(
         );
     }
     if gates.is_on(Gate::LeaseCheckpointPersist) && !gates.is_on(Gate::LeaseCheckpoint) {
-        return Err(Refused::CheckpointPersist);
+        return Err(SettingsError::CheckpointPersist);
     }
     let check_time = values.duration("compact-hash-check-time");
     if check_time.0 <= 0 {
-        return Err(Refused::CompactHashCheckTime(check_time));
+        return Err(SettingsError::CompactHashCheckTime(check_time));
     }
     // The name of a single server cannot be confused with another one.
     if settings.config.name == "default" && settings.config.initial_cluster.len() != 1 {
@@ -58,7 +58,7 @@ pub(super) fn combinations(
         );
     }
     if !has_valid_token {
-        return Err(Refused::AuthToken);
+        return Err(SettingsError::AuthToken);
     }
     check_tls(values)?;
     check_same_url(settings)?;
@@ -69,7 +69,7 @@ pub(super) fn combinations(
 /// Warns about changed settings that have no effect.
 pub(super) fn warn_without_effect(values: &Values) {
     for (flag, _) in values.changed() {
-        if let FlagSupport::NoEffect(reason) = flag.scope {
+        if let FlagSupport::NoEffect(reason) = flag.support {
             warn!(flag = flag.name, reason, "a setting has no effect in etched");
         }
     }
@@ -80,7 +80,7 @@ pub(super) fn warn_without_effect(values: &Values) {
     }
 }
 
-fn listened(settings: &Settings) -> impl Iterator<Item = &Url> {
+fn listen_urls(settings: &Settings) -> impl Iterator<Item = &Url> {
     let urls = &settings.urls;
     urls.listen_peer
         .iter()
@@ -89,14 +89,14 @@ fn listened(settings: &Settings) -> impl Iterator<Item = &Url> {
         .chain(&settings.urls.listen_metrics)
 }
 
-fn check_urls(settings: &Settings) -> Result<(), Refused> {
-    for url in listened(settings).filter(|url| !url.scheme().is_unix()) {
+fn check_urls(settings: &Settings) -> Result<(), SettingsError> {
+    for url in listen_urls(settings).filter(|url| !url.scheme().is_unix()) {
         let host = url.host();
         if host != "localhost" && host.parse::<std::net::IpAddr>().is_err() {
-            return Err(Refused::BindHost(url.clone()));
+            return Err(SettingsError::BindHost(url.clone()));
         }
         if url.bind_address().is_none() {
-            return Err(Refused::BindPort(url.clone()));
+            return Err(SettingsError::BindPort(url.clone()));
         }
     }
     let no_host = |urls: &[Url]| {
@@ -104,68 +104,68 @@ fn check_urls(settings: &Settings) -> Result<(), Refused> {
     };
     let peers = &settings.urls.advertise_peer;
     if let Some(url) = no_host(peers) {
-        return Err(Refused::AdvertisePeerHost(peers.clone(), url));
+        return Err(SettingsError::AdvertisePeerHost(peers.clone(), url));
     }
     let clients = &settings.urls.advertise_client;
     match no_host(clients) {
-        Some(url) => Err(Refused::AdvertiseClientHost(clients.clone(), url)),
+        Some(url) => Err(SettingsError::AdvertiseClientHost(clients.clone(), url)),
         None => Ok(()),
     }
 }
 
-fn check_bootstrap(values: &Values, settings: &Settings) -> Result<(), Refused> {
+fn check_bootstrap(values: &Values, settings: &Settings) -> Result<(), SettingsError> {
     let endpoints = values.texts("discovery-endpoints");
     let ways =
         [!settings.initial_cluster.is_empty(), settings.dns.is_some(), !endpoints.is_empty()];
     if ways.into_iter().filter(|way| *way).count() > 1 {
-        return Err(Refused::ConflictingBootstrap);
+        return Err(SettingsError::ConflictingBootstrap);
     }
     if values.text("discovery-token").is_empty() != endpoints.is_empty() {
-        return Err(Refused::DiscoveryHalf);
+        return Err(SettingsError::DiscoveryIncomplete);
     }
     if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
-        return Err(Refused::DiscoveryEndpoint);
+        return Err(SettingsError::DiscoveryEndpoint);
     }
     Ok(())
 }
 
-fn check_timing(values: &Values) -> Result<(), Refused> {
+fn check_timing(values: &Values) -> Result<(), SettingsError> {
     let heartbeat = values.unsigned("heartbeat-interval");
     let election = values.unsigned("election-timeout");
     match (heartbeat, election) {
-        (0, _) => Err(Refused::HeartbeatZero),
-        (_, 0) => Err(Refused::ElectionZero),
+        (0, _) => Err(SettingsError::HeartbeatZero),
+        (_, 0) => Err(SettingsError::ElectionZero),
         _ if heartbeat.saturating_mul(5) > election => {
-            Err(Refused::ElectionShort { election, heartbeat })
+            Err(SettingsError::ElectionShort { election, heartbeat })
         }
         (_, ELECTION_TIMEOUT_MAX_MS..) if election > ELECTION_TIMEOUT_MAX_MS => {
-            Err(Refused::ElectionLong(election))
+            Err(SettingsError::ElectionLong(election))
         }
         _ => Ok(()),
     }
 }
 
-fn check_tls(values: &Values) -> Result<(), Refused> {
+fn check_tls(values: &Values) -> Result<(), SettingsError> {
     let min = tls_version(values, "tls-min-version")?;
     let max = tls_version(values, "tls-max-version")?;
     if (min, max) == (Some(TlsVersion::Tls13), Some(TlsVersion::Tls12)) {
         let text = |flag| values.text(flag).to_owned();
         let (min, max) = (text("tls-min-version"), text("tls-max-version"));
-        return Err(Refused::TlsVersions { min, max });
+        return Err(SettingsError::TlsVersions { min, max });
     }
     if min == Some(TlsVersion::Tls13) && !values.texts("cipher-suites").is_empty() {
-        return Err(Refused::CipherSuites);
+        return Err(SettingsError::CipherSuites);
     }
     Ok(())
 }
 
 /// Checks that each TLS listener has a certificate. Warns if a plain listener ignores TLS settings.
-fn check_certificates(settings: &Settings) -> Result<(), Refused> {
+fn check_certificates(settings: &Settings) -> Result<(), SettingsError> {
     let (client, peer) = (&settings.config.client_tls, &settings.config.peer_tls);
     let has_files = |tls: &Tls| tls.info.cert_file.is_some() || tls.info.key_file.is_some();
     let has = |tls: &Tls| tls.auto_years.is_some() || has_files(tls);
     // As in etcd, a generated certificate overrides the other TLS settings.
-    let asks =
+    let requires_client_cert =
         |tls: &Tls| tls.info.client_cert_auth && (has_files(tls) || tls.auto_years.is_none());
     let urls = &settings.urls;
     for url in &urls.listen_peer {
@@ -175,7 +175,7 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
                 "scheme is HTTP while key and cert files are present; ignoring key and cert files"
             );
         }
-        if url.scheme() == Scheme::Http && asks(peer) {
+        if url.scheme() == Scheme::Http && requires_client_cert(peer) {
             warn!(
                 "peer-url" = %url,
                 "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth \
@@ -185,7 +185,7 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
     }
     for url in urls.listen_client.iter().chain(&urls.listen_client_http) {
         if url.scheme().is_tls() && !has(client) {
-            return Err(Refused::ClientCertificate(url.clone()));
+            return Err(SettingsError::ClientCertificate(url.clone()));
         }
         if !url.scheme().is_tls() && has(client) {
             warn!(
@@ -194,7 +194,7 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
                  files"
             );
         }
-        if !url.scheme().is_tls() && asks(client) {
+        if !url.scheme().is_tls() && requires_client_cert(client) {
             warn!(
                 "client-url" = %url,
                 "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert \
@@ -204,17 +204,17 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
     }
     let metrics = &settings.urls.listen_metrics;
     if metrics.iter().any(|url| url.scheme().is_tls()) && !has(client) {
-        return Err(Refused::MetricsCertificate);
+        return Err(SettingsError::MetricsCertificate);
     }
     Ok(())
 }
 
-fn check_same_url(settings: &Settings) -> Result<(), Refused> {
+fn check_same_url(settings: &Settings) -> Result<(), SettingsError> {
     let place = |url: &Url| (url.authority().to_owned(), url.socket_path());
     let grpc: BTreeSet<_> = settings.urls.listen_client.iter().map(place).collect();
     let http = &settings.urls.listen_client_http;
     match http.iter().find(|url| grpc.contains(&place(url))) {
-        Some(url) => Err(Refused::SameUrl(url.clone())),
+        Some(url) => Err(SettingsError::SameUrl(url.clone())),
         None => Ok(()),
     }
 }

@@ -16,7 +16,7 @@ fn script(shell: &str) -> String {
 }
 
 /// A directory with the script, a directory and two files in it.
-fn folder(shell: &str) -> (tempfile::TempDir, PathBuf) {
+fn directory(shell: &str) -> (tempfile::TempDir, PathBuf) {
     let kept = tempfile::tempdir().unwrap();
     let path = kept.path().to_owned();
     std::fs::write(path.join("script"), script(shell)).unwrap();
@@ -39,8 +39,8 @@ fn program(shell: &str, test: &str) -> Option<String> {
     None
 }
 
-fn run(folder: &Path, shell: &str, arguments: &[&str]) -> Output {
-    Command::new(shell).current_dir(folder).args(arguments).output().unwrap()
+fn run(directory: &Path, shell: &str, arguments: &[&str]) -> Output {
+    Command::new(shell).current_dir(directory).args(arguments).output().unwrap()
 }
 
 fn text(output: &Output) -> String {
@@ -50,19 +50,19 @@ fn text(output: &Output) -> String {
 }
 
 /// What bash's function offers for these words, the last of which is being typed.
-fn offered(folder: &Path, words: &[&str]) -> Vec<String> {
+fn offered(directory: &Path, words: &[&str]) -> Vec<String> {
     let program = "source ./script; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _etchedutl; \
                    printf '%s\\n' \"${COMPREPLY[@]}\"";
     let mut arguments = vec!["--norc", "-c", program, "bash"];
     arguments.extend(words);
-    let output = text(&run(folder, "bash", &arguments));
+    let output = text(&run(directory, "bash", &arguments));
     output.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
 #[test]
 fn bash_is_offered_what_can_come() {
-    let (_kept, folder) = folder("bash");
-    let offered = |words: &[&str]| offered(&folder, words).join(" ");
+    let (_kept, directory) = directory("bash");
+    let offered = |words: &[&str]| offered(&directory, words).join(" ");
     assert_eq!(
         offered(&["etchedutl", ""]),
         "backup cluster completion console defrag hashkv help migrate recover snapshot version"
@@ -85,9 +85,9 @@ fn bash_is_offered_what_can_come() {
 }
 
 /// Types these keys into an interactive shell on a terminal; what the terminal shows.
-fn typed(folder: &Path, shell: &str, keys: &str) -> String {
+fn typed(directory: &Path, shell: &str, keys: &str) -> String {
     let mut child = Command::new("script")
-        .current_dir(folder)
+        .current_dir(directory)
         .args(["-qfec", shell, "/dev/null"])
         .env("TERM", "dumb")
         .stdin(Stdio::piped())
@@ -105,11 +105,11 @@ const ECHO: &str = "etchedutl() { printf 'called:%s;' \"$@\"; }\n";
 #[test]
 fn a_tab_in_bash_completes() {
     let Some(_) = program("script", "a_tab_in_bash_completes") else { return };
-    let (_kept, folder) = folder("bash");
+    let (_kept, directory) = directory("bash");
     let keys = format!(
         "source ./script\n{ECHO}etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
     );
-    let shown = typed(&folder, "bash --norc --noprofile -i", &keys);
+    let shown = typed(&directory, "bash --norc --noprofile -i", &keys);
     assert!(shown.contains("called:snapshot;called:status;called:snapshot one;"), "{shown}");
     assert!(shown.contains("called:defrag;called:--data-dir;called:data dir"), "{shown}");
 }
@@ -118,13 +118,13 @@ fn a_tab_in_bash_completes() {
 fn a_tab_in_zsh_completes() {
     let Some(_) = program("script", "a_tab_in_zsh_completes") else { return };
     let Some(zsh) = program("zsh", "a_tab_in_zsh_completes") else { return };
-    let (_kept, folder) = folder("zsh");
-    assert_eq!(text(&run(&folder, &zsh, &["-n", "script"])), "");
+    let (_kept, directory) = directory("zsh");
+    assert_eq!(text(&run(&directory, &zsh, &["-n", "script"])), "");
     let keys = format!(
         "autoload -U compinit; compinit -u -D\nsource ./script\n{ECHO}\
          etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
     );
-    let shown = typed(&folder, &format!("'{zsh}' -f -i"), &keys);
+    let shown = typed(&directory, &format!("'{zsh}' -f -i"), &keys);
     assert!(shown.contains("called:snapshot;called:status;called:snapshot one;"), "{shown}");
     assert!(shown.contains("called:defrag;called:--data-dir;called:data dir"), "{shown}");
 }
@@ -132,10 +132,10 @@ fn a_tab_in_zsh_completes() {
 #[test]
 fn fish_is_offered_what_can_come() {
     let Some(fish) = program("fish", "fish_is_offered_what_can_come") else { return };
-    let (_kept, folder) = folder("fish");
+    let (_kept, directory) = directory("fish");
     let offered = |line: &str| {
         let program = format!("source ./script; complete -C '{line}'");
-        let output = text(&run(&folder, &fish, &["--no-config", "-c", &program]));
+        let output = text(&run(&directory, &fish, &["--no-config", "-c", &program]));
         let words = output.lines().map(|line| line.split('\t').next().unwrap_or_default());
         words.collect::<Vec<_>>().join(" ")
     };

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use etched::Settings;
 use etched::config_file::{ConfigFileError, load, read};
-use etched::settings::{Refused, logging};
+use etched::settings::{SettingsError, logging};
 use etched_cli::urls::join;
 use etched_server::AutoCompaction;
 
-fn try_settings(text: &str) -> Result<Settings, Refused> {
+fn try_settings(text: &str) -> Result<Settings, SettingsError> {
     let values = read(text).expect("a file that can be read");
     Settings::new(&values, logging(&values)?)
 }

@@ -100,9 +100,11 @@ fn a_setting_of_today_wins_over_the_old_one() {
 
 #[test]
 fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, snap) =
-        (format!("--data-dir={}", folder.path().display()), folder.path().join("member/snap"));
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, snap) = (
+        format!("--data-dir={}", directory.path().display()),
+        directory.path().join("member/snap"),
+    );
     let starts = || {
         let by_flag = ["--enable-v2", "--proxy=on", "--discovery=x"]
             .map(|flag| start(&[&dir, flag], &[]).is_some());

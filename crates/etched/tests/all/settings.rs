@@ -8,12 +8,12 @@ use etched::arguments;
 use etched::bootstrap::initial_cluster;
 use etched::flags;
 use etched::logging::{Format, Level, Output};
-use etched::settings::{Refused, logging};
+use etched::settings::{SettingsError, logging};
 use etched::values::Values;
 use etched_cli::urls::join;
 use etched_server::{AutoCompaction, ClusterState};
 
-fn try_settings(arguments: &[&str]) -> Result<Settings, Refused> {
+fn try_settings(arguments: &[&str]) -> Result<Settings, SettingsError> {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
     let mut values = Values::default();
     arguments::parse(&arguments, &mut values).expect("arguments that can be read");

@@ -14,8 +14,8 @@ fn printed(arguments: &[&str]) -> String {
 fn offered(words: &[&str]) -> String {
     let program = "source /dev/stdin; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _etched; echo \"${COMPREPLY[*]}\"";
     let script = printed(&["completion", "bash"]);
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = folder.path().join("script");
+    let directory = tempfile::tempdir().expect("a temporary folder");
+    let file = directory.path().join("script");
     std::fs::write(&file, script).expect("a script");
     let output = Command::new("bash")
         .args(["--norc", "-c", program, "bash", "etched"])

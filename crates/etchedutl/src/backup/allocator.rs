@@ -18,6 +18,6 @@ unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
 }
 
-pub(super) fn keep_no_free_memory() {
+pub(super) fn disable_purge_delay() {
     mi_option_set(PURGE_DELAY, 0);
 }

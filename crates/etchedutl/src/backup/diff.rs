@@ -2,24 +2,24 @@
 
 use std::env::temp_dir;
 
-use etched_backup::{Backup, Keys, View, differences};
+use etched_backup::{Backup, KeyRange, View, differences};
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use jiff::ZonedDateTime;
 
 use super::last_changes::LastChanges;
-use super::moment::{Found, Wanted, message};
-use super::show::{self, Words};
+use super::moment::{ResolvedRevision, RevisionSpec, message};
+use super::show::{self, ChangeLabels};
 use super::{FROM, IDENTITY, TIMELINE, flag, is_json, with_backup};
 use crate::Failure;
 
 const PREFIX: Flag = flag("prefix", Kind::Text, "", "Compare only keys with this prefix");
 pub(super) const FLAGS: [Flag; 4] = [FROM, IDENTITY, TIMELINE, PREFIX];
 
-const WORDS: Words = ["created", "changed", "deleted"];
+const LABELS: ChangeLabels = ["created", "changed", "deleted"];
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let (first, second) = match given.words.as_slice() {
+    let (first, second) = match given.positionals.as_slice() {
         [first] => (&**first, "now"),
         [first, second] => (&**first, &**second),
         words => {
@@ -36,20 +36,20 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         )));
     }
     let now = ZonedDateTime::now();
-    let moments = [Wanted::argument(first, &now)?, Wanted::argument(second, &now)?];
-    let keys = Keys::with_prefix(given.text(&PREFIX).as_bytes());
+    let moments = [RevisionSpec::parse(first, &now)?, RevisionSpec::parse(second, &now)?];
+    let keys = KeyRange::with_prefix(given.text(&PREFIX).as_bytes());
     with_backup(given, usage, async |backup| compare(&backup, moments, keys, is_json).await)
 }
 
 /// Prints the differences, and returns the last line.
 async fn compare(
     backup: &Backup,
-    [first, second]: [Wanted; 2],
-    keys: Keys,
+    [first, second]: [RevisionSpec; 2],
+    keys: KeyRange,
     is_json: bool,
 ) -> Result<String, String> {
-    let (old, new) = (first.find(backup).await?, second.find(backup).await?);
-    let view = async |found: &Found| {
+    let (old, new) = (first.resolve(backup).await?, second.resolve(backup).await?);
+    let view = async |found: &ResolvedRevision| {
         View::at(backup, &found.timeline, found.revision, keys.clone(), &temp_dir()).await
     };
     let new_view = view(&new).await.map_err(message)?;
@@ -57,18 +57,18 @@ async fn compare(
     let has_both = old.timeline.name == new.timeline.name
         && (new_view.base().floor..=new.revision).contains(&old.revision);
     let old_view = if has_both { None } else { Some(view(&old).await.map_err(message)?) };
-    old_view.iter().chain([&new_view]).for_each(show::damages);
+    old_view.iter().chain([&new_view]).for_each(show::warn_of_damage);
     let old_rows = old_view.as_ref().map_or_else(|| new_view.rows_at(old.revision), View::rows);
     let mut changes = LastChanges::between(backup, &old, &new, keys.clone());
     let mut count = 0;
     for difference in differences(old_rows, new_view.rows()) {
         let difference = difference.map_err(message)?;
-        let known = changes.of(&difference.kv().key).await.map_err(message)?;
+        let known = changes.get(&difference.kv().key).await.map_err(message)?;
         let known = known.map(|(revision, time)| (revision, Some(time)));
         let when = known.or_else(|| Some((difference.new.as_ref()?.mod_revision, None)));
         let text = match is_json {
-            true => show::difference_as_json(&difference, WORDS, when),
-            false => show::difference(&difference, WORDS, when),
+            true => show::difference_as_json(&difference, LABELS, when),
+            false => show::difference(&difference, LABELS, when),
         };
         if show::print(&text).is_err() {
             return Ok(String::new());

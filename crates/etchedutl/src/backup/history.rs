@@ -2,22 +2,22 @@
 
 use std::env::temp_dir;
 
-use etched_backup::{Backup, Change, Error, KeyValue, Keys, Timeline, View};
+use etched_backup::{Backup, Change, Error, KeyRange, KeyValue, Timeline, View};
 use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
 use etched_console::{differing_lines, readable};
 use serde_json::json;
 
 use super::moment::message;
 use super::show::{self, base64, indent};
-use super::{FROM, IDENTITY, TIMELINE, is_json, time, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
 use crate::Failure;
 
 pub(super) const FLAGS: [Flag; 3] = [FROM, IDENTITY, TIMELINE];
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let [key] = given.words.as_slice() else {
-        let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
+    let [key] = given.positionals.as_slice() else {
+        let error = ArgumentError::Count { wanted: 1, given: given.positionals.len() };
         return Err(Failure::Arguments { error, usage });
     };
     let found = with_backup(given, usage, async |backup| {
@@ -39,13 +39,14 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
         if backup.timelines.len() > 1 && !is_json {
             let _ = show::print(&format!("timeline {}\n", timeline.name));
         }
-        let mut history = History { timeline, last: None, seen: 0, is_json, is_closed: false };
+        let mut history =
+            HistoryPrinter { timeline, last: None, seen: 0, is_json, is_closed: false };
         // Not the joined spans: no base may lead through all revisions of one.
         for span in timeline.spans_of_bases() {
             if span.last <= history.seen {
                 continue;
             }
-            let keys = Keys::one(key);
+            let keys = KeyRange::single(key);
             let view =
                 match View::with_oldest_history(backup, timeline, span.last, keys, &temp_dir())
                     .await
@@ -60,7 +61,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
                     }
                     view => view?,
                 };
-            show::damages(&view);
+            show::warn_of_damage(&view);
             failure = None;
             if history.seen > 0 && !is_json && view.base().floor > history.seen + 1 {
                 let (first, last) = (history.seen + 1, view.base().floor - 1);
@@ -79,7 +80,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
 }
 
 /// The output for one timeline.
-struct History<'t> {
+struct HistoryPrinter<'t> {
     timeline: &'t Timeline,
     /// The last value that was printed. It is empty after a deletion.
     last: Option<KeyValue>,
@@ -90,7 +91,7 @@ struct History<'t> {
     is_closed: bool,
 }
 
-impl History<'_> {
+impl HistoryPrinter<'_> {
     /// Prints a change. The time of a change up to revision `base` is not known: it was made before the base.
     fn print(&mut self, change: Change, base: i64) {
         let revision = change.revision.main;
@@ -98,8 +99,8 @@ impl History<'_> {
         if revision <= self.seen || self.is_closed {
             return;
         }
-        let at = Some(time(change.time)).filter(|_| revision > base);
-        let when = at.clone().unwrap_or_else(|| format!("before {}", time(change.time)));
+        let at = Some(format_time(change.time)).filter(|_| revision > base);
+        let when = at.clone().unwrap_or_else(|| format!("before {}", format_time(change.time)));
         let kv = change.into_value();
         let text = if self.is_json {
             let line = json!({

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use etched_backup::{Backup, Error, Keys, Millis, Timeline};
+use etched_backup::{Backup, Error, KeyRange, Millis, Timeline};
 
-use super::moment::Found;
+use super::moment::ResolvedRevision;
 
 /// Bytes of the keys that are known at the same time, with [`ENTRY_BYTES`] for each.
 const KEYS_BYTES: usize = if cfg!(test) { 1000 } else { 48 << 20 };
@@ -20,13 +20,18 @@ pub(super) struct LastChanges<'b> {
     backup: &'b Backup,
     timeline: &'b Timeline,
     revisions: RangeInclusive<i64>,
-    keys: Keys,
+    keys: KeyRange,
     part: Part,
 }
 
 impl<'b> LastChanges<'b> {
     /// There are none if the cluster was restored between the two revisions.
-    pub(super) fn between(backup: &'b Backup, old: &Found, new: &'b Found, keys: Keys) -> Self {
+    pub(super) fn between(
+        backup: &'b Backup,
+        old: &ResolvedRevision,
+        new: &'b ResolvedRevision,
+        keys: KeyRange,
+    ) -> Self {
         let is_same = old.timeline.name == new.timeline.name;
         let first = if is_same { old.revision + 1 } else { new.revision + 1 };
         let revisions = first..=new.revision;
@@ -36,7 +41,7 @@ impl<'b> LastChanges<'b> {
     }
 
     /// The revision and the time of the last change of a key. No later call may have a lower key.
-    pub(super) async fn of(&mut self, key: &[u8]) -> Result<Option<(i64, Millis)>, Error> {
+    pub(super) async fn get(&mut self, key: &[u8]) -> Result<Option<(i64, Millis)>, Error> {
         if self.part.end.as_ref().is_some_and(|end| key >= end.as_slice()) {
             self.part = self.read(key).await?;
         }

@@ -7,8 +7,8 @@ use etched_backup::{Base, Millis, Timeline};
 use etched_cli::cobra::ParsedArguments;
 use serde_json::{Value, json};
 
-use super::moment::doubtful;
-use super::{first_second, is_json, time, with_backup};
+use super::moment::clock_overlap_warning;
+use super::{format_time, format_time_ceil, is_json, with_backup};
 use crate::Failure;
 
 /// Pauses that are shown. A backup that was often stopped has more.
@@ -24,16 +24,17 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
 }
 
 fn as_json(timeline: &Timeline) -> Value {
-    let base = |base: &Base| json!({ "revision": base.revision, "time": time(base.time) });
+    let base = |base: &Base| json!({ "revision": base.revision, "time": format_time(base.time) });
     let span = |span: &etched_backup::Span| {
         json!({
             "firstRevision": span.first,
             "lastRevision": span.last,
-            "since": first_second(span.since),
-            "until": time(span.until),
+            "since": format_time_ceil(span.since),
+            "until": format_time(span.until),
         })
     };
-    let pause = |&(since, until): &_| json!({ "since": time(since), "until": time(until) });
+    let pause =
+        |&(since, until): &_| json!({ "since": format_time(since), "until": format_time(until) });
     let gap = |&(first, last): &_| json!({ "firstRevision": first, "lastRevision": last });
     json!({
         "timeline": timeline.name.to_string(),
@@ -41,7 +42,7 @@ fn as_json(timeline: &Timeline) -> Value {
         "ranges": timeline.spans().iter().map(span).collect::<Value>(),
         "gaps": gaps(timeline).iter().map(gap).collect::<Value>(),
         "pauses": timeline.pauses().iter().map(pause).collect::<Value>(),
-        "doubtfulTimes": timeline.doubtful_times().iter().map(pause).collect::<Value>(),
+        "doubtfulTimes": timeline.clock_overlaps().iter().map(pause).collect::<Value>(),
         "bases": timeline.bases.iter().map(base).collect::<Value>(),
     })
 }
@@ -62,7 +63,7 @@ fn as_text(timeline: &Timeline) -> String {
     let mut text = format!("timeline {}\n", timeline.name);
     let mut gaps = gaps(timeline).into_iter();
     for span in timeline.spans() {
-        let (since, until) = (first_second(span.since), time(span.until));
+        let (since, until) = (format_time_ceil(span.since), format_time(span.until));
         let _ = write!(text, "  revisions {} to {}, ", span.first, span.last);
         let _ = match since < until {
             true => writeln!(text, "moments from {since} to {until}"),
@@ -81,11 +82,11 @@ fn as_text(timeline: &Timeline) -> String {
         let _ = writeln!(text, "  earlier pauses, which -w json shows: {hidden}");
     }
     for (since, until) in &pauses[hidden..] {
-        let (since, until) = (time(*since), first_second(*until));
+        let (since, until) = (format_time(*since), format_time_ceil(*until));
         let _ = writeln!(text, "  no moments between {since} and {until}");
     }
-    for range in timeline.doubtful_times() {
-        let _ = writeln!(text, "  {}", doubtful(range));
+    for range in timeline.clock_overlaps() {
+        let _ = writeln!(text, "  {}", clock_overlap_warning(range));
     }
     text
 }

@@ -67,7 +67,8 @@ pub(crate) const IDENTITY: Flag = flag(
 );
 
 /// Flags of which a second, different value is refused: the first one would be ignored.
-const SINGLE: [&str; 7] = ["at", "from", "only-key", "prefix", "revision", "timeline", "to"];
+const SINGLE_VALUE_FLAGS: [&str; 7] =
+    ["at", "from", "only-key", "prefix", "revision", "timeline", "to"];
 
 /// The commands below `backup`.
 const COMMANDS: [Command; 8] = [
@@ -128,7 +129,7 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
             "the argument {wrong:?} is not UTF-8; for such a key, give a shorter prefix"
         ));
     }
-    if let Some(word) = given.words.first().filter(|_| !matches!(name, "diff" | "history")) {
+    if let Some(word) = given.positionals.first().filter(|_| !matches!(name, "diff" | "history")) {
         return Err(format!(
             "backup {name} takes only flags, not {word:?}; a value with a space needs quotes"
         ));
@@ -143,7 +144,7 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
         };
         arguments.iter().enumerate().filter_map(value).collect()
     };
-    for flag in SINGLE {
+    for flag in SINGLE_VALUE_FLAGS {
         if values(flag).windows(2).any(|two| two[0] != two[1]) {
             return Err(format!("--{flag} can have only one value"));
         }
@@ -202,14 +203,15 @@ fn with_backup<T, E: std::fmt::Display>(
     usage: String,
     work: impl AsyncFnOnce(Backup) -> Result<T, E>,
 ) -> Result<T, Failure> {
-    let place = required(given, &FROM, usage)?;
+    let location = required(given, &FROM, usage)?;
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
     let encryption = identities(given)?;
     let opened = async {
-        let backup = Backup::open(Repository::open(place, false)?.with(encryption)).await?;
+        let backup =
+            Backup::open(Repository::open(location, false)?.with_encryption(encryption)).await?;
         match given.text(&TIMELINE) {
             "" => Ok(backup),
-            name => backup.only(name),
+            name => backup.select_timeline(name),
         }
     };
     etched_backup::block_on(async {
@@ -221,7 +223,7 @@ fn with_backup<T, E: std::fmt::Display>(
 
 /// The format of a command that has only two.
 fn is_json(given: &ParsedArguments) -> Result<bool, Failure> {
-    match Format::of(given.text(&WRITE_OUT))? {
+    match Format::parse(given.text(&WRITE_OUT))? {
         Format::Fields | Format::Table => {
             Err(Failure::Format("only simple and json are supported as output format".to_owned()))
         }
@@ -230,12 +232,12 @@ fn is_json(given: &ParsedArguments) -> Result<bool, Failure> {
 }
 
 /// A time as RFC 3339, in whole seconds.
-fn time(time: Millis) -> String {
+fn format_time(time: Millis) -> String {
     let time = Timestamp::from_second(time.div_euclid(1000)).unwrap_or_default();
     time.to_string()
 }
 
 /// The first whole second from a time on. So a user can give the result to `--at`.
-fn first_second(begin: Millis) -> String {
-    time(begin.saturating_add(999))
+fn format_time_ceil(begin: Millis) -> String {
+    format_time(begin.saturating_add(999))
 }

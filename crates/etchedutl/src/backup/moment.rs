@@ -2,12 +2,12 @@
 
 use std::env::temp_dir;
 
-use etched_backup::{Backup, Error, Millis, Moment, Timeline};
+use etched_backup::{Backup, Error, Millis, PointInTime, Timeline};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use jiff::ZonedDateTime;
 
-use super::times::GivenTime;
-use super::{first_second, flag, time};
+use super::times::TimeArgument;
+use super::{flag, format_time, format_time_ceil};
 use crate::Failure;
 
 pub(super) const AT: Flag = flag(
@@ -21,31 +21,31 @@ pub(super) const REVISION: Flag =
 
 /// What a user asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum RevisionSpec {
     /// The newest revision of the backup.
     Last,
     Revision(i64),
-    Time(GivenTime),
+    Time(TimeArgument),
     /// A revision if the backup has it, and otherwise seconds since 1970.
-    Number(i64, GivenTime),
+    Number(i64, TimeArgument),
 }
 
 /// A revision that the backup has.
-pub(super) struct Found {
+pub(super) struct ResolvedRevision {
     pub(super) timeline: Timeline,
     pub(super) revision: i64,
     /// The end of the backup, if the user asked for no other moment.
     pub(super) end: Option<Millis>,
 }
 
-impl Wanted {
+impl RevisionSpec {
     /// The value of `--at` or `--revision`.
-    pub(super) fn of(given: &ParsedArguments) -> Result<Self, Failure> {
+    pub(super) fn from_flags(given: &ParsedArguments) -> Result<Self, Failure> {
         let revision = given.text(&REVISION).parse().unwrap_or(i64::MAX);
         match (given.text(&AT), revision) {
             ("", 0) => Ok(Self::Last),
             ("", revision) => Ok(Self::Revision(revision)),
-            (text, 0) => Self::time(text, &ZonedDateTime::now()),
+            (text, 0) => Self::parse_time(text, &ZonedDateTime::now()),
             _ => {
                 let text = "--at and --revision cannot be used together";
                 Err(Failure::BadArguments(text.to_owned()))
@@ -54,33 +54,33 @@ impl Wanted {
     }
 
     /// A time, a revision or `now`.
-    pub(super) fn argument(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
-        match (text.parse(), Self::time(text, now)) {
+    pub(super) fn parse(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
+        match (text.parse(), Self::parse_time(text, now)) {
             (Ok(revision), Ok(Self::Time(time))) => Ok(Self::Number(revision, time)),
             (Ok(revision), _) => Ok(Self::Revision(revision)),
             (_, time) => time,
         }
     }
 
-    fn time(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
+    fn parse_time(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
         if text == "now" {
             return Ok(Self::Last);
         }
         let wrong = |reason| Failure::BadArguments(format!("{text:?} is not a time: {reason}"));
-        GivenTime::read(text, now).map(Self::Time).map_err(wrong)
+        TimeArgument::parse(text, now).map(Self::Time).map_err(wrong)
     }
 
     /// Whether it is the same revision on each machine and on each day.
-    pub(super) fn is_fixed(self) -> bool {
+    pub(super) fn is_absolute(self) -> bool {
         match self {
             Self::Last => false,
             Self::Revision(_) | Self::Number(..) => true,
-            Self::Time(time) => time.is_fixed,
+            Self::Time(time) => time.is_absolute,
         }
     }
 
     /// Finds the revision. Tells the user which time was understood, and if the revision may be another one.
-    pub(super) async fn find(self, backup: &Backup) -> Result<Found, String> {
+    pub(super) async fn resolve(self, backup: &Backup) -> Result<ResolvedRevision, String> {
         let has = |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
         let mut notes = Vec::new();
         let found = match self {
@@ -97,7 +97,7 @@ impl Wanted {
                         .err()
                         .map(|error| format!("warning: {error}")),
                 );
-                Found { timeline, revision, end: None }
+                ResolvedRevision { timeline, revision, end: None }
             }
             Self::Time(time) => at(backup, time, &mut notes).await?,
         };
@@ -118,24 +118,28 @@ impl Wanted {
     }
 }
 
-fn last(backup: &Backup) -> Result<Found, Error> {
-    let timeline = backup.present(|_| true)?.clone();
+fn last(backup: &Backup) -> Result<ResolvedRevision, Error> {
+    let timeline = backup.current_timeline(|_| true)?.clone();
     let span = timeline.last_span()?;
-    Ok(Found { timeline, revision: span.last, end: Some(span.until) })
+    Ok(ResolvedRevision { timeline, revision: span.last, end: Some(span.until) })
 }
 
-async fn at(backup: &Backup, given: GivenTime, notes: &mut Vec<String>) -> Result<Found, String> {
+async fn at(
+    backup: &Backup,
+    given: TimeArgument,
+    notes: &mut Vec<String>,
+) -> Result<ResolvedRevision, String> {
     let millis = given.timestamp.as_millisecond();
-    let moment = backup.at(millis).await.map_err(|error| match error {
+    let moment = backup.revision_at(millis).await.map_err(|error| match error {
         Error::BeforeBegin { .. } | Error::AfterEnd { .. } => {
             format!("{}; you asked for {given}", message(error))
         }
         error => message(error),
     });
-    let Moment { timeline, revision, pause, doubt } = moment?;
+    let PointInTime { timeline, revision, pause, clock_overlap: doubt } = moment?;
     notes.push(format!("at {given}, the cluster had revision {revision}"));
     if let Some((since, until)) = pause {
-        let (since, until) = (time(since), first_second(until));
+        let (since, until) = (format_time(since), format_time_ceil(until));
         notes.push(format!(
             "the backup has no moment between {since} and {until}: this is the state at {since}, \
              and changes after revision {revision} may belong to it"
@@ -144,35 +148,35 @@ async fn at(backup: &Backup, given: GivenTime, notes: &mut Vec<String>) -> Resul
     if let Some(doubt) = doubt {
         notes.push(format!(
             "warning: {}; check the revision with \"backup history\" or \"backup diff\"",
-            doubtful(doubt)
+            clock_overlap_warning(doubt)
         ));
     }
     let found = backup.timelines.iter().find(|known| known.name == timeline);
     let mut timeline = found.expect("a moment is in one of the timelines").clone();
-    if let Some(seen) = backup.late_users(&timeline, millis).await.map_err(message)? {
+    if let Some(seen) = backup.late_auth_change(&timeline, millis).await.map_err(message)? {
         notes.push(format!(
             "warning: users or roles were changed in the half minute before {}; only a restore to that time has the change",
-            first_second(seen)
+            format_time_ceil(seen)
         ));
     }
     timeline.forget_states_after(millis);
-    Ok(Found { timeline, revision, end: None })
+    Ok(ResolvedRevision { timeline, revision, end: None })
 }
 
 /// Says that the clock has passed a range of time twice.
-pub(super) fn doubtful((since, until): (Millis, Millis)) -> String {
+pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String {
     format!(
         "the clock of the backup was set back, so the times between {} and {} are doubtful",
-        time(since),
-        first_second(until)
+        format_time(since),
+        format_time_ceil(until)
     )
 }
 
 /// An error with its times, or with the directory of the temporary files.
 pub(super) fn message(error: Error) -> String {
     match error {
-        Error::BeforeBegin { begin } => format!("{error}: at {}", first_second(begin)),
-        Error::AfterEnd { end } => format!("{error}: at {}", time(end)),
+        Error::BeforeBegin { begin } => format!("{error}: at {}", format_time_ceil(begin)),
+        Error::AfterEnd { end } => format!("{error}: at {}", format_time(end)),
         Error::NoRevision(_) => format!("{error}; \"etchedutl backup list\" shows what it has"),
         Error::Io(_) => format!("{error}: TMPDIR is {}", temp_dir().display()),
         error => error.to_string(),

@@ -1,6 +1,6 @@
 //! `etchedutl backup prune`.
 
-use etched_backup::{Keep, Pruned, prune};
+use etched_backup::{Pruned, Retention, prune};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use serde_json::json;
 
@@ -20,14 +20,14 @@ const DRY_RUN: Flag =
 pub(super) const FLAGS: [Flag; 4] = [FROM, HOURLY, DAILY, DRY_RUN];
 
 /// What stays, by these flags or by their defaults.
-pub(super) fn keep(given: &ParsedArguments) -> Keep {
+pub(super) fn retention(given: &ParsedArguments) -> Retention {
     let number = |flag| given.text(flag).parse().unwrap_or(u32::MAX);
-    Keep { hours: number(&HOURLY), days: number(&DAILY) }
+    Retention { hours: number(&HOURLY), days: number(&DAILY) }
 }
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let (keep, is_dry_run) = (keep(given), given.is_on(DRY_RUN.name));
+    let (keep, is_dry_run) = (retention(given), given.is_on(DRY_RUN.name));
     let pruned = with_backup(given, usage, async |backup| prune(&backup, keep, is_dry_run).await)?;
     let Pruned { bases, objects: names, bytes } = pruned;
     let objects = names.len();

@@ -6,21 +6,21 @@ use std::path::Path;
 
 use etched_backup::locks::is_named_like_lock;
 use etched_backup::{
-    Difference, Error, History, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server,
-    UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
+    Difference, Error, HistoryRetention, KeyRange, KeysPlan, KeysRestored, RestoreError, Restored,
+    TargetServer, UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
 };
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use serde_json::json;
 
-use super::moment::{AT, Found, REVISION, Wanted, message};
-use super::show::{self, Words};
-use super::{FROM, IDENTITY, TIMELINE, flag, is_json, time, with_backup};
+use super::moment::{AT, REVISION, ResolvedRevision, RevisionSpec, message};
+use super::show::{self, ChangeLabels};
+use super::{FROM, IDENTITY, TIMELINE, flag, format_time, is_json, with_backup};
 use crate::Failure;
 use crate::access::is_given;
-use crate::access::{self, access};
+use crate::access::{self, client_config};
 use crate::progress::with_progress_bar;
 use crate::restore as directory;
-use crate::usage::joined;
+use crate::usage::concat_flags;
 
 const TO: Flag = flag(
     "to",
@@ -57,14 +57,14 @@ const SHOWN: Flag = flag(
     "With --apply: the revision at which the changes were shown. If a key was changed later, the restore stops",
 );
 
-pub(super) const FLAGS: [Flag; 34] = joined(&[
+pub(super) const FLAGS: [Flag; 34] = concat_flags(&[
     &[FROM, IDENTITY, TIMELINE, AT, REVISION, PREFIX, ONLY_KEY, SNAPSHOT, COMPACT],
-    &OF_DIRECTORY,
-    &OF_CLUSTER,
+    &DIRECTORY_FLAGS,
+    &CLUSTER_FLAGS,
 ]);
 
 /// The flags that only a restore into a directory has, and those that only a restore into a cluster has.
-const OF_DIRECTORY: [Flag; 9] = [
+const DIRECTORY_FLAGS: [Flag; 9] = [
     TO,
     directory::DATA_DIR,
     directory::WAL_DIR,
@@ -75,29 +75,29 @@ const OF_DIRECTORY: [Flag; 9] = [
     directory::BUMP,
     directory::COMPACTED,
 ];
-const OF_CLUSTER: [Flag; 16] = joined(&[&[APPLY, SHOWN], &access::FLAGS]);
+const CLUSTER_FLAGS: [Flag; 16] = concat_flags(&[&[APPLY, SHOWN], &access::FLAGS]);
 
-const PLANNED: Words = ["create", "change", "delete"];
+const PLAN_LABELS: ChangeLabels = ["create", "change", "delete"];
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let wanted = Wanted::of(given)?;
+    let wanted = RevisionSpec::from_flags(given)?;
     // An empty value is usually a variable that is not set.
     let is_empty = |flag: &&Flag| is_given(given, flag) && given.text(flag).is_empty();
     if let Some(flag) = [AT, PREFIX, ONLY_KEY, SNAPSHOT].iter().find(is_empty) {
-        return Err(refused(&format!("--{} is empty", flag.name)));
+        return Err(bad_arguments(&format!("--{} is empty", flag.name)));
     }
     let keys = match (given.text(&PREFIX), given.text(&ONLY_KEY)) {
         ("", "") => None,
-        (prefix, "") => Some(Keys::with_prefix(prefix.as_bytes())),
-        ("", key) => Some(Keys::one(key.as_bytes())),
-        _ => return Err(refused("--prefix and --only-key cannot be used together")),
+        (prefix, "") => Some(KeyRange::with_prefix(prefix.as_bytes())),
+        ("", key) => Some(KeyRange::single(key.as_bytes())),
+        _ => return Err(bad_arguments("--prefix and --only-key cannot be used together")),
     };
     if let Some(keys) = keys {
         return into_cluster(given, usage, wanted, keys, is_json);
     }
-    if let Some(name) = first_given(given, &OF_CLUSTER) {
-        return Err(refused(&format!("--{name} needs --prefix or --only-key")));
+    if let Some(name) = first_given(given, &CLUSTER_FLAGS) {
+        return Err(bad_arguments(&format!("--{name} needs --prefix or --only-key")));
     }
     match given.text(&SNAPSHOT) {
         "" => into_directory(given, usage, wanted, is_json),
@@ -105,12 +105,16 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     }
 }
 
-fn history(given: &ParsedArguments, found: &Found) -> History {
-    if given.is_on(COMPACT.name) { History::From(found.revision) } else { History::OfCluster }
+fn history(given: &ParsedArguments, found: &ResolvedRevision) -> HistoryRetention {
+    if given.is_on(COMPACT.name) {
+        HistoryRetention::From(found.revision)
+    } else {
+        HistoryRetention::Uncompacted
+    }
 }
 
 /// The text of an error of a restore to this path.
-fn failed(error: RestoreError, path: &Path) -> String {
+fn error_message(error: RestoreError, path: &Path) -> String {
     match error {
         RestoreError::Backup(error @ Error::Io(_)) => format!("{}: {error}", path.display()),
         RestoreError::Backup(error) => message(error),
@@ -121,23 +125,23 @@ fn failed(error: RestoreError, path: &Path) -> String {
 fn into_file(
     given: &ParsedArguments,
     usage: String,
-    wanted: Wanted,
+    wanted: RevisionSpec,
     file: &Path,
     is_json: bool,
 ) -> Result<String, Failure> {
-    if let Some(name) = first_given(given, &OF_DIRECTORY) {
-        return Err(refused(&format!(
+    if let Some(name) = first_given(given, &DIRECTORY_FLAGS) {
+        return Err(bad_arguments(&format!(
             "--{name} is for a directory: give it to the tool that restores the snapshot file"
         )));
     }
     let (found, restored) = with_progress_bar(|progress| {
         with_backup(given, usage, async |backup| {
-            let found = wanted.find(&backup).await?;
+            let found = wanted.resolve(&backup).await?;
             let history = history(given, &found);
             let restored =
                 restore_snapshot(&backup, &found.timeline, found.revision, history, file, progress)
                     .await;
-            Ok::<_, String>((found, restored.map_err(|error| failed(error, file))?))
+            Ok::<_, String>((found, restored.map_err(|error| error_message(error, file))?))
         })
     })?;
     Ok(restored_text(("snapshotFile", file), &found, &restored, is_json))
@@ -147,33 +151,37 @@ fn first_given(given: &ParsedArguments, flags: &[Flag]) -> Option<&'static str> 
     flags.iter().find(|flag| given.text(flag) != flag.default).map(|flag| flag.name)
 }
 
-fn refused(text: &str) -> Failure {
+fn bad_arguments(text: &str) -> Failure {
     Failure::BadArguments(text.to_owned())
 }
 
 fn into_directory(
     given: &ParsedArguments,
     usage: String,
-    wanted: Wanted,
+    wanted: RevisionSpec,
     is_json: bool,
 ) -> Result<String, Failure> {
-    let server = directory::release(given, given.text(&TO))?.map_or(Server::Etched, Server::Etcd);
+    let server = directory::release(given, given.text(&TO))?
+        .map_or(TargetServer::Etched, TargetServer::Etcd);
     let bump = directory::bump(given)?;
     let plan = directory::plan(given, Path::new(""), bump, given.text(&directory::CLUSTER))?;
     // The last revision, "5m ago" and a local time may mean another revision when the next member is restored.
-    if plan.members.len() > 1 && !wanted.is_fixed() {
-        return Err(refused(
+    if plan.members.len() > 1 && !wanted.is_absolute() {
+        return Err(bad_arguments(
             "a cluster with several members needs --revision, or --at with a date and a zone, the same for each member",
         ));
     }
     let (found, restored) = with_progress_bar(|progress| {
         with_backup(given, usage, async |backup| {
-            let found = wanted.find(&backup).await?;
+            let found = wanted.resolve(&backup).await?;
             let history = history(given, &found);
             let restored =
                 restore(&backup, &found.timeline, found.revision, history, &plan, server, progress)
                     .await;
-            Ok::<_, String>((found, restored.map_err(|error| failed(error, &plan.data_dir))?))
+            Ok::<_, String>((
+                found,
+                restored.map_err(|error| error_message(error, &plan.data_dir))?,
+            ))
         })
     })?;
     Ok(restored_text(("dataDir", &plan.data_dir), &found, &restored, is_json))
@@ -182,12 +190,12 @@ fn into_directory(
 /// `field` is the name of the path in JSON.
 fn restored_text(
     (field, path): (&str, &Path),
-    found: &Found,
+    found: &ResolvedRevision,
     restored: &Restored,
     is_json: bool,
 ) -> String {
-    let Found { revision, end, .. } = found;
-    let (dir, old_users) = (path.to_string_lossy(), restored.old_users.map(time));
+    let ResolvedRevision { revision, end, .. } = found;
+    let (dir, old_users) = (path.to_string_lossy(), restored.stale_auth_time.map(format_time));
     if is_json {
         let restored = json!({
             field: dir,
@@ -203,7 +211,8 @@ fn restored_text(
     let users = old_users.map_or_else(String::new, |time| {
         format!("users, roles and passwords are those of {time}: the backup has no later ones for this revision\n")
     });
-    let end = end.map_or_else(String::new, |end| format!(", the last one, of {},", time(end)));
+    let end =
+        end.map_or_else(String::new, |end| format!(", the last one, of {},", format_time(end)));
     let leases = leases_text(restored.unknown_leases);
     let damage = |reason| format!("another base was used, because {reason}\n");
     let damages: String = restored.damaged_bases.iter().map(damage).collect();
@@ -222,28 +231,28 @@ fn leases_text(unknown_leases: usize) -> String {
 fn into_cluster(
     given: &ParsedArguments,
     usage: String,
-    wanted: Wanted,
-    keys: Keys,
+    wanted: RevisionSpec,
+    keys: KeyRange,
     is_json: bool,
 ) -> Result<String, Failure> {
-    let access = access(given)?;
+    let access = client_config(given)?;
     if let Some(name) =
-        first_given(given, &OF_DIRECTORY).or(first_given(given, &[SNAPSHOT, COMPACT]))
+        first_given(given, &DIRECTORY_FLAGS).or(first_given(given, &[SNAPSHOT, COMPACT]))
     {
         let text = format!(
             "--{name} is for a directory, but single keys are restored into a running cluster"
         );
-        return Err(refused(&text));
+        return Err(bad_arguments(&text));
     }
     let apply = given.is_on(APPLY.name);
     let shown = given.text(&SHOWN).parse().ok().filter(|revision| *revision > 0);
     if shown.is_some() && !apply {
-        return Err(refused("--shown needs --apply"));
+        return Err(bad_arguments("--shown needs --apply"));
     }
     let is_one = is_given(given, &ONLY_KEY);
-    let mut choose = |difference: &Difference| announce(difference, is_one, is_json);
+    let mut choose = |difference: &Difference| print_and_select(difference, is_one, is_json);
     let (found, restored) = with_backup(given, usage, async |backup| {
-        let found = wanted.find(&backup).await?;
+        let found = wanted.resolve(&backup).await?;
         let (name, id) = (found.timeline.name, cluster_id(&access).await);
         let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
         if id != name.cluster && given.text(&TIMELINE).is_empty() {
@@ -254,8 +263,10 @@ fn into_cluster(
         }
         let view = View::at(&backup, &found.timeline, found.revision, keys, &temp_dir()).await;
         let view = view.map_err(message)?;
-        show::damages(&view);
-        let restored = restore_keys(&view, &access, KeysPlan { shown, apply }, &mut choose).await;
+        show::warn_of_damage(&view);
+        let restored =
+            restore_keys(&view, &access, KeysPlan { preview_revision: shown, apply }, &mut choose)
+                .await;
         Ok::<_, String>((found, restored.map_err(|error| error.to_string())?))
     })?;
     eprint!("{}", leases_text(restored.unknown_leases));
@@ -263,7 +274,7 @@ fn into_cluster(
 }
 
 /// Prints what becomes of a key, and returns whether it is restored. A lock is restored only if the user names its key.
-fn announce(difference: &Difference, is_named: bool, is_json: bool) -> bool {
+fn print_and_select(difference: &Difference, is_named: bool, is_json: bool) -> bool {
     // A closed pipe must not stop a restore half way.
     if !is_named && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {
         let key = show::key(&difference.kv().key);
@@ -274,13 +285,18 @@ fn announce(difference: &Difference, is_named: bool, is_json: bool) -> bool {
         return false;
     }
     let _ = show::print(&match is_json {
-        true => show::difference_as_json(difference, PLANNED, None),
-        false => show::difference(difference, PLANNED, None),
+        true => show::difference_as_json(difference, PLAN_LABELS, None),
+        false => show::difference(difference, PLAN_LABELS, None),
     });
     true
 }
 
-fn keys_text(found: &Found, restored: KeysRestored, apply: bool, is_one: bool) -> String {
+fn keys_text(
+    found: &ResolvedRevision,
+    restored: KeysRestored,
+    apply: bool,
+    is_one: bool,
+) -> String {
     let (from, KeysRestored { revision, keys, has_keys, .. }) = (found.revision, restored);
     match keys {
         0 if !has_keys && is_one => {
@@ -289,7 +305,7 @@ fn keys_text(found: &Found, restored: KeysRestored, apply: bool, is_one: bool) -
         0 if !has_keys => {
             format!("neither the cluster nor revision {from} has a key with this prefix\n")
         }
-        0 if restored.left > 0 => {
+        0 if restored.skipped > 0 => {
             format!("nothing to restore: only the skipped keys differ from revision {from}\n")
         }
         0 if found.end.is_some() => format!(

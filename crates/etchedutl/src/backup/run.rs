@@ -9,8 +9,8 @@ use etched_cli::go_values::GoDuration;
 use super::{flag, key_file, prune, required};
 use crate::Failure;
 use crate::access::is_given;
-use crate::access::{self, access};
-use crate::usage::joined;
+use crate::access::{self, client_config};
+use crate::usage::concat_flags;
 
 const TO: Flag = flag(
     "to",
@@ -51,19 +51,28 @@ const RECIPIENTS_FILE: Flag = flag(
     "Encrypt the backup for the public keys in this file, one in each line",
 );
 
-pub(super) const FLAGS: [Flag; 21] =
-    joined(&[&[TO, METRICS, HOURLY, DAILY, INTERVAL, RECIPIENT, RECIPIENTS_FILE], &access::FLAGS]);
+pub(super) const FLAGS: [Flag; 21] = concat_flags(&[
+    &[TO, METRICS, HOURLY, DAILY, INTERVAL, RECIPIENT, RECIPIENTS_FILE],
+    &access::FLAGS,
+]);
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
-    let place = required(given, &TO, usage)?;
-    let (access, encryption, interval) = (access(given)?, encryption(given)?, interval(given)?);
+    let location = required(given, &TO, usage)?;
+    let (access, encryption, interval) =
+        (client_config(given)?, encryption(given)?, interval(given)?);
     let metrics = Some(given.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
     // Zeros alone keep everything.
     let prunes = [HOURLY, DAILY].iter().any(|flag| !matches!(given.text(flag), "" | "0"));
-    let keep = prunes.then(|| prune::keep(given));
-    let settings =
-        Settings { access, repository: place.to_owned(), encryption, interval, metrics, keep };
-    super::allocator::keep_no_free_memory();
+    let keep = prunes.then(|| prune::retention(given));
+    let settings = Settings {
+        access,
+        repository: location.to_owned(),
+        encryption,
+        interval,
+        metrics,
+        retention: keep,
+    };
+    super::allocator::disable_purge_delay();
     etched_backup::run(&settings, &mut |line| eprintln!("{line}"))
         .map_err(|error| Failure::Failed(error.to_string()))?;
     Ok(String::new())

@@ -8,10 +8,10 @@ use etched_backup::{Difference, KeyValue, Millis, View};
 use etched_console::differing_lines;
 use serde_json::json;
 
-use super::time;
+use super::format_time;
 
 /// The words for a created, a changed and a deleted key.
-pub(super) type Words = [&'static str; 3];
+pub(super) type ChangeLabels = [&'static str; 3];
 
 /// Prints a part of a long output.
 ///
@@ -30,7 +30,7 @@ pub(super) fn key(key: &[u8]) -> String {
 }
 
 /// Warns of the bases that a view has left out.
-pub(super) fn damages(view: &View) {
+pub(super) fn warn_of_damage(view: &View) {
     view.damages().iter().for_each(|reason| eprintln!("another base was used, because {reason}"));
 }
 
@@ -56,13 +56,13 @@ pub(super) fn indent<'l>(text: &mut String, lines: impl IntoIterator<Item = &'l 
 /// A key that differs. `when` has the revision and the time of the last change, if they are known.
 pub(super) fn difference(
     difference: &Difference,
-    words: Words,
+    words: ChangeLabels,
     when: Option<(i64, Option<Millis>)>,
 ) -> String {
-    let mut text = format!("{} {}", words[place(difference)], key(&difference.kv().key));
+    let mut text = format!("{} {}", words[label_index(difference)], key(&difference.kv().key));
     if let Some((revision, at)) = when {
         text += &format!(", revision {revision}");
-        text += &at.map(|at| format!(" at {}", time(at))).unwrap_or_default();
+        text += &at.map(|at| format!(" at {}", format_time(at))).unwrap_or_default();
     }
     text.push('\n');
     if let Difference { old: Some(old), new: Some(new) } = difference {
@@ -78,22 +78,22 @@ pub(super) fn difference(
 /// The same as one line of JSON.
 pub(super) fn difference_as_json(
     difference: &Difference,
-    words: Words,
+    words: ChangeLabels,
     when: Option<(i64, Option<Millis>)>,
 ) -> String {
     let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| base64(&kv.value));
     let line = json!({
         "key": base64(&difference.kv().key),
-        "change": words[place(difference)],
+        "change": words[label_index(difference)],
         "revision": when.map(|(revision, _)| revision),
-        "time": when.and_then(|(_, at)| at).map(time),
+        "time": when.and_then(|(_, at)| at).map(format_time),
         "old": value(&difference.old),
         "new": value(&difference.new),
     });
     format!("{line}\n")
 }
 
-fn place(difference: &Difference) -> usize {
+fn label_index(difference: &Difference) -> usize {
     match difference {
         Difference { old: None, .. } => 0,
         Difference { new: None, .. } => 2,

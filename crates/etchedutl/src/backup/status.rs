@@ -2,12 +2,12 @@
 
 use std::time::SystemTime;
 
-use etched_backup::{Depth, Health, Millis, health};
+use etched_backup::{CheckDepth, Health, Millis, health};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_cli::go_values::GoDuration;
 use serde_json::json;
 
-use super::{FROM, IDENTITY, TIMELINE, flag, is_json, time, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, flag, format_time, is_json, with_backup};
 use crate::Failure;
 
 const MAX_BEHIND: Flag = flag(
@@ -29,18 +29,25 @@ const AHEAD_MAX: Millis = 10_000;
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let depth = if given.is_on(QUICK.name) { Depth::Names } else { Depth::Contents };
+    let depth = if given.is_on(QUICK.name) { CheckDepth::Names } else { CheckDepth::Contents };
     // The check takes time, in which the backup goes on.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let began = std::time::Instant::now();
     let checked = with_backup(given, usage, async |backup| health(&backup, depth).await)?;
-    let Health { revision, until, damaged_bases, has_old_users, has_hidden_users, .. } = checked;
+    let Health {
+        revision,
+        until,
+        damaged_bases,
+        has_stale_auth: has_old_users,
+        has_unchecked_auth: has_hidden_users,
+        ..
+    } = checked;
     if has_old_users {
         eprintln!("warning: a change of users, roles or passwords is missing from the backup");
     }
     let ahead = until - now - Millis::try_from(began.elapsed().as_millis()).unwrap_or_default();
-    let (behind, until) = ((now - until).max(0), time(until));
+    let (behind, until) = ((now - until).max(0), format_time(until));
     let max = GoDuration::parse(given.text(&MAX_BEHIND)).map_or(0, |max| max.0 / 1_000_000);
     let seconds = behind / 1000;
     if behind > max {
@@ -70,7 +77,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             });
             format!("{status}\n")
         }
-        false if depth == Depth::Names => format!(
+        false if depth == CheckDepth::Names => format!(
             "revision {revision}, complete until {until}, {seconds} s ago; the contents were not checked\n"
         ),
         false if has_hidden_users => format!(

@@ -4,26 +4,26 @@ use jiff::civil::{Date, Time};
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, ZonedDateTime};
 
-const FORMS: &str = "write 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970";
+const FORMAT_HINT: &str = "write 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970";
 /// A number with fewer digits is more likely a revision than seconds since 1970.
 const SECONDS_DIGITS: usize = 10;
 
 /// A time that a user has given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct GivenTime {
+pub(super) struct TimeArgument {
     pub(super) timestamp: Timestamp,
     /// Of the zone in which it was read.
     offset: Offset,
     /// Whether it is the same on each machine and on each day.
-    pub(super) is_fixed: bool,
+    pub(super) is_absolute: bool,
 }
 
-impl GivenTime {
+impl TimeArgument {
     /// A time without a date is the last one before `now`. One without a zone is in the zone of `now`.
     ///
     /// # Errors
     /// The reason.
-    pub(super) fn read(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
+    pub(super) fn parse(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
         let text = text.trim();
         let digits = text.strip_prefix('@').unwrap_or(text);
         if digits.starts_with(|c: char| c.is_ascii_digit())
@@ -34,29 +34,29 @@ impl GivenTime {
                     "a revision belongs in --revision, and a time of day is written as 9:05",
                 );
             }
-            let since = format!("{digits}s").parse().map_err(|_| FORMS)?;
+            let since = format!("{digits}s").parse().map_err(|_| FORMAT_HINT)?;
             let timestamp = Timestamp::from_duration(since)
                 .map_err(|_| "as seconds since 1970, it is too large")?;
-            return Ok(Self { timestamp, offset: Offset::UTC, is_fixed: true });
+            return Ok(Self { timestamp, offset: Offset::UTC, is_absolute: true });
         }
         if text.ends_with("ago") {
-            let span = text.parse::<jiff::Span>().map_err(|_| FORMS)?;
-            return Ok(Self::of(&now.checked_add(span).map_err(|_| FORMS)?, false));
+            let span = text.parse::<jiff::Span>().map_err(|_| FORMAT_HINT)?;
+            return Ok(Self::from_zoned(&now.checked_add(span).map_err(|_| FORMAT_HINT)?, false));
         }
         if text.ends_with(']') {
-            return Ok(Self::of(&text.parse().map_err(|_| FORMS)?, true));
+            return Ok(Self::from_zoned(&text.parse().map_err(|_| FORMAT_HINT)?, true));
         }
-        Self::of_words(text, now).or_else(|reason| {
+        Self::parse_day_time_zone(text, now).or_else(|reason| {
             // The other forms of ISO 8601.
             match text.parse() {
-                Ok(timestamp) => Ok(Self { timestamp, offset: Offset::UTC, is_fixed: true }),
-                Err(_) => Self::of_short_iso(text, now).ok_or(reason),
+                Ok(timestamp) => Ok(Self { timestamp, offset: Offset::UTC, is_absolute: true }),
+                Err(_) => Self::parse_short_iso(text, now).ok_or(reason),
             }
         })
     }
 
     /// Reads local times such as `20261224T104200`, `2026-12-24 10` and `T10:42`.
-    fn of_short_iso(text: &str, now: &ZonedDateTime) -> Option<Self> {
+    fn parse_short_iso(text: &str, now: &ZonedDateTime) -> Option<Self> {
         let (day, clock) = text.split_once(['T', 't', ' '])?;
         if !clock.chars().all(|c| c.is_ascii_digit() || ":.".contains(c)) {
             return None;
@@ -64,15 +64,15 @@ impl GivenTime {
         let clock: Time = format!("T{clock}").parse().ok()?;
         let day =
             if day.is_empty() { String::new() } else { day.parse::<Date>().ok()?.to_string() };
-        Self::of_words(format!("{day} {clock}").trim_start(), now).ok()
+        Self::parse_day_time_zone(format!("{day} {clock}").trim_start(), now).ok()
     }
 
-    fn of(time: &ZonedDateTime, is_fixed: bool) -> Self {
-        Self { timestamp: time.timestamp(), offset: time.offset(), is_fixed }
+    fn from_zoned(time: &ZonedDateTime, is_fixed: bool) -> Self {
+        Self { timestamp: time.timestamp(), offset: time.offset(), is_absolute: is_fixed }
     }
 
     /// Reads `[DAY] [CLOCK] [ZONE]`.
-    fn of_words(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
+    fn parse_day_time_zone(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
         let date = text
             .get(..10)
             .and_then(|date| date.parse::<Date>().ok())
@@ -98,20 +98,23 @@ impl GivenTime {
             {
                 Time::midnight()
             }
-            Some(1) => format!("0{clock}").parse().map_err(|_| FORMS)?,
-            Some(2) => clock.parse().map_err(|_| FORMS)?,
-            _ => return Err(FORMS),
+            Some(1) => format!("0{clock}").parse().map_err(|_| FORMAT_HINT)?,
+            Some(2) => clock.parse().map_err(|_| FORMAT_HINT)?,
+            _ => return Err(FORMAT_HINT),
         };
         let named = time_zone(zone.trim())?;
         let is_fixed = date.is_some() && named.is_some();
         let now = now.with_time_zone(named.unwrap_or_else(|| now.time_zone().clone()));
         let is_yesterday = days_back.map_or(clock > now.time(), |days| days == 1);
-        let day =
-            if is_yesterday { now.date().yesterday().map_err(|_| FORMS)? } else { now.date() };
+        let day = if is_yesterday {
+            now.date().yesterday().map_err(|_| FORMAT_HINT)?
+        } else {
+            now.date()
+        };
         let time =
             now.time_zone().to_ambiguous_zoned_datetime(date.unwrap_or(day).to_datetime(clock));
         let twice = "the clocks of this zone skip or repeat it: add the offset, such as +0100";
-        Ok(Self::of(&time.unambiguous().map_err(|_| twice)?, is_fixed))
+        Ok(Self::from_zoned(&time.unambiguous().map_err(|_| twice)?, is_fixed))
     }
 }
 
@@ -140,7 +143,7 @@ fn time_zone(text: &str) -> Result<Option<TimeZone>, &'static str> {
     Ok(Some(TimeZone::fixed(Offset::from_seconds(seconds).map_err(|_| unknown)?)))
 }
 
-impl std::fmt::Display for GivenTime {
+impl std::fmt::Display for TimeArgument {
     /// In the zone in which it was read, and in UTC like all other times.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { timestamp, offset, .. } = self;
@@ -187,14 +190,14 @@ mod tests {
             ("5m ago", "2026-12-24T09:45:00Z", false),
             ("1d 2h ago", "2026-12-23T07:50:00Z", false),
         ] {
-            let time = GivenTime::read(text, &now()).expect(text);
+            let time = TimeArgument::parse(text, &now()).expect(text);
             assert_eq!(
-                (time.timestamp, time.is_fixed),
+                (time.timestamp, time.is_absolute),
                 (expected.parse().unwrap(), is_fixed),
                 "{text}"
             );
         }
-        let shown = GivenTime::read("9:05", &now()).unwrap().to_string();
+        let shown = TimeArgument::parse("9:05", &now()).unwrap().to_string();
         assert_eq!(shown, "2026-12-24T09:05:00+01:00 (2026-12-24T08:05:00Z)");
     }
 
@@ -218,12 +221,14 @@ mod tests {
             "24.12.2026 10:42",
             "2026-12-24T10:42:00+05:00[+01:00]",
         ] {
-            assert!(GivenTime::read(wrong, &now()).is_err(), "{wrong}");
+            assert!(TimeArgument::parse(wrong, &now()).is_err(), "{wrong}");
         }
         let berlin = now().with_time_zone(TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
         for twice_or_never in ["2026-10-25 2:30", "2026-03-29 2:30"] {
             assert!(
-                GivenTime::read(twice_or_never, &berlin).unwrap_err().contains("add the offset")
+                TimeArgument::parse(twice_or_never, &berlin)
+                    .unwrap_err()
+                    .contains("add the offset")
             );
         }
     }

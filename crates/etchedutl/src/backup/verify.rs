@@ -3,18 +3,20 @@
 use std::fmt::Write as _;
 
 use etched_backup::{
-    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, doubtful_users, verify,
+    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, uncertain_auth_ranges, verify,
     verify_base, verify_timeline,
 };
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use serde_json::json;
 
 use super::list::shown_pauses;
-use super::moment::doubtful;
-use super::{FROM, IDENTITY, TIMELINE, first_second, flag, is_json, show, time, with_backup};
+use super::moment::clock_overlap_warning;
+use super::{
+    FROM, IDENTITY, TIMELINE, flag, format_time, format_time_ceil, is_json, show, with_backup,
+};
 use crate::Failure;
-use crate::access::{self, named_access};
-use crate::usage::joined;
+use crate::access::{self, explicit_client_config};
+use crate::usage::concat_flags;
 
 const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore; 0 is the last one of the backup");
@@ -25,22 +27,29 @@ const ALL: Flag = flag(
     "Also restore each base, with the changes up to the next one, and fail if revisions, their times or timelines were lost",
 );
 pub(super) const FLAGS: [Flag; 19] =
-    joined(&[&[FROM, IDENTITY, TIMELINE, REVISION, ALL], &access::FLAGS]);
+    concat_flags(&[&[FROM, IDENTITY, TIMELINE, REVISION, ALL], &access::FLAGS]);
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let access = named_access(given)?;
+    let access = explicit_client_config(given)?;
     let revision =
         Some(given.text(&REVISION).parse().unwrap_or(i64::MAX)).filter(|revision| *revision > 0);
     let verified = with_backup(given, usage, async |backup| {
         // The cluster may compact this revision while the bases are restored.
         let verified = verify(&backup, revision, access.as_ref()).await;
         if given.is_on(ALL.name) {
-            all_bases(&backup, is_json).await?;
+            verify_all_bases(&backup, is_json).await?;
         }
         verified.map_err(|error| error.to_string())
     })?;
-    let Verified { timeline, hash, is_compared, has_old_users, later_revision, until } = verified;
+    let Verified {
+        timeline,
+        hash,
+        is_compared,
+        has_stale_auth: has_old_users,
+        later_revision,
+        until,
+    } = verified;
     if has_old_users {
         eprintln!("warning: a change of users, roles or passwords is missing from the backup");
     }
@@ -56,7 +65,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             "isCompared": is_compared,
             "hasOldUsers": has_old_users,
             "laterRevision": later_revision,
-            "until": until.map(time),
+            "until": until.map(format_time),
         });
         return Ok(format!("{verified}\n"));
     }
@@ -64,7 +73,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         true => "the cluster has the same hash",
         false => "it was not compared with a cluster, because there is no --endpoints",
     };
-    let end = until.filter(|_| !is_compared).map(time).map_or_else(String::new, |until| {
+    let end = until.filter(|_| !is_compared).map(format_time).map_or_else(String::new, |until| {
         format!("the backup ends at {until}; it cannot show whether the cluster changed later\n")
     });
     Ok(format!(
@@ -74,14 +83,14 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
 }
 
 /// Prints a line for each base and each gap. Then fails if a base cannot be restored, or if revisions were lost.
-async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
+async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
     let newest = backup.newest(|_| true).ok().flatten().or(backup.timelines.last());
     let newest = newest.ok_or_else(|| Error::NoBase.to_string())?;
     backup.check_identity(newest).await.map_err(|error| error.to_string())?;
     let (mut failed, mut count, mut has_losses) = (0, 0, false);
     for timeline in &backup.timelines {
         for base in &timeline.bases {
-            let (name, at) = (timeline.name.to_string(), time(base.time));
+            let (name, at) = (timeline.name.to_string(), format_time(base.time));
             let Some(verified) = verify_base(backup, timeline, *base).await.transpose() else {
                 eprintln!("timeline {name}, base of {at}: it was pruned during this check");
                 continue;
@@ -114,7 +123,7 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
             eprintln!("{}", gap_text(timeline, gap));
         }
         // A base that cannot be read has its own line, and must not end the report.
-        match doubtful_users(backup, timeline).await {
+        match uncertain_auth_ranges(backup, timeline).await {
             Ok(ranges) => report_users(timeline, &ranges),
             Err(error) => {
                 eprintln!("warning: the users of {} were not checked: {error}", timeline.name)
@@ -139,7 +148,7 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
 
 fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
     for &(since, until) in ranges {
-        let (name, since, until) = (timeline.name, time(since), first_second(until));
+        let (name, since, until) = (timeline.name, format_time(since), format_time_ceil(until));
         eprintln!(
             "warning: timeline {name}: a change of users or roles between {since} and {until} is missing, so a restore of that time may have other ones"
         );
@@ -150,7 +159,7 @@ fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
 fn extent_text(timeline: &Timeline) -> String {
     let (name, mut text) = (timeline.name, String::new());
     for Span { first, last, since, until } in timeline.spans() {
-        let (since, until) = (time(since), time(until));
+        let (since, until) = (format_time(since), format_time(until));
         let _ = writeln!(
             text,
             "timeline {name} has revisions {first} to {last}, and times from {since} to {until}"
@@ -158,14 +167,14 @@ fn extent_text(timeline: &Timeline) -> String {
     }
     let pauses = shown_pauses(timeline).into_iter();
     if let Some((since, until)) = pauses.max_by_key(|(since, until)| until - since) {
-        let (since, until) = (time(since), first_second(until));
+        let (since, until) = (format_time(since), format_time_ceil(until));
         let _ = writeln!(
             text,
             "timeline {name} has no moments between {since} and {until}, so --at gives the state before; \"backup list\" shows shorter pauses"
         );
     }
-    for range in timeline.doubtful_times() {
-        let _ = writeln!(text, "timeline {name}: {}", doubtful(range));
+    for range in timeline.clock_overlaps() {
+        let _ = writeln!(text, "timeline {name}: {}", clock_overlap_warning(range));
     }
     text
 }
@@ -174,7 +183,7 @@ fn extent_text(timeline: &Timeline) -> String {
 /// removes the older ones first, unless they have no base.
 fn report_lost_timelines(backup: &Backup) -> bool {
     for (name, until) in &backup.lost {
-        let (until, notes) = (time(*until), backup.notes_about(*name).join(" and "));
+        let (until, notes) = (format_time(*until), backup.notes_about(*name).join(" and "));
         eprintln!(
             "timeline {name} is missing, with its data until {until}; if it was removed on purpose, remove {notes} too"
         );

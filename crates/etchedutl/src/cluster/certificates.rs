@@ -12,7 +12,7 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 use x509_parser::pem::parse_x509_pem;
 
-use super::files::{self, PUBLIC, SECRET, failure};
+use super::files::{self, PUBLIC_MODE, SECRET_MODE, failure};
 use crate::Failure;
 
 /// For how long a CA is valid, unless its certificates are to last longer.
@@ -24,14 +24,15 @@ const BACKDATED: Duration = Duration::hours(1);
 pub(super) type Name<'a> = (DnType, &'a str);
 
 /// The paths of a certificate and of its key.
-pub(super) struct Pair {
+pub(super) struct CertPaths {
     pub(super) certificate: PathBuf,
     pub(super) key: PathBuf,
 }
 
-impl Pair {
-    pub(super) fn new(folder: &Path, name: &str) -> Self {
-        let [certificate, key] = ["crt", "key"].map(|kind| folder.join(format!("{name}.{kind}")));
+impl CertPaths {
+    pub(super) fn new(directory: &Path, name: &str) -> Self {
+        let [certificate, key] =
+            ["crt", "key"].map(|kind| directory.join(format!("{name}.{kind}")));
         Self { certificate, key }
     }
 
@@ -45,28 +46,28 @@ impl Pair {
     }
 
     /// The key, which is made if there is none.
-    fn key(&self) -> Result<KeyPair, Failure> {
+    fn load_or_create_key(&self) -> Result<KeyPair, Failure> {
         if !files::exists(&self.key) {
             let key = KeyPair::generate().map_err(|error| failure(&self.key, error))?;
-            files::write(&self.key, SECRET, &key.serialize_pem())?;
+            files::write(&self.key, SECRET_MODE, &key.serialize_pem())?;
         }
         self.read_key()
     }
 
     fn write(&self, made: Result<rcgen::Certificate, rcgen::Error>) -> Result<(), Failure> {
         let made = made.map_err(|error| failure(&self.certificate, error))?;
-        files::write(&self.certificate, PUBLIC, &made.pem())
+        files::write(&self.certificate, PUBLIC_MODE, &made.pem())
     }
 }
 
 /// What is read from a certificate.
-pub(super) struct Facts {
+pub(super) struct CertInfo {
     pub(super) expiry: Timestamp,
     common_name: Option<String>,
     public_key: Vec<u8>,
 }
 
-impl Facts {
+impl CertInfo {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let parse = |text: String| {
             let (_, block) = parse_x509_pem(text.as_bytes()).ok()?;
@@ -83,27 +84,27 @@ impl Facts {
 }
 
 /// Creates a CA that is valid for at least `days`, unless an interrupted command has already created it.
-pub(super) fn make_authority(pair: &Pair, name: &str, days: u16) -> Result<(), Failure> {
+pub(super) fn create_ca(pair: &CertPaths, name: &str, days: u16) -> Result<(), Failure> {
     if pair.exists() {
         return Ok(());
     }
     // A client of several clusters tells their CAs apart by name.
-    let name = format!("{name} {}", &random_text()?[..8]);
+    let name = format!("{name} {}", &random_hex()?[..8]);
     let mut parameters = parameters(Some(&name), Vec::new(), days.max(CA_DAYS))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    pair.write(parameters.self_signed(&pair.key()?))
+    pair.write(parameters.self_signed(&pair.load_or_create_key()?))
 }
 
 /// Makes the certificate of a client. With `hosts`, it is also that of a server: etcd's JSON gateway needs both usages.
 pub(super) fn issue(
-    authority: &Pair,
-    pair: &Pair,
+    authority: &CertPaths,
+    pair: &CertPaths,
     (kind, name): Name<'_>,
     hosts: Vec<String>,
     days: u16,
 ) -> Result<(), Failure> {
-    let (ca, ca_key) = (Facts::read(&authority.certificate)?, authority.read_key()?);
+    let (ca, ca_key) = (CertInfo::read(&authority.certificate)?, authority.read_key()?);
     if ca.public_key != ca_key.subject_public_key_info() {
         return Err(failure(&authority.key, "this is not the key of the CA"));
     }
@@ -122,7 +123,7 @@ pub(super) fn issue(
         serves.into_iter().chain([ExtendedKeyUsagePurpose::ClientAuth]).collect();
     own.use_authority_key_identifier_extension = true;
     let issuer = Issuer::new(parameters(ca.common_name.as_deref(), Vec::new(), days)?, ca_key);
-    pair.write(own.signed_by(&pair.key()?, &issuer))
+    pair.write(own.signed_by(&pair.load_or_create_key()?, &issuer))
 }
 
 fn parameters(
@@ -152,6 +153,6 @@ fn random() -> Result<[u8; 16], Failure> {
 }
 
 /// 128 random bits, as 32 hexadecimal digits.
-pub(super) fn random_text() -> Result<String, Failure> {
+pub(super) fn random_hex() -> Result<String, Failure> {
     Ok(format!("{:032x}", u128::from_be_bytes(random()?)))
 }

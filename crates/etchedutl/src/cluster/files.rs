@@ -11,8 +11,8 @@ use etched_cli::go_values::io_reason;
 use crate::Failure;
 
 /// The modes of files.
-pub(super) const SECRET: u32 = 0o600;
-pub(super) const PUBLIC: u32 = 0o644;
+pub(super) const SECRET_MODE: u32 = 0o600;
+pub(super) const PUBLIC_MODE: u32 = 0o644;
 /// Bytes of a file. A larger one is refused.
 const BYTES_MAX: u64 = 16 << 20;
 
@@ -20,13 +20,13 @@ pub(super) fn failure(path: &Path, reason: impl Display) -> Failure {
     Failure::Failed(format!("{}: {reason}", path.display()))
 }
 
-pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub(super) fn io_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| failure(path, io_reason(&error))
 }
 
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
-    let (file, mut text) = (File::open(path).map_err(failed(path))?, String::new());
-    match file.take(BYTES_MAX + 1).read_to_string(&mut text).map_err(failed(path))? as u64 {
+    let (file, mut text) = (File::open(path).map_err(io_error(path))?, String::new());
+    match file.take(BYTES_MAX + 1).read_to_string(&mut text).map_err(io_error(path))? as u64 {
         ..=BYTES_MAX => Ok(text),
         _ => Err(failure(path, "the file is too large")),
     }
@@ -38,8 +38,8 @@ pub(super) fn exists(path: &Path) -> bool {
 }
 
 /// Makes a directory that only its owner can enter.
-pub(super) fn make_folder(path: &Path) -> Result<(), Failure> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
+pub(super) fn create_private_dir(path: &Path) -> Result<(), Failure> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error(path))
 }
 
 /// Writes a file, unless it has this text already.
@@ -47,9 +47,9 @@ pub(super) fn write(path: &Path, mode: u32, text: &str) -> Result<(), Failure> {
     if read(path).is_ok_and(|present| present == text) {
         return Ok(());
     }
-    let folder = path.parent().expect("each file is in the cluster's folder");
-    make_folder(folder)?;
-    let new = folder.join(".unfinished");
+    let directory = path.parent().expect("each file is in the cluster's folder");
+    create_private_dir(directory)?;
+    let new = directory.join(".unfinished");
     let replace = || {
         if exists(&new) {
             std::fs::remove_file(&new)?;
@@ -58,7 +58,7 @@ pub(super) fn write(path: &Path, mode: u32, text: &str) -> Result<(), Failure> {
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         std::fs::rename(&new, path)?;
-        File::open(folder)?.sync_all()
+        File::open(directory)?.sync_all()
     };
-    replace().map_err(failed(path))
+    replace().map_err(io_error(path))
 }

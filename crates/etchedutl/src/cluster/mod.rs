@@ -7,8 +7,8 @@
 //! command replaces or deletes a key, and none connects to anything.
 
 mod certificates;
+mod directory;
 mod files;
-mod folder;
 mod plan;
 mod settings;
 #[cfg(test)]
@@ -21,7 +21,7 @@ use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::Command;
-use folder::Folder;
+use directory::ClusterDir;
 use plan::{Client, Member, Plan};
 
 const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
@@ -97,8 +97,9 @@ pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, 
         return Err(Failure::Format("only cluster list has the format json".to_owned()));
     }
     let mut missing = Vec::new();
-    let mut open = || Folder::open(path).inspect(|folder| missing = folder.missing_keys());
-    let said = match (command.name(), &given.words[..]) {
+    let mut open =
+        || ClusterDir::open(path).inspect(|directory| missing = directory.missing_keys());
+    let summary = match (command.name(), &given.positionals[..]) {
         ("init", [_, ..]) => init(path, given),
         ("add-member", [member]) => add_member(open()?, Member::parse(member)?),
         ("move-member", [member]) => move_member(open()?, &Member::parse(member)?),
@@ -119,7 +120,7 @@ pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, 
             key.display()
         )
     });
-    Ok(notes.chain([said]).collect())
+    Ok(notes.chain([summary]).collect())
 }
 
 fn number(given: &ParsedArguments, flag: &Flag) -> Result<u16, Failure> {
@@ -130,27 +131,31 @@ fn number(given: &ParsedArguments, flag: &Flag) -> Result<u16, Failure> {
 fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
     let plan = Plan {
         format: plan::FORMAT,
-        token: certificates::random_text()?,
+        token: certificates::random_hex()?,
         client_port: number(given, &CLIENT_PORT)?,
         peer_port: number(given, &PEER_PORT)?,
         days: number(given, &DAYS)?,
         signing_ca: 1,
         other_ca: None,
         redirects_clients: true,
-        members: given.words.iter().map(|word| Member::parse(word)).collect::<Result<_, _>>()?,
+        members: given
+            .positionals
+            .iter()
+            .map(|word| Member::parse(word))
+            .collect::<Result<_, _>>()?,
         clients: Vec::new(),
     };
-    let folder = Folder::create(path, plan)?;
-    folder.save(|_| true)?;
-    let script = settings::quoted(&path.join("manage.sh"));
-    let advice = match folder.plan.members.len() {
+    let directory = ClusterDir::create(path, plan)?;
+    directory.save(|_| true)?;
+    let script = settings::shell_quote(&path.join("manage.sh"));
+    let advice = match directory.plan.members.len() {
         2 => "Warning: two members stop serving when either one fails. Use one or three.\n",
         count if count.is_multiple_of(2) => {
             "Warning: an even number of members survives no more failures than one member less.\n"
         }
         _ => "",
     };
-    let variables = settings::quoted(&folder.of_client(plan::ROOT).join("etcdctl.env"));
+    let variables = settings::shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
     Ok(format!(
         "{advice}Wrote {}. It has the keys of the CAs: keep it secret, and keep a copy.\n\
          Start the members, and set the variables of etcdctl:\n  sh {script} start\n  . {variables}\n",
@@ -159,15 +164,15 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
 }
 
 /// The command that installs the files of a member, and starts it.
-fn start(folder: &Folder, member: &Member) -> String {
-    let script = settings::quoted(&folder.of_member(&member.name).join("install.sh"));
+fn start_command(directory: &ClusterDir, member: &Member) -> String {
+    let script = settings::shell_quote(&directory.member_dir(&member.name).join("install.sh"));
     format!("  ssh root@{} sh -s start < {script}\n", member.hosts[0])
 }
 
-fn add_member(mut folder: Folder, member: Member) -> Result<String, Failure> {
-    folder.plan.members.push(Member { joins: true, ..member.clone() });
-    folder.save(|name| name == member.name)?;
-    let (url, start) = (member.url(folder.plan.peer_port), start(&folder, &member));
+fn add_member(mut directory: ClusterDir, member: Member) -> Result<String, Failure> {
+    directory.plan.members.push(Member { joins: true, ..member.clone() });
+    directory.save(|name| name == member.name)?;
+    let (url, start) = (member.url(directory.plan.peer_port), start_command(&directory, &member));
     Ok(format!(
         "Add the member, and start it. Promote it when it has caught up.\n  \
          etcdctl member add {} --learner --peer-urls {url}\n{start}",
@@ -175,83 +180,83 @@ fn add_member(mut folder: Folder, member: Member) -> Result<String, Failure> {
     ))
 }
 
-fn move_member(mut folder: Folder, moved: &Member) -> Result<String, Failure> {
-    let member = folder.plan.members.iter_mut().find(|member| member.name == moved.name);
+fn move_member(mut directory: ClusterDir, moved: &Member) -> Result<String, Failure> {
+    let member = directory.plan.members.iter_mut().find(|member| member.name == moved.name);
     let unknown = || Failure::BadArguments(format!("there is no member {:?}", moved.name));
     member.ok_or_else(unknown)?.hosts.clone_from(&moved.hosts);
-    folder.save(|name| name == moved.name)?;
-    let (url, start) = (moved.url(folder.plan.peer_port), start(&folder, moved));
+    directory.save(|name| name == moved.name)?;
+    let (url, start) = (moved.url(directory.plan.peer_port), start_command(&directory, moved));
     Ok(format!(
         "Stop the member, and then run:\n  etcdctl member update ID --peer-urls {url}\n{start}"
     ))
 }
 
-fn add_client(mut folder: Folder, name: &str, is_user: bool) -> Result<String, Failure> {
-    folder.plan.clients.push(Client { name: name.to_owned(), is_user });
-    folder.save(|other| other == name)?;
+fn add_client(mut directory: ClusterDir, name: &str, is_user: bool) -> Result<String, Failure> {
+    directory.plan.clients.push(Client { name: name.to_owned(), is_user });
+    directory.save(|other| other == name)?;
     let next = match is_user {
         true => {
             format!("Add its user, and give it a role:\n  etcdctl user add {name} --no-password")
         }
         false => "The client also needs a user with a password.".to_owned(),
     };
-    Ok(format!("Wrote {}. {next}\n", folder.of_client(name).display()))
+    Ok(format!("Wrote {}. {next}\n", directory.client_dir(name).display()))
 }
 
-fn remove(mut folder: Folder, names: &[String]) -> Result<String, Failure> {
-    folder.plan.require(names)?;
+fn remove(mut directory: ClusterDir, names: &[String]) -> Result<String, Failure> {
+    directory.plan.require(names)?;
     if names.iter().any(|name| name == plan::ROOT) {
         return Err(Failure::BadArguments("root cannot be removed".to_owned()));
     }
-    folder.plan.members.retain(|member| !names.contains(&member.name));
-    folder.plan.clients.retain(|client| !names.contains(&client.name));
-    folder.save(|_| false)?;
-    names.iter().try_for_each(|name| folder.put_away(name))?;
+    directory.plan.members.retain(|member| !names.contains(&member.name));
+    directory.plan.clients.retain(|client| !names.contains(&client.name));
+    directory.save(|_| false)?;
+    names.iter().try_for_each(|name| directory.archive(name))?;
     Ok("The files are now in the folder \"removed\". Their certificates stay valid until you change the CAs.\n\
         In a running cluster, also run etcdctl member remove, or etcdctl user delete.\n"
         .to_owned())
 }
 
-fn renew(mut folder: Folder, given: &ParsedArguments) -> Result<String, Failure> {
-    let names = &given.words;
-    folder.plan.require(names)?;
+fn renew(mut directory: ClusterDir, given: &ParsedArguments) -> Result<String, Failure> {
+    let names = &given.positionals;
+    directory.plan.require(names)?;
     if !given.text(&RENEWED_DAYS).is_empty() {
         let days = number(given, &RENEWED_DAYS)?;
         if names.is_empty() {
-            folder.plan.days = days;
+            directory.plan.days = days;
         } else {
-            folder.days = Some(days);
+            directory.days = Some(days);
         }
     }
-    folder.save(|name| names.is_empty() || names.iter().any(|chosen| chosen == name))?;
+    directory.save(|name| names.is_empty() || names.iter().any(|chosen| chosen == name))?;
     Ok(INSTALL_ALL.to_owned())
 }
 
-fn change_ca(mut folder: Folder, step: &str) -> Result<String, Failure> {
+fn change_ca(mut directory: ClusterDir, step: &str) -> Result<String, Failure> {
     // A procedure that has failed after this command must be able to run again.
-    let is_repeated = folder.plan.last_step() == Some(step);
+    let is_repeated = directory.plan.last_step() == Some(step);
     if !is_repeated {
-        folder.plan.change_ca(step)?;
-        if let ("trust", Some(new)) = (step, folder.plan.other_ca) {
-            folder.make_authorities(new)?;
+        directory.plan.change_ca(step)?;
+        if let ("trust", Some(new)) = (step, directory.plan.other_ca) {
+            directory.create_cas(new)?;
         }
     }
-    folder.save(|_| step == "sign" && !is_repeated)?;
-    Ok(match folder.plan.next_step() {
+    directory.save(|_| step == "sign" && !is_repeated)?;
+    Ok(match directory.plan.next_step() {
         "trust" => INSTALL_ALL.to_owned(),
         next => format!("{INSTALL_ALL}Only then run: etchedutl cluster change-ca {next}\n"),
     })
 }
 
-fn new_token(mut folder: Folder) -> Result<String, Failure> {
-    folder.plan.token = certificates::random_text()?;
-    folder.save(|_| false)?;
+fn new_token(mut directory: ClusterDir) -> Result<String, Failure> {
+    directory.plan.token = certificates::random_hex()?;
+    directory.save(|_| false)?;
     Ok("Run install.sh of each member on its machine, before you restore its data.\n".to_owned())
 }
 
-fn list(folder: &Folder, format: Format) -> Result<String, Failure> {
+fn list(directory: &ClusterDir, format: Format) -> Result<String, Failure> {
     let now = jiff::Timestamp::now();
-    let rows = folder.expiries()?.into_iter().map(|(time, file)| {
+    let rows = directory.expiries()?.into_iter().map(|(time, file)| {
         let days = (time.as_second() - now.as_second()).div_euclid(86_400);
         (time.to_string(), days, file)
     });

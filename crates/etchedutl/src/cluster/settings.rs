@@ -3,14 +3,14 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use super::certificates::Pair;
+use super::certificates::CertPaths;
 use super::plan::{Member, Plan};
 
 /// The name of the file with root's first password.
 pub(super) const PASSWORD: &str = "root-password";
 
 /// The variables for the systemd unit.
-pub(super) fn of_member(plan: &Plan, member: &Member) -> String {
+pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
     let (client, peer) = (plan.client_port, plan.peer_port);
     let all = plan.members.iter().map(|one| format!("{}={}", one.name, one.url(peer)));
     let file = |name| format!("/etc/etched/{name}");
@@ -42,23 +42,24 @@ pub(super) fn of_member(plan: &Plan, member: &Member) -> String {
 }
 
 /// The variables of etcdctl, for a shell.
-pub(super) fn of_client(plan: &Plan, trusted: &Path, own: &Pair) -> String {
+pub(super) fn client_env(plan: &Plan, trusted: &Path, own: &CertPaths) -> String {
     let urls: Vec<_> = plan.members.iter().map(|member| member.url(plan.client_port)).collect();
     let variables = [
-        ("ENDPOINTS", quoted(&urls.join(","))),
-        ("CACERT", quoted(&trusted)),
-        ("CERT", quoted(&own.certificate)),
-        ("KEY", quoted(&own.key)),
+        ("ENDPOINTS", shell_quote(&urls.join(","))),
+        ("CACERT", shell_quote(&trusted)),
+        ("CERT", shell_quote(&own.certificate)),
+        ("KEY", shell_quote(&own.key)),
     ];
     variables.map(|(name, value)| format!("export ETCDCTL_{name}={value}\n")).concat()
 }
 
 /// The script that installs these files, by name and text, and the variables.
 pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
-    let line =
-        |(name, text): &(&str, String)| format!("    \"$1\" {name} {}\n", quoted(&text.trim_end()));
+    let line = |(name, text): &(&str, String)| {
+        format!("    \"$1\" {name} {}\n", shell_quote(&text.trim_end()))
+    };
     let (files, variables) =
-        (files.iter().map(line).collect::<String>(), quoted(&variables.trim_end()));
+        (files.iter().map(line).collect::<String>(), shell_quote(&variables.trim_end()));
     let contents = format!("each_file() {{\n{files}}}\nvariables={variables}\n");
     include_str!("install.sh").replacen("# CONTENTS\n", &contents, 1)
 }
@@ -77,7 +78,7 @@ pub(super) fn procedures(plan: &Plan) -> [(&'static str, String); 3] {
 }
 
 /// The text as one word for a shell.
-pub(super) fn quoted(text: &impl AsRef<OsStr>) -> String {
+pub(super) fn shell_quote(text: &impl AsRef<OsStr>) -> String {
     let text = text.as_ref().to_string_lossy();
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);
     if !text.is_empty() && text.chars().all(is_plain) {

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-fn run(folder: &Path, line: &str) -> Result<String, String> {
-    let words =
-        ["cluster"].into_iter().chain(line.split(' ')).chain(["--dir", folder.to_str().unwrap()]);
+fn run(directory: &Path, line: &str) -> Result<String, String> {
+    let words = ["cluster"]
+        .into_iter()
+        .chain(line.split(' '))
+        .chain(["--dir", directory.to_str().unwrap()]);
     crate::commands::run(&words.map(str::to_owned).collect::<Vec<_>>())
         .map_err(|error| error.to_string())
 }
@@ -20,8 +22,8 @@ fn contents(path: &Path) -> BTreeMap<PathBuf, String> {
 
 #[test]
 fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
     run(path, "init a=192.0.2.1 b=B.example,[2001:db8::2]").unwrap();
     let first = contents(path);
     for line in
@@ -52,10 +54,10 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
 
 #[test]
 fn a_mistake_is_named_and_changes_no_file() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), "init a=192.0.2.1").unwrap();
-    std::fs::remove_file(folder.path().join("ca/client-1.key")).unwrap();
-    let before = contents(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    run(directory.path(), "init a=192.0.2.1").unwrap();
+    std::fs::remove_file(directory.path().join("ca/client-1.key")).unwrap();
+    let before = contents(directory.path());
     for (line, error) in [
         ("init b=192.0.2.2", "not empty"),
         ("init", "expected: etchedutl cluster init"),
@@ -76,19 +78,19 @@ fn a_mistake_is_named_and_changes_no_file() {
         ("renew --days 0", "--days must be"),
         ("change-ca finish", "the next one is trust"),
     ] {
-        let said = run(folder.path(), line).unwrap_err();
+        let said = run(directory.path(), line).unwrap_err();
         assert!(said.contains(error), "{line}: {said}");
-        assert!(contents(folder.path()) == before, "{line}");
+        assert!(contents(directory.path()) == before, "{line}");
     }
 }
 
 #[test]
 fn the_list_begins_with_the_next_expiry_and_no_certificate_outlasts_its_ca() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), "init a=192.0.2.1 --days 10").unwrap();
-    run(folder.path(), "renew a --days 9000").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    run(directory.path(), "init a=192.0.2.1 --days 10").unwrap();
+    run(directory.path(), "renew a --days 9000").unwrap();
     let rows: Vec<serde_json::Value> =
-        serde_json::from_str(&run(folder.path(), "list -w json").unwrap()).unwrap();
+        serde_json::from_str(&run(directory.path(), "list -w json").unwrap()).unwrap();
     assert!(rows[0]["file"].as_str().unwrap().ends_with("admin/client.crt"));
     let days: Vec<_> = rows.iter().map(|row| row["daysLeft"].as_i64().unwrap()).collect();
     assert!(matches!(days[..], [9..=10, 3649..=3650, _, _, 3649..=3650]), "{days:?}");
@@ -98,46 +100,46 @@ fn the_list_begins_with_the_next_expiry_and_no_certificate_outlasts_its_ca() {
 fn a_plan_of_format_1_is_read_and_a_later_one_is_refused() {
     const PLAN: &str = r#"{"format":1,"token":"t","client_port":1,"peer_port":2,"days":3,"signing_ca":1,
         "other_ca":null,"members":[{"name":"b","hosts":["b"],"joins":true}],"clients":[{"name":"c","is_user":true}]}"#;
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), "init a=192.0.2.1").unwrap();
-    let file = folder.path().join("cluster.json");
+    let directory = tempfile::tempdir().unwrap();
+    run(directory.path(), "init a=192.0.2.1").unwrap();
+    let file = directory.path().join("cluster.json");
     std::fs::write(&file, PLAN).unwrap();
-    run(folder.path(), "renew b c").unwrap();
+    run(directory.path(), "renew b c").unwrap();
     std::fs::write(&file, PLAN.replacen('1', "2", 1)).unwrap();
-    assert!(run(folder.path(), "renew").unwrap_err().contains("newer etchedutl"));
+    assert!(run(directory.path(), "renew").unwrap_err().contains("newer etchedutl"));
 }
 
 #[test]
 fn the_days_for_one_name_are_not_those_of_later_renewals() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for line in ["init a=192.0.2.1", "renew root --days 2", "renew"] {
-        run(folder.path(), line).unwrap();
+        run(directory.path(), line).unwrap();
     }
     let rows: serde_json::Value =
-        serde_json::from_str(&run(folder.path(), "list -w json").unwrap()).unwrap();
+        serde_json::from_str(&run(directory.path(), "list -w json").unwrap()).unwrap();
     assert!(rows[0]["daysLeft"].as_i64() > Some(300));
 }
 
 #[test]
 fn a_key_that_had_to_be_made_again_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), "init a=192.0.2.1").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    run(directory.path(), "init a=192.0.2.1").unwrap();
     for line in ["renew", "add-client web"] {
-        std::fs::remove_file(folder.path().join("admin/client.key")).unwrap();
-        assert!(run(folder.path(), line).unwrap().contains("admin/client.key was missing"));
+        std::fs::remove_file(directory.path().join("admin/client.key")).unwrap();
+        assert!(run(directory.path(), line).unwrap().contains("admin/client.key was missing"));
     }
-    assert!(!run(folder.path(), "renew").unwrap().contains("missing"));
+    assert!(!run(directory.path(), "renew").unwrap().contains("missing"));
 }
 
 #[test]
 fn a_repeated_step_of_a_change_of_the_cas_changes_no_file() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), "init a=192.0.2.1").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    run(directory.path(), "init a=192.0.2.1").unwrap();
     for line in ["change-ca trust", "change-ca sign", "change-ca finish"] {
-        run(folder.path(), line).unwrap();
-        let before = contents(folder.path());
-        run(folder.path(), line).unwrap();
-        assert!(contents(folder.path()) == before, "{line}");
+        run(directory.path(), line).unwrap();
+        let before = contents(directory.path());
+        run(directory.path(), line).unwrap();
+        assert!(contents(directory.path()) == before, "{line}");
     }
 }
 
@@ -145,8 +147,8 @@ fn a_repeated_step_of_a_change_of_the_cas_changes_no_file() {
 fn only_an_even_number_of_members_causes_a_warning() {
     let members = ["a=a", "b=b", "c=c", "d=d"];
     for (count, warns) in [(1, false), (2, true), (3, false), (4, true)] {
-        let folder = tempfile::tempdir().unwrap();
-        let said = run(folder.path(), &format!("init {}", members[..count].join(" "))).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let said = run(directory.path(), &format!("init {}", members[..count].join(" "))).unwrap();
         assert_eq!(said.contains("Warning"), warns, "{said}");
     }
 }

@@ -6,7 +6,7 @@ use etched_migrate::copy_from;
 use etched_migrate::plan::{Copied, CopyError};
 
 use crate::Failure;
-use crate::access::access_at;
+use crate::access::client_config_for;
 use crate::output::Format;
 use crate::restore;
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
@@ -34,8 +34,8 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         return Err(Failure::Arguments { error, usage });
     }
     let format = Format::simple_or_json(given)?;
-    let access = access_at(given, FROM.name, given.text(&FROM))?;
-    let target = restore::plan(given, Path::new(""), 0, &alone(given))?;
+    let access = client_config_for(given, FROM.name, given.text(&FROM))?;
+    let target = restore::plan(given, Path::new(""), 0, &single_member_cluster(given))?;
     let follow = given.is_on(FOLLOW.name);
     let copied = copy_from(&access, &target, follow, &mut |line| eprintln!("{line}"));
     let copied = copied.map_err(|error| {
@@ -50,7 +50,7 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
 
 /// The new cluster. It has one member, which others join: a second copy, made for another member, would be of another
 /// revision.
-fn alone(given: &ParsedArguments) -> String {
+fn single_member_cluster(given: &ParsedArguments) -> String {
     let name = given.text(&restore::NAME);
     let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));
     urls.collect::<Vec<_>>().join(",")

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_migrate::Release;
-use etched_migrate::in_place::{InPlace, convert};
+use etched_migrate::in_place::{InPlaceOutcome, convert};
 use serde_json::json;
 
 use super::settings;
@@ -27,33 +27,33 @@ pub(super) const ALL_STOPPED: Flag = switch(
 
 pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Result<String, Failure> {
     let format = Format::simple_or_json(given)?;
-    let own = settings::only_of_etched(given)?;
+    let own = settings::etched_only(given)?;
     let all_stopped = given.is_on(ALL_STOPPED.name);
     let failed = |reason| Failure::Failed(format!("cannot migrate {dir} to {release}: {reason}"));
     let done =
         with_progress_bar(|progress| convert(release, Path::new(dir), all_stopped, progress));
     match (done.map_err(|error| failed(restore::export_message(&error)))?, format) {
-        (InPlace::NeedsAllStopped, _) => Err(failed(format!(
+        (InPlaceOutcome::NeedsAllStopped, _) => Err(failed(format!(
             "the version of the cluster is too high for {release}. Stop ALL members, and then convert each with \
              --all-stopped. The directory has not changed"
         ))),
         (done, Format::Json) => {
             let report =
-                json!({"converted": done != InPlace::NotNeeded, "etchedOnlySettings": own});
+                json!({"converted": done != InPlaceOutcome::NotNeeded, "etchedOnlySettings": own});
             Ok(format!("{report}\n"))
         }
-        (InPlace::NotNeeded, _) if super::is_of_etcd(dir) => {
+        (InPlaceOutcome::NotNeeded, _) if super::is_etcd_data_dir(dir) => {
             Ok(format!("{dir} already is a data directory of etcd; nothing has changed\n"))
         }
-        (InPlace::NotNeeded, _) => {
+        (InPlaceOutcome::NotNeeded, _) => {
             Ok(format!("{dir} has no data of etched; nothing has changed\n"))
         }
-        (InPlace::Converted(kept), _) => {
+        (InPlaceOutcome::Converted(kept), _) => {
             let kept: Vec<_> = kept.iter().map(|dir| dir.to_string_lossy()).collect();
             let database = std::fs::metadata(etched_server::store_file(Path::new(dir)));
             Ok(format!(
                 "{dir} now is a data directory of {release}\n{}{}remove {} when etcd works, and never start from it\n",
-                super::quota(database.map_or(0, |file| file.len())),
+                super::quota_advice(database.map_or(0, |file| file.len())),
                 super::advice(release, false, &own),
                 kept.join(" and ")
             ))

@@ -28,7 +28,7 @@ use etched_server::{
 
 use crate::output::Format;
 use crate::progress::with_progress_bar;
-use crate::usage::joined;
+use crate::usage::concat_flags;
 use crate::{Failure, access, restore};
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
@@ -54,7 +54,7 @@ const TO: Flag = flag(
 );
 const OUT_DIR: Flag = flag("out-dir", Kind::Text, "New data directory that --to writes");
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 26] = joined(&[
+pub(crate) const FLAGS: [Flag; 26] = concat_flags(&[
     &[CHECK, DATA_DIR, OUT_DIR, TO, WAL_DIR, copy::FROM, copy::FOLLOW],
     &[rehearse::SNAPSHOT, rehearse::WORK_DIR, settings::FILE],
     &[in_place::IN_PLACE, in_place::ALL_STOPPED],
@@ -143,7 +143,7 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             "etcd 3.4 cannot apply the log of etched: save a snapshot, and use etchedutl snapshot restore --to {to}"
         ))),
         Some(release) if is_in_place => in_place::run(given, given.text(&DATA_DIR), release),
-        Some(release) => back(given, release),
+        Some(release) => export_to_etcd(given, release),
         None => Err(Failure::BadArguments(format!(
             "the only value of --to is etcd, alone or as etcd-3.5, etcd-3.6 or etcd-3.7, not {to:?}"
         ))),
@@ -154,29 +154,29 @@ fn wal_dir(given: &ParsedArguments) -> Option<PathBuf> {
     Some(given.text(&WAL_DIR)).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
-fn exists(store: &Path) -> Result<(), Failure> {
+fn check_exists(store: &Path) -> Result<(), Failure> {
     std::fs::metadata(store).map(drop).map_err(|error| {
         Failure::Failed(format!("stat {}: {}", store.display(), io_reason(&error)))
     })
 }
 
-fn is_of_etcd(data_dir: &str) -> bool {
+fn is_etcd_data_dir(data_dir: &str) -> bool {
     let file = std::fs::File::open(store_file(Path::new(data_dir)));
     file.is_ok_and(|file| etched_bolt::Database::open(file).is_ok())
 }
 
 /// Runs `--to`: writes a data directory for etcd.
-fn back(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
+fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
     let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
     let format = Format::simple_or_json(given)?;
     let to = given.text(&TO);
-    exists(&store_file(Path::new(data_dir)))?;
-    if is_of_etcd(data_dir) {
+    check_exists(&store_file(Path::new(data_dir)))?;
+    if is_etcd_data_dir(data_dir) {
         return Err(Failure::Failed(format!(
             "{data_dir} already is a data directory of etcd; --to converts only one of etched"
         )));
     }
-    let own = settings::only_of_etched(given)?;
+    let own = settings::etched_only(given)?;
     let plan =
         Export { data_dir: data_dir.into(), wal_dir: wal_dir(given), out_dir: out_dir.into() };
     let made = with_progress_bar(|progress| export_for(release, &plan, progress));
@@ -200,7 +200,7 @@ fn back(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
              member {member_id:x} of cluster {cluster_id:x}\n\
              database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
              {quota}{advice}{data_dir} has not changed; start etched on {data_dir} or etcd on {out_dir}, never both\n",
-            quota = quota(database_bytes),
+            quota = quota_advice(database_bytes),
             advice = advice(release, needs_all, &own)
         ),
     })
@@ -228,11 +228,11 @@ fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
 }
 
 /// The default of etcd.
-const ETCDS_QUOTA_BYTES: u64 = 2 << 30;
+const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
 /// The advice to raise the quota for a database of this size. etcd does not compress it.
-fn quota(database_bytes: u64) -> String {
-    if database_bytes < ETCDS_QUOTA_BYTES / 2 {
+fn quota_advice(database_bytes: u64) -> String {
+    if database_bytes < ETCD_QUOTA_BYTES / 2 {
         return String::new();
     }
     format!(
@@ -245,7 +245,7 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let data_dir = given.text(&DATA_DIR);
     let format = Format::simple_or_json(given)?;
     let store = store_file(Path::new(data_dir));
-    exists(&store)?;
+    check_exists(&store)?;
     let caveats = review_start(given)?;
     if Offline::is_store(&store).unwrap_or(false) {
         return Ok(match format {
@@ -312,7 +312,7 @@ fn take_over_time(database_bytes: u64) -> Duration {
 }
 
 /// The warning that the disk may have too little space for the conversion; empty if it has enough.
-fn shortage(database_bytes: u64, free_bytes: u64) -> String {
+fn low_space_warning(database_bytes: u64, free_bytes: u64) -> String {
     if free_bytes >= database_bytes.saturating_add(MARGIN_BYTES) {
         return String::new();
     }
@@ -355,7 +355,7 @@ fn text(
             found.kept_name(),
             took.as_secs_f64(),
             start.as_secs_f64(),
-            shortage(*database_bytes, free_bytes),
+            low_space_warning(*database_bytes, free_bytes),
             caveats.iter().flat_map(|line| [line.as_str(), "\n"]).collect::<String>()
         ),
     }
@@ -373,9 +373,10 @@ mod tests {
 
     #[test]
     fn too_little_space_is_said() {
-        assert_eq!(shortage(1 << 30, 2 << 30), "");
+        assert_eq!(low_space_warning(1 << 30, 2 << 30), "");
         assert!(
-            shortage(1 << 30, 1 << 30).starts_with("only 1073741824 bytes are free on that disk;")
+            low_space_warning(1 << 30, 1 << 30)
+                .starts_with("only 1073741824 bytes are free on that disk;")
         );
     }
 }

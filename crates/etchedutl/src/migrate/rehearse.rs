@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_cli::settings_review::{Directory, MemberSettings, Review};
 use etched_migrate::Release;
-use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, Rehearsed, rehearse};
+use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalReport, rehearse};
 use serde_json::{Value, json};
 
 use super::settings;
@@ -55,7 +55,7 @@ pub(super) fn run(
     let report = Report { result, review, settings: given.text(&settings::FILE).to_owned() };
     let text = match format {
         Format::Json => format!("{}\n", report.json()),
-        _ => report.page(),
+        _ => report.text(),
     };
     let Some(first) = report.obstacles().into_iter().next() else { return Ok(text) };
     // An error only means that the reader has closed the pipe.
@@ -64,7 +64,7 @@ pub(super) fn run(
 }
 
 struct Report {
-    result: Result<Rehearsed, Inconclusive>,
+    result: Result<RehearsalReport, Inconclusive>,
     review: Review,
     /// The value of `--settings`.
     settings: String,
@@ -73,7 +73,7 @@ struct Report {
 impl Report {
     fn verdict(&self) -> &'static str {
         match &self.result {
-            Ok(done) if done.applied.count + done.back.count == 0 => "equal",
+            Ok(done) if done.applied.count + done.rollback.count == 0 => "equal",
             Ok(_) => "different",
             Err(_) => "inconclusive",
         }
@@ -94,7 +94,8 @@ impl Report {
             Err(reason) => found.push(reason.to_string()),
             Ok(done) => {
                 found.extend(done.applied.named.iter().cloned());
-                let new = done.back.named.iter().filter(|line| !done.applied.named.contains(line));
+                let new =
+                    done.rollback.named.iter().filter(|line| !done.applied.named.contains(line));
                 found.extend(new.map(|line| format!("after the way back, {line}")));
                 if done.members > 1 && self.member().is_some_and(|member| member.serves_v2) {
                     found.push("members of etched would skip writes of the v2 API: first switch enable-v2 off at all members".to_owned());
@@ -134,7 +135,7 @@ impl Report {
 
     fn not_shown(&self) -> Vec<String> {
         let is_oldest = self.result.as_ref().is_ok_and(|done| done.release == Release::OLDEST);
-        let uncompared = |done: &Rehearsed| {
+        let uncompared = |done: &RehearsalReport| {
             (done.directory.index + done.directory.waiting).saturating_sub(done.indexes.1)
         };
         let later = self.result.as_ref().map_or(0, uncompared);
@@ -155,7 +156,7 @@ impl Report {
         lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()).collect()
     }
 
-    fn next(&self) -> Vec<String> {
+    fn next_steps(&self) -> Vec<String> {
         let Some(done) = self.result.as_ref().ok().filter(|_| self.obstacles().is_empty()) else {
             return Vec::new();
         };
@@ -205,25 +206,25 @@ impl Report {
     fn json(&self) -> Value {
         let mut report = json!({
             "verdict": self.verdict(), "obstacles": self.obstacles(), "warnings": self.warnings(),
-            "notShown": self.not_shown(), "next": self.next(),
+            "notShown": self.not_shown(), "next": self.next_steps(),
         });
         if let Ok(done) = &self.result {
             let [revisions, leases, users, roles] = done.counts;
             report["compared"] = json!({
                 "release": done.release.to_string(), "firstIndex": done.indexes.0, "lastIndex": done.indexes.1,
                 "entries": done.entries, "revisions": revisions, "leases": leases, "users": users, "roles": roles,
-                "differences": done.applied.count, "differencesAfterWayBack": done.back.count,
+                "differences": done.applied.count, "differencesAfterWayBack": done.rollback.count,
             });
             report["move"] = json!({
                 "databaseBytes": done.directory.database_bytes, "storeBytes": done.store_bytes, "quotaBytes": self.quota(),
                 "seconds": done.conversion.as_secs_f64(), "memoryBytes": done.memory_bytes, "diskBytes": disk_bytes(done),
-                "wayBackBytes": done.back_bytes,
+                "wayBackBytes": done.rollback_bytes,
             });
         }
         report
     }
 
-    fn page(&self) -> String {
+    fn text(&self) -> String {
         let done = self.result.as_ref().ok();
         let mut text = format!("Result: {}\n", self.verdict());
         for (title, lines) in [
@@ -232,7 +233,7 @@ impl Report {
             ("The move", done.map(|done| costs(done, self.quota())).unwrap_or_default()),
             ("Warnings", self.warnings()),
             ("Not shown", self.not_shown()),
-            ("Next", self.next()),
+            ("Next", self.next_steps()),
         ] {
             if !lines.is_empty() {
                 text += &format!("\n{title}:\n  {}\n", lines.join("\n  "));
@@ -242,12 +243,12 @@ impl Report {
     }
 }
 
-fn compared(done: &Rehearsed) -> Vec<String> {
+fn compared(done: &RehearsalReport) -> Vec<String> {
     let ((first, last), [revisions, leases, users, roles]) = (done.indexes, done.counts);
     let kinds: Vec<String> =
         done.entries.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
     let (Differences { count: applied, .. }, Differences { count: back, .. }) =
-        (&done.applied, &done.back);
+        (&done.applied, &done.rollback);
     vec![
         format!("{} entries, from index {first} to {last}: {}", last - first + 1, kinds.join(", ")),
         format!("revisions of keys {revisions}, leases {leases}, users {users}, roles {roles}"),
@@ -259,11 +260,11 @@ fn compared(done: &Rehearsed) -> Vec<String> {
 }
 
 /// The free space for a conversion: the new store, and the margin of a start.
-const fn disk_bytes(done: &Rehearsed) -> u64 {
+const fn disk_bytes(done: &RehearsalReport) -> u64 {
     done.store_bytes + super::MARGIN_BYTES
 }
 
-fn costs(done: &Rehearsed, quota: Option<u64>) -> Vec<String> {
+fn costs(done: &RehearsalReport, quota: Option<u64>) -> Vec<String> {
     let size = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
     let quota = quota.map_or("there is no quota".to_owned(), |quota| {
         format!("that is {} % of the quota of {}", done.store_bytes * 100 / quota, size(quota))
@@ -285,7 +286,7 @@ fn costs(done: &Rehearsed, quota: Option<u64>) -> Vec<String> {
         format!(
             "free disk space: {} for the move, {} for the way back",
             size(disk_bytes(done)),
-            size(done.back_bytes + super::MARGIN_BYTES)
+            size(done.rollback_bytes + super::MARGIN_BYTES)
         ),
     ]
 }

@@ -30,12 +30,12 @@ pub(super) fn review(
 }
 
 /// The settings that only etched knows: those in the file, or all of them if no valid file is given.
-pub(super) fn only_of_etched(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
+pub(super) fn etched_only(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     let review = match review(given, None) {
         // The file only shortens an advice, so its content must not block the way back.
         Err(_) if Path::new(given.text(&FILE)).is_file() => None,
         review => Some(review?),
     };
     let review = review.filter(|review| review.member.is_some());
-    Ok(review.map_or_else(reviewer().own_settings, |review| review.own))
+    Ok(review.map_or_else(reviewer().etched_only_settings, |review| review.etched_only))
 }

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use etched_backup::{Backup, Error, Keys, Repository, Span, Timeline, block_on};
+use etched_backup::{Backup, Error, KeyRange, Repository, Span, Timeline, block_on};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_recover::Directory;
 use jiff::Timestamp;
@@ -51,14 +51,15 @@ pub(super) fn compare(
     }
     let encryption = crate::backup::identities(given)?;
     let work = async {
-        let backup = Backup::open(Repository::open(place, false)?.with(encryption)).await?;
+        let backup =
+            Backup::open(Repository::open(place, false)?.with_encryption(encryption)).await?;
         let timelines = backup.timelines.iter();
         // Without a log, the cluster is not known.
         let timelines =
             timelines.filter(|timeline| !best.has_log || timeline.name.cluster == best.cluster_id);
         let ends = timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?)));
         let Some((timeline, end)) = ends.max_by_key(|(_, end)| end.until) else { return Ok(None) };
-        let sure = best.sure_revision(uncertain_entries);
+        let sure = best.committed_revision(uncertain_entries);
         // Pieces after a missing one cannot be restored, but they show that there were later writes.
         let stored =
             timeline.pieces.iter().map(|piece| piece.end.main - 1).fold(end.last, i64::max);
@@ -91,7 +92,7 @@ async fn has_last_change(
     end: Span,
     best: &Directory,
 ) -> Result<bool, Error> {
-    let mut changes = match backup.changes(timeline, end.last..=end.last, Keys::all()) {
+    let mut changes = match backup.changes(timeline, end.last..=end.last, KeyRange::all()) {
         // The backup ends with a snapshot, and has no later change.
         Err(Error::NoRevision(_)) => return Ok(false),
         changes => changes?,

@@ -13,7 +13,7 @@ mod report;
 use std::path::PathBuf;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
-use etched_recover::{Comparison, Directory, RecoverError, Unreadable, compare};
+use etched_recover::{Comparison, Directory, ReadError, RecoverError, compare};
 
 use crate::output::Format;
 use crate::progress::with_progress_bar;
@@ -60,30 +60,30 @@ pub(crate) const FLAGS: [Flag; 12] = [
 const BUMP_DEFAULT: u64 = 1_000_000_000;
 
 /// A given directory, and what is in it.
-type Found = (PathBuf, Result<Directory, Unreadable>);
+type ReadResult = (PathBuf, Result<Directory, ReadError>);
 
 /// Compares the directories. With `--apply`, also makes a new one.
 ///
 /// # Errors
 /// [`Failure`].
 pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    if given.words.is_empty() {
+    if given.positionals.is_empty() {
         let text = "recover requires at least one data directory";
         return Err(Failure::BadArguments(text.to_owned()));
     }
     let without_log = given.is_on(WITHOUT_LOG.name);
-    if without_log && given.words.len() > 1 {
+    if without_log && given.positionals.len() > 1 {
         let text = "--without-log needs a single directory: without its log, it cannot be compared";
         return Err(Failure::BadArguments(text.to_owned()));
     }
     let open = if without_log { Directory::read_without_log } else { Directory::read };
     let format = Format::simple_or_json(given)?;
     let bump = bump(given)?;
-    let found: Vec<Found> = with_progress_bar(|_| {
+    let found: Vec<ReadResult> = with_progress_bar(|_| {
         let read = |path: &String| (PathBuf::from(path), open(path.as_ref()));
-        given.words.iter().map(read).collect()
+        given.positionals.iter().map(read).collect()
     });
-    let (unreadable, readable): (Vec<&Found>, Vec<&Found>) =
+    let (unreadable, readable): (Vec<&ReadResult>, Vec<&ReadResult>) =
         found.iter().partition(|(_, read)| read.is_err());
     let directories: Vec<Directory> =
         readable.iter().filter_map(|(_, read)| read.as_ref().ok().cloned()).collect();
@@ -135,8 +135,8 @@ fn apply(
     let (bump, from) = (bump.unwrap_or(default), &directories[compared.best]);
     let plan = restore::plan(given, &from.path, bump, given.text(&restore::CLUSTER))?;
     let made = with_progress_bar(|progress| {
-        let mut tell = |done, total| progress.set(done, total);
-        etched_recover::recover(&plan, directories, compared.best, &mut tell)
+        let mut on_progress = |done, total| progress.set(done, total);
+        etched_recover::recover(&plan, directories, compared.best, &mut on_progress)
     });
     let revision = made.map_err(|error| {
         Failure::Failed(match error {

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use etched_cli::go_values::with_gos_reasons;
-use etched_recover::{Alarm, Comparison, Directory, Incomparable, Note, Software, Standing};
+use etched_cli::go_values::with_go_error_texts;
+use etched_recover::{Alarm, Comparison, Directory, Incomparable, MemberRole, Note, Software};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::Found;
+use super::ReadResult;
 use super::backup::NewestBackup;
 
 /// Everything that the command says.
@@ -36,12 +36,12 @@ pub(super) struct Report {
 struct Row {
     dir: String,
     #[serde(flatten)]
-    facts: Facts,
+    facts: DirectoryInfo,
 }
 
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Facts {
+enum DirectoryInfo {
     Unreadable { error: String },
     Readable(Box<Member>),
 }
@@ -82,7 +82,7 @@ pub(super) struct NewCluster {
 
 impl Report {
     pub(super) fn new(
-        found: &[Found],
+        found: &[ReadResult],
         directories: &[Directory],
         compared: Option<&Result<Comparison, Incomparable>>,
     ) -> Self {
@@ -95,11 +95,11 @@ impl Report {
             dir: path.display().to_string(),
             facts: match read {
                 Ok(directory) => {
-                    Facts::Readable(Box::new(Member::new(directory, committed.next())))
+                    DirectoryInfo::Readable(Box::new(Member::new(directory, committed.next())))
                 }
-                Err(error) => {
-                    Facts::Unreadable { error: with_gos_reasons(&error.to_string()).into_owned() }
-                }
+                Err(error) => DirectoryInfo::Unreadable {
+                    error: with_go_error_texts(&error.to_string()).into_owned(),
+                },
             },
         });
         let rows = rows.collect();
@@ -117,7 +117,7 @@ impl Report {
             most_advanced: Some(best.path.display().to_string()),
             uncertain_entries: best.last.index - compared.committed[compared.best],
             may_miss_writes: compared.may_miss_writes,
-            missing_voters: compared.missing.iter().map(|id| best.name_of(*id)).collect(),
+            missing_voters: compared.missing.iter().map(|id| best.member_name(*id)).collect(),
             notes: compared.notes.iter().map(|it| note(*it, directories, best)).collect(),
             has_passed_over: compared.notes.iter().any(|note| matches!(note, Note::Corrupt(_))),
             backup: None,
@@ -142,8 +142,8 @@ impl Report {
     /// A line for each directory that cannot be read.
     pub(super) fn errors(&self) -> String {
         let lines = self.directories.iter().filter_map(|row| match &row.facts {
-            Facts::Unreadable { error } => Some(format!("{}: {error}", row.dir)),
-            Facts::Readable(_) => None,
+            DirectoryInfo::Unreadable { error } => Some(format!("{}: {error}", row.dir)),
+            DirectoryInfo::Readable(_) => None,
         });
         lines.collect::<Vec<_>>().join("\n")
     }
@@ -204,8 +204,8 @@ impl Report {
 impl Row {
     fn line(&self) -> String {
         match &self.facts {
-            Facts::Unreadable { error } => format!("{}: {error}", self.dir),
-            Facts::Readable(member) => format!("{}: {}", self.dir, member.text()),
+            DirectoryInfo::Unreadable { error } => format!("{}: {error}", self.dir),
+            DirectoryInfo::Readable(member) => format!("{}: {}", self.dir, member.text()),
         }
     }
 }
@@ -223,19 +223,19 @@ impl Member {
             member_id: directory.member_id,
             cluster_id: directory.cluster_id,
             standing: match directory.standing {
-                Standing::Voter => "voter",
-                Standing::Learner => "learner",
-                Standing::Removed => "removed",
-                Standing::Unknown => "unknown",
+                MemberRole::Voter => "voter",
+                MemberRole::Learner => "learner",
+                MemberRole::Removed => "removed",
+                MemberRole::Unknown => "unknown",
             },
             term: directory.term,
             last_index: directory.last.index,
             last_term: directory.last.term,
             committed_index,
-            has_lost_end: directory.has_lost_end,
+            has_lost_end: directory.is_log_truncated,
             damage: directory.damage.clone(),
             revision: directory.revision,
-            log_written: directory.written.and_then(time),
+            log_written: directory.modified_at.and_then(time),
         }
     }
 
@@ -300,22 +300,22 @@ fn time(at: SystemTime) -> Option<String> {
 }
 
 fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
-    let path = |place: usize| directories[place].path.display();
+    let path = |position: usize| directories[position].path.display();
     match note {
-        Note::NeverCommitted(place) => format!(
+        Note::NeverCommitted(position) => format!(
             "{} has the later revision {}, but its last entries are of the older term {} and were never committed",
-            path(place),
-            directories[place].revision,
-            directories[place].last.term
+            path(position),
+            directories[position].revision,
+            directories[position].last.term
         ),
-        Note::WrittenLater(place) => format!(
+        Note::WrittenLater(position) => format!(
             "{} was written later than {}; if it is of a cluster that was restored from a snapshot, give only the \
              directories of that cluster",
-            path(place),
+            path(position),
             best.path.display()
         ),
-        Note::Corrupt(place) => {
-            format!("{} is not used, because its member has the alarm CORRUPT", path(place))
+        Note::Corrupt(position) => {
+            format!("{} is not used, because its member has the alarm CORRUPT", path(position))
         }
         Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
             format!(
@@ -327,12 +327,12 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
         Note::Alarm(Alarm::Corrupt(id)) => {
             format!(
                 "member {} has the alarm CORRUPT; a new cluster does not get this alarm",
-                best.name_of(id)
+                best.member_name(id)
             )
         }
         Note::Alarm(Alarm::NoSpace(id)) => format!(
             "member {} has the alarm NOSPACE; a new cluster takes no writes until you make space and run \"etcdctl alarm disarm\"",
-            best.name_of(id)
+            best.member_name(id)
         ),
         Note::SameMember(one, two) => {
             format!("{} and {} are of the same member", path(one), path(two))
@@ -342,7 +342,7 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
 
 /// Why there is no most advanced directory.
 pub(super) fn incomparable(reason: Incomparable, directories: &[Directory]) -> String {
-    let path = |place: usize| -> &Path { &directories[place].path };
+    let path = |position: usize| -> &Path { &directories[position].path };
     match reason {
         Incomparable::Clusters(one, two) => format!(
             "{} and {} are of different clusters: give only the directories of one",

@@ -38,14 +38,14 @@ impl Process {
             .unwrap_or_default();
         let field = |number: usize| fields.get(number - 3).copied().unwrap_or_default();
         Self {
-            resident: resident(&read("/proc/self/status")),
-            open_fds: entries("/proc/self/fd"),
-            max_fds: limit("Max open files"),
+            resident: resident_bytes(&read("/proc/self/status")),
+            open_fds: count_entries("/proc/self/fd"),
+            max_fds: soft_limit("Max open files"),
             cpu_seconds: (field(14) + field(15)) / TICKS_PER_SECOND,
             virtual_memory: field(23),
-            virtual_memory_max: limit("Max address space"),
+            virtual_memory_max: soft_limit("Max address space"),
             start_time: boot_time() + field(22) / TICKS_PER_SECOND,
-            network: network(),
+            network: network_bytes(),
         }
     }
 
@@ -87,12 +87,12 @@ impl Process {
     }
 }
 
-fn entries(folder: &str) -> f64 {
-    std::fs::read_dir(folder).map_or(0.0, |entries| entries.count() as f64)
+fn count_entries(directory: &str) -> f64 {
+    std::fs::read_dir(directory).map_or(0.0, |entries| entries.count() as f64)
 }
 
 /// Bytes in memory. `/proc/self/stat` counts them in pages, which have several sizes.
-fn resident(status: &str) -> f64 {
+fn resident_bytes(status: &str) -> f64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes = line.and_then(|line| line.split_whitespace().next());
     kilobytes.and_then(|number| number.parse().ok()).unwrap_or(0.0) * 1024.0
@@ -107,7 +107,7 @@ fn boot_time() -> f64 {
 }
 
 /// A soft limit. No limit is the largest number, as in etcd's library.
-fn limit(name: &str) -> f64 {
+fn soft_limit(name: &str) -> f64 {
     let limits = read("/proc/self/limits");
     let soft = limits
         .lines()
@@ -120,7 +120,7 @@ fn limit(name: &str) -> f64 {
 }
 
 /// Bytes received and sent over IP. The file has a line of names and then a line of values.
-fn network() -> (u64, u64) {
+fn network_bytes() -> (u64, u64) {
     let text = read("/proc/self/net/netstat");
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt: "));
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
@@ -143,8 +143,8 @@ mod tests {
 
     #[test]
     fn memory_is_counted_in_bytes_whatever_the_size_of_a_page() {
-        assert_eq!(resident("VmHWM:\t  128 kB\nVmRSS:\t  64 kB\n"), 65536.0);
-        assert_eq!(resident(""), 0.0);
+        assert_eq!(resident_bytes("VmHWM:\t  128 kB\nVmRSS:\t  64 kB\n"), 65536.0);
+        assert_eq!(resident_bytes(""), 0.0);
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub(super) fn observe() -> Process {
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
     let values = Process {
         cpu_seconds: cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9,
-        open_fds: super::entries("/dev/fd"),
+        open_fds: super::count_entries("/dev/fd"),
         max_fds: limit(Resource::Nofile),
         virtual_memory_max: limit(Resource::As),
         ..Process::default()

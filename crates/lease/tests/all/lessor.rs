@@ -649,10 +649,10 @@ fn a_pause_is_given_back_only_to_living_leases_that_need_it() {
         lessor.grant(id, ttl, START).expect("a fresh id");
     }
     assert_eq!(lessor.expired(START + secs(2), 9), [1]);
-    lessor.note_running(START + secs(4));
+    lessor.record_running(START + secs(4));
     let now = START + secs(24);
     lessor.grant(5, 10, now).expect("a fresh id");
-    lessor.note_running(now);
+    lessor.record_running(now);
     let left = |id| lessor.time_to_live(id, now, false).and_then(|lease| lease.remaining);
     assert_eq!([3, 4, 5].map(left), [Some(6), Some(76), Some(10)]);
     assert_eq!(lessor.expired(now, 9), [1, 2]);
@@ -662,7 +662,7 @@ fn a_pause_is_given_back_only_to_living_leases_that_need_it() {
 fn a_member_that_runs_late_but_is_not_paused_extends_no_lease() {
     let mut lessor = with_leases(1, 9);
     for step in 0..=10 {
-        lessor.note_running(START + step * Duration::from_millis(900));
+        lessor.record_running(START + step * Duration::from_millis(900));
     }
     assert_eq!(lessor.expired(START + secs(9), 9), [1]);
 }
@@ -673,7 +673,7 @@ fn repeated_pauses_keep_only_a_lease_that_is_renewed() {
         let mut lessor = with_leases(2, 5);
         for step in 0..=expires_after {
             let now = START + secs(step * pause);
-            lessor.note_running(now);
+            lessor.record_running(now);
             lessor.renew(2, now).expect("it gets each pause back");
             assert_eq!(lessor.expired(now, 9) == [1], step == expires_after, "{pause} {step}");
         }

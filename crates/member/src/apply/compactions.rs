@@ -91,7 +91,7 @@ impl Apply {
     /// Removes one slice of old history. The next one comes after a pause, so that requests are not delayed.
     pub(crate) fn sweep(&mut self) -> Result<(), Fatal> {
         let now = clock::now();
-        let pause = if !self.shared.store.flush.removes_enough() && self.sweep_slice() {
+        let pause = if !self.shared.store.flush.is_removal_queue_full() && self.sweep_slice() {
             self.finish_batch()?;
             self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
             self.shared.config.compaction_pause

@@ -12,5 +12,5 @@ pub(super) fn log(audit: &Audit, deletion: &Deletion, records: &[(Revision, Reco
     let keys = own.filter(|(_, record)| record.tombstone).map(|(_, record)| {
         KeyValue::decode(record.bytes.clone()).expect("this batch has encoded it").key
     });
-    audit.deleted(deletion, keys);
+    audit.log_deletion(deletion, keys);
 }

@@ -1,7 +1,7 @@
 //! Makes the [rolling hashes](crate::repair::state::rolling) and the [history](crate::repair::state::history) while entries are applied.
 
-use etched_apply::answer::Answer;
 use etched_apply::error::Error;
+use etched_apply::response::ApplyResponse;
 use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
 
@@ -13,11 +13,11 @@ use crate::state::member::MemberState;
 /// The part of apply that makes the hashes.
 #[derive(Debug)]
 pub(crate) struct Hasher {
-    is_on: bool,
+    is_enabled: bool,
     /// The sum over the ids of all leases.
-    leases: u64,
+    lease_sum: u64,
     /// The revision of users and roles; 0 while authentication is off.
-    users: u64,
+    auth_revision: u64,
     /// The revision and the state after each entry of the present batch.
     batch: Vec<(i64, [u32; 2])>,
     /// The term of the last entry, and whether the history has a request of it.
@@ -30,8 +30,13 @@ impl Hasher {
         let ids = shared.leases.lessor.lock().listing().ids();
         let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
         let is_on = shared.config.has(Gate::SelfRepair);
-        let hasher =
-            Self { is_on, leases, users: users(shared), batch: Vec::new(), term: (0, false) };
+        let hasher = Self {
+            is_enabled: is_on,
+            lease_sum: leases,
+            auth_revision: auth_revision(shared),
+            batch: Vec::new(),
+            term: (0, false),
+        };
         shared
             .repair
             .hashes
@@ -41,39 +46,41 @@ impl Hasher {
     }
 
     /// Follows the result of a request. `revoked` is the lease that it has asked to revoke.
-    pub(crate) fn answered(
+    pub(crate) fn on_result(
         &mut self,
         shared: &MemberState,
-        answer: &Result<Answer, Error>,
+        response: &Result<ApplyResponse, Error>,
         revoked: i64,
     ) {
-        match answer {
-            Ok(Answer::LeaseGranted { id, .. }) => {
-                self.leases = self.leases.wrapping_add(mix(*id as u64))
+        match response {
+            Ok(ApplyResponse::LeaseGranted { id, .. }) => {
+                self.lease_sum = self.lease_sum.wrapping_add(mix(*id as u64))
             }
-            Ok(Answer::LeaseRevoked) => self.leases = self.leases.wrapping_sub(mix(revoked as u64)),
-            Ok(Answer::Auth(_)) => self.users = users(shared),
+            Ok(ApplyResponse::LeaseRevoked) => {
+                self.lease_sum = self.lease_sum.wrapping_sub(mix(revoked as u64))
+            }
+            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(shared),
             _ => {}
         }
     }
 
     /// Called after each entry.
-    pub(crate) fn applied(&mut self, repair: &RepairState, entry: &Entry, revision: i64) {
+    pub(crate) fn on_applied(&mut self, repair: &RepairState, entry: &Entry, revision: i64) {
         self.batch.push((revision, self.state(revision)));
         if self.term == (entry.term, true) {
             return;
         }
         let is_request = entry.kind == EntryKind::Normal && !entry.data.is_empty();
         let mut history = repair.history.lock();
-        history.note(entry.index - 1, self.term.0, None);
-        history.note(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
+        history.record(entry.index - 1, self.term.0, None);
+        history.record(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
         repair.forks.compare(&history);
         self.term = (entry.term, is_request);
         repair.changed.notify_one();
     }
 
     /// Called before a valid change of the members is applied.
-    pub(crate) fn changing_members(shared: &MemberState, index: u64, change: &ConfChange) {
+    pub(crate) fn before_conf_change(shared: &MemberState, index: u64, change: &ConfChange) {
         // `--force-new-cluster` makes removals without an id. Those members are meant to join again.
         if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
             return;
@@ -95,8 +102,8 @@ impl Hasher {
         applied: u64,
         mut records: &[(Revision, Record)],
     ) {
-        shared.repair.history.lock().note(applied, self.term.0, None);
-        let has_others = self.is_on && shared.cluster.read().members.len() > 1;
+        shared.repair.history.lock().record(applied, self.term.0, None);
+        let has_others = self.is_enabled && shared.cluster.read().members.len() > 1;
         let mut hashes = shared.repair.hashes.lock();
         if !has_others && let Some((_, state)) = self.batch.drain(..).next_back() {
             hashes.restart_at(applied, state);
@@ -115,7 +122,7 @@ impl Hasher {
 
     /// With the set of leases, and without it.
     fn state(&self, revision: i64) -> [u32; 2] {
-        [self.leases, 0].map(|leases| state(revision, self.users, leases))
+        [self.lease_sum, 0].map(|leases| state(revision, self.auth_revision, leases))
     }
 }
 
@@ -126,7 +133,7 @@ const fn state(revision: i64, users: u64, leases: u64) -> u32 {
     mix(mix(revision as u64 ^ users << 40) ^ leases) as u32
 }
 
-fn users(shared: &MemberState) -> u64 {
+fn auth_revision(shared: &MemberState) -> u64 {
     if shared.auth.is_enabled() { shared.auth.revision() } else { 0 }
 }
 

@@ -11,22 +11,22 @@ const KEYS_MAX: usize = 16;
 
 impl Apply {
     /// Whether `request` reads or deletes many keys.
-    pub(super) fn is_long(&self, request: &Request) -> bool {
+    pub(super) fn is_expensive(&self, request: &Request) -> bool {
         match request {
             Request::DeleteRange(delete) => self.has_many_keys(&delete.key, &delete.range_end),
-            Request::Txn(txn) => self.is_long_txn(txn),
+            Request::Txn(txn) => self.is_expensive_txn(txn),
             _ => false,
         }
     }
 
-    fn is_long_txn(&self, txn: &TxnRequest) -> bool {
+    fn is_expensive_txn(&self, txn: &TxnRequest) -> bool {
         txn.compare.iter().any(|compare| self.has_many_keys(&compare.key, &compare.range_end))
             || txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
                 Some(Op::RequestRange(range)) => self.has_many_keys(&range.key, &range.range_end),
                 Some(Op::RequestDeleteRange(delete)) => {
                     self.has_many_keys(&delete.key, &delete.range_end)
                 }
-                Some(Op::RequestTxn(txn)) => self.is_long_txn(txn),
+                Some(Op::RequestTxn(txn)) => self.is_expensive_txn(txn),
                 Some(Op::RequestPut(_)) | None => false,
             })
     }

@@ -19,14 +19,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use etched_apply::answer::{Answer, Outcome};
 use etched_apply::applier::{Applier, ApplyResult, Notice};
 use etched_apply::entry::with_decoded;
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::quota;
-use etched_apply::raft_request::{Decoded, Request};
-use etched_apply::v2_request::OldRequest;
+use etched_apply::raft_request::{DecodedEntry, Request};
+use etched_apply::response::{ApplyResponse, Outcome};
+use etched_apply::v2_request::V2Request;
 use etched_audit::{Deletion, is_proposer};
 use etched_cluster::conf_change::{self, Change, ConfChangeError};
 use etched_consensus::{ConfChange, Entry, EntryKind};
@@ -38,7 +38,7 @@ use etched_storage::Applied;
 
 use crate::apply::hasher::Hasher;
 use crate::cluster::report;
-use crate::raft::waiters::{Answers, Waiters};
+use crate::raft::waiters::{ResponseBatch, Waiters};
 use crate::state::clock;
 use crate::state::member::MemberState;
 use compactions::PendingCompactions;
@@ -54,13 +54,13 @@ pub(crate) struct Apply {
     applier: Applier,
     shared: Arc<MemberState>,
     waiters: Arc<Waiters>,
-    answers: Answers,
+    responses: ResponseBatch,
     compactions: PendingCompactions,
     hasher: Hasher,
     /// The revisions of the present batch whose deletions the audit log must get.
-    unlogged: Vec<Deletion>,
+    unaudited_deletions: Vec<Deletion>,
     /// Whether this member's quota was used up when the last batch was applied.
-    quota_is_used_up: bool,
+    quota_exceeded: bool,
     applied: Applied,
     /// Bytes of the entries in the present batch.
     batch_bytes: usize,
@@ -90,13 +90,13 @@ impl Apply {
         shared.raft.status.applied.store(applied.index, Ordering::Release);
         Self {
             applier,
-            answers: Answers::new(&shared.raft.mailboxes),
+            responses: ResponseBatch::new(&shared.raft.mailboxes),
             hasher: Hasher::new(&shared, applied.index),
             shared,
             waiters,
             compactions: PendingCompactions::default(),
-            unlogged: Vec::new(),
-            quota_is_used_up: false,
+            unaudited_deletions: Vec::new(),
+            quota_exceeded: false,
             applied,
             batch_bytes: 0,
             #[cfg(any(test, feature = "testing"))]
@@ -105,17 +105,17 @@ impl Apply {
     }
 
     /// Applies entries that are no membership changes, and answers their clients. Early entries do not wait for slow
-    /// later ones: a batch ends after [`BATCH_TIME`], and before an entry that may take long. Once `ends` is true, no
-    /// further batch begins. `by_others` is false for a single member.
+    /// later ones: a batch ends after [`BATCH_TIME`], and before an entry that may take long. Once `should_stop` is true, no
+    /// further batch begins. `is_clustered` is false for a single member.
     pub(crate) fn apply(
         &mut self,
         entries: &[Entry],
-        by_others: bool,
-        ends: impl Fn() -> bool,
+        is_clustered: bool,
+        should_stop: impl Fn() -> bool,
     ) -> Result<(), Fatal> {
-        self.shared.timings.committed(by_others);
-        let mut batch_ends = clock::now() + BATCH_TIME;
-        let bytes_max = BATCH_BYTES_MAX.min(self.shared.store.flush.fitting_step_bytes());
+        self.shared.timings.committed(is_clustered);
+        let mut batch_deadline = clock::now() + BATCH_TIME;
+        let bytes_max = BATCH_BYTES_MAX.min(self.shared.store.flush.step_capacity_bytes());
         for (at, entry) in entries.iter().enumerate() {
             let mut compacts = false;
             assert_eq!(entry.kind, EntryKind::Normal, "raft must see a membership change");
@@ -123,19 +123,20 @@ impl Apply {
             let ended = with_decoded(entry, |decoded| {
                 let request = decoded.as_ref().and_then(|decoded| decoded.request.as_ref());
                 compacts = matches!(request, Some(Request::Compaction(_)));
-                if self.batch_bytes > 0 && request.is_some_and(|request| self.is_long(request)) {
+                if self.batch_bytes > 0 && request.is_some_and(|request| self.is_expensive(request))
+                {
                     self.finish_batch()?;
                 }
-                self.quietly_in_replay(entry, |apply| apply.apply_request(entry, decoded))
+                self.apply_entry_with(entry, |apply| apply.apply_request(entry, decoded))
             })?;
             let is_last = at + 1 == entries.len();
             // The changes after a compaction may need the space that it frees, so they must not share its commit.
-            if ended >= batch_ends || self.batch_bytes >= bytes_max || compacts || is_last {
+            if ended >= batch_deadline || self.batch_bytes >= bytes_max || compacts || is_last {
                 self.finish_batch()?;
-                if is_last || ends() {
+                if is_last || should_stop() {
                     break;
                 }
-                batch_ends = clock::now() + BATCH_TIME;
+                batch_deadline = clock::now() + BATCH_TIME;
             }
         }
         for job in self.applier.take_hash_jobs() {
@@ -151,16 +152,16 @@ impl Apply {
         entry: &Entry,
         change: &ConfChange,
         in_raft: impl FnOnce() -> Result<ConfState, etched_consensus::Error>,
-    ) -> Result<Result<(Change, Answer), Error>, Fatal> {
+    ) -> Result<Result<(Change, ApplyResponse), Error>, Fatal> {
         hit(Failpoint::BeforeApplyOneConfChange);
-        let result =
-            self.quietly_in_replay(entry, |apply| match apply.applier.validate(change) {
+        let result = self.apply_entry_with(entry, |apply| {
+            match apply.applier.validate_conf_change(change) {
                 Ok(valid) => {
                     let conf_state = in_raft()?;
-                    Hasher::changing_members(&apply.shared, entry.index, change);
+                    Hasher::before_conf_change(&apply.shared, entry.index, change);
                     report::change(&apply.shared, &valid);
                     let members = apply.applier.change_members(valid.clone(), conf_state);
-                    Ok(Ok((valid, Answer::Members(members))))
+                    Ok(Ok((valid, ApplyResponse::Members(members))))
                 }
                 // raft does not get this change, because its members stay the same too.
                 Err(ConfChangeError::Refused(refusal)) => {
@@ -169,16 +170,17 @@ impl Apply {
                     Ok(Err(refusal.into()))
                 }
                 Err(ConfChangeError::Malformed(reason)) => {
-                    Err(conf_change::bad(entry, reason).into())
+                    Err(conf_change::malformed_error(entry, reason).into())
                 }
-            })?;
-        self.note(entry, result.as_ref().err());
+            }
+        })?;
+        self.record_entry(entry, result.as_ref().err());
         self.finish_batch()?;
         Ok(result)
     }
 
     /// Runs `work`, which applies `entry`. An entry from before this start is not logged again.
-    fn quietly_in_replay<T>(
+    fn apply_entry_with<T>(
         &mut self,
         entry: &Entry,
         work: impl FnOnce(&mut Self) -> Result<T, Fatal>,
@@ -200,7 +202,7 @@ impl Apply {
         let (shared, status) = (&self.shared, &self.shared.raft.status);
         self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
         if let Some(audit) = shared.audit.as_ref() {
-            self.unlogged
+            self.unaudited_deletions
                 .drain(..)
                 .for_each(|one| deletions::log(audit, &one, &batch.commit.records));
         }
@@ -215,7 +217,7 @@ impl Apply {
             shared.leases.revoked.notify_waiters();
         }
         shared.store.file_sizes.add(&batch.commit);
-        self.quota_is_used_up = shared.exceeds_quota(0);
+        self.quota_exceeded = shared.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes > 0 {
             shared.store.note_logged(shared.reader.memory_bytes(), shared.raft.budgets.unstored);
@@ -233,78 +235,84 @@ impl Apply {
             self.compactions.take_swept(),
         );
         status.handed_to_flusher.store(self.applied.index, Ordering::Release);
-        self.waiters.count(status);
-        self.answers.deliver();
+        self.waiters.update_pending_count(status);
+        self.responses.deliver();
         self.waiters.release_reads(self.applied.index);
         Ok(())
     }
 
     /// Returns the time at which the request was done.
-    fn apply_request(&mut self, entry: &Entry, decoded: Option<Decoded>) -> Result<Instant, Fatal> {
+    fn apply_request(
+        &mut self,
+        entry: &Entry,
+        decoded: Option<DecodedEntry>,
+    ) -> Result<Instant, Fatal> {
         let started = clock::now();
         if decoded.is_none() {
             self.promote_lessor(entry.term);
         }
         let waiter = decoded.as_ref().and_then(|decoded| self.waiters.take(decoded.id));
-        let Some(Decoded { id, caller, request: Some(request), .. }) = decoded else {
-            if let Some(old) = OldRequest::of(entry).filter(OldRequest::is_write_of_client) {
+        let Some(DecodedEntry { id, caller, request: Some(request), .. }) = decoded else {
+            if let Some(old) = V2Request::from_entry(entry).filter(V2Request::is_client_write) {
                 tracing::error!(
                     index = entry.index,
                     path = old.path,
                     "skipped a write of the v2 API; only members of etcd 3.5 keep such data"
                 );
             }
-            self.note(entry, None);
+            self.record_entry(entry, None);
             return Ok(started);
         };
-        let (operation, put_bytes) = (Operation::of(&request), put_bytes(&request));
+        let (operation, put_bytes) = (Operation::from_request(&request), put_bytes(&request));
         let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
-        let exceeds_quota = self.quota_is_used_up && quota::adds_data(&request);
+        let exceeds_quota = self.quota_exceeded && quota::adds_data(&request);
         let now = started.saturating_duration_since(self.shared.lifecycle.started);
         let is_replayed = entry.index <= self.shared.raft.replayed;
         let is_logged = waiter.is_some()
             || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
         let before = self.applier.revision();
-        let ApplyResult { answer, notice } =
+        let ApplyResult { response, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
         let took = clock::since(started);
         self.shared.timings.applied(id, entry.index, started, took);
-        if exceeds_quota && answer.is_ok() {
+        if exceeds_quota && response.is_ok() {
             // A client of another member with a larger quota was not refused. One alarm for each batch is enough: it is
             // applied in a later one.
-            self.quota_is_used_up = false;
-            self.shared.raise(AlarmType::Nospace);
+            self.quota_exceeded = false;
+            self.shared.raise_alarm(AlarmType::Nospace);
         }
         if let Some(notice) = notice {
             if let Some(audit) = self.shared.audit.as_ref()
                 && !is_replayed
             {
-                audit.applied(self.shared.member_id, id, &notice, self.applier.revision());
+                audit.on_applied(self.shared.member_id, id, &notice, self.applier.revision());
             }
-            self.follow_notice(&notice, now);
+            self.handle_notice(&notice, now);
         }
-        if let Err(error) = answer {
-            self.shared.note_refusal(entry, &caller, error);
+        if let Err(error) = response {
+            self.shared.check_disputed_refusal(entry, &caller, error);
         }
-        self.count(operation, put_bytes, &answer, took);
-        self.hasher.answered(&self.shared, &answer, revoked);
-        self.note(entry, answer.as_ref().err());
+        self.record_metrics(operation, put_bytes, &response, took);
+        self.hasher.on_result(&self.shared, &response, revoked);
+        self.record_entry(entry, response.as_ref().err());
         let revision = self.applier.revision();
         if revision > before && !is_logged && self.shared.audit.is_some() {
-            self.unlogged.push(Deletion {
+            self.unaudited_deletions.push(Deletion {
                 revision,
                 user: caller.username,
                 lease: revoked,
                 is_replayed,
             });
         }
-        self.report(&slow::AppliedEntry { entry, took, result: &answer, revision });
-        let waiter = match answer {
-            Ok(Answer::Compacted { physical }) => self.begin_compaction(started, physical, waiter),
+        self.log_slow_or_failed(&slow::AppliedEntry { entry, took, result: &response, revision });
+        let waiter = match response {
+            Ok(ApplyResponse::Compacted { physical }) => {
+                self.begin_compaction(started, physical, waiter)
+            }
             _ => waiter,
         };
         if let Some(waiter) = waiter {
-            self.answers.add(waiter, Outcome { result: answer, revision });
+            self.responses.add(waiter, Outcome { result: response, revision });
         }
         Ok(started + took)
     }
@@ -314,9 +322,9 @@ impl Apply {
         not(any(test, feature = "testing")),
         expect(unused_variables, reason = "for the journal")
     )]
-    fn note(&mut self, entry: &Entry, error: Option<&Error>) {
+    fn record_entry(&mut self, entry: &Entry, error: Option<&Error>) {
         let revision = self.applier.revision();
-        self.hasher.applied(&self.shared.repair, entry, revision);
+        self.hasher.on_applied(&self.shared.repair, entry, revision);
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
             journal.entries.push((entry.clone(), error.copied(), revision));
@@ -343,40 +351,40 @@ impl Apply {
 
     /// The store's file has all records up to `upto`, so they leave the memory.
     fn flushed(&mut self, upto: etched_mvcc::Revision) {
-        self.shared.store.flush.free_later(self.applier.flushed(upto));
+        self.shared.store.flush.free_later(self.applier.evict_flushed(upto));
     }
 
-    fn count(
+    fn record_metrics(
         &self,
         operation: Operation,
         put_bytes: u64,
-        answer: &Result<Answer, Error>,
+        response: &Result<ApplyResponse, Error>,
         took: Duration,
     ) {
         let metrics = &self.shared.metrics;
         // As in etcd, a compaction below the last one is no failure.
-        let success = matches!(answer, Ok(_) | Err(Error::Compacted));
-        metrics.applied(operation, success, took);
-        match answer {
-            Ok(Answer::Put(_)) => {
+        let success = matches!(response, Ok(_) | Err(Error::Compacted));
+        metrics.observe_apply(operation, success, took);
+        match response {
+            Ok(ApplyResponse::Put(_)) => {
                 metrics.mvcc_put.inc();
                 self.shared.raft.status.put_bytes.fetch_add(put_bytes, Ordering::Relaxed);
             }
-            Ok(Answer::DeleteRange(_)) => metrics.mvcc_delete.inc(),
-            Ok(Answer::Txn(_)) => metrics.mvcc_txn.inc(),
-            Ok(Answer::LeaseGranted { ttl, .. }) => {
+            Ok(ApplyResponse::DeleteRange(_)) => metrics.mvcc_delete.inc(),
+            Ok(ApplyResponse::Txn(_)) => metrics.mvcc_txn.inc(),
+            Ok(ApplyResponse::LeaseGranted { ttl, .. }) => {
                 metrics.lease_granted.inc();
                 metrics.lease_ttl.observe(*ttl as f64);
             }
-            Ok(Answer::LeaseRevoked) => metrics.lease_revoked.inc(),
-            Ok(Answer::Compacted { .. }) => {
+            Ok(ApplyResponse::LeaseRevoked) => metrics.lease_revoked.inc(),
+            Ok(ApplyResponse::Compacted { .. }) => {
                 metrics.index_pause.observe(took.as_secs_f64() * 1000.0);
             }
             _ => {}
         }
     }
 
-    fn report(&self, applied: &slow::AppliedEntry<'_>) {
+    fn log_slow_or_failed(&self, applied: &slow::AppliedEntry<'_>) {
         let expected = self.shared.config.warning_apply;
         if applied.took > expected {
             self.shared.metrics.slow_apply.inc();
@@ -390,14 +398,14 @@ impl Apply {
     }
 
     /// Counts and logs a rare change, and updates state of this member that is not replicated.
-    fn follow_notice(&self, notice: &Notice, now: Duration) {
+    fn handle_notice(&self, notice: &Notice, now: Duration) {
         let metrics = &self.shared.metrics;
         match notice {
             Notice::AlarmRaised { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, 1.0);
                 report::alarm(*member_id, *kind);
                 if *kind == AlarmType::Nospace as i32 {
-                    self.shared.raft.status.raises_nospace.store(false, Ordering::Release);
+                    self.shared.raft.status.nospace_proposed.store(false, Ordering::Release);
                     self.shared.raft.alarm_raised.notify_waiters();
                 }
             }
@@ -411,7 +419,7 @@ impl Apply {
             }
             Notice::ClusterVersion { before, now } => {
                 report::version(&self.shared, before.as_deref(), now);
-                metrics.cluster_version(before.as_deref(), now);
+                metrics.set_cluster_version(before.as_deref(), now);
             }
             Notice::LeaseRevoked { .. } => {}
             Notice::Auth { request, changed } => {

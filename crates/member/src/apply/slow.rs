@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use etched_apply::answer::Answer;
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::ApplyResponse;
 use etched_consensus::Entry;
 use etched_proto::etcdserverpb::ResponseHeader;
 use etched_proto::raw::Wire as _;
@@ -17,7 +17,7 @@ use prost::Message as _;
 pub(crate) struct AppliedEntry<'a> {
     pub(crate) entry: &'a Entry,
     pub(crate) took: Duration,
-    pub(crate) result: &'a Result<Answer, Error>,
+    pub(crate) result: &'a Result<ApplyResponse, Error>,
     /// The revision of the store after this entry.
     pub(crate) revision: i64,
 }
@@ -55,7 +55,8 @@ impl AppliedEntry<'_> {
 
     /// All members of a new cluster try to create the user root, and only one can be the first.
     fn repeats_creation_of_root(&self, error: &Error) -> bool {
-        let steps = [Field::AuthUserAdd, Field::AuthUserGrantRole, Field::AuthEnable];
+        let steps =
+            [RequestKind::AuthUserAdd, RequestKind::AuthUserGrantRole, RequestKind::AuthEnable];
         self.revision <= 1
             && matches!(error, Error::UserAlreadyExists | Error::UserEmpty)
             && prost::encoding::decode_key(&mut &self.entry.data[..])
@@ -64,9 +65,9 @@ impl AppliedEntry<'_> {
 
     fn response(&self) -> String {
         let size = match self.result {
-            Ok(Answer::Put(answer)) => answer.wire_len(),
-            Ok(Answer::DeleteRange(answer)) => answer.wire_len(),
-            Ok(Answer::Txn(answer)) => answer.wire_len(),
+            Ok(ApplyResponse::Put(response)) => response.wire_len(),
+            Ok(ApplyResponse::DeleteRange(response)) => response.wire_len(),
+            Ok(ApplyResponse::Txn(response)) => response.wire_len(),
             _ => return String::new(),
         };
         // As in etcd, the size includes the revision in the header, and not the other fields of the header.

@@ -8,7 +8,7 @@
 //! (`docs/decisions/0090-apply-has-a-thread-in-a-cluster.md`).
 //!
 //! The apply thread does not wake the raft thread after each batch. The raft thread reads the applied index in its next
-//! turn, and asks for an event only if it waits for that index ([`ApplyThread::report_progress`]).
+//! turn, and asks for an event only if it waits for that index ([`ApplyThread::request_wake`]).
 //!
 //! Invariant: only the thread that has locked [`Apply`] takes jobs. So they are done in order.
 
@@ -51,8 +51,8 @@ struct Queue {
     jobs: Inbox<Job>,
     state: Mutex<State>,
     /// Whether the raft thread wants an event after the next jobs.
-    reports: AtomicBool,
-    ends: AtomicBool,
+    wake_requested: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 /// Apply, and the jobs that were taken for it.
@@ -67,8 +67,8 @@ impl ApplyThread {
         let queue = Queue {
             jobs: Inbox::new(),
             state: Mutex::new(State { apply, jobs: Vec::new() }),
-            reports: AtomicBool::new(false),
-            ends: AtomicBool::new(false),
+            wake_requested: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
         };
         Self { queue: Arc::new(queue), thread: None }
     }
@@ -88,8 +88,8 @@ impl ApplyThread {
     }
 
     /// Asks for [`Event::Wake`] after the next jobs. After this call, the caller must check again what it waits for.
-    pub(crate) fn report_progress(&self) {
-        self.queue.reports.store(true, Ordering::Relaxed);
+    pub(crate) fn request_wake(&self) {
+        self.queue.wake_requested.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
@@ -111,7 +111,7 @@ impl ApplyThread {
 
     /// Ends the apply thread after its present batch. The next start applies the other entries.
     pub(crate) fn close(mut self) {
-        self.queue.end();
+        self.queue.stop();
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the thread catches its panics");
         }
@@ -121,28 +121,28 @@ impl ApplyThread {
 impl Drop for ApplyThread {
     fn drop(&mut self) {
         // This does not wait for the thread, because the disk may not answer.
-        self.queue.end();
+        self.queue.stop();
     }
 }
 
 impl Queue {
     /// Runs the apply thread.
     fn serve(&self) -> Result<(), Fatal> {
-        while !self.ends.load(Ordering::Acquire) {
+        while !self.should_stop.load(Ordering::Acquire) {
             let mut state = self.run_jobs()?;
             state.apply.sweep_if_due()?;
             let next_sweep = state.apply.next_sweep();
             // Fair, because the raft thread may wait with a membership change.
             MutexGuard::unlock_fair(state);
-            if !self.ends.load(Ordering::Acquire) {
+            if !self.should_stop.load(Ordering::Acquire) {
                 self.jobs.wait(next_sweep);
             }
         }
         Ok(())
     }
 
-    fn end(&self) {
-        self.ends.store(true, Ordering::Release);
+    fn stop(&self) {
+        self.should_stop.store(true, Ordering::Release);
         self.jobs.push(Job::Sweep);
     }
 
@@ -163,7 +163,7 @@ impl Queue {
                 Job::Sweep => apply.compactions.paused_until = None,
             }
         }
-        let ends = || self.ends.load(Ordering::Acquire);
+        let should_stop = || self.should_stop.load(Ordering::Acquire);
         let mut rest = &entries[..];
         loop {
             let mut bytes = 0;
@@ -174,8 +174,8 @@ impl Queue {
             };
             let part;
             (part, rest) = rest.split_at(rest.iter().take_while(fits).count());
-            apply.apply(part, true, ends)?;
-            if rest.is_empty() || ends() {
+            apply.apply(part, true, should_stop)?;
+            if rest.is_empty() || should_stop() {
                 break;
             }
             if apply.next_sweep().is_some() {
@@ -183,7 +183,7 @@ impl Queue {
             }
         }
         fence(Ordering::SeqCst);
-        if self.reports.swap(false, Ordering::Relaxed) {
+        if self.wake_requested.swap(false, Ordering::Relaxed) {
             apply.shared.raft.inbox.push(Event::Wake);
         }
         Ok(state)

@@ -11,13 +11,13 @@ use etched_apply::state::each_key;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
 use etched_proto::etcdserverpb::WatchCreateRequest;
-use etched_watch::{Access, Guard, Stream, WatchCreateError};
+use etched_watch::{Access, PermissionCheck, Stream, WatchCreateError};
 
 use crate::state::member::MemberState;
 
 /// Time between two checks whether this member has applied the index of a token. Followers are some milliseconds
 /// behind.
-const AHEAD_PAUSE: Duration = Duration::from_millis(5);
+const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl MemberState {
     /// Returns the user of a call, by its token or certificate. The user is empty while authentication is disabled.
@@ -30,19 +30,19 @@ impl MemberState {
 
     /// Whether the token of a caller may come from an entry that this member has not applied yet. Then this member does
     /// not know whether the token is valid. A single member has applied all of its tokens.
-    pub fn is_ahead(&self, credentials: &Credentials) -> bool {
+    pub fn is_token_ahead(&self, credentials: &Credentials) -> bool {
         let status = &self.raft.status;
         let applied = status.applied.load(Ordering::Acquire);
         !status.is_sole_leader.load(Ordering::Acquire)
-            && self.auth.is_ahead(credentials, applied, || self.now())
+            && self.auth.is_token_ahead(credentials, applied, || self.now())
     }
 
     /// Waits until this member has applied the entry of the token, or all committed entries. A token from before a
     /// restore has an index that the log may never reach.
-    pub async fn catch_up_with(&self, credentials: &Credentials) {
+    pub async fn catch_up_with_token(&self, credentials: &Credentials) {
         let applied = async {
-            while self.is_ahead(credentials) {
-                tokio::time::sleep(AHEAD_PAUSE).await;
+            while self.is_token_ahead(credentials) {
+                tokio::time::sleep(TOKEN_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -52,40 +52,40 @@ impl MemberState {
         }
     }
 
-    /// Checks that the caller has the permission for `asked`. Returns the revision of the auth store at the check, or 0
+    /// Checks that the caller has the permission for `action`. Returns the revision of the auth store at the check, or 0
     /// while authentication is disabled.
     ///
     /// # Errors
     /// Why the caller has no permission.
-    pub fn require(&self, credentials: &Credentials, asked: Action<'_>) -> Result<u64, Error> {
+    pub fn authorize(&self, credentials: &Credentials, action: Action<'_>) -> Result<u64, Error> {
         let revision = if self.auth.is_enabled() { self.auth.revision() } else { 0 };
         let caller = self.caller(credentials)?;
-        self.auth.authorize(&caller, asked, self)?;
+        self.auth.authorize(&caller, action, self)?;
         // An empty transaction needs no user.
         Ok(if caller.revision == 0 { revision } else { caller.revision })
     }
 
-    /// As [`Self::require`], for requests that etcd also serves with a token of an earlier revision. So this returns
+    /// As [`Self::authorize`], for requests that etcd also serves with a token of an earlier revision. So this returns
     /// the revision that the auth store had before the check, and not the revision of the token.
     ///
     /// # Errors
     /// Why the caller has no permission.
-    pub fn require_of_store(
+    pub fn authorize_at_store_revision(
         &self,
         credentials: &Credentials,
-        asked: Action<'_>,
+        action: Action<'_>,
     ) -> Result<u64, Error> {
         let revision = if self.auth.is_enabled() { self.auth.revision() } else { 0 };
-        self.require(credentials, asked)?;
+        self.authorize(credentials, action)?;
         Ok(revision)
     }
 
-    /// Checks that a response may still be sent. It may not if users or roles have changed since [`Self::require`]
+    /// Checks that a response may still be sent. It may not if users or roles have changed since [`Self::authorize`]
     /// returned `revision`.
     ///
     /// # Errors
     /// [`Error::AuthOldRevision`]; [`Error::UserEmpty`] if authentication was enabled since then.
-    pub fn still_allowed(&self, revision: u64) -> Result<(), Error> {
+    pub fn check_auth_revision(&self, revision: u64) -> Result<(), Error> {
         if revision == 0 && self.auth.is_enabled() {
             return Err(Error::UserEmpty);
         }
@@ -122,7 +122,7 @@ impl MemberState {
         let caller = self.caller(credentials)?;
         let user = match caller.username.as_str() {
             // Authentication may be enabled later.
-            "" => credentials.user_of_certificate().unwrap_or_default(),
+            "" => credentials.certificate_user().unwrap_or_default(),
             user => user,
         };
         stream.create_for(user, seen, create, || {
@@ -165,12 +165,12 @@ impl MemberState {
                 (Some(reason), AuthRequest::AuthUserDelete(deleted)) if deleted.name == user => {
                     Access::Canceled(reason)
                 }
-                (Some(_), _) => Access::Guarded(Guard(Box::new(move |key| {
+                (Some(_), _) => Access::Guarded(PermissionCheck(Box::new(move |key| {
                     refusal(Bytes::copy_from_slice(key), Bytes::new())
                 }))),
             }
         };
-        self.wakes.wake(self.hub.review(access));
+        self.wakes.wake(self.hub.recheck_permissions(access));
     }
 }
 
@@ -178,7 +178,7 @@ impl MemberState {
 struct NoLeases;
 
 impl LeaseKeys for NoLeases {
-    fn each_key(
+    fn try_for_each_key(
         &self,
         _: i64,
         _: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
@@ -189,7 +189,7 @@ impl LeaseKeys for NoLeases {
 
 /// The keys of leases, for authorization.
 impl LeaseKeys for MemberState {
-    fn each_key(
+    fn try_for_each_key(
         &self,
         lease: i64,
         check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
@@ -200,7 +200,7 @@ impl LeaseKeys for MemberState {
 
 #[cfg(test)]
 mod tests {
-    use etched_apply::raft_request::Field;
+    use etched_apply::raft_request::RequestKind;
     use etched_proto::etcdserverpb as pb;
 
     use super::*;
@@ -211,16 +211,18 @@ mod tests {
         let member = start_as(&etched_sim::SimDisk::new(), config()).expect("a member");
         with_member(member, async |shared, _| {
             let (nobody, range) = (Credentials::default(), pb::RangeRequest::default());
-            let allowed = shared.require(&nobody, Action::Range(&range)).expect("no users");
+            let allowed = shared.authorize(&nobody, Action::Range(&range)).expect("no users");
             let add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
             let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-            propose(&shared, Field::AuthUserAdd, &add).await.expect("added");
-            propose(&shared, Field::AuthUserGrantRole, &grant).await.expect("granted");
-            assert_eq!(shared.still_allowed(allowed), Ok(()));
-            propose(&shared, Field::AuthEnable, &pb::AuthEnableRequest {}).await.expect("enabled");
-            assert_eq!(shared.still_allowed(allowed), Err(Error::UserEmpty));
-            let empty = shared.require(&nobody, Action::Txn(&pb::TxnRequest::default()));
-            assert_eq!(empty.and_then(|allowed| shared.still_allowed(allowed)), Ok(()));
+            propose(&shared, RequestKind::AuthUserAdd, &add).await.expect("added");
+            propose(&shared, RequestKind::AuthUserGrantRole, &grant).await.expect("granted");
+            assert_eq!(shared.check_auth_revision(allowed), Ok(()));
+            propose(&shared, RequestKind::AuthEnable, &pb::AuthEnableRequest {})
+                .await
+                .expect("enabled");
+            assert_eq!(shared.check_auth_revision(allowed), Err(Error::UserEmpty));
+            let empty = shared.authorize(&nobody, Action::Txn(&pb::TxnRequest::default()));
+            assert_eq!(empty.and_then(|allowed| shared.check_auth_revision(allowed)), Ok(()));
         });
     }
 }

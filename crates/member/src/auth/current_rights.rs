@@ -26,30 +26,30 @@ impl MemberState {
         self.auth.is_enabled() || self.auth.users().has_root()
     }
 
-    /// As [`Self::require`], before a proposal whose permission apply does not check.
+    /// As [`Self::authorize`], before a proposal whose permission apply does not check.
     ///
     /// # Errors
     /// Why the caller has no permission; otherwise the error that the proposal would have without a quorum.
-    pub async fn require_current(
+    pub async fn authorize_linearizable(
         &self,
         credentials: &Credentials,
-        asked: Action<'_>,
+        action: Action<'_>,
     ) -> Result<(), Error> {
-        let caught_up = match asked {
-            Action::SignedIn if !self.may_be_signed_out(credentials) => Ok(()),
+        let caught_up = match action {
+            Action::Authenticated if !self.may_lose_authentication(credentials) => Ok(()),
             _ => self.catch_up_for_proposal().await,
         };
-        self.require(credentials, asked).and(caught_up)
+        self.authorize(credentials, action).and(caught_up)
     }
 
     /// Whether a log entry could invalidate the caller's authentication. No entry invalidates a certificate or a JWT.
-    pub fn may_be_signed_out(&self, credentials: &Credentials) -> bool {
+    pub fn may_lose_authentication(&self, credentials: &Credentials) -> bool {
         if !self.auth.is_enabled() {
             return self.may_have_auth();
         }
         matches!(self.config.auth.token, TokenKind::Simple)
             && !credentials.is_empty()
-            && credentials.user_of_certificate().is_none()
+            && credentials.certificate_user().is_none()
     }
 
     /// Waits for a read index.
@@ -73,11 +73,11 @@ impl MemberState {
         if !self.may_have_auth() || !self.has_leader_soon().await {
             return Ok(());
         }
-        let patience = QUORUM_WAIT_MAX.min(QUORUM_ELECTION_TIMEOUTS * self.config.election_timeout);
+        let max_wait = QUORUM_WAIT_MAX.min(QUORUM_ELECTION_TIMEOUTS * self.config.election_timeout);
         tokio::select! {
             biased;
             result = self.wait_for_linearizable_read() => result,
-            Err(_) | Ok(Err(Error::Timeout)) = tokio::time::timeout(patience, self.confirm_leader()) => Ok(()),
+            Err(_) | Ok(Err(Error::Timeout)) = tokio::time::timeout(max_wait, self.confirm_leader()) => Ok(()),
         }
     }
 }

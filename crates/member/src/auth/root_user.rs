@@ -8,7 +8,7 @@
 //! of the steps, so a step that was already done is no error. An existing root keeps its password.
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_audit::{Origin, Outcome};
 use etched_authentication::{NoCredentials, Passwords};
 use etched_datadir::error::StartError;
@@ -47,17 +47,17 @@ const FIRST_REVISION: i64 = 1;
 
 /// Whether [`create`] still has something to do.
 pub(crate) fn is_missing(shared: &MemberState) -> bool {
-    is_open(shared) && shared.reader.current_revision() <= FIRST_REVISION
+    is_unprotected(shared) && shared.reader.current_revision() <= FIRST_REVISION
 }
 
 /// Whether clients need no password, although there is one for root.
-fn is_open(shared: &MemberState) -> bool {
+fn is_unprotected(shared: &MemberState) -> bool {
     shared.config.root_password.is_some() && !shared.auth.is_enabled()
 }
 
 /// Warns if the password has no effect.
 pub fn report(shared: &MemberState) {
-    if is_open(shared) {
+    if is_unprotected(shared) {
         tracing::warn!(
             "authentication stays disabled: the password of root only has an effect on a store without data"
         );
@@ -92,26 +92,30 @@ async fn enable(shared: &MemberState, password: String) -> Result<(), Error> {
         hashed_password: shared.auth.passwords.hash_for_request(password).await?,
         ..pb::AuthUserAddRequest::default()
     };
-    match propose(shared, Field::AuthUserAdd, &user).await {
+    match propose(shared, RequestKind::AuthUserAdd, &user).await {
         Ok(()) | Err(Error::UserAlreadyExists) => {}
         Err(error) => return Err(error),
     }
     let role = pb::AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
-    propose(shared, Field::AuthUserGrantRole, &role).await?;
-    propose(shared, Field::AuthEnable, &pb::AuthEnableRequest {}).await
+    propose(shared, RequestKind::AuthUserGrantRole, &role).await?;
+    propose(shared, RequestKind::AuthEnable, &pb::AuthEnableRequest {}).await
 }
 
-async fn propose(shared: &MemberState, field: Field, request: &impl Message) -> Result<(), Error> {
+async fn propose(
+    shared: &MemberState,
+    field: RequestKind,
+    request: &impl Message,
+) -> Result<(), Error> {
     let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await?;
     outcome.result?;
     if let Some(audit) = shared.audit.as_ref() {
         let method = match field {
-            Field::AuthUserAdd => "etcdserverpb.Auth/UserAdd",
-            Field::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",
+            RequestKind::AuthUserAdd => "etcdserverpb.Auth/UserAdd",
+            RequestKind::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",
             _ => "etcdserverpb.Auth/AuthEnable",
         };
-        let (request, answer) = (request.encode_to_vec().into(), bytes::Bytes::new());
-        audit.end(&Origin::default(), method, Some(&request), Outcome::Done(&answer));
+        let (request, response) = (request.encode_to_vec().into(), bytes::Bytes::new());
+        audit.on_call_end(&Origin::default(), method, Some(&request), Outcome::Done(&response));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Validates, begins and cancels a downgrade. `cluster::version_monitor` carries it out.
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::HasCredentials;
 use etched_cluster::version::Version;
 use etched_proto::membershippb::DowngradeInfoSetRequest;
@@ -67,8 +67,9 @@ pub(super) async fn set_downgrade(
         enabled: target.is_some(),
         ver: target.map(|target| target.to_string()).unwrap_or_default(),
     };
-    let outcome =
-        shared.propose(credentials, Field::DowngradeInfoSet, &request.encode_to_vec()).await?;
+    let outcome = shared
+        .propose(credentials, RequestKind::DowngradeInfoSet, &request.encode_to_vec())
+        .await?;
     outcome.result.map(|_| ())
 }
 

@@ -19,7 +19,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::peers::state::ask::{PeerRequest, PeerResponse};
+use crate::peers::state::client::{PeerRequest, PeerResponse};
 use crate::state::member::MemberState;
 
 /// Path that renews a lease.
@@ -31,17 +31,17 @@ pub const PROMOTE: &str = "/members/promote/";
 
 /// Content type of the first two.
 pub(crate) const PROTOBUF: &str = "application/protobuf";
-/// The first pause before the leader is asked again. It doubles up to [`AGAIN_AFTER`].
-const FIRST_PAUSE: Duration = Duration::from_millis(4);
+/// The first pause before the leader is asked again. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(4);
 /// etcd's pause.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
 
 /// What a response of the leader means.
-pub(crate) enum LeaderAnswer<T> {
+pub(crate) enum LeaderResponse<T> {
     /// The request is done, with this result.
     Done(Result<T, Error>),
     /// The response gives no result: ask again.
-    AskAgain,
+    Retry,
 }
 
 /// Asks the leader for the remaining time of a lease. None if there is no such lease.
@@ -55,20 +55,20 @@ pub async fn time_to_live(
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
     let asked = pb::LeaseTimeToLiveRequest { id, keys };
     let request = LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
-    let mut question = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
-    (question.content_type, question.repeatable) = (Some(PROTOBUF), true);
+    let mut peer_request = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
+    (peer_request.content_type, peer_request.idempotent) = (Some(PROTOBUF), true);
     let deadline = Instant::now() + shared.config.request_timeout();
-    ask_leader(shared, &question, deadline, |response| match response.status {
+    forward_to_leader(shared, &peer_request, deadline, |response| match response.status {
         StatusCode::OK => {
-            let answer = LeaseInternalResponse::decode(response.body).ok();
-            let answer = answer.and_then(|answer| answer.lease_time_to_live_response);
-            match answer.filter(|answer| answer.id == id) {
-                Some(answer) => LeaderAnswer::Done(Ok(Some(answer))),
-                None => LeaderAnswer::AskAgain,
+            let response = LeaseInternalResponse::decode(response.body).ok();
+            let response = response.and_then(|response| response.lease_time_to_live_response);
+            match response.filter(|response| response.id == id) {
+                Some(response) => LeaderResponse::Done(Ok(Some(response))),
+                None => LeaderResponse::Retry,
             }
         }
-        StatusCode::NOT_FOUND => LeaderAnswer::Done(Ok(None)),
-        _ => LeaderAnswer::AskAgain,
+        StatusCode::NOT_FOUND => LeaderResponse::Done(Ok(None)),
+        _ => LeaderResponse::Retry,
     })
     .await
 }
@@ -82,41 +82,41 @@ pub async fn promote(
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    let mut question = PeerRequest::post(format!("{PROMOTE}{id}"), Bytes::new());
-    question.headers.extend(token.map(|token| (AUTHORIZATION, token)));
+    let mut peer_request = PeerRequest::post(format!("{PROMOTE}{id}"), Bytes::new());
+    peer_request.headers.extend(token.map(|token| (AUTHORIZATION, token)));
     let deadline = Instant::now() + shared.config.request_timeout();
-    ask_leader(shared, &question, deadline, promotion).await
+    forward_to_leader(shared, &peer_request, deadline, parse_promote_response).await
 }
 
-fn promotion(response: PeerResponse) -> LeaderAnswer<Vec<Member>> {
-    let says = |error: Error| {
+fn parse_promote_response(response: PeerResponse) -> LeaderResponse<Vec<Member>> {
+    let body_contains = |error: Error| {
         let text = error.peer_text();
         response.body.windows(text.len()).any(|window| window == text.as_bytes())
     };
     match response.status {
         StatusCode::OK => match serde_json::from_slice(&response.body) {
-            Ok(members) => LeaderAnswer::Done(Ok(members)),
-            Err(_) => LeaderAnswer::AskAgain,
+            Ok(members) => LeaderResponse::Done(Ok(members)),
+            Err(_) => LeaderResponse::Retry,
         },
-        StatusCode::PRECONDITION_FAILED if says(Error::LearnerNotReady) => {
-            LeaderAnswer::Done(Err(Error::LearnerNotReady))
+        StatusCode::PRECONDITION_FAILED if body_contains(Error::LearnerNotReady) => {
+            LeaderResponse::Done(Err(Error::LearnerNotReady))
         }
-        StatusCode::PRECONDITION_FAILED if says(Error::MemberNotLearner) => {
-            LeaderAnswer::Done(Err(Error::MemberNotLearner))
+        StatusCode::PRECONDITION_FAILED if body_contains(Error::MemberNotLearner) => {
+            LeaderResponse::Done(Err(Error::MemberNotLearner))
         }
-        StatusCode::NOT_FOUND => LeaderAnswer::Done(Err(Error::MemberNotFound)),
-        _ => LeaderAnswer::AskAgain,
+        StatusCode::NOT_FOUND => LeaderResponse::Done(Err(Error::MemberNotFound)),
+        _ => LeaderResponse::Retry,
     }
 }
 
-/// Sends `question` to the leader until `judge` accepts a response.
-pub(crate) async fn ask_leader<T>(
+/// Sends `peer_request` to the leader until `classify` accepts a response.
+pub(crate) async fn forward_to_leader<T>(
     shared: &MemberState,
-    question: &PeerRequest,
+    peer_request: &PeerRequest,
     deadline: Instant,
-    judge: impl Fn(PeerResponse) -> LeaderAnswer<T>,
+    classify: impl Fn(PeerResponse) -> LeaderResponse<T>,
 ) -> Result<T, Error> {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = BACKOFF_MIN;
     loop {
         let leader = timeout_at(deadline, leader_other_than(shared, 0)).await;
         let leader = leader.map_err(|_| Error::NoLeader)?;
@@ -129,19 +129,20 @@ pub(crate) async fn ask_leader<T>(
             let response = tokio::select! {
                 biased;
                 // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
-                _ = leader_other_than(shared, leader.id), if question.repeatable => break,
-                response = client.ask(url, question.clone(), wait) => response.ok(),
+                _ = leader_other_than(shared, leader.id), if peer_request.idempotent => break,
+                response = client.request(url, peer_request.clone(), wait) => response.ok(),
             };
-            if let Some(LeaderAnswer::Done(answer)) = response.map(&judge) {
+            if let Some(LeaderResponse::Done(answer)) = response.map(&classify) {
                 return answer;
             }
         }
-        if Instant::now() + AGAIN_AFTER >= deadline {
+        if Instant::now() + BACKOFF_MAX >= deadline {
             return Err(Error::Timeout);
         }
         // A new leader refuses until it has applied its first entry, which takes little time.
-        shared.raft.wait_for_leader(Instant::now() + pause, |id| id != leader.id).await;
-        pause = if shared.leader() == leader.id { AGAIN_AFTER.min(2 * pause) } else { FIRST_PAUSE };
+        shared.raft.wait_for_leader(Instant::now() + backoff, |id| id != leader.id).await;
+        backoff =
+            if shared.leader() == leader.id { BACKOFF_MAX.min(2 * backoff) } else { BACKOFF_MIN };
     }
 }
 
@@ -158,7 +159,7 @@ async fn leader_other_than(shared: &MemberState, former: u64) -> Member {
         match known {
             Some(leader) => return leader,
             // This member has not applied the entry that adds the leader yet.
-            None => sleep(AGAIN_AFTER).await,
+            None => sleep(BACKOFF_MAX).await,
         }
     }
 }

@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_apply::answer::Answer;
 use etched_apply::error::Error;
+use etched_apply::response::ApplyResponse;
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_cluster::{conf_change, id};
@@ -28,7 +28,7 @@ use crate::state::member::MemberState;
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The part of the leader's log that a learner must have before it may vote, as in etcd.
-const READY: f64 = 0.9;
+const LEARNER_READY_RATIO: f64 = 0.9;
 
 /// Adds a member. Returns it, and all members after the change.
 ///
@@ -61,11 +61,11 @@ pub async fn add(
 /// # Errors
 /// Why the change was not made.
 pub async fn remove(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
-    remove_with(shared, id, Bytes::new()).await
+    remove_with_context(shared, id, Bytes::new()).await
 }
 
 /// As [`remove`], with this context in the entry.
-pub(crate) async fn remove_with(
+pub(crate) async fn remove_with_context(
     shared: &MemberState,
     id: u64,
     context: Bytes,
@@ -111,7 +111,7 @@ pub async fn update(
 /// [`Error::NotLeader`], because only the leader knows how much of the log a learner has; otherwise, why the change was
 /// not made.
 pub async fn promote(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
-    let promoted = promote_here(shared, id).await;
+    let promoted = promote_locally(shared, id).await;
     match &promoted {
         Ok(_) => shared.metrics.learner_promote_successes.inc(),
         // The caller asks the leader next, and the leader counts the result.
@@ -124,14 +124,14 @@ pub async fn promote(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error
     promoted
 }
 
-async fn promote_here(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+async fn promote_locally(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
     check_learner_is_ready(shared, id).await?;
     if shared.config.strict_reconfig_check {
-        let voters = Voters::of(&shared.cluster.read());
+        let voters = Voters::from_cluster(&shared.cluster.read());
         // The learner counts as started.
         refuse_unless(voters.started + 1 >= quorum(voters.all + 1), "promote")?;
     }
-    propose(shared, ConfChangeKind::AddNode, id, conf_change::promotion(id)).await
+    propose(shared, ConfChangeKind::AddNode, id, conf_change::promotion_context(id)).await
 }
 
 /// The voting members. A member that has ever started has a name.
@@ -142,7 +142,7 @@ struct Voters {
 }
 
 impl Voters {
-    fn of(cluster: &Cluster) -> Self {
+    fn from_cluster(cluster: &Cluster) -> Self {
         Self::without(cluster, None)
     }
 
@@ -176,12 +176,12 @@ pub fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
     if !shared.config.strict_reconfig_check {
         return Ok(());
     }
-    let voters = Voters::of(&shared.cluster.read());
+    let voters = Voters::from_cluster(&shared.cluster.read());
     // A single member may always get a second one. Otherwise the cluster could never grow.
     let grows = voters.all == 1 && voters.started == 1;
     let enough = is_learner || grows || voters.started >= quorum(voters.all + 1);
     refuse_unless(enough, "add")?;
-    if voters.all > 1 && connected(shared, &voters.ids) < quorum(voters.all + 1) {
+    if voters.all > 1 && count_connected(shared, &voters.ids) < quorum(voters.all + 1) {
         let error = Error::Unhealthy.status().1;
         tracing::warn!(
             error,
@@ -206,14 +206,14 @@ pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
             return Ok(());
         }
-        (Voters::of(&cluster), Voters::without(&cluster, Some(id)))
+        (Voters::from_cluster(&cluster), Voters::without(&cluster, Some(id)))
     };
     refuse_unless(left.started >= quorum(left.all), "remove")?;
     // A member that is down may be removed, because the quorum works without it.
     if id != shared.member_id && shared.peers.active_since(id).is_none() {
         return Ok(());
     }
-    let active = connected(shared, &voters.ids);
+    let active = count_connected(shared, &voters.ids);
     if active.saturating_sub(1) < quorum(voters.all.saturating_sub(1)) {
         let error = Error::Unhealthy.status().1;
         tracing::warn!(
@@ -228,7 +228,7 @@ pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
 }
 
 /// How many of these members have been connected for long enough. This member always counts.
-fn connected(shared: &MemberState, ids: &[u64]) -> usize {
+fn count_connected(shared: &MemberState, ids: &[u64]) -> usize {
     let healthy = |id: &u64| {
         let since = shared.peers.active_since(*id);
         *id == shared.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
@@ -244,10 +244,10 @@ async fn check_learner_is_ready(shared: &MemberState, id: u64) -> Result<(), Err
     let learner = of(id).ok_or(Error::MemberNotFound)?;
     let own = of(shared.member_id).unwrap_or_default();
     let part = learner as f64 / own as f64;
-    if part < READY {
+    if part < LEARNER_READY_RATIO {
         tracing::error!(
             "learner-ready-percent" = part,
-            "ready-percent-threshold" = READY,
+            "ready-percent-threshold" = LEARNER_READY_RATIO,
             "rejecting promote learner: learner is not ready"
         );
         return Err(Error::LearnerNotReady);
@@ -267,9 +267,9 @@ async fn propose(
     shared.raft.mailbox().send(Event::Reconfigure { change, waiter });
     let started = Instant::now();
     let deadline = started + shared.config.request_timeout();
-    let waited = deadlines::within(Some(deadline), receiver).await;
+    let waited = deadlines::with_deadline(Some(deadline), receiver).await;
     let outcome = shared.proposal_outcome(waited, started.into_std())?;
-    let Answer::Members(members) = outcome.result? else { return Err(Error::Stopped) };
+    let ApplyResponse::Members(members) = outcome.result? else { return Err(Error::Stopped) };
     tracing::info!(
         "local-member-id" = %format!("{:x}", shared.member_id),
         "raft-conf-change" = ?kind,
@@ -290,7 +290,7 @@ mod tests {
             let name = name.to_owned();
             cluster.members.insert(id, Member { id, name, is_learner, ..Member::default() });
         }
-        let voters = Voters::of(&cluster);
+        let voters = Voters::from_cluster(&cluster);
         assert_eq!((voters.all, voters.started, &voters.ids[..]), (2, 1, &[1, 2][..]));
         let left = Voters::without(&cluster, Some(1));
         assert_eq!((left.all, left.started), (1, 0));

@@ -10,10 +10,10 @@
 //! Apply itself never changes, and clients get the same responses.
 //! `docs/decisions/0150-entries-that-older-members-apply.md` has the reasons.
 
-use etched_apply::answer::{Answer, Outcome};
-use etched_apply::applier::alarm_against;
+use etched_apply::applier::alarm_error;
 use etched_apply::error::Error;
-use etched_apply::raft_request::{self, AuthRequest, Field, Request};
+use etched_apply::raft_request::{self, AuthRequest, Request, RequestKind};
+use etched_apply::response::{ApplyResponse, Outcome};
 use etched_apply::users::permission_for;
 use etched_auth_store::{Action, Caller};
 use etched_authentication::Credentials;
@@ -49,13 +49,13 @@ impl MemberState {
         &self,
         id: u64,
         credentials: &Credentials,
-        field: Field,
+        field: RequestKind,
         body: &[u8],
     ) -> Result<Prepared, Error> {
         let mut is_current = false;
         loop {
             let caller = self.caller(credentials)?;
-            let data = raft_request::encode_for(id, &caller, field, body);
+            let data = raft_request::encode_with_caller(id, &caller, field, body);
             if data.len() > self.config.max_request_bytes {
                 return Err(Error::RequestTooLarge);
             }
@@ -66,7 +66,7 @@ impl MemberState {
             let asked = permission_for(&request).filter(|_| self.auth.is_enabled());
             // During an alarm, etcd 3.5 does not look at that revision either.
             let is_only_check = asked.is_some() && self.has_alarm_in_3_5();
-            let alarm = alarm_against(&self.cluster(), &request);
+            let alarm = alarm_error(&self.cluster(), &request);
             let refusal = alarm.or_else(|| self.auth.authorize(&caller, asked?, self).err());
             if !is_current && (refusal.is_some() || is_only_check) {
                 // This member may lag behind a change that the client already knows.
@@ -80,7 +80,7 @@ impl MemberState {
                 (None, Some(guard)) => {
                     // Protobuf appends the operations of a second message to those of the first.
                     let body = [body, &guard.encode_to_vec()].concat();
-                    let data = raft_request::encode_for(id, &caller, field, &body);
+                    let data = raft_request::encode_with_caller(id, &caller, field, &body);
                     Prepared::Entry { data, has_guard: true }
                 }
             });
@@ -89,8 +89,8 @@ impl MemberState {
 
     /// Removes the response to the operation that [`guard`] has added.
     pub(crate) fn remove_guard(outcome: &mut Outcome) {
-        if let Ok(Answer::Txn(answer)) = &mut outcome.result {
-            answer.responses.pop();
+        if let Ok(ApplyResponse::Txn(response)) = &mut outcome.result {
+            response.responses.pop();
         }
     }
 
@@ -99,7 +99,7 @@ impl MemberState {
     }
 
     /// Called when apply has refused an entry. Notices if an older member may have applied it.
-    pub(crate) fn note_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
+    pub(crate) fn check_disputed_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
         if !self.allows_older_members() {
             return;
         }
@@ -191,7 +191,8 @@ mod tests {
             pb::TxnRequest { failure, ..Default::default() }.encode_to_vec()
         };
         let request = |body: &[u8]| {
-            let data = raft_request::encode_for(1, &Caller::default(), Field::Txn, body);
+            let data =
+                raft_request::encode_with_caller(1, &Caller::default(), RequestKind::Txn, body);
             raft_request::decode(data).unwrap().request.unwrap()
         };
         let guard_of = |revision| guard(&request(&reading(revision))).unwrap().encode_to_vec();

@@ -6,7 +6,7 @@ use etched_cluster::version::{OLDEST_MEMBER, Version};
 
 /// What is known of this member and of its cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct Situation {
+pub struct ClusterConditions {
     /// Whether authentication is known to be enabled.
     pub has_users: bool,
     /// Whether an alarm is known to be active.
@@ -41,7 +41,7 @@ enum Reason {
 ///
 /// # Errors
 /// Why the data of both members could diverge, and what to do.
-pub fn check(name: &str, release: &str, own: Situation) -> Result<(), UnsafeRelease> {
+pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), UnsafeRelease> {
     // A member of etched that holds the cluster version adds this suffix.
     let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
     let Some(version) = version else { return Ok(()) };
@@ -59,7 +59,7 @@ pub fn check(name: &str, release: &str, own: Situation) -> Result<(), UnsafeRele
 }
 
 /// What [`check`] could refuse in a cluster of this version, if the releases of its members are not known.
-pub fn possible_refusal(cluster_version: &str, own: Situation) -> Option<String> {
+pub fn possible_refusal(cluster_version: &str, own: ClusterConditions) -> Option<String> {
     // A new cluster has no version, or 3.0, for some seconds.
     let oldest = Version::parse(cluster_version).filter(|version| !is_below(*version, "3.4.0"));
     let reason = reason(oldest.unwrap_or(OLDEST_MEMBER), own)?;
@@ -73,7 +73,7 @@ pub fn possible_refusal(cluster_version: &str, own: Situation) -> Option<String>
     ))
 }
 
-fn reason(version: Version, own: Situation) -> Option<Reason> {
+fn reason(version: Version, own: ClusterConditions) -> Option<Reason> {
     let is_3_5 = is_below(version, "3.6.0");
     if version < OLDEST_MEMBER {
         Some(Reason::TooOld)

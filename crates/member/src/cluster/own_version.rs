@@ -1,6 +1,6 @@
 //! The version that this member shows to others, and the one that it gives a cluster of its own.
 
-use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held};
+use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held_version};
 use etched_proto::membershippb::ClusterVersionSetRequest;
 
 use crate::state::gate::Gate;
@@ -20,7 +20,7 @@ pub fn for_peers(shared: &MemberState) -> String {
     let (cluster, downgrade) = cluster_and_target(shared);
     // A downgrade holds the version by itself, and must see which members still have to be replaced.
     let holds = shared.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
-    match cluster.and_then(held).filter(|_| holds) {
+    match cluster.and_then(held_version).filter(|_| holds) {
         Some(version) => format!("{version}+held"),
         None => ETCD_VERSION.to_owned(),
     }

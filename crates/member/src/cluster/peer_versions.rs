@@ -5,7 +5,7 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use serde::Deserialize;
 
-use crate::peers::state::ask::{PeerClient, PeerRequest, PeerResponse};
+use crate::peers::state::client::{PeerClient, PeerRequest, PeerResponse};
 
 /// The response of `/version`.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -19,12 +19,12 @@ pub struct Versions {
 }
 
 /// Asks a member for its versions. None if it does not respond.
-pub async fn versions_of(
+pub async fn fetch_versions(
     peer_client: &PeerClient,
     member: &Member,
-    wait: Duration,
+    timeout: Duration,
 ) -> Option<Versions> {
-    let response = get(peer_client, member, "/version", wait).await?;
+    let response = get(peer_client, member, "/version", timeout).await?;
     serde_json::from_slice(&response.body).ok()
 }
 
@@ -32,19 +32,19 @@ async fn get(
     peer_client: &PeerClient,
     member: &Member,
     path: &str,
-    wait: Duration,
+    timeout: Duration,
 ) -> Option<PeerResponse> {
-    let question = PeerRequest::get(path);
-    peer_client.ask_any(&member.peer_urls, &question, wait).await
+    let request = PeerRequest::get(path);
+    peer_client.request_any(&member.peer_urls, &request, timeout).await
 }
 
 /// Asks a member whether a downgrade is in progress. None if it does not respond.
 pub async fn downgrade_enabled(
     peer_client: &PeerClient,
     member: &Member,
-    wait: Duration,
+    timeout: Duration,
 ) -> Option<bool> {
-    let response = get(peer_client, member, "/downgrade/enabled", wait).await?;
+    let response = get(peer_client, member, "/downgrade/enabled", timeout).await?;
     match &response.body[..] {
         b"true" => Some(true),
         b"false" => Some(false),

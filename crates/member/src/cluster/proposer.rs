@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_cluster::state::Cluster;
 use etched_cluster::version::Version;
@@ -15,7 +15,7 @@ use tokio::sync::futures::Notified;
 
 use super::downgrade;
 use crate::cluster::own_version;
-use crate::peers::state::ask::PeerClient;
+use crate::peers::state::client::PeerClient;
 use crate::state::member::MemberState;
 use crate::store::compaction;
 
@@ -24,7 +24,7 @@ use crate::store::compaction;
 pub(crate) struct Proposer<'m>(&'m MemberState);
 
 impl<'m> Proposer<'m> {
-    pub(crate) const fn of(member: &'m MemberState) -> Self {
+    pub(crate) const fn new(member: &'m MemberState) -> Self {
         Self(member)
     }
 
@@ -78,7 +78,11 @@ impl<'m> Proposer<'m> {
 
     pub(crate) async fn set_cluster_version(self, version: Version) -> Result<(), Error> {
         let request = ClusterVersionSetRequest { ver: version.to_string() }.encode_to_vec();
-        self.0.propose(NoCredentials, Field::ClusterVersionSet, &request).await?.result.map(drop)
+        self.0
+            .propose(NoCredentials, RequestKind::ClusterVersionSet, &request)
+            .await?
+            .result
+            .map(drop)
     }
 
     pub(crate) async fn end_downgrade(self) -> Result<(), Error> {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use prost::Message;
@@ -29,7 +29,7 @@ pub fn attributes(shared: &MemberState) -> ClusterMemberAttrSetRequest {
 
 /// Whether a member that is not published yet may answer from its own data. Not while it is still joining, or while
 /// clients would need no password.
-pub fn may_serve_alone(shared: &MemberState) -> bool {
+pub fn may_serve_without_quorum(shared: &MemberState) -> bool {
     shared.cluster.read().members.contains_key(&shared.member_id) && !root_user::is_missing(shared)
 }
 
@@ -44,7 +44,7 @@ pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     }
     loop {
         let published = tokio::select! {
-            outcome = shared.propose(NoCredentials, Field::ClusterMemberAttrSet, &request) => outcome,
+            outcome = shared.propose(NoCredentials, RequestKind::ClusterMemberAttrSet, &request) => outcome,
             _ = stopped.wait_for(|stop| *stop) => return,
         };
         match published.and_then(|outcome| outcome.result) {

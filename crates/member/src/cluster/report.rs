@@ -11,10 +11,10 @@ use tracing::dispatcher::{self, Dispatch};
 
 use crate::state::member::MemberState;
 
-const MEMBER_IS_FULL: &str = "delete keys and compact old revisions (etcdctl compact), or raise --quota-backend-bytes, \
+const NOSPACE_ADVICE: &str = "delete keys and compact old revisions (etcdctl compact), or raise --quota-backend-bytes, \
                               or make space on a full disk; \
                               etcdctl defrag and etcdctl alarm disarm are needed only if the alarm then stays";
-const MEMBER_IS_CORRUPT: &str = "compare the members (etcdctl endpoint hashkv), replace the one that differs, then etcdctl alarm disarm";
+const CORRUPT_ADVICE: &str = "compare the members (etcdctl endpoint hashkv), replace the one that differs, then etcdctl alarm disarm";
 
 /// Runs `work` without logging.
 pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
@@ -109,13 +109,13 @@ pub(crate) fn alarm(member: u64, kind: i32) {
         Ok(AlarmType::Nospace) => tracing::warn!(
             alarm = "NOSPACE",
             "member-id" = member,
-            "what-to-do" = MEMBER_IS_FULL,
+            "what-to-do" = NOSPACE_ADVICE,
             "alarm NOSPACE: database space exceeded; writes are refused"
         ),
         Ok(AlarmType::Corrupt) => tracing::warn!(
             alarm = "CORRUPT",
             "member-id" = member,
-            "what-to-do" = MEMBER_IS_CORRUPT,
+            "what-to-do" = CORRUPT_ADVICE,
             "alarm CORRUPT: members hold different data; requests are refused"
         ),
         _ => tracing::warn!(alarm = kind, "member-id" = member, "an unknown alarm is raised"),

@@ -18,7 +18,7 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use etched_cluster::version::{Decision, Version, decide};
 
-use crate::cluster::peer_versions::versions_of;
+use crate::cluster::peer_versions::fetch_versions;
 use crate::cluster::proposer::Proposer;
 use crate::state::config::Config;
 
@@ -48,7 +48,7 @@ async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, O
             proposer.own_version()
         } else {
             let client = proposer.client_for(member.id).with_warnings(has_served);
-            let versions = versions_of(&client, &member, wait).await;
+            let versions = fetch_versions(&client, &member, wait).await;
             versions.and_then(|versions| Version::parse(&versions.server))
         };
         if version.is_none() && has_served {

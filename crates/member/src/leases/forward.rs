@@ -6,9 +6,9 @@ use http::StatusCode;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{RenewedTtl, here};
-use crate::cluster::leader::{LEASES, LeaderAnswer, PROTOBUF, ask_leader};
-use crate::peers::state::ask::PeerRequest;
+use super::{RenewedTtl, local};
+use crate::cluster::leader::{LEASES, LeaderResponse, PROTOBUF, forward_to_leader};
+use crate::peers::state::client::PeerRequest;
 use crate::state::member::MemberState;
 
 /// etcd's text for a request about a lease that has waited too long.
@@ -46,38 +46,38 @@ struct RenewLeasesResponse {
 }
 
 /// What the leader has answered.
-pub(super) struct Forwarded {
+pub(super) struct ForwardedRenewals {
     /// The results of all leases, or only of the first one.
     pub(super) renewed: Vec<RenewedTtl>,
     /// The leader is known to renew several leases in one request.
-    pub(super) takes_batches: bool,
+    pub(super) supports_batches: bool,
 }
 
 /// Asks the leader to renew a batch of leases that fits into one request.
 ///
 /// # Errors
 /// [`Error::NoLeader`], [`Error::Timeout`].
-pub(super) async fn ask(
+pub(super) async fn renew_at_leader(
     shared: &MemberState,
     ids: &[i64],
     deadline: Instant,
-) -> Result<Forwarded, Error> {
+) -> Result<ForwardedRenewals, Error> {
     let request = RenewLeasesRequest { id: ids[0], others: ids[1..].to_vec(), is_batch: true };
-    let mut question = PeerRequest::post(LEASES, request.encode_to_vec());
-    (question.content_type, question.repeatable) = (Some(PROTOBUF), true);
-    ask_leader(shared, &question, deadline, |response| {
-        let answer = match response.status {
+    let mut peer_request = PeerRequest::post(LEASES, request.encode_to_vec());
+    (peer_request.content_type, peer_request.idempotent) = (Some(PROTOBUF), true);
+    forward_to_leader(shared, &peer_request, deadline, |response| {
+        let response = match response.status {
             StatusCode::OK => match RenewLeasesResponse::decode(response.body) {
-                Ok(answer) if answer.id == request.id => answer,
-                _ => return LeaderAnswer::AskAgain,
+                Ok(response) if response.id == request.id => response,
+                _ => return LeaderResponse::Retry,
             },
             StatusCode::NOT_FOUND => RenewLeasesResponse::default(),
-            _ => return LeaderAnswer::AskAgain,
+            _ => return LeaderResponse::Retry,
         };
-        let takes_batches = answer.is_batch || !answer.others.is_empty();
-        let times = std::iter::once(answer.ttl).chain(answer.others).take(ids.len());
+        let takes_batches = response.is_batch || !response.others.is_empty();
+        let times = std::iter::once(response.ttl).chain(response.others).take(ids.len());
         let renewed = times.map(|ttl| (ttl != UNCERTAIN).then_some(ttl)).collect();
-        LeaderAnswer::Done(Ok(Forwarded { renewed, takes_batches }))
+        LeaderResponse::Done(Ok(ForwardedRenewals { renewed, supports_batches: takes_batches }))
     })
     .await
 }
@@ -86,7 +86,7 @@ pub(super) async fn ask(
 ///
 /// # Errors
 /// The status and the text of a refusal, as etcd has them.
-pub async fn answer(
+pub async fn handle(
     shared: &MemberState,
     body: Bytes,
 ) -> Result<Vec<u8>, (StatusCode, &'static str)> {
@@ -98,13 +98,13 @@ pub async fn answer(
     };
     let mut response = RenewLeasesResponse { id, is_batch, ..Default::default() };
     if others.is_empty() && !is_batch {
-        response.ttl = here::renew_one(shared, id).await.map_err(refusal)?;
+        response.ttl = local::renew_one(shared, id).await.map_err(refusal)?;
         if response.ttl == 0 {
             return Err((StatusCode::NOT_FOUND, "lease not found\n"));
         }
     } else {
         let ids: Vec<i64> = std::iter::once(id).chain(others).collect();
-        let renewed = here::renew(shared, &ids).await.map_err(refusal)?;
+        let renewed = local::renew(shared, &ids).await.map_err(refusal)?;
         let mut times = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
         (response.ttl, response.others) = (times.next().unwrap_or_default(), times.collect());
     }

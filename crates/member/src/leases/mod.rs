@@ -1,8 +1,8 @@
 //! Renews leases. Only the leader can do that.
 //!
 //! ```text
-//! stream: order of one client's responses ──> queue, rounds: many leases together ──> do I lead? yes: here
-//!                                                                                        └── no: forward
+//! stream: order of one client's responses ──> queue, rounds: many leases together ──> do I lead? yes: local
+//!                                                                                          └── no: forward
 //! ```
 //! A renewal that arrives in time keeps its lease, whatever it waits for:
 //! 1. The leader extends a lease as soon as its renewal arrives. A former leader harms nobody with that.
@@ -13,7 +13,7 @@
 //! begins to lead, and that moment cannot be before the confirmation of this leader.
 
 pub mod forward;
-pub mod here;
+pub mod local;
 pub mod pulse;
 mod rounds;
 pub(crate) mod state;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use etched_lease::EXPIRY_PASS_INTERVAL;
 use tokio::sync::oneshot;
 
-use super::here;
+use super::local;
 use crate::state::member::MemberState;
 
 /// Time between two pulses of a thread.
@@ -49,8 +49,8 @@ async fn pulse(
     loop {
         let now = shared.now();
         let has_leases = {
-            let mut lessor = here::lessor(&shared.leases).await;
-            lessor.note_running(shared.now());
+            let mut lessor = local::lock_lessor(&shared.leases).await;
+            lessor.record_running(shared.now());
             let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
             // The thread has read what arrived before its last pulse. That is two intervals old at the next pulse. With
             // a third one, a timer that is a little late delays no lease.
@@ -77,7 +77,8 @@ async fn pulse(
             tokio::time::sleep(INTERVAL).await;
         } else {
             // A new lease lasts longer than this pause.
-            tokio::time::sleep_until(shared.rounds().within(EXPIRY_PASS_INTERVAL)).await;
+            tokio::time::sleep_until(shared.job_ticker().last_tick_within(EXPIRY_PASS_INTERVAL))
+                .await;
         }
     }
 }

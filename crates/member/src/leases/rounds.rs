@@ -8,7 +8,7 @@ use std::sync::Arc;
 use etched_apply::error::Error;
 use tokio::time::Instant;
 
-use super::{RenewedTtl, forward, here};
+use super::{RenewedTtl, forward, local};
 use crate::leases::state::Leases;
 use crate::leases::state::renewal_queue::{Renewal, RenewalQueue};
 use crate::raft::state::handle::RaftHandle;
@@ -19,16 +19,16 @@ const BATCH_MAX: usize = 2048;
 /// Most rounds at the same time. Further renewals collect for the next round.
 const ROUNDS_MAX: usize = 4;
 /// The same with a leader that renews one lease in each request. Each of these rounds needs a connection.
-const SINGLE_ROUNDS_MAX: usize = 56;
+const UNBATCHED_ROUNDS_MAX: usize = 56;
 
 /// Adds renewals to the queue. Repeated ones go first, because later responses of their stream wait for them.
 pub(super) fn submit(
     shared: &Arc<MemberState>,
     renewals: impl DoubleEndedIterator<Item = Renewal>,
-    are_repeated: bool,
+    is_retry: bool,
 ) {
     let mut queue = shared.leases.renewals.lock();
-    if are_repeated {
+    if is_retry {
         renewals.rev().for_each(|renewal| queue.waiting.push_front(renewal));
     } else {
         queue.waiting.extend(renewals);
@@ -43,8 +43,8 @@ pub(super) fn submit(
 
 /// The most renewals in a round, and the most rounds, with the present leader.
 fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
-    match queue.single_leader == Some(raft.leader()) {
-        true => (1, SINGLE_ROUNDS_MAX),
+    match queue.unbatched_leader == Some(raft.leader()) {
+        true => (1, UNBATCHED_ROUNDS_MAX),
         false => (BATCH_MAX, ROUNDS_MAX),
     }
 }
@@ -109,15 +109,15 @@ async fn round(
     deadline: Instant,
 ) -> Result<Vec<RenewedTtl>, Error> {
     if shared.is_leader() {
-        match here::renew(shared, ids).await {
+        match local::renew(shared, ids).await {
             Err(Error::NotLeader) => {}
             renewed => return renewed,
         }
     }
-    let answer = forward::ask(shared, ids, deadline).await?;
-    if answer.takes_batches || ids.len() > 1 {
-        shared.leases.renewals.lock().single_leader =
-            (!answer.takes_batches).then(|| shared.leader());
+    let response = forward::renew_at_leader(shared, ids, deadline).await?;
+    if response.supports_batches || ids.len() > 1 {
+        shared.leases.renewals.lock().unbatched_leader =
+            (!response.supports_batches).then(|| shared.leader());
     }
-    Ok(answer.renewed)
+    Ok(response.renewed)
 }

@@ -18,7 +18,7 @@ use etched_apply::error::Error;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
 
-use super::{RenewedTtl, here, rounds};
+use super::{RenewedTtl, local, rounds};
 use crate::leases::state::renewal_queue::{Renewal, RenewalResult};
 use crate::state::member::MemberState;
 
@@ -27,14 +27,14 @@ use crate::state::member::MemberState;
 const WAITING_MAX: usize = 16_384;
 
 /// Most renewals that were answered before an earlier one. Each keeps its place until that one is answered.
-const ANSWERED_EARLY_MAX: usize = 65_536;
+const OUT_OF_ORDER_MAX: usize = 65_536;
 
 /// The TTL in a response counts from the renewal, and not from the response. So a renewal is made again if its response has
 /// waited for this time, and for a heartbeat interval.
-const STALE: Duration = Duration::from_millis(100);
+const STALE_AFTER: Duration = Duration::from_millis(100);
 
 /// The shortest pause before an uncertain renewal is made again. The pause grows with the wait.
-const AGAIN_AFTER: Duration = Duration::from_millis(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
 /// The response to a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,18 +50,18 @@ pub struct Renewed {
 /// The renewals of one stream. Only for network threads.
 pub struct Renewals {
     shared: Arc<MemberState>,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingRenewal>,
     /// The number of the first one in `waiting`.
     first: u64,
-    /// How many in `waiting` are [`State::Answered`].
-    answered_early: usize,
+    /// How many in `waiting` are [`State::Responded`].
+    out_of_order: usize,
     sender: UnboundedSender<RenewalResult>,
     results: UnboundedReceiver<RenewalResult>,
-    /// The earliest [`Waiting::due`], or an earlier time.
+    /// The earliest [`PendingRenewal::due`], or an earlier time.
     due: Option<Instant>,
 }
 
-struct Waiting {
+struct PendingRenewal {
     id: i64,
     revision: i64,
     arrived: Instant,
@@ -79,10 +79,10 @@ enum State {
     },
     Failed(Error),
     /// Answered before an earlier renewal.
-    Answered,
+    Responded,
 }
 
-impl Waiting {
+impl PendingRenewal {
     /// When this renewal needs attention although earlier ones still wait.
     fn due(&self) -> Option<Instant> {
         match self.state {
@@ -99,13 +99,12 @@ impl Renewals {
     pub fn new(shared: Arc<MemberState>) -> Self {
         let (sender, results) = unbounded_channel();
         let waiting = VecDeque::new();
-        Self { shared, waiting, first: 0, answered_early: 0, sender, results, due: None }
+        Self { shared, waiting, first: 0, out_of_order: 0, sender, results, due: None }
     }
 
     /// How many more renewals may be added.
     pub fn capacity(&self) -> usize {
-        (WAITING_MAX + self.answered_early.min(ANSWERED_EARLY_MAX))
-            .saturating_sub(self.waiting.len())
+        (WAITING_MAX + self.out_of_order.min(OUT_OF_ORDER_MAX)).saturating_sub(self.waiting.len())
     }
 
     /// Whether all renewals are answered.
@@ -129,7 +128,7 @@ impl Renewals {
             let renewed = match &mut lessor {
                 // No other member can lead, so this needs no round.
                 Some(lessor) if is_alone => {
-                    here::renew_confirmed(&shared.lifecycle, &shared.metrics, lessor, *id)
+                    local::renew_confirmed(&shared.lifecycle, &shared.metrics, lessor, *id)
                         .ok()
                         .flatten()
                 }
@@ -140,7 +139,12 @@ impl Renewals {
                 }
                 None => None,
             };
-            self.waiting.push_back(Waiting { id: *id, revision, arrived, state: State::InRound });
+            self.waiting.push_back(PendingRenewal {
+                id: *id,
+                revision,
+                arrived,
+                state: State::InRound,
+            });
             if renewed.is_some() {
                 self.set_result(self.waiting.len() - 1, Ok(renewed), arrived);
             }
@@ -150,11 +154,11 @@ impl Renewals {
         self.submit((from..self.waiting.len()).filter(is_open), false);
     }
 
-    /// Waits for the next responses, and adds them to `answers`. A call that is dropped loses nothing.
+    /// Waits for the next responses, and adds them to `responses`. A call that is dropped loses nothing.
     ///
     /// # Errors
     /// The error of the next renewal. It ends the stream.
-    pub async fn next(&mut self, answers: &mut Vec<Renewed>) -> Result<(), Error> {
+    pub async fn next(&mut self, responses: &mut Vec<Renewed>) -> Result<(), Error> {
         let mut received = None;
         loop {
             let now = Instant::now();
@@ -163,8 +167,8 @@ impl Renewals {
             {
                 self.set_result((number - self.first) as usize, result, now);
             }
-            self.take_answers(now, answers);
-            if !answers.is_empty() {
+            self.take_responses(now, responses);
+            if !responses.is_empty() {
                 return Ok(());
             }
             if let Some(State::Failed(error)) = self.waiting.front().map(|first| first.state) {
@@ -185,24 +189,24 @@ impl Renewals {
             Ok(None) if waited >= self.shared.config.request_timeout() => {
                 State::Failed(Error::Timeout)
             }
-            Ok(None) => State::Uncertain(now + AGAIN_AFTER.max(waited / 8)),
+            Ok(None) => State::Uncertain(now + BACKOFF_MIN.max(waited / 8)),
             Err(error) => State::Failed(error),
         };
         self.due = [self.due, renewal.due()].into_iter().flatten().min();
     }
 
     /// Answers what can be answered at `now`, and repeats the renewals that need it.
-    fn take_answers(&mut self, now: Instant, answers: &mut Vec<Renewed>) {
-        let stale = STALE.max(self.shared.config.heartbeat_interval);
+    fn take_responses(&mut self, now: Instant, responses: &mut Vec<Renewed>) {
+        let stale = STALE_AFTER.max(self.shared.config.heartbeat_interval);
         let mut is_first_stale = false;
-        while let Some(&Waiting { id, revision, state, .. }) = self.waiting.front() {
+        while let Some(&PendingRenewal { id, revision, state, .. }) = self.waiting.front() {
             match state {
                 State::Renewed { ttl: 1.., at } if now - at > stale => {
                     is_first_stale = true;
                     break;
                 }
-                State::Renewed { ttl, .. } => answers.push(Renewed { id, ttl, revision }),
-                State::Answered => self.answered_early -= 1,
+                State::Renewed { ttl, .. } => responses.push(Renewed { id, ttl, revision }),
+                State::Responded => self.out_of_order -= 1,
                 State::InRound | State::Uncertain(_) | State::Failed(_) => break,
             }
             self.waiting.pop_front();
@@ -215,7 +219,7 @@ impl Renewals {
             return;
         }
         let mut again = Vec::new();
-        for (place, renewal) in self.waiting.iter_mut().enumerate() {
+        for (index, renewal) in self.waiting.iter_mut().enumerate() {
             let is_due = renewal.due().is_some_and(|due| due <= now);
             match renewal.state {
                 // All old results go into one round. A round for each would take longer than their leases last.
@@ -223,29 +227,29 @@ impl Renewals {
                     if now - at > stale && (is_due || is_first_stale) => {}
                 State::Uncertain(_) if is_due => {}
                 State::Renewed { ttl, .. } if is_due => {
-                    answers.push(Renewed { id: renewal.id, ttl, revision: renewal.revision });
-                    renewal.state = State::Answered;
-                    self.answered_early += 1;
+                    responses.push(Renewed { id: renewal.id, ttl, revision: renewal.revision });
+                    renewal.state = State::Responded;
+                    self.out_of_order += 1;
                     continue;
                 }
                 _ => continue,
             }
             renewal.state = State::InRound;
-            again.push(place);
+            again.push(index);
         }
-        self.due = self.waiting.iter().filter_map(Waiting::due).min();
+        self.due = self.waiting.iter().filter_map(PendingRenewal::due).min();
         self.submit(again.into_iter(), true);
     }
 
     /// Puts the renewals at these places into the next round.
-    fn submit(&self, places: impl DoubleEndedIterator<Item = usize>, are_repeated: bool) {
+    fn submit(&self, indexes: impl DoubleEndedIterator<Item = usize>, is_retry: bool) {
         let deadline = Instant::now() + self.shared.config.request_timeout();
-        let renewal = |place: usize| Renewal {
-            id: self.waiting[place].id,
-            number: self.first + place as u64,
+        let renewal = |index: usize| Renewal {
+            id: self.waiting[index].id,
+            number: self.first + index as u64,
             deadline,
             results: self.sender.clone(),
         };
-        rounds::submit(&self.shared, places.map(renewal), are_repeated);
+        rounds::submit(&self.shared, indexes.map(renewal), is_retry);
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch::{Receiver, Sender};
 
-use crate::repair::state::damage::Finding;
+use crate::repair::state::damage::DataFault;
 use crate::state::background::Threads;
 use crate::state::clock;
 pub use phase::{Impairment, Impairments, Phase, StopReason, Transition, WaitReason};
@@ -28,7 +28,7 @@ pub struct Failure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cause {
     /// The member cannot run with its data.
-    Data(Finding),
+    Data(DataFault),
     /// A write or a sync has found no space.
     NoSpace,
     Other,
@@ -93,7 +93,7 @@ impl Lifecycle {
     }
 
     /// Called for a leader's heartbeat, and for each chunk of its snapshot.
-    pub(crate) fn heard_leader(&self) {
+    pub(crate) fn record_leader_contact(&self) {
         *self.joins_until.lock() = self.now() + LEADER_SILENCE_MAX;
     }
 

@@ -11,7 +11,7 @@ use std::fmt;
 
 use etched_exposition::Family;
 
-use crate::repair::state::damage::Kind;
+use crate::repair::state::damage::DamageKind;
 
 /// The state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum Phase {
     /// It does not run, and changes no file.
     Waiting(WaitReason),
     /// It does not run, and gets a store or an id from another member.
-    Repairing(Kind),
+    Repairing(DamageKind),
     /// Raft runs, but the cluster has not committed this member's name and URLs yet. Clients are not accepted.
     CatchingUp,
     Serving,
@@ -84,7 +84,7 @@ pub enum StopReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transition {
     Wait(WaitReason),
-    Repair(Kind),
+    Repair(DamageKind),
     /// The store and the log are open.
     Opened,
     Published,
@@ -277,7 +277,7 @@ mod tests {
     fn each_phase_has_a_successor_for_each_transition() {
         let columns = [
             Wait(WaitReason::FullDisk),
-            Repair(Kind::Store),
+            Repair(DamageKind::Store),
             Opened,
             Published,
             Set(Unpublished, true),
@@ -290,7 +290,7 @@ mod tests {
         let rows: [(&[Transition], &str); 10] = [
             (&[], standby),
             (&[Wait(WaitReason::NeedsPeers)], standby),
-            (&[Repair(Kind::Member)], standby),
+            (&[Repair(DamageKind::Member)], standby),
             (&[Opened], "- - - serving unpublished - - - removed"),
             (&[Opened, Published], "- - - - - - no_leader - removed"),
             (&[Opened, Set(Unpublished, true)], "- - - serving - - unpublished - removed"),

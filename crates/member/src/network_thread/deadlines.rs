@@ -1,7 +1,7 @@
 //! Deadlines of requests: one timer for all requests of a network thread.
 //!
 //! ```text
-//! Within::poll ──register──> Waiting (by deadline) ──first one is due──> run() ──> wakes the future
+//! Within::poll ──register──> TimerQueue (by deadline) ──first one is due──> run() ──> wakes the future
 //! ```
 //! A runtime timer per request would wake the thread's poller for nearly every request, because the newest timer is
 //! often the only one. Here, a request that completes in time only inserts and removes a map entry. The thread's timer
@@ -24,33 +24,33 @@ use tokio::time::Instant;
 type Key = (Instant, u64);
 
 thread_local! {
-    static WAITING: RefCell<Waiting> = RefCell::default();
+    static WAITING: RefCell<TimerQueue> = RefCell::default();
 }
 
 #[derive(Default)]
-struct Waiting {
+struct TimerQueue {
     wakers: BTreeMap<Key, Waker>,
     next: u64,
     /// When the timer goes off; none while it waits for the first deadline.
     armed: Option<Instant>,
     /// Tells the timer that `armed` has changed.
-    earlier: Rc<Notify>,
+    rearmed: Rc<Notify>,
 }
 
-impl Waiting {
+impl TimerQueue {
     fn register(&mut self, deadline: Instant, waker: &Waker) -> Key {
         let key = (deadline, self.next);
         self.next += 1;
         self.wakers.insert(key, waker.clone());
         if self.armed.is_none_or(|armed| deadline < armed) {
             self.armed = Some(deadline);
-            self.earlier.notify_one();
+            self.rearmed.notify_one();
         }
         key
     }
 
     /// Takes out those whose deadline has come, and arms the timer for the next.
-    fn due(&mut self, now: Instant) -> Vec<Waker> {
+    fn take_expired(&mut self, now: Instant) -> Vec<Waker> {
         let later = self.wakers.split_off(&(now, u64::MAX));
         let due = std::mem::replace(&mut self.wakers, later);
         self.armed = self.wakers.keys().next().map(|(deadline, _)| *deadline);
@@ -60,7 +60,7 @@ impl Waiting {
 
 /// Runs the timer of this thread, and never returns. Without it, no deadline of the thread ends.
 pub async fn run() {
-    let earlier = WAITING.with_borrow(|waiting| Rc::clone(&waiting.earlier));
+    let earlier = WAITING.with_borrow(|waiting| Rc::clone(&waiting.rearmed));
     loop {
         match WAITING.with_borrow(|waiting| waiting.armed) {
             None => earlier.notified().await,
@@ -69,7 +69,7 @@ pub async fn run() {
         }
         let now = Instant::now();
         // The wakers run outside of the borrow, because they may run code that borrows it again.
-        let due = WAITING.with_borrow_mut(|waiting| waiting.due(now));
+        let due = WAITING.with_borrow_mut(|waiting| waiting.take_expired(now));
         due.into_iter().for_each(Waker::wake);
     }
 }
@@ -79,12 +79,12 @@ pub async fn run() {
 pub struct Elapsed;
 
 /// Waits for `future`, at most until `deadline`. It must be polled on one network thread only.
-pub fn within<F: Future>(deadline: Option<Instant>, future: F) -> Timeout<F> {
+pub fn with_deadline<F: Future>(deadline: Option<Instant>, future: F) -> Timeout<F> {
     Timeout { future, deadline, entry: Entry(None) }
 }
 
 pin_project! {
-    /// See [`within`].
+    /// See [`with_deadline`].
     pub struct Timeout<F> {
         #[pin]
         future: F,
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn a_future_that_is_ready_never_waits() {
         with_timer(async {
-            assert_eq!(within(after(0), ready(7)).await, Ok(7));
+            assert_eq!(with_deadline(after(0), ready(7)).await, Ok(7));
             assert_eq!(waiting(), 0);
         });
     }
@@ -172,7 +172,7 @@ mod tests {
         with_timer(async {
             let begun = Instant::now();
             let wait = |millis| async move {
-                let end = within(after(millis), pending::<()>()).await;
+                let end = with_deadline(after(millis), pending::<()>()).await;
                 (end, begun.elapsed().as_millis() as u64)
             };
             let (late, soon, same) = tokio::join!(wait(700), wait(50), wait(50));
@@ -188,7 +188,7 @@ mod tests {
     fn deadlines_work_again_after_the_timer_had_nothing_to_do() {
         with_timer(async {
             for _ in 0..3 {
-                assert_eq!(within(after(10), pending::<()>()).await, Err(Elapsed));
+                assert_eq!(with_deadline(after(10), pending::<()>()).await, Err(Elapsed));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
@@ -198,16 +198,16 @@ mod tests {
     fn who_is_dropped_or_answered_leaves_nothing_behind() {
         with_timer(async {
             let (sender, receiver) = tokio::sync::oneshot::channel();
-            let (answer, ()) = tokio::join!(within(after(1000), receiver), async {
+            let (response, ()) = tokio::join!(with_deadline(after(1000), receiver), async {
                 assert_eq!(waiting(), 1);
-                let mut dropped = Box::pin(within(after(10), pending::<()>()));
+                let mut dropped = Box::pin(with_deadline(after(10), pending::<()>()));
                 assert!(futures_poll(dropped.as_mut()).await.is_pending());
                 assert_eq!(waiting(), 2);
                 drop(dropped);
                 assert_eq!(waiting(), 1);
                 sender.send(5).expect("waits");
             });
-            assert_eq!(answer, Ok(Ok(5)));
+            assert_eq!(response, Ok(Ok(5)));
             assert_eq!(waiting(), 0);
         });
     }
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn without_a_deadline_nothing_is_registered() {
         with_timer(async {
-            let mut forever = Box::pin(within(None, pending::<()>()));
+            let mut forever = Box::pin(with_deadline(None, pending::<()>()));
             assert!(futures_poll(forever.as_mut()).await.is_pending());
             assert_eq!(waiting(), 0);
         });

@@ -15,8 +15,8 @@ use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
+use etched_apply::response::Outcome;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -53,7 +53,7 @@ struct Outgoing {
 /// The response that all linearizable reads of one turn of the thread wait for.
 #[derive(Debug, Default)]
 struct SharedRead {
-    answer: OnceLock<Result<(), Error>>,
+    response: OnceLock<Result<(), Error>>,
     done: Notify,
 }
 
@@ -80,9 +80,9 @@ impl Mailbox {
         spans::read_index();
         loop {
             let done = shared_read.done.notified();
-            if let Some(answer) = shared_read.answer.get() {
+            if let Some(response) = shared_read.response.get() {
                 spans::read_index_done();
-                return *answer;
+                return *response;
             }
             done.await;
         }
@@ -98,10 +98,10 @@ impl Mailbox {
         let shared_read = Arc::clone(outgoing.shared_read.insert(Arc::default()));
         let read = Arc::clone(&shared_read);
         tokio::task::spawn_local(async move {
-            let answer = tokio::time::timeout(wait, receiver).await;
-            let answer =
-                answer.map_or(Err(Error::Timeout), |sent| sent.map_err(|_| Error::Stopped));
-            read.answer.get_or_init(|| answer);
+            let response = tokio::time::timeout(wait, receiver).await;
+            let response =
+                response.map_or(Err(Error::Timeout), |sent| sent.map_err(|_| Error::Stopped));
+            read.response.get_or_init(|| response);
             read.done.notify_waiters();
         });
         shared_read
@@ -119,9 +119,9 @@ impl Mailbox {
         loop {
             self.has_outcomes.notified().await;
             std::mem::swap(&mut batch, &mut *self.outcomes.lock());
-            for (waiter, answer) in batch.drain(..) {
+            for (waiter, response) in batch.drain(..) {
                 // The client may be gone.
-                let _ = waiter.send(answer);
+                let _ = waiter.send(response);
             }
         }
     }

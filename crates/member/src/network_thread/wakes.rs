@@ -13,7 +13,7 @@
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use etched_watch::Wakes;
+use etched_watch::WakeList;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -33,7 +33,7 @@ struct Waiting {
     /// At most one for each stream of the thread.
     wakers: Vec<Waker>,
     /// Number of calls that wait until all of this is done, and how many of them are answered.
-    asked: u64,
+    requested: u64,
     served: u64,
 }
 
@@ -43,19 +43,19 @@ impl StreamWakers {
     }
 
     /// Wakes streams.
-    pub fn wake(&self, wakes: Wakes) {
-        self.hand_over(wakes, false);
+    pub fn wake(&self, wakes: WakeList) {
+        self.enqueue(wakes, false);
     }
 
     /// Wakes streams, and blocks until their threads have served them and all earlier ones. Blocks at most for `limit`,
     /// because a thread may have ended.
-    pub(crate) fn wake_and_wait(&self, wakes: Wakes, limit: Duration) {
+    pub(crate) fn wake_and_wait(&self, wakes: WakeList, limit: Duration) {
         let deadline = Instant::now() + limit;
-        self.hand_over(wakes, true);
+        self.enqueue(wakes, true);
         for thread in &self.0 {
             let mut waiting = thread.waiting.lock();
-            let asked = waiting.asked;
-            while waiting.served < asked {
+            let requested = waiting.requested;
+            while waiting.served < requested {
                 if thread.served.wait_until(&mut waiting, deadline).timed_out() {
                     break;
                 }
@@ -63,7 +63,7 @@ impl StreamWakers {
         }
     }
 
-    fn hand_over(&self, wakes: Wakes, ask: bool) {
+    fn enqueue(&self, wakes: WakeList, wants_ack: bool) {
         let mut wakes = wakes.by_group().peekable();
         while let Some(&(group, _)) = wakes.peek() {
             let thread = &self.0[group];
@@ -72,7 +72,7 @@ impl StreamWakers {
                 while let Some((_, waker)) = wakes.next_if(|(of, _)| *of == group) {
                     waiting.wakers.push(waker);
                 }
-                waiting.asked += u64::from(ask);
+                waiting.requested += u64::from(wants_ack);
             }
             thread.arrived.notify_one();
         }
@@ -84,17 +84,17 @@ impl StreamWakers {
         let mut wakers = Vec::new();
         loop {
             thread.arrived.notified().await;
-            let (asked, served) = {
+            let (requested, served) = {
                 let mut waiting = thread.waiting.lock();
                 std::mem::swap(&mut wakers, &mut waiting.wakers);
-                (waiting.asked, waiting.served)
+                (waiting.requested, waiting.served)
             };
             wakers.drain(..).for_each(Waker::wake);
-            if asked > served {
+            if requested > served {
                 // The first time the streams run, the second time their connections.
                 tokio::task::yield_now().await;
                 tokio::task::yield_now().await;
-                thread.waiting.lock().served = asked;
+                thread.waiting.lock().served = requested;
                 thread.served.notify_all();
             }
         }
@@ -133,7 +133,7 @@ mod tests {
                 let mut out = Vec::new();
                 let header = ResponseHeader::default();
                 loop {
-                    poll_fn(|cx| stream.poll_replies(cx, &header, 1 << 20, &mut out)).await;
+                    poll_fn(|cx| stream.poll_responses(cx, &header, 1 << 20, &mut out)).await;
                     seen.set(seen.get() + 1);
                 }
             });
@@ -145,7 +145,7 @@ mod tests {
                 yield_now().await;
             }
             // A compaction cancels them all: each has something to send.
-            let compacted = hub.compacted(5);
+            let compacted = hub.notify_compacted(5);
             let waiter = std::thread::spawn({
                 let streams = Arc::clone(&streams);
                 move || streams.wake_and_wait(compacted, LONG)
@@ -161,9 +161,9 @@ mod tests {
     #[test]
     fn a_thread_that_has_ended_is_not_waited_for() {
         let streams = StreamWakers::new(2);
-        streams.wake_and_wait(Wakes::default(), LONG);
+        streams.wake_and_wait(WakeList::default(), LONG);
         assert!(
-            streams.0.iter().all(|thread| thread.waiting.lock().asked == 0),
+            streams.0.iter().all(|thread| thread.waiting.lock().requested == 0),
             "nobody to be woken"
         );
     }

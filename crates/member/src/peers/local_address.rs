@@ -15,7 +15,7 @@ pub fn local_address(config: &Config) -> Option<IpAddr> {
         return None;
     }
     let urls = &config.advertise_peer_urls;
-    let found = urls.iter().find_map(|url| reachable(url));
+    let found = urls.iter().find_map(|url| routable_ip(url));
     match found {
         Some(address) => tracing::info!(LocalAddr = %address, "setting member local address"),
         None => tracing::warn!(
@@ -27,7 +27,7 @@ pub fn local_address(config: &Config) -> Option<IpAddr> {
 }
 
 /// The address that a URL has instead of a name, unless it is a loopback address or no address at all.
-fn reachable(url: &str) -> Option<IpAddr> {
+fn routable_ip(url: &str) -> Option<IpAddr> {
     let url: http::Uri = url.parse().ok()?;
     let host = url.host()?.trim_start_matches('[').trim_end_matches(']');
     let address: IpAddr = host.parse().ok()?;

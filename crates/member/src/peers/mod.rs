@@ -61,16 +61,16 @@ pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls:
         return true;
     }
     let other = serde_json::from_str(header).unwrap_or_default();
-    let is_apart = shared.history().contradicts(&other);
-    if is_apart && !is_member {
-        shared.repair.callers.add(peer_urls);
-    } else if !is_apart && is_member {
-        shared.repair.forks.connected(from, other, &shared.repair.history.lock());
+    let is_forked = shared.history().contradicts(&other);
+    if is_forked && !is_member {
+        shared.repair.unknown_peers.add(peer_urls);
+    } else if !is_forked && is_member {
+        shared.repair.forks.on_connected(from, other, &shared.repair.history.lock());
         if !header.is_empty() {
-            shared.repair.met.notify_one();
+            shared.repair.peer_connected.notify_one();
         }
     }
-    !is_apart
+    !is_forked
 }
 
 /// The transport, as the member sees it.
@@ -98,7 +98,7 @@ impl Network for TransportHandle {
 
     fn probe_large(&self, id: u64) {
         let events = TransportEvents { shared: Weak::clone(&self.shared) };
-        self.transport.probe_large(id, move |took| events.tell(Event::Probed(id, took)));
+        self.transport.probe_large(id, move |took| events.notify(Event::Probed(id, took)));
     }
 
     fn active_since(&self, id: u64) -> Option<Instant> {
@@ -122,13 +122,13 @@ struct TransportEvents {
 
 impl TransportEvents {
     /// Puts a message into the inbox, if there is space.
-    fn enter(&self, message: Message) -> Result<(), MessageRefused> {
-        let gone = || MessageRefused::Because(STOPPING.to_owned());
+    fn enqueue(&self, message: Message) -> Result<(), MessageRefused> {
+        let gone = || MessageRefused::Other(STOPPING.to_owned());
         let shared = self.shared.upgrade().ok_or_else(gone)?;
         receive(&shared, message)
     }
 
-    fn tell(&self, event: Event) {
+    fn notify(&self, event: Event) {
         if let Some(shared) = self.shared.upgrade() {
             shared.raft.inbox.push(event);
         }
@@ -139,9 +139,9 @@ impl Raft for TransportEvents {
     fn process(&self, message: Message) -> Result<(), MessageRefused> {
         if send_snapshot::is_snapshot(&message) {
             // The log would get a snapshot mark without a store for it, and each later start would fail.
-            return Err(MessageRefused::Because(WITHOUT_DATABASE.to_owned()));
+            return Err(MessageRefused::Other(WITHOUT_DATABASE.to_owned()));
         }
-        self.enter(message)
+        self.enqueue(message)
     }
 
     fn is_id_removed(&self, id: u64) -> bool {
@@ -159,28 +159,28 @@ impl Raft for TransportEvents {
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.tell(Event::Unreachable(id));
+        self.notify(Event::Unreachable(id));
     }
 
     fn report_down(&self, id: u64) {
-        self.tell(Event::Down(id));
+        self.notify(Event::Down(id));
     }
 
     fn report_connected(&self, id: u64) {
-        self.tell(Event::Connected(id));
+        self.notify(Event::Connected(id));
     }
 
     fn report_snapshot(&self, id: u64, sent: bool) {
-        self.tell(Event::SnapshotSent(id, sent));
+        self.notify(Event::SnapshotSent(id, sent));
     }
 
     /// A learner may know of the removal before any voter does. The voters would then still need this member's vote.
-    fn removed(&self, by: u64) {
+    fn report_removed(&self, by: u64) {
         if let Some(shared) = self.shared.upgrade()
             && shared.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
         {
-            shared.leave();
-            self.tell(Event::Wake);
+            shared.stop_as_removed();
+            self.notify(Event::Wake);
         }
     }
 
@@ -199,7 +199,7 @@ impl Raft for TransportEvents {
                 .await
                 .map_err(|error| SnapshotRefused::Save(error.to_string()))?;
             tracing::info!("snapshot-index" = index, "received and saved database snapshot");
-            self.enter(message).map_err(|refused| {
+            self.enqueue(message).map_err(|refused| {
                 receive_snapshot::discard(&shared, RealDisk, index);
                 SnapshotRefused::Process(refused.to_string())
             })
@@ -208,14 +208,14 @@ impl Raft for TransportEvents {
 }
 
 /// How a member reaches the others.
-pub enum Links {
+pub enum NetworkSetup {
     /// Through sockets, whose connections run on this runtime.
     Sockets(Dialer, Handle),
     /// Through the network of a test.
     Other(Box<dyn Network>),
 }
 
-impl Links {
+impl NetworkSetup {
     /// Makes the network of the member `own`. It dials nobody before [`connect`].
     pub(crate) fn open(
         self,

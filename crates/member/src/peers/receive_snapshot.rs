@@ -41,25 +41,27 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::peers::state::received_snapshots::{ReceivedSnapshots, SUFFIX, file_of};
+use crate::peers::state::received_snapshots::{ReceivedSnapshots, SUFFIX, snapshot_path};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The names of incomplete files begin with this.
-const UNFINISHED: &str = "tmp";
+const TEMP_PREFIX: &str = "tmp";
 /// Pieces of a snapshot that may wait for the disk.
-const PIECES: usize = 8;
+const CHANNEL_CAPACITY: usize = 8;
 
 /// The directory of received snapshots.
-fn folder_of(config: &Config) -> PathBuf {
+fn snapshot_dir(config: &Config) -> PathBuf {
     let paths = config.paths();
     paths.store.parent().unwrap_or(&paths.member).to_owned()
 }
 
 /// Called when raft has no use for the snapshot at `index`. Removes its file on another thread.
 pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
-    let of = Arc::clone(shared);
-    let work = move || of.peers.received.discard(&disk, index, &folder_of(&of.config));
+    let member_state = Arc::clone(shared);
+    let work = move || {
+        member_state.peers.received.discard(&disk, index, &snapshot_dir(&member_state.config))
+    };
     if let Err(error) = shared.lifecycle.threads.spawn("received", work) {
         tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays");
     }
@@ -76,31 +78,38 @@ pub async fn receive(
     v2_store: Bytes,
     mut database: SnapshotBody,
 ) -> io::Result<()> {
-    let (pieces, taken) = mpsc::channel(PIECES);
+    let (pieces, taken) = mpsc::channel(CHANNEL_CAPACITY);
     let (done, kept) = oneshot::channel();
-    let (of, are_rows) = (Arc::clone(shared), database.are_rows());
+    let (member_state, are_rows) = (Arc::clone(shared), database.are_rows());
     let work = move || {
         // A leader that closes the connection sends the snapshot again. Without this check, two threads would then make
         // the same store.
-        let goes_on = || !done.is_closed() && !of.store.flush.is_stopping();
-        let builder = StoreBuilder { disk: &RealDisk, open: &Storage::open, goes_on: &goes_on };
-        let incoming = IncomingSnapshot { are_rows, pieces: taken };
+        let goes_on = || !done.is_closed() && !member_state.store.flush.is_stopping();
+        let builder =
+            StoreBuilder { disk: &RealDisk, open: &Storage::open, should_continue: &goes_on };
+        let incoming = IncomingSnapshot { are_rows, chunks: taken };
         let began = Instant::now();
-        let (announced, folder) = (&of.peers.received, folder_of(&of.config));
-        let written = builder.build_with_v2_store(announced, &folder, &mark, &v2_store, incoming);
+        let (announced, directory) =
+            (&member_state.peers.received, snapshot_dir(&member_state.config));
+        let written =
+            builder.build_with_v2_store(announced, &directory, &mark, &v2_store, incoming);
         let is_there = written.is_ok();
         if is_there {
-            received::saved(began.elapsed());
+            received::observe_save(began.elapsed());
         }
         if done.send(written).is_err() && is_there {
             // The leader has closed the connection, so raft gets no message for this store.
-            of.peers.received.discard(&RealDisk, mark.index, &folder_of(&of.config));
+            member_state.peers.received.discard(
+                &RealDisk,
+                mark.index,
+                &snapshot_dir(&member_state.config),
+            );
         }
     };
     shared.lifecycle.threads.spawn("received", work)?;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     while let Some(piece) = database.chunk().await? {
-        shared.lifecycle.heard_leader();
+        shared.lifecycle.record_leader_contact();
         if pieces.send(Some(piece)).await.is_err() {
             break;
         }
@@ -116,13 +125,13 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub struct IncomingSnapshot {
     pub are_rows: bool,
     /// The pieces, and None after the last one.
-    pub pieces: mpsc::Receiver<Option<Bytes>>,
+    pub chunks: mpsc::Receiver<Option<Bytes>>,
 }
 
 impl IncomingSnapshot {
     /// The next piece, if there is one.
-    fn next(&mut self) -> io::Result<Option<Bytes>> {
-        self.pieces.blocking_recv().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+        self.chunks.blocking_recv().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
@@ -131,29 +140,29 @@ pub struct StoreBuilder<'t, D> {
     pub disk: &'t D,
     pub open: &'t OpenStore<'t>,
     /// False when nobody waits for the store any more.
-    pub goes_on: &'t dyn Fn() -> bool,
+    pub should_continue: &'t dyn Fn() -> bool,
 }
 
 impl<D: Disk> StoreBuilder<'_, D> {
-    /// Makes the store in `folder`. `mark` comes from the snapshot message.
+    /// Makes the store in `directory`. `mark` comes from the snapshot message.
     ///
     /// # Errors
     /// Why there is no store.
     pub fn build(
         &self,
         announced: &ReceivedSnapshots,
-        folder: &Path,
+        directory: &Path,
         mark: &SnapshotMark,
         incoming: IncomingSnapshot,
     ) -> io::Result<()> {
-        self.build_with_v2_store(announced, folder, mark, &[], incoming)
+        self.build_with_v2_store(announced, directory, mark, &[], incoming)
     }
 
     /// As [`Self::build`], with the data of the snapshot message. etcd 3.5 has its members there.
     fn build_with_v2_store(
         &self,
         announced: &ReceivedSnapshots,
-        folder: &Path,
+        directory: &Path,
         mark: &SnapshotMark,
         v2_store: &[u8],
         incoming: IncomingSnapshot,
@@ -162,14 +171,14 @@ impl<D: Disk> StoreBuilder<'_, D> {
         // member may not know that yet.
         static RECEIPTS: AtomicU64 = AtomicU64::new(0);
         let receipt = RECEIPTS.fetch_add(1, Ordering::Relaxed);
-        let database = folder.join(format!("{UNFINISHED}{:016x}.{receipt}", mark.index));
+        let database = directory.join(format!("{TEMP_PREFIX}{:016x}.{receipt}", mark.index));
         let store = database.with_added_extension("store");
         // The store is complete before raft gets the message. Once the log has a mark for it, no start would succeed
         // without it.
         let made = self
             .fill(incoming, &database, &store, mark, v2_store)
             .map_err(io::Error::other)
-            .and_then(|known| announced.add(self.disk, mark.index, &store, folder, known));
+            .and_then(|known| announced.add(self.disk, mark.index, &store, directory, known));
         let _ = self.disk.remove(&database);
         if made.is_err() {
             // A new store has another name until its tables exist.
@@ -178,9 +187,9 @@ impl<D: Disk> StoreBuilder<'_, D> {
             }
             return made;
         }
-        let synced = self.disk.sync_dir(folder);
+        let synced = self.disk.sync_dir(directory);
         if synced.is_err() {
-            announced.discard(self.disk, mark.index, folder);
+            announced.discard(self.disk, mark.index, directory);
         }
         synced
     }
@@ -195,26 +204,27 @@ impl<D: Disk> StoreBuilder<'_, D> {
         v2_store: &[u8],
     ) -> Result<Option<PreparedIndex>, BoxError> {
         if incoming.are_rows {
-            return self.make(store, mark, None, |import| {
-                let mut next = || match (self.goes_on)() {
-                    true => incoming.next(),
+            return self.create_store(store, mark, None, |import| {
+                let mut next = || match (self.should_continue)() {
+                    true => incoming.next_chunk(),
                     false => Err(stopping()),
                 };
                 rows::read(&mut next, import)
             });
         }
-        write_whole(self.disk, database, incoming)?;
+        write_to_file(self.disk, database, incoming)?;
         let file = DiskSource(self.disk.open(database, OpenMode::Read)?);
-        let database = Database::open(CancellableSource { file, goes_on: self.goes_on })?;
-        // `make` reports rows that cannot be read.
+        let database =
+            Database::open(CancellableSource { file, should_continue: self.should_continue })?;
+        // `create_store` reports rows that cannot be read.
         let cluster = cluster_rows(&database)
             .ok()
             .and_then(|rows| members::from_v2_store(&rows, v2_store, mark.conf_state.as_ref()));
-        self.make(store, mark, cluster.as_ref(), |import| import.take(&database))
+        self.create_store(store, mark, cluster.as_ref(), |import| import.import_database(&database))
     }
 
     /// Makes the store of the rows that `fill` gives, checks it and syncs it. `members` replace those in the rows.
-    fn make(
+    fn create_store(
         &self,
         store: &Path,
         mark: &SnapshotMark,
@@ -224,19 +234,19 @@ impl<D: Disk> StoreBuilder<'_, D> {
         let began = Instant::now();
         let last = Cell::new(began);
         let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
-        let options = Options { sums: Some(sums.clone()), ..import::options() };
+        let options = Options { checksums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
-        let kept = if members.is_some() { Members::Others } else { Members::Kept };
+        let kept = if members.is_some() { Members::Replaced } else { Members::Kept };
         import::fill(Some(&storage), kept, &mut indexing, &mut |_| (), |import| {
             fill(import)?;
             import.commit.rows.extend(members.into_iter().flat_map(Cluster::member_rows));
             import.commit.applied = Applied { index: mark.index, term: mark.term };
-            check_position(import.said, import.commit.applied)?;
+            check_position(import.source_applied, import.commit.applied)?;
             import.commit.conf_state.clone_from(&mark.conf_state);
             last.set(Instant::now());
             import.commit(Durability::Checkpoint)
         })?;
-        received::synced(last.get().elapsed());
+        received::observe_sync(last.get().elapsed());
         check_rows(|table| storage.rows(table)).map_err(|reason| match reason {
             // The full text would name the store that is in use.
             TakeOverError::Rows(what) => what,
@@ -265,7 +275,7 @@ fn check_position(database: Applied, message: Applied) -> Result<(), ImportError
 /// A database whose reads fail as soon as nobody waits for the store.
 struct CancellableSource<'s, F> {
     file: DiskSource<F>,
-    goes_on: &'s dyn Fn() -> bool,
+    should_continue: &'s dyn Fn() -> bool,
 }
 
 impl<F: DiskFile> Source for CancellableSource<'_, F> {
@@ -274,7 +284,7 @@ impl<F: DiskFile> Source for CancellableSource<'_, F> {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        if !(self.goes_on)() {
+        if !(self.should_continue)() {
             return Err(stopping());
         }
         self.file.read_at(buffer, offset)
@@ -285,10 +295,10 @@ fn stopping() -> io::Error {
     io::Error::other("the server is stopping")
 }
 
-fn write_whole<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot) -> io::Result<()> {
+fn write_to_file<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot) -> io::Result<()> {
     let file = disk.open(path, OpenMode::Create)?;
     let mut offset = 0;
-    while let Some(piece) = incoming.next()? {
+    while let Some(piece) = incoming.next_chunk()? {
         file.write_at(offset, &piece)?;
         offset += piece.len() as u64;
     }
@@ -305,12 +315,12 @@ pub(crate) fn install<D: Disk>(
     paths: &Paths,
     applied: Applied,
 ) -> Result<Option<u64>, StartError> {
-    let folder = paths.store.parent().unwrap_or(&paths.member);
+    let directory = paths.store.parent().unwrap_or(&paths.member);
     let failed = |action: &'static str| {
-        let action = format!("{action} {}", folder.display());
+        let action = format!("{action} {}", directory.display());
         move |source| StartError::Io { action, source }
     };
-    let names = disk.list(folder).map_err(failed("list"))?;
+    let names = disk.list(directory).map_err(failed("list"))?;
     let found: Vec<&String> = names.iter().filter(|name| is_received(name)).collect();
     if found.is_empty() || !etched_wal::exists(disk, &paths.wal)? {
         return Ok(None);
@@ -326,13 +336,14 @@ pub(crate) fn install<D: Disk>(
         // lose its mark.
         etched_wal::make_durable(disk, &paths.wal)?;
         hit(Failpoint::ApplyBeforeOpenSnapshot);
-        disk.rename(&file_of(folder, mark.index), &paths.store).map_err(failed("rename in"))?;
+        disk.rename(&snapshot_path(directory, mark.index), &paths.store)
+            .map_err(failed("rename in"))?;
         hit(Failpoint::RaftAfterApplySnap);
-        disk.sync_dir(folder).map_err(failed("sync"))?;
+        disk.sync_dir(directory).map_err(failed("sync"))?;
     }
     for name in found {
         // A file that cannot be removed is removed by the next start.
-        let _ = disk.remove(&folder.join(name));
+        let _ = disk.remove(&directory.join(name));
     }
     if wanted.is_some() {
         hit(Failpoint::RaftAfterWalRelease);
@@ -342,5 +353,5 @@ pub(crate) fn install<D: Disk>(
 
 /// Whether a file belongs to a received snapshot, complete or not.
 fn is_received(name: &str) -> bool {
-    name.ends_with(SUFFIX) || name.starts_with(UNFINISHED)
+    name.ends_with(SUFFIX) || name.starts_with(TEMP_PREFIX)
 }

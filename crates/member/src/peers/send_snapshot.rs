@@ -30,9 +30,9 @@ use crate::state::member::MemberState;
 use crate::store::state::Store;
 
 /// Parts of a snapshot that may wait for the connection.
-const PARTS: usize = 8;
+const CHANNEL_CAPACITY: usize = 8;
 /// A view that was not sent after this much time is dropped, because the store's file cannot reuse its pages.
-const OFFER_MAX: Duration = Duration::from_secs(30);
+const OFFER_TTL: Duration = Duration::from_secs(30);
 
 /// The views that are offered to raft for other members, each with the time of the offer.
 #[derive(Default)]
@@ -69,8 +69,8 @@ impl SnapshotSender {
     }
 
     /// Drops views that were not sent in time.
-    pub(crate) fn drop_unsent(&mut self, now: Instant) {
-        self.offered.retain(|_, (_, since)| now.duration_since(*since) < OFFER_MAX);
+    pub(crate) fn drop_expired(&mut self, now: Instant) {
+        self.offered.retain(|_, (_, since)| now.duration_since(*since) < OFFER_TTL);
     }
 }
 
@@ -98,18 +98,18 @@ pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
     let (to, Some(transport)) = (message.to(), shared.peers.transport()) else { return };
     let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-    let goes_on = || !shared.store.flush.is_stopping();
+    let should_continue = || !shared.store.flush.is_stopping();
     let written = Cluster::restore(|table| Ok(view.rows(table)?)).and_then(|cluster| {
-        message.snapshot.get_or_insert_default().data = Some(v2store::of(&cluster));
+        message.snapshot.get_or_insert_default().data = Some(v2store::encode(&cluster));
         let begin = |size| {
-            let (sender, chunks) = mpsc::channel(PARTS);
+            let (sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
             parts = Some(sender.clone());
             transport.send_snapshot(message, SnapshotSource { size, chunks });
             move |part: Vec<u8>| sender.blocking_send(Ok(part.into())).map_err(|_| gone())
         };
-        match transport.takes_rows(to) {
-            true => rows::write(view, &goes_on, begin(None)),
-            false => snapshot::database(view, &goes_on, |size| begin(Some(size))),
+        match transport.accepts_rows(to) {
+            true => rows::write(view, &should_continue, begin(None)),
+            false => snapshot::database(view, &should_continue, |size| begin(Some(size))),
         }
     });
     let Err(error) = written else { return };

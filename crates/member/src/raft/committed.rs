@@ -16,11 +16,11 @@ use crate::state::clock;
 
 /// A leader retains entries for an absent member up to twice the size of its store, but at least up to this size.
 /// Beyond that, a snapshot costs that member less time and space.
-const LACKED_BYTES_MIN: usize = 16 << 20;
+const BACKLOG_BYTES_MIN: usize = 16 << 20;
 
 impl<D: Disk> RaftThread<D> {
     /// Passes `entries` to apply, after those that wait. Returns whether there were any that could go.
-    pub(super) fn hand_to_apply(&mut self, entries: Vec<Entry>) -> Result<bool, Fatal> {
+    pub(super) fn submit_to_apply(&mut self, entries: Vec<Entry>) -> Result<bool, Fatal> {
         if let Some(last) = entries.last() {
             assert_eq!(entries[0].index, self.last_committed + 1, "committed entries have a gap");
             self.last_committed = last.index;
@@ -46,7 +46,7 @@ impl<D: Disk> RaftThread<D> {
                     self.apply_requests(requests)?;
                 }
             }
-            self.follow_apply();
+            self.sync_apply_progress();
         }
         Ok(self.committed.len() < waited)
     }
@@ -76,15 +76,15 @@ impl<D: Disk> RaftThread<D> {
         }
         if self.is_own_removal(&change) && result.is_ok() {
             // The client gets its response in `finish_own_removal`.
-            self.own_removal.applied = Some(clock::now());
+            self.own_removal.applied_at = Some(clock::now());
         } else if let Some(waiter) = self.waiters.take(change.id) {
-            self.answer(waiter, result.map(|(_, answer)| answer));
+            self.respond(waiter, result.map(|(_, response)| response));
         }
         Ok(())
     }
 
     /// Tells raft the indexes of apply and of the store's file.
-    pub(super) fn follow_apply(&mut self) {
+    pub(super) fn sync_apply_progress(&mut self) {
         let status = &self.shared.raft.status;
         let stored = status.stored.load(Ordering::Acquire);
         let applied = status.applied.load(Ordering::Acquire);
@@ -108,8 +108,8 @@ impl<D: Disk> RaftThread<D> {
         if is_stored {
             let worth = usize::try_from(2 * self.shared.store.live_bytes())
                 .unwrap_or(usize::MAX)
-                .max(LACKED_BYTES_MIN);
-            self.node.keep_lacked_entries(self.shared.config.lacked_bytes_max().min(worth));
+                .max(BACKLOG_BYTES_MIN);
+            self.node.set_backlog_bytes_max(self.shared.config.backlog_bytes_max().min(worth));
         }
         self.node.applied(applied);
         // A leader keeps all entries that the file lacks. It should not keep more than it was configured to.

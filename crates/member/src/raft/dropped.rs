@@ -25,9 +25,9 @@ pub(super) enum Reason {
 
 /// For each kind: when its last line was written, and the messages that were dropped since then.
 #[derive(Debug, Default)]
-pub(super) struct Dropped(Vec<(Discriminant<Reason>, Instant, u64)>);
+pub(super) struct DropLogger(Vec<(Discriminant<Reason>, Instant, u64)>);
 
-impl Dropped {
+impl DropLogger {
     /// Counts a dropped message. Returns whether that was logged.
     pub(super) fn count(&mut self, reason: Reason) -> bool {
         let (kind, now) = (discriminant(&reason), clock::now());
@@ -56,7 +56,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_kind_is_logged_at_once_and_then_once_in_an_interval() {
-        let mut dropped = Dropped::default();
+        let mut dropped = DropLogger::default();
         assert!(dropped.count(Reason::StoreIsBehind) && dropped.count(Reason::TooManyHeld));
         assert!(!dropped.count(Reason::StoreIsBehind));
         tokio::time::advance(INTERVAL).await;

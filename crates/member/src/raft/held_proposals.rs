@@ -31,7 +31,7 @@ impl HeldProposals {
     }
 
     /// Takes out the oldest proposal that has waited for less than `timeout`, and drops older ones.
-    pub(super) fn next(&mut self, now: Instant, timeout: Duration) -> Option<Message> {
+    pub(super) fn pop(&mut self, now: Instant, timeout: Duration) -> Option<Message> {
         while !self.messages.is_empty() {
             let (since, message) = self.messages.remove(0);
             self.bytes -= message.encoded_len();
@@ -47,7 +47,7 @@ impl HeldProposals {
     }
 
     /// Takes out all proposals that have waited for less than `timeout`, and drops the others.
-    pub(super) fn take(&mut self, now: Instant, timeout: Duration) -> Vec<Message> {
+    pub(super) fn take_all(&mut self, now: Instant, timeout: Duration) -> Vec<Message> {
         self.bytes = 0;
         let all = std::mem::take(&mut self.messages).into_iter();
         all.filter(|(since, _)| now.duration_since(*since) < timeout)
@@ -73,12 +73,12 @@ mod tests {
         held.hold(message(1), now, BYTES_MAX);
         held.hold(message(BYTES_MAX), now, BYTES_MAX);
         held.hold(message(2), now + timeout, BYTES_MAX);
-        let taken = held.take(now + timeout, timeout);
+        let taken = held.take_all(now + timeout, timeout);
         assert_eq!(taken, [message(2)]);
         for _ in 0..=WAITING_MAX {
             held.hold(message(0), now, BYTES_MAX);
         }
-        assert_eq!(held.take(now, timeout).len(), WAITING_MAX);
-        assert_eq!(held.take(now, timeout), []);
+        assert_eq!(held.take_all(now, timeout).len(), WAITING_MAX);
+        assert_eq!(held.take_all(now, timeout), []);
     }
 }

@@ -111,7 +111,7 @@ impl<D: Disk> RaftThread<D> {
                     "applied-index" = self.applied,
                     "commit-index" = self.node.commit(),
                     "last-index" = self.node.last_index(),
-                    "own-sync-waits" = ?self.node.disk_waits(),
+                    "own-sync-waits" = ?self.node.disk_wait_time(),
                     "{}", lifecycle.phase()
                 );
             }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_apply::expiry;
-use etched_apply::raft_request::{self, Decoded, Field, Request};
+use etched_apply::raft_request::{self, DecodedEntry, Request, RequestKind};
 use etched_auth_store::Action;
 use etched_lease::{EXPIRY_PASS_INTERVAL, FULL_PASS_INTERVAL, Lessor};
 use etched_proto::etcdserverpb as pb;
@@ -18,14 +18,14 @@ use etched_wal::disk::Disk;
 use prost::Message as _;
 
 use super::RaftThread;
-use crate::store::flush::deletions::{FEW_TOMBSTONES_BYTES, lease_reserve, tombstone_bytes};
+use crate::store::flush::deletions::{GUARANTEED_TOMBSTONE_BYTES, lease_reserve, tombstone_bytes};
 
 /// Each pass over expired leases reads all unapplied entries. So the delay before the next pass grows by one interval
 /// per this many of them.
 const UNAPPLIED_PER_PAUSE: u64 = 2000;
 
 /// The longest wait for the lessor. Apply holds it for longer while it revokes a lease with very many keys.
-const LESSOR_WAIT: Duration = Duration::from_millis(1);
+const LESSOR_LOCK_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// The state of the leader's passes over its leases.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn propose_due_leases(&mut self, now: Instant) -> Duration {
         // A leader that is being replaced proposes none, because its entries would go to the new leader.
         let leads = self.node.is_leader() && self.leadership_check.is_none();
-        if !leads || self.node.is_handing_over() || self.is_behind() {
+        if !leads || self.node.is_transferring_leadership() || self.is_behind() {
             return EXPIRY_PASS_INTERVAL;
         }
         if !self.forwarded.is_empty() {
@@ -73,10 +73,11 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn delay_lease_expiry(&mut self, now: Instant) {
         let (before, since) = self.expiry.delay;
         let left = before.saturating_sub(now.saturating_duration_since(since) / 2);
-        let waits = self.node.disk_waits().max(self.reads.renewals_wait(now));
+        let waits = self.node.disk_wait_time().max(self.reads.oldest_renewal_age(now));
         let delay = if self.node.is_leader() { left.max(waits) } else { Duration::ZERO };
         if delay != before {
-            let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_WAIT) else {
+            let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT)
+            else {
                 return;
             };
             lessor.set_expiry_delay(delay);
@@ -95,21 +96,25 @@ impl<D: Disk> RaftThread<D> {
             return false;
         }
         let shared = Arc::clone(&self.shared);
-        let Some(mut lessor) = shared.leases.lessor.try_lock_for(LESSOR_WAIT) else { return true };
+        let Some(mut lessor) = shared.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
+            return true;
+        };
         let mut expired = lessor.expired(shared.now(), etched_lease::EXPIRED_PER_PASS);
         if expired.is_empty() {
             return false;
         }
         let has_more = lessor.has_more_expired();
-        self.retain_those_that_fit(&mut expired, &lessor);
+        self.retain_revocable(&mut expired, &lessor);
         drop(lessor);
-        let replaced = expiry::replaced(self.unapplied().filter(|data| !self.is_forbidden(data)));
+        let replaced =
+            expiry::regranted_leases(self.unapplied().filter(|data| !self.is_forbidden(data)));
         for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
             shared.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
-            let (id, caller) = (shared.raft.ids.next(), shared.auth.own_caller());
-            let data = raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke);
-            shared.audit.as_ref().inspect(|audit| audit.expires(id));
+            let (id, caller) = (shared.raft.ids.next(), shared.auth.internal_caller());
+            let data =
+                raft_request::encode_with_caller(id, &caller, RequestKind::LeaseRevoke, &revoke);
+            shared.audit.as_ref().inspect(|audit| audit.on_expiry_proposed(id));
             self.next_batch.push((id, data));
         }
         has_more
@@ -117,7 +122,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Leaves out leases whose tombstones would not fit into the store's file. They would block every later change, even
     /// a compaction. The lessor offers these leases again.
-    fn retain_those_that_fit(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
+    fn retain_revocable(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
         let space = self.shared.raft.status.deletion_space.load(Ordering::Acquire);
         // Records can need twice their bytes in the file.
         let space = space.saturating_sub(2 * self.unstored_bytes() as u64);
@@ -126,7 +131,8 @@ impl<D: Disk> RaftThread<D> {
         }
         let (before, index) = self.expiry.unstored;
         let before = if index > self.stored { before } else { 0 };
-        let (space, count, mut taken) = (space.max(FEW_TOMBSTONES_BYTES), expired.len(), before);
+        let (space, count, mut taken) =
+            (space.max(GUARANTEED_TOMBSTONE_BYTES), expired.len(), before);
         expired.retain(|id| {
             let bytes: u64 = lessor.keys_of(*id).map(|key| tombstone_bytes(key.len())).sum();
             let fits = taken + bytes <= space;
@@ -150,7 +156,11 @@ impl<D: Disk> RaftThread<D> {
     /// The leases that an entry grants or revokes which is not applied yet. Empty if all entries up to `index` are
     /// applied.
     pub(super) fn changing_leases(&self, index: u64) -> Vec<i64> {
-        if index <= self.applied { Vec::new() } else { expiry::changed(self.node.unapplied()) }
+        if index <= self.applied {
+            Vec::new()
+        } else {
+            expiry::changed_leases(self.node.unapplied())
+        }
     }
 
     /// The entries that will be applied before the next proposal.
@@ -160,10 +170,10 @@ impl<D: Disk> RaftThread<D> {
 
     /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
     fn is_forbidden(&self, data: &Bytes) -> bool {
-        if !raft_request::revokes(data) || !self.shared.auth.is_enabled() {
+        if !raft_request::is_lease_revoke(data) || !self.shared.auth.is_enabled() {
             return false;
         }
-        let Ok(Decoded { caller, request: Some(Request::LeaseRevoke(revoke)), .. }) =
+        let Ok(DecodedEntry { caller, request: Some(Request::LeaseRevoke(revoke)), .. }) =
             raft_request::decode(data.clone())
         else {
             return false;
@@ -174,7 +184,7 @@ impl<D: Disk> RaftThread<D> {
     /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
     fn checkpoint_leases(&mut self) -> bool {
         let now = self.shared.now();
-        let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_WAIT) else {
+        let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
             return true;
         };
         let mut due = lessor.due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
@@ -183,7 +193,7 @@ impl<D: Disk> RaftThread<D> {
         }
         let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
         // Forbidden revocations count here too: a missing checkpoint can only make a lease longer.
-        let replaced = expiry::replaced(self.unapplied());
+        let replaced = expiry::regranted_leases(self.unapplied());
         for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
             lessor.skip_checkpoint(skipped.id, now);
         }
@@ -195,7 +205,7 @@ impl<D: Disk> RaftThread<D> {
             .into_iter()
             .map(|due| pb::LeaseCheckpoint { id: due.id, remaining_ttl: due.remaining_ttl });
         let request = pb::LeaseCheckpointRequest { checkpoints: checkpoints.collect() };
-        self.propose_own(Field::LeaseCheckpoint, &request);
+        self.propose_own(RequestKind::LeaseCheckpoint, &request);
         has_more
     }
 }
@@ -206,23 +216,24 @@ mod tests {
     use etched_sim::SimDisk;
 
     use super::*;
-    use crate::leases::here::renew_one;
+    use crate::leases::local::renew_one;
     use crate::state::config::{Config, Feature};
     use crate::state::member::MemberState;
     use crate::testing;
 
-    async fn propose(shared: &MemberState, field: Field, request: impl prost::Message) {
+    async fn propose(shared: &MemberState, field: RequestKind, request: impl prost::Message) {
         let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await;
         outcome.expect("a working disk").result.expect("applied");
     }
 
     async fn grant(shared: &MemberState, id: i64, ttl: i64) {
-        propose(shared, Field::LeaseGrant, pb::LeaseGrantRequest { id, ttl }).await;
+        propose(shared, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl }).await;
     }
 
     async fn checkpoint(shared: &MemberState, id: i64, remaining_ttl: i64) {
         let checkpoints = vec![pb::LeaseCheckpoint { id, remaining_ttl }];
-        propose(shared, Field::LeaseCheckpoint, pb::LeaseCheckpointRequest { checkpoints }).await;
+        propose(shared, RequestKind::LeaseCheckpoint, pb::LeaseCheckpointRequest { checkpoints })
+            .await;
     }
 
     /// The remaining seconds of a lease on the leader.
@@ -272,7 +283,7 @@ mod tests {
                 puts += 1;
                 propose(
                     &shared,
-                    Field::Put,
+                    RequestKind::Put,
                     pb::PutRequest { key: "k".into(), ..Default::default() },
                 )
                 .await;

@@ -32,7 +32,7 @@ use crate::store::state::checkpoint_log::CheckpointLog;
 /// A sync of the log that takes longer is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// Pause before the next try to reserve space for the log.
-const FULL_LOG_PAUSE: Duration = Duration::from_secs(1);
+const RESERVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this many waiting bytes, a leader takes no further proposals into its log, so that a blocked disk does not
 /// fill the memory. A follower needs no such limit, because its leader limits the entries that are on their way.
 const WAITING_BYTES_MAX: usize = 64 << 20;
@@ -116,8 +116,9 @@ impl<D: Disk> Log<D> {
     pub(super) fn advance_inline(&self, node: &mut Node) -> Result<Output, Error> {
         let mut locked = self.shared_log.writer.lock();
         self.shared_log.shared.metrics.log_times.begin_write(clock::now());
-        let output =
-            node.advance_inline(locked.writer()).map_err(|error| self.shared_log.noted(error))?;
+        let output = node
+            .advance_inline(locked.writer())
+            .map_err(|error| self.shared_log.record_error(error))?;
         locked.observe(&self.shared_log.shared);
         Ok(output)
     }
@@ -186,7 +187,7 @@ impl<D: Disk> Log<D> {
 
     /// Does one turn of the log thread on this thread.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn turn(&self) -> Result<(), Error> {
+    pub(super) fn run_once(&self) -> Result<(), Error> {
         self.shared_log.write_waiting(&mut Vec::new())?;
         self.shared_log.reserve(clock::now());
         Ok(())
@@ -238,17 +239,17 @@ impl<D: Disk> SharedLog<D> {
     fn limit_batches(&self, locked: &mut LockedWriter<D>) {
         // The other half is for deletions and compactions, which do not wait for space.
         let half = |left| usize::try_from(left / 2).unwrap_or(usize::MAX);
-        let most = locked.writer().last_bytes().map_or(usize::MAX, half);
+        let most = locked.writer().remaining_bytes_if_full().map_or(usize::MAX, half);
         self.batch_bytes_max.store(most, Ordering::Relaxed);
     }
 
     /// Writes all waiting appends with one sync. `jobs` is an empty list for them. Returns false after the last job.
     fn write_waiting(&self, jobs: &mut Vec<Job>) -> Result<bool, Error> {
         self.jobs.take(jobs);
-        let goes_on = !jobs.iter().any(|job| matches!(job, Job::End));
+        let should_continue = !jobs.iter().any(|job| matches!(job, Job::End));
         jobs.retain(|job| matches!(job, Job::Append(_)));
         if jobs.is_empty() {
-            return Ok(goes_on);
+            return Ok(should_continue);
         }
         let mut written = 0;
         let appends = jobs.drain(..).filter_map(|job| match job {
@@ -262,7 +263,7 @@ impl<D: Disk> SharedLog<D> {
         let number = locked
             .writer()
             .write_all(appends.inspect(|append| written += bytes(append)))
-            .map_err(|error| self.noted(error))?;
+            .map_err(|error| self.record_error(error))?;
         locked.observe(&self.shared);
         // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
         self.limit_batches(&mut locked);
@@ -271,11 +272,11 @@ impl<D: Disk> SharedLog<D> {
         if let Some(number) = number {
             self.shared.raft.inbox.push(Event::Persisted(number));
         }
-        Ok(goes_on)
+        Ok(should_continue)
     }
 
     /// Remembers if the log has failed for lack of space. Other threads see only that it has failed before.
-    fn noted(&self, error: Error) -> Error {
+    fn record_error(&self, error: Error) -> Error {
         if matches!(&error, Error::Wal(error) if error.is_disk_full()) {
             self.shared.store.disk.log_lacked_space.store(true, Ordering::Release);
         }
@@ -283,27 +284,27 @@ impl<D: Disk> SharedLog<D> {
     }
 
     /// Runs `work` for the flusher. Returns false if the log is closed or has failed.
-    fn for_flusher(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
+    fn with_writer(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
         let mut locked = self.writer.lock();
-        let fail = |error: Error| self.shared.raft.fail(self.noted(error).into());
+        let fail = |error: Error| self.shared.raft.fail(self.record_error(error).into());
         locked.writer.is_some() && work(&mut locked).map_err(fail).is_ok()
     }
 }
 
 impl<D: Disk> CheckpointLog for SharedLog<D> {
     fn sync_commit(&self, applied: u64) -> bool {
-        self.for_flusher(|locked| locked.writer().sync_commit(applied))
+        self.with_writer(|locked| locked.writer().sync_commit(applied))
     }
 
     fn checkpointed(&self, mark: &SnapshotMark) {
         let alone = self.shared.cluster.read().members.len() < 2;
         let kept = self.shared.config.kept_entries(alone);
-        self.for_flusher(|locked| locked.writer().checkpointed(mark, kept));
+        self.with_writer(|locked| locked.writer().checkpointed(mark, kept));
     }
 
     fn free_space(&self) {
-        self.for_flusher(|locked| {
-            locked.writer().release_kept()?;
+        self.with_writer(|locked| {
+            locked.writer().release_retained()?;
             locked.writer().finish_removal()?;
             locked.next_reserve = clock::now();
             locked.reserve(&self.shared, locked.next_reserve);
@@ -337,9 +338,9 @@ impl<D: Disk> LockedWriter<D> {
         let largest = self.largest;
         let failed = self.writer().reserve(largest).err();
         let is_full = matches!(&failed, Some(Error::Wal(error)) if error.is_disk_full());
-        let became_full = shared.store.disk.log_measured(is_full);
+        let became_full = shared.store.disk.set_log_full(is_full);
         if let Some(error) = failed {
-            self.next_reserve = now + FULL_LOG_PAUSE;
+            self.next_reserve = now + RESERVE_RETRY_INTERVAL;
             if !is_full {
                 tracing::error!(error = %error, "cannot reserve the log's next file; trying again");
                 return;

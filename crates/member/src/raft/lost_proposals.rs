@@ -26,7 +26,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Called before a batch is made. Lost proposals go first, because they have waited longest.
-    pub(super) fn repeat_lost_proposals(&mut self) {
+    pub(super) fn retry_lost_proposals(&mut self) {
         let Some(term) = self.node.term_of(self.applied).filter(|term| *term > self.applied_term)
         else {
             return;

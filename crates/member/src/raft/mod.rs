@@ -17,11 +17,11 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use etched_apply::answer::{Answer, Outcome};
 use etched_apply::applier::Applier;
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
+use etched_apply::response::{ApplyResponse, Outcome};
 use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState};
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
@@ -57,7 +57,7 @@ mod store_stall;
 mod tests;
 pub(crate) mod waiters;
 
-use dropped::Dropped;
+use dropped::DropLogger;
 use held_proposals::HeldProposals;
 use impairments::Waits;
 use lease_expiry::LeaseExpiry;
@@ -66,7 +66,7 @@ use own_removal::OwnRemoval;
 use peers::LeadershipCheck;
 use read_index::{PendingReads, Reader};
 use store_stall::StoreStall;
-use waiters::{Answers, Waiters};
+use waiters::{ResponseBatch, Waiters};
 
 /// The state of the raft thread: the raft node, and what waits for it.
 pub struct RaftThread<D: Disk> {
@@ -76,7 +76,7 @@ pub struct RaftThread<D: Disk> {
     apply: ApplyThread,
     shared: Arc<MemberState>,
     waiters: Arc<Waiters>,
-    answers: Answers,
+    responses: ResponseBatch,
     /// Proposals for the next batch, with their ids. Empty between batches, and kept to use its memory again.
     next_batch: Vec<(u64, Bytes)>,
     /// Changes of the members for the next batch.
@@ -104,7 +104,7 @@ pub struct RaftThread<D: Disk> {
     forwarded: HeldProposals,
     /// Membership changes that other members proposed while one was in flight.
     forwarded_changes: HeldProposals,
-    dropped: Dropped,
+    dropped: DropLogger,
     /// Set while a leader that was paused does not know whether it still leads.
     leadership_check: Option<LeadershipCheck>,
     store_stall: StoreStall,
@@ -131,7 +131,7 @@ impl<D: Disk> RaftThread<D> {
         let budgets = shared.raft.budgets;
         node.limit_memory(budgets.log, budgets.log_for_snapshot);
         if shared.config.has(Gate::ReplaceUselessLeader) {
-            node.replace_useless_leaders(shared.config.heartbeat_interval);
+            node.enable_fitness_checks(shared.config.heartbeat_interval);
         }
         let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
         let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
@@ -141,7 +141,7 @@ impl<D: Disk> RaftThread<D> {
             log,
             apply: ApplyThread::new(apply),
             waiters,
-            answers: Answers::new(&shared.raft.mailboxes),
+            responses: ResponseBatch::new(&shared.raft.mailboxes),
             next_batch: Vec::new(),
             changes: Vec::new(),
             waiting: Vec::new(),
@@ -157,7 +157,7 @@ impl<D: Disk> RaftThread<D> {
             reads: PendingReads::new(shared.config.election_timeout / 2),
             forwarded: HeldProposals::default(),
             forwarded_changes: HeldProposals::default(),
-            dropped: Dropped::default(),
+            dropped: DropLogger::default(),
             leadership_check: None,
             store_stall: StoreStall::new(now),
             waits: Waits::default(),
@@ -184,10 +184,10 @@ impl<D: Disk> RaftThread<D> {
         // The replay may have taken long, so the ticks begin now.
         self.next_tick = clock::now();
         if self.node.syncs_inline() {
-            self.lead_alone()?;
+            self.become_sole_leader()?;
         }
         // Only now the log of a single member is applied, because its own election commits the last entries.
-        self.shared.auth.forget_tokens();
+        self.shared.auth.clear_tokens();
         // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
         // for that. `publish` also creates the user root.
         if self.node.syncs_inline() && !root_user::is_missing(&self.shared) {
@@ -197,13 +197,13 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    fn lead_alone(&mut self) -> Result<(), Fatal> {
+    fn become_sole_leader(&mut self) -> Result<(), Fatal> {
         self.node.campaign()?;
         self.advance(self.next_tick)?;
         let attributes = crate::cluster::publish::attributes(&self.shared);
-        self.propose_own(Field::ClusterMemberAttrSet, &attributes);
+        self.propose_own(RequestKind::ClusterMemberAttrSet, &attributes);
         if let Some(request) = crate::cluster::own_version::initial_version(&self.shared) {
-            self.propose_own(Field::ClusterVersionSet, &request);
+            self.propose_own(RequestKind::ClusterVersionSet, &request);
         }
         self.advance(clock::now())
     }
@@ -214,7 +214,7 @@ impl<D: Disk> RaftThread<D> {
     /// [`Fatal`]: the process must stop.
     pub fn handle_events(&mut self, events: &mut Vec<Event>) -> Result<(), Fatal> {
         self.check_leadership_after_pause();
-        self.follow_apply();
+        self.sync_apply_progress();
         for event in events.drain(..) {
             self.on_event(event)?;
         }
@@ -239,7 +239,7 @@ impl<D: Disk> RaftThread<D> {
             }
             Event::Reconfigure { change, waiter } => {
                 if self.is_own_removal(&change) {
-                    self.own_removal.calls.push(change.id);
+                    self.own_removal.request_ids.push(change.id);
                 }
                 self.waiters.add(change.id, waiter);
                 self.changes.push(change);
@@ -270,7 +270,7 @@ impl<D: Disk> RaftThread<D> {
             Event::RecordsRemoved(waiters) => {
                 let answered = waiters.len();
                 for waiter in waiters {
-                    self.answer(waiter, Ok(Answer::Done));
+                    self.respond(waiter, Ok(ApplyResponse::Done));
                 }
                 let awaited = &self.shared.raft.status.removals_awaited;
                 awaited.fetch_sub(answered, Ordering::Relaxed);
@@ -287,9 +287,9 @@ impl<D: Disk> RaftThread<D> {
             // Records that are in the file make memory free for new proposals.
             drop(self.apply.drain()?);
         }
-        self.follow_apply();
-        self.on_time(now);
-        self.repeat_lost_proposals();
+        self.sync_apply_progress();
+        self.run_timers(now);
+        self.retry_lost_proposals();
         self.propose()?;
         self.begin_reads(now);
         if self.node.syncs_inline() {
@@ -297,12 +297,12 @@ impl<D: Disk> RaftThread<D> {
             self.handle_output(output)?;
             self.log.reserve(now);
         } else {
-            self.advance_with_others()?;
+            self.advance_clustered()?;
         }
         self.update_status();
         self.update_impairments();
-        self.waiters.count(&self.shared.raft.status);
-        self.answers.deliver();
+        self.waiters.update_pending_count(&self.shared.raft.status);
+        self.responses.deliver();
         Ok(())
     }
 
@@ -313,19 +313,19 @@ impl<D: Disk> RaftThread<D> {
         if let Some(soft_state) = output.soft_state {
             self.on_soft_state(soft_state);
         }
-        let goes_on = self.hand_to_apply(output.committed)?;
+        let has_more = self.submit_to_apply(output.committed)?;
         for state in output.read_states {
             // Later rounds have higher ids.
             self.leadership_check.take_if(|check| state.id >= check.round);
             self.waits.on_read_index(state.index);
             let readers = self.reads.confirm(state.id);
-            self.answer_reads(state.index, readers);
+            self.complete_reads(state.index, readers);
         }
-        Ok(goes_on)
+        Ok(has_more)
     }
 
     /// Answers reads and renewals whose round was confirmed at `index`.
-    fn answer_reads(&self, index: u64, readers: Vec<Reader>) {
+    fn complete_reads(&self, index: u64, readers: Vec<Reader>) {
         let mut changing = None;
         for reader in readers {
             match reader {
@@ -343,7 +343,7 @@ impl<D: Disk> RaftThread<D> {
         if self.shared.raft.status.is_sole_leader.load(Ordering::Relaxed) {
             // This member has applied all acknowledged writes.
             let readers = self.reads.take_all();
-            self.answer_reads(0, readers);
+            self.complete_reads(0, readers);
         } else {
             let node = &mut self.node;
             self.reads.begin(now, || node.read_index());
@@ -351,9 +351,9 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Answers a client at the end of this turn.
-    fn answer(&mut self, waiter: Waiter, result: Result<Answer, Error>) {
+    fn respond(&mut self, waiter: Waiter, result: Result<ApplyResponse, Error>) {
         let revision = self.shared.reader.current_revision();
-        self.answers.add(waiter, Outcome { result, revision });
+        self.responses.add(waiter, Outcome { result, revision });
     }
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
@@ -367,7 +367,7 @@ impl<D: Disk> RaftThread<D> {
             self.reads.leader_changed(clock::now());
             self.waits.on_new_leader();
             self.store_stall = StoreStall::new(clock::now());
-            status.led_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
+            status.leader_elected_at.store(self.shared.now().as_nanos() as u64, Ordering::Release);
             self.shared.metrics.leader_changes.inc();
         }
         self.report_leader(before, soft_state.leader);
@@ -411,13 +411,13 @@ impl<D: Disk> RaftThread<D> {
         status.is_sole_leader.store(self.node.is_sole_leader() && is_complete, Ordering::Release);
     }
 
-    fn on_time(&mut self, now: Instant) {
+    fn run_timers(&mut self, now: Instant) {
         self.node.set_time(now.duration_since(self.shared.lifecycle.started));
         if self.node.is_sole_leader() {
             self.next_tick = now;
         } else if now >= self.next_tick {
             self.tick(now);
-        } else if !self.own_removal.calls.is_empty() {
+        } else if !self.own_removal.request_ids.is_empty() {
             self.finish_own_removal();
         }
         if now >= self.expiry.next_pass {
@@ -431,7 +431,7 @@ impl<D: Disk> RaftThread<D> {
         let waits_for_apply =
             !self.committed.is_empty() || self.has_proposals() || self.awaits_later_term();
         if waits_for_apply && !is_alone {
-            self.apply.report_progress();
+            self.apply.request_wake();
         }
         let applied = self.shared.raft.status.applied.load(Ordering::Acquire);
         let has_lost =

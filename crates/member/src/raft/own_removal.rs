@@ -3,7 +3,7 @@
 //! A member that applies its own removal goes on for a while. The others may not know yet that the removal is
 //! committed, and without this member's vote they could not find out: its node tells them (`etched_consensus`). When a
 //! voter refuses this member as removed, that voter has the removal on disk. Then this member answers the calls for its
-//! removal, and ends ([`MemberState::leave`](crate::state::member::MemberState::leave)). After [`UNHEARD_MAX`] it ends in
+//! removal, and ends ([`MemberState::stop_as_removed`](crate::state::member::MemberState::stop_as_removed)). After [`CONFIRMATION_TIMEOUT`] it ends in
 //! any case.
 //!
 //! A member can also miss its removal: the leader closes its streams to a removed member, so the message with the
@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use etched_apply::answer::Answer;
+use etched_apply::response::ApplyResponse;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_wal::disk::Disk;
 
@@ -22,15 +22,15 @@ use crate::state::clock;
 
 /// The longest time for which a removed member waits until another one knows of the removal. With a long election
 /// timeout, it waits for three of them.
-const UNHEARD_MAX: Duration = Duration::from_secs(30);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What this member knows of its own removal.
 #[derive(Debug, Default)]
 pub(super) struct OwnRemoval {
     /// When this member applied its removal, if it has.
-    pub(super) applied: Option<Instant>,
+    pub(super) applied_at: Option<Instant>,
     /// The ids of the waiting requests to remove this member.
-    pub(super) calls: Vec<u64>,
+    pub(super) request_ids: Vec<u64>,
 }
 
 impl<D: Disk> RaftThread<D> {
@@ -42,10 +42,10 @@ impl<D: Disk> RaftThread<D> {
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
         let is_known = self.shared.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
-        let limit = UNHEARD_MAX.max(3 * self.shared.config.election_timeout);
-        let is_overdue = self.own_removal.applied.is_some_and(|at| clock::since(at) >= limit);
+        let limit = CONFIRMATION_TIMEOUT.max(3 * self.shared.config.election_timeout);
+        let is_overdue = self.own_removal.applied_at.is_some_and(|at| clock::since(at) >= limit);
         if !is_known && !is_overdue {
-            self.own_removal.calls.retain(|id| self.waiters.has(*id));
+            self.own_removal.request_ids.retain(|id| self.waiters.contains(*id));
             return;
         }
         if !is_known {
@@ -53,12 +53,12 @@ impl<D: Disk> RaftThread<D> {
                 "this member was removed, but no other member has confirmed it: ending all the same"
             );
         }
-        for id in std::mem::take(&mut self.own_removal).calls {
+        for id in std::mem::take(&mut self.own_removal).request_ids {
             let Some(waiter) = self.waiters.take(id) else { continue };
             let mut members = self.shared.cluster.read().members.clone();
             members.remove(&self.shared.member_id);
-            self.answer(waiter, Ok(Answer::Members(members.into_values().collect())));
+            self.respond(waiter, Ok(ApplyResponse::Members(members.into_values().collect())));
         }
-        self.shared.leave();
+        self.shared.stop_as_removed();
     }
 }

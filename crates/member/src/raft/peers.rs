@@ -13,7 +13,7 @@ use super::{Fatal, RaftThread};
 use crate::lifecycle::{StopReason, Transition};
 use crate::peers::{receive_snapshot, send_snapshot};
 use crate::raft::state::lost_entries;
-use crate::repair::state::damage::Finding;
+use crate::repair::state::damage::DataFault;
 use crate::repair::state::survey::Survey;
 use crate::state::clock;
 
@@ -38,13 +38,13 @@ impl<D: Disk> RaftThread<D> {
         self.shared.peers.incoming.remove(&message);
         match message.r#type() {
             kind if kind != MessageType::MsgSnap
-                && self.shared.repair.forks.is_apart(message.from()) => {}
+                && self.shared.repair.forks.is_forked(message.from()) => {}
             MessageType::MsgHeartbeat => {
-                self.shared.lifecycle.heard_leader();
+                self.shared.lifecycle.record_leader_contact();
                 self.step_node(message)?;
             }
             MessageType::MsgProp => self.on_forwarded(message),
-            MessageType::MsgApp if !self.takes_entries(&message) => {
+            MessageType::MsgApp if !self.accepts_entries(&message) => {
                 // The leader sends them again.
                 self.dropped.count(Reason::StoreIsBehind);
             }
@@ -65,22 +65,22 @@ impl<D: Disk> RaftThread<D> {
     ///
     /// # Errors
     /// The log ends before that, so it is an older copy.
-    pub fn check_log_reaches(&self, survey: &Survey) -> Result<(), Fatal> {
+    pub fn check_no_lost_entries(&self, survey: &Survey) -> Result<(), Fatal> {
         let history = self.shared.history();
         let applied = survey.applied_by(self.shared.as_caller(), &history);
         let last = self.node.last_index();
         if applied <= last || history.restored.is_some() {
             Ok(())
         } else {
-            Err(self.lacks_entries(applied, last))
+            Err(self.lost_entries_error(applied, last))
         }
     }
 
-    fn lacks_entries(&self, commit: u64, last: u64) -> Fatal {
+    fn lost_entries_error(&self, commit: u64, last: u64) -> Fatal {
         let (shared, history) = (&self.shared, self.shared.history());
         let finding = if history.restored.is_none() {
             let dir = shared.config.paths().wal;
-            Finding::OlderCopy(lost_entries::record(
+            DataFault::OlderCopy(lost_entries::record(
                 &self.disk,
                 &dir,
                 shared.member_id,
@@ -89,23 +89,23 @@ impl<D: Disk> RaftThread<D> {
             ))
         } else {
             // This member has acknowledged nothing. The other one is not restored yet.
-            Finding::OtherHistory { history, others: Vec::new() }
+            DataFault::OtherHistory { history, others: Vec::new() }
         };
-        Fatal::Unfit(shared.repair.finding.get_or_init(|| finding).to_string())
+        Fatal::Unfit(shared.repair.fault.get_or_init(|| finding).to_string())
     }
 
     fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
         match self.node.step(message) {
             Ok(()) => {}
             Err(InvalidMessage::CommitBeyondLog { commit, last }) => {
-                return Err(self.lacks_entries(commit, last));
+                return Err(self.lost_entries_error(commit, last));
             }
             // These are usual after a change of the leader or of the members, and the sender tries again.
             Err(
                 refused @ (InvalidMessage::UnknownPeer(_)
                 | InvalidMessage::NotLeader
                 | InvalidMessage::Busy
-                | InvalidMessage::Unasked),
+                | InvalidMessage::UnsolicitedVote),
             ) => tracing::debug!(reason = %refused, "ignored a message of another member"),
             Err(refused) => _ = self.dropped.count(Reason::Invalid(refused)),
         }
@@ -135,7 +135,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Advances raft until nothing more follows. The log thread writes the appends. Everything that has to wait for an
     /// append comes in the output after its `Event::Persisted`.
-    pub(super) fn advance_with_others(&mut self) -> Result<(), Fatal> {
+    pub(super) fn advance_clustered(&mut self) -> Result<(), Fatal> {
         loop {
             if self.node.syncs_inline() {
                 // The last other member was removed.
@@ -174,7 +174,7 @@ impl<D: Disk> RaftThread<D> {
         let network = &self.shared.peers.network;
         let snapshots: Vec<_> =
             messages.extract_if(.., |message| send_snapshot::is_snapshot(message)).collect();
-        messages.retain(|message| !self.shared.repair.forks.is_apart(message.to()));
+        messages.retain(|message| !self.shared.repair.forks.is_forked(message.to()));
         network.send(messages);
         for message in snapshots {
             let (to, view) = (message.to(), self.snapshots.take(&message));
@@ -201,11 +201,11 @@ impl<D: Disk> RaftThread<D> {
         let since = self.shared.lifecycle.started;
         self.node.tick(now.duration_since(since));
         self.next_tick = now + interval;
-        for peer in self.node.probes_wanted() {
+        for peer in self.node.take_probe_targets() {
             self.shared.peers.network.probe_large(peer);
         }
         if self.node.is_leader() {
-            self.hand_over_if_store_hangs(now);
+            self.transfer_if_store_stalls(now);
         }
         self.tick_impairments();
         self.delay_lease_expiry(now);
@@ -214,7 +214,7 @@ impl<D: Disk> RaftThread<D> {
             self.node.read_index();
         }
         self.finish_own_removal();
-        self.snapshots.drop_unsent(now);
+        self.snapshots.drop_expired(now);
         if now >= self.next_purge {
             self.drop_abandoned();
             self.drop_abandoned_changes();

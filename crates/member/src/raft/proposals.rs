@@ -13,7 +13,7 @@ use std::sync::atomic::{Ordering, fence};
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_apply::quota;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_proto::raftpb::{self, EntryType};
 use etched_wal::disk::Disk;
 
@@ -32,7 +32,7 @@ const UNAPPLIED_MAX: u64 = 5_000;
 
 /// Entries from peers are not accepted while the bytes that wait for apply and the flusher reach this multiple of
 /// [`MemberState::unstored_bytes_max`].
-const FOREIGN_MEMORY_TIMES: usize = 4;
+const PEER_ENTRIES_MEMORY_FACTOR: usize = 4;
 
 impl MemberState {
     /// Bytes of the committed changes that are not in the store's file yet.
@@ -53,7 +53,7 @@ impl MemberState {
 }
 
 impl<D: Disk> RaftThread<D> {
-    pub(super) fn propose_own(&mut self, field: Field, message: &impl prost::Message) {
+    pub(super) fn propose_own(&mut self, field: RequestKind, message: &impl prost::Message) {
         let id = self.shared.raft.ids.next();
         self.next_batch.push((id, raft_request::encode_message(id, field, message)));
     }
@@ -87,9 +87,9 @@ impl<D: Disk> RaftThread<D> {
     /// Whether [`Self::propose`] would take a waiting proposal.
     pub(super) fn can_propose(&self) -> bool {
         let has_own = !self.waiting.is_empty() && self.has_space_for_data()
-            || self.has_changes() && self.node.takes_changes();
+            || self.has_changes() && self.node.accepts_conf_changes();
         has_own && self.has_leader() && !self.is_behind()
-            || !self.forwarded.is_empty() && self.takes_forwarded()
+            || !self.forwarded.is_empty() && self.accepts_forwarded()
     }
 
     pub(super) fn propose(&mut self) -> Result<(), Fatal> {
@@ -123,7 +123,8 @@ impl<D: Disk> RaftThread<D> {
             // that have expired here: the next leader gives all leases their full time again.
             self.drop_abandoned();
             let waiters = &self.waiters;
-            self.next_batch.retain(|(id, data)| waiters.has(*id) || !raft_request::revokes(data));
+            self.next_batch
+                .retain(|(id, data)| waiters.contains(*id) || !raft_request::is_lease_revoke(data));
         }
         Ok(())
     }
@@ -132,7 +133,7 @@ impl<D: Disk> RaftThread<D> {
     /// So it must never be proposed. From here on, a timeout has another error.
     fn end_wait_for_leader(&mut self) {
         let now = self.shared.now().as_nanos() as u64;
-        self.shared.raft.status.led_since.store(now, Ordering::Release);
+        self.shared.raft.status.leader_elected_at.store(now, Ordering::Release);
         // With the fence in `timeout_error`: the client's thread sees this time, or this thread sees that it has left.
         fence(Ordering::SeqCst);
         self.drop_abandoned();
@@ -169,7 +170,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Whether so much waits for apply and the flusher that this member takes no entries of other members.
     fn store_is_behind(&self) -> bool {
-        self.unstored_bytes() >= FOREIGN_MEMORY_TIMES * self.shared.unstored_bytes_max()
+        self.unstored_bytes() >= PEER_ENTRIES_MEMORY_FACTOR * self.shared.unstored_bytes_max()
     }
 
     /// Whether this member takes the entries of a leader's message now.
@@ -177,21 +178,23 @@ impl<D: Disk> RaftThread<D> {
     /// A leader sends up to 64 MiB at once. They would become one file of the log, which stays until the store has them
     /// all. So on a disk with little space, the committed entries count from the moment of their arrival. Others never
     /// count, because their commit may need a further entry.
-    pub(super) fn takes_entries(&self, message: &raftpb::Message) -> bool {
+    pub(super) fn accepts_entries(&self, message: &raftpb::Message) -> bool {
         let Some(last) = message.entries.last() else { return true };
         let flush = &self.shared.store.flush;
         let fits = || {
             let committed = self.node.commit().saturating_sub(self.applied) as usize;
             let bytes: usize = self.node.unapplied().take(committed).map(|data| data.len()).sum();
             // No quorum waits for entries that are committed already.
-            let times = if last.index() <= message.commit() { 1 } else { FOREIGN_MEMORY_TIMES };
-            bytes + self.shared.reader.memory_bytes() < flush.fitting_bytes().saturating_mul(times)
+            let times =
+                if last.index() <= message.commit() { 1 } else { PEER_ENTRIES_MEMORY_FACTOR };
+            bytes + self.shared.reader.memory_bytes()
+                < flush.disk_capacity_bytes().saturating_mul(times)
         };
         !self.store_is_behind() && (!flush.has_little_space() || fits())
     }
 
     /// Called while the disk is full. Proposals without new data go on. Clients of the others get the error of
-    /// [`MemberState::admit`]: alarm NOSPACE is about to be raised, so apply
+    /// [`MemberState::check_quota`]: alarm NOSPACE is about to be raised, so apply
     /// would refuse these proposals, and in the log they would take the space that deletions need.
     fn refuse_new_data(&mut self) {
         let grows = |data: &Bytes| {
@@ -204,7 +207,7 @@ impl<D: Disk> RaftThread<D> {
                 continue;
             }
             match self.waiters.take(id) {
-                Some(waiter) => self.answer(waiter, Err(Error::NoSpace)),
+                Some(waiter) => self.respond(waiter, Err(Error::NoSpace)),
                 None => self.waiting.push((id, data)),
             }
         }
@@ -214,7 +217,7 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn on_forwarded(&mut self, message: raftpb::Message) {
         // A proposal that is bound to another term is dropped at once.
         let is_stale = ![0, self.node.term()].contains(&message.term());
-        if self.takes_forwarded() || is_stale {
+        if self.accepts_forwarded() || is_stale {
             return self.step_proposal(message);
         }
         // After a pause, the message may have waited since the pause began.
@@ -225,26 +228,28 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// A follower only passes these proposals on, so its disks do not matter.
-    fn takes_forwarded(&self) -> bool {
+    fn accepts_forwarded(&self) -> bool {
         let is_behind = || {
             self.log.holds_forwarded_proposals() || self.apply_is_behind() || self.store_is_behind()
         };
-        self.has_leader() && self.node.takes_proposals() && !(self.node.is_leader() && is_behind())
+        self.has_leader()
+            && self.node.accepts_proposals()
+            && !(self.node.is_leader() && is_behind())
     }
 
     fn propose_forwarded(&mut self) {
-        if self.forwarded.is_empty() || !self.takes_forwarded() {
+        if self.forwarded.is_empty() || !self.accepts_forwarded() {
             return;
         }
         let timeout = self.shared.config.request_timeout();
-        for message in self.forwarded.take(clock::now(), timeout) {
+        for message in self.forwarded.take_all(clock::now(), timeout) {
             self.step_proposal(message);
         }
     }
 
     fn step_proposal(&mut self, message: raftpb::Message) {
         let changes = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
-        if !self.node.takes_changes() && message.entries.iter().any(changes) {
+        if !self.node.accepts_conf_changes() && message.entries.iter().any(changes) {
             let bytes_max = self.shared.raft.budgets.held_proposals;
             if !self.forwarded_changes.hold(message, clock::now(), bytes_max) {
                 self.dropped.count(Reason::TooManyHeld);
@@ -258,18 +263,18 @@ impl<D: Disk> RaftThread<D> {
         // A change must not be made long after its client has seen a timeout.
         self.drop_abandoned_changes();
         let timeout = self.shared.config.request_timeout();
-        while self.node.takes_changes()
+        while self.node.accepts_conf_changes()
             && !self.forwarded_changes.is_empty()
-            && let Some(message) = self.forwarded_changes.next(clock::now(), timeout)
+            && let Some(message) = self.forwarded_changes.pop(clock::now(), timeout)
         {
             self.step_proposal(message);
         }
         // There is one change at a time. The others wait until it is applied.
-        while self.node.takes_changes() && !self.changes.is_empty() {
+        while self.node.accepts_conf_changes() && !self.changes.is_empty() {
             let change = self.changes.remove(0);
             if self.node.leaves_no_voter(&change) {
                 if let Some(waiter) = self.waiters.take(change.id) {
-                    self.answer(waiter, Err(Error::NotEnoughStarted));
+                    self.respond(waiter, Err(Error::NotEnoughStarted));
                 }
             } else if !self.node.propose_conf_change(&change)? {
                 tracing::warn!("dropped a change of the members: nobody takes it");
@@ -280,13 +285,15 @@ impl<D: Disk> RaftThread<D> {
 
     pub(super) fn drop_abandoned_changes(&mut self) {
         let waiters = &self.waiters;
-        self.changes.retain(|change| !waiters.forget_if_gone(change.id) && waiters.has(change.id));
+        self.changes.retain(|change| {
+            !waiters.remove_if_cancelled(change.id) && waiters.contains(change.id)
+        });
     }
 
     /// Drops waiting proposals whose clients have seen a timeout. These clients do not expect a write long after that.
     pub(super) fn drop_abandoned(&mut self) {
         let waiters = &self.waiters;
-        self.waiting.retain(|(id, _)| !waiters.forget_if_gone(*id));
-        self.next_batch.retain(|(id, _)| !waiters.forget_if_gone(*id));
+        self.waiting.retain(|(id, _)| !waiters.remove_if_cancelled(*id));
+        self.next_batch.retain(|(id, _)| !waiters.remove_if_cancelled(*id));
     }
 }

@@ -22,7 +22,7 @@ pub(super) enum Reader {
 }
 
 impl Reader {
-    fn is_gone(&self) -> bool {
+    fn is_cancelled(&self) -> bool {
         match self {
             Self::Read(waiter) => waiter.is_closed(),
             Self::Renewal(waiter, _) => waiter.is_closed(),
@@ -55,8 +55,8 @@ impl PendingReads {
         self.new.push(reader);
     }
 
-    /// Begins a round if one is due. `ask` returns the id of the round, or None without a leader.
-    pub(super) fn begin(&mut self, now: Instant, ask: impl FnOnce() -> Option<u64>) {
+    /// Begins a round if one is due. `request_read_index` returns the id of the round, or None without a leader.
+    pub(super) fn begin(&mut self, now: Instant, request_read_index: impl FnOnce() -> Option<u64>) {
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.purge();
             self.is_leaderless = false;
@@ -67,7 +67,7 @@ impl PendingReads {
             return;
         }
         self.retry_at = Some(now + self.retry_after);
-        match ask() {
+        match request_read_index() {
             Some(id) => self.covered.extend(self.new.drain(..).map(|reader| (id, reader))),
             None => self.is_leaderless = true,
         }
@@ -92,12 +92,12 @@ impl PendingReads {
 
     /// Removes the readers whose clients have given up.
     pub(super) fn purge(&mut self) {
-        self.new.retain(|reader| !reader.is_gone());
-        self.covered.retain(|(_, reader)| !reader.is_gone());
+        self.new.retain(|reader| !reader.is_cancelled());
+        self.covered.retain(|(_, reader)| !reader.is_cancelled());
     }
 
     /// For how long the oldest renewal has waited.
-    pub(super) fn renewals_wait(&self, now: Instant) -> Duration {
+    pub(super) fn oldest_renewal_age(&self, now: Instant) -> Duration {
         let mut readers = self.covered.iter().map(|(_, reader)| reader).chain(&self.new);
         let wait = readers.find_map(|reader| match reader {
             Reader::Renewal(_, since) => Some(now.saturating_duration_since(*since)),

@@ -37,7 +37,7 @@ impl<D: Disk> RaftThread<D> {
                 self.log.start_thread();
                 self.apply.start();
                 if let Some(runtime) = self.shared.peers.network.runtime().cloned() {
-                    match runtime.block_on(runtime.spawn(self.serve_with_others())) {
+                    match runtime.block_on(runtime.spawn(self.serve_clustered())) {
                         Ok(served) => self = served?,
                         Err(error) if error.is_panic() => return Err(Fatal::Panic("raft")),
                         Err(_) => return Ok(None),
@@ -53,7 +53,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Serves until this member stops or is alone.
-    async fn serve_with_others(mut self) -> Result<Self, Fatal> {
+    async fn serve_clustered(mut self) -> Result<Self, Fatal> {
         let mut events = Vec::new();
         let mut timer = pin!(sleep_until(Instant::now()));
         // One turn in each poll. Between two turns, the transport sends the messages of the first one.

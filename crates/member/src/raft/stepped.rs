@@ -2,7 +2,7 @@
 //! a test can repeat a crash at the same place.
 //!
 //! ```text
-//! test ── turn(Thread) ──> RaftThread, log, Apply, Flusher, single jobs ──> disk of the test
+//! test ── run_once(Thread) ──> RaftThread, log, Apply, Flusher, single jobs ──> disk of the test
 //! ```
 //! The code is that of the server. Only the loops that wait for work are missing. The log's files must not be created
 //! on other threads, see [`Config::log_beside`](crate::state::config::Config::log_beside).
@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_consensus::Node;
 use etched_proto::raftpb;
 use etched_wal::disk::Disk;
@@ -64,7 +64,7 @@ impl Drop for DeferredJobs {
 impl<D: Disk> SteppedMember<D> {
     /// Starts a member that is opened, and records what it applies.
     pub fn start(booted: MemberParts<D>) -> Result<Self, Error> {
-        let mut member = Self::of(booted);
+        let mut member = Self::from_parts(booted);
         member.raft_thread.apply.lock().apply.journal = Some(Journal::default());
         member.raft_thread.start()?;
         member.flusher.measure_deletion_space()?;
@@ -73,13 +73,13 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Takes a member that has just started, and [settles](Self::settle) it.
     pub fn new(booted: MemberParts<D>) -> Result<Self, Error> {
-        let mut member = Self::of(booted);
+        let mut member = Self::from_parts(booted);
         member.flusher.measure_deletion_space()?;
         member.settle()?;
         Ok(member)
     }
 
-    fn of(booted: MemberParts<D>) -> Self {
+    fn from_parts(booted: MemberParts<D>) -> Self {
         let MemberParts { shared, raft_thread, flusher, catch_up } = booted;
         shared.lifecycle.threads.join();
         *shared.lifecycle.threads.deferred.lock() = Some(Vec::new());
@@ -107,14 +107,14 @@ impl<D: Disk> SteppedMember<D> {
     }
 
     /// Lets a thread do what it does between two waits.
-    pub fn turn(&mut self, thread: Thread) -> Result<(), Error> {
+    pub fn run_once(&mut self, thread: Thread) -> Result<(), Error> {
         match thread {
             Thread::Raft => {
                 let mut events = Vec::new();
                 self.shared.raft.inbox.take(&mut events);
                 self.raft_thread.handle_events(&mut events)?;
             }
-            Thread::Log => self.raft_thread.log.turn()?,
+            Thread::Log => self.raft_thread.log.run_once()?,
             Thread::Apply => self.raft_thread.apply.drain()?.apply.sweep_if_due()?,
             Thread::Flusher => {
                 _ = self.flusher.write_next_step(Some(self.shared.lifecycle.started))?
@@ -148,7 +148,7 @@ impl<D: Disk> SteppedMember<D> {
     }
 
     /// Proposes a request of a client if this member leads, and settles. Nobody gets the response.
-    pub fn propose(&mut self, field: Field, request: &impl Message) -> Result<(), Error> {
+    pub fn propose(&mut self, field: RequestKind, request: &impl Message) -> Result<(), Error> {
         let id = self.shared.raft.ids.next();
         let data = raft_request::encode_message(id, field, request);
         self.shared.raft.inbox.push(Event::Propose { id, data, waiter: None });
@@ -184,7 +184,7 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Lets the flusher write the oldest waiting step, and settles.
     pub fn flush(&mut self) -> Result<(), Error> {
-        self.turn(Thread::Flusher)?;
+        self.run_once(Thread::Flusher)?;
         self.settle()
     }
 
@@ -195,11 +195,11 @@ impl<D: Disk> SteppedMember<D> {
         let shared = Arc::clone(&self.shared);
         let mut copy = shared.store.storage.begin_defragment()?;
         copy.step(STEP_BYTES)?;
-        self.turn(Thread::Flusher)?;
+        self.run_once(Thread::Flusher)?;
         while copy.step(STEP_BYTES)? {}
         let mut old =
             copy.finish(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
-        while !old.is_read() && old.shrink(u64::MAX) {}
+        while !old.has_readers() && old.shrink(u64::MAX) {}
         Ok(())
     }
 
@@ -213,17 +213,22 @@ impl<D: Disk> SteppedMember<D> {
     pub fn save_index(&mut self) -> Result<(), Error> {
         const BLOCK_BYTES: usize = 40;
         let (shared, mut others) = (Arc::clone(&self.shared), Ok(()));
-        let saved =
-            index::work(&shared.store, &shared.reader, index::Job::Save, BLOCK_BYTES, &mut || {
+        let saved = index::run_job(
+            &shared.store,
+            &shared.reader,
+            index::Job::Save,
+            BLOCK_BYTES,
+            &mut || {
                 if others.is_ok() {
                     others = self.sweep().and_then(|()| self.flush());
                 }
-            });
+            },
+        );
         others.and(saved.map(drop).map_err(Error::from))
     }
 
     /// Stops the member without a crash.
-    pub fn end(mut self) -> Result<(), Error> {
+    pub fn stop(mut self) -> Result<(), Error> {
         self.shared.store.flush.stop();
         while !self.must_restart() && self.flusher.write_next_step(None)? {}
         Ok(self.raft_thread.log.close()?)
@@ -238,15 +243,15 @@ impl<D: Disk> SteppedMember<D> {
     /// As [`Self::settle`], with this time for raft.
     pub(super) fn settle_at(&mut self, now: Instant) -> Result<(), Error> {
         loop {
-            self.raft_turn_at(now)?;
+            self.run_raft_once_at(now)?;
             if self.must_restart() {
                 return Ok(());
             }
             if self.has_work(Thread::Log) {
-                self.turn(Thread::Log)?;
+                self.run_once(Thread::Log)?;
             }
             drop(self.raft_thread.apply.drain()?);
-            self.turn(Thread::Jobs)?;
+            self.run_once(Thread::Jobs)?;
             if self.shared.raft.inbox.is_empty() && self.raft_thread.applied == self.applied() {
                 return Ok(());
             }
@@ -254,10 +259,10 @@ impl<D: Disk> SteppedMember<D> {
     }
 
     /// One turn of the raft thread at this time.
-    pub(super) fn raft_turn_at(&mut self, now: Instant) -> Result<(), Fatal> {
+    pub(super) fn run_raft_once_at(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut events = Vec::new();
         self.shared.raft.inbox.take(&mut events);
-        self.raft_thread.follow_apply();
+        self.raft_thread.sync_apply_progress();
         for event in events {
             self.raft_thread.on_event(event)?;
         }

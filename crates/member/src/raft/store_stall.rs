@@ -28,7 +28,7 @@ struct Progress(u64, Instant);
 
 impl Progress {
     /// Returns for how long `index` has stayed below `goal` without a change.
-    fn stalled(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
+    fn stalled_for(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
         if index != self.0 || index == goal {
             *self = Self(index, now);
         }
@@ -44,10 +44,10 @@ impl StoreStall {
 
 impl<D: Disk> RaftThread<D> {
     /// Called at each tick of a leader.
-    pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
-        let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
-        let flusher = self.store_stall.flusher.stalled(self.stored, self.applied, now);
-        let network = longest_silence(&self.shared.leases, &self.shared.lifecycle);
+    pub(super) fn transfer_if_store_stalls(&mut self, now: Instant) {
+        let apply = self.store_stall.apply.stalled_for(self.applied, self.last_committed, now);
+        let flusher = self.store_stall.flusher.stalled_for(self.stored, self.applied, now);
+        let network = longest_network_stall(&self.shared.leases, &self.shared.lifecycle);
         // One entry may take seconds on every member. So apply gets as much time as a client waits.
         let timeout = self.shared.config.request_timeout();
         let what = if apply >= timeout {
@@ -61,7 +61,7 @@ impl<D: Disk> RaftThread<D> {
             return;
         };
         let attempts = self.store_stall.attempts;
-        if !self.node.is_handing_over() && self.node.hand_over(attempts) {
+        if !self.node.is_transferring_leadership() && self.node.transfer_to_successor(attempts) {
             let waited = apply.max(flusher).max(network);
             tracing::error!(
                 "{what} has made no progress for {waited:?}: another member is to lead"
@@ -72,7 +72,7 @@ impl<D: Disk> RaftThread<D> {
 }
 
 /// For how long a network thread has kept leases from expiring.
-fn longest_silence(leases: &Leases, lifecycle: &Lifecycle) -> Duration {
+fn longest_network_stall(leases: &Leases, lifecycle: &Lifecycle) -> Duration {
     let limit = leases.expiry_limits.lock().iter().flatten().min().copied();
     limit.map_or(Duration::ZERO, |limit| lifecycle.now().saturating_sub(limit))
 }

@@ -25,14 +25,22 @@ fn member() -> RaftThread<SimDisk> {
     raft_thread
 }
 
-fn propose(raft_thread: &mut RaftThread<SimDisk>, field: Field, message: &impl prost::Message) {
+fn propose(
+    raft_thread: &mut RaftThread<SimDisk>,
+    field: RequestKind,
+    message: &impl prost::Message,
+) {
     let id = raft_thread.shared.raft.ids.next();
     let data = raft_request::encode_message(id, field, message);
     raft_thread.on_event(Event::Propose { id, data, waiter: None }).expect("a working disk");
 }
 
 fn put(raft_thread: &mut RaftThread<SimDisk>) {
-    propose(raft_thread, Field::Put, &pb::PutRequest { key: "k".into(), ..Default::default() });
+    propose(
+        raft_thread,
+        RequestKind::Put,
+        &pb::PutRequest { key: "k".into(), ..Default::default() },
+    );
 }
 
 fn change(raft_thread: &mut RaftThread<SimDisk>, kind: ConfChangeKind, node_id: u64) {
@@ -49,16 +57,16 @@ fn call(
     let is_learner = kind == ConfChangeKind::AddLearnerNode;
     let context = Member { id: node_id, is_learner, ..Member::default() }.json();
     let change = ConfChange { id: raft_thread.shared.raft.ids.next(), kind, node_id, context };
-    let (sender, answer) = oneshot::channel();
+    let (sender, response) = oneshot::channel();
     let waiter = Waiter { thread: 0, sender };
     raft_thread.on_event(Event::Reconfigure { change, waiter }).expect("a working disk");
-    answer
+    response
 }
 
 /// Writes what waits for the log, and returns the event for that. The raft thread does not have it yet.
 fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
     let mut events = Vec::new();
-    raft_thread.log.turn().expect("a working disk");
+    raft_thread.log.run_once().expect("a working disk");
     raft_thread.shared.raft.inbox.take(&mut events);
     events
         .into_iter()
@@ -90,7 +98,7 @@ fn write_until(
 fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led() {
     let mut raft_thread = member();
     let mut now = clock::now();
-    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
+    propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
     drop(raft_thread.apply.drain().expect("a working disk"));
@@ -101,7 +109,7 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
         now += raft_thread.shared.config.heartbeat_interval;
     }
     assert!(!raft_thread.node.is_leader(), "nobody answers it");
-    assert!(raft_thread.node.disk_waits() > MINUTE / 2);
+    assert!(raft_thread.node.disk_wait_time() > MINUTE / 2);
     let mut lessor = raft_thread.shared.leases.lessor.lock();
     let now = now.duration_since(raft_thread.shared.lifecycle.started);
     lessor.promote(now, Duration::ZERO);
@@ -115,7 +123,7 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     let mut raft_thread = member();
     let now = clock::now();
     for id in [7, 8] {
-        propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 2 });
+        propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 2 });
     }
     raft_thread.advance(now).expect("a working disk");
     prepare(&mut raft_thread);
@@ -123,8 +131,8 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     assert!(!raft_thread.node.is_sole_leader(), "the log has a thread from now on");
-    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
-    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
+    propose(&mut raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
     raft_thread.advance(now).expect("a working disk");
     // Both leases expire before these requests are on disk.
     let later = raft_thread.shared.now() + Duration::from_millis(2500);
@@ -152,12 +160,12 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
     let (mut raft_thread, now) = (parts.raft_thread, clock::now());
     let shared = Arc::clone(&raft_thread.shared);
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-    propose(&mut raft_thread, Field::LeaseGrant, &grant);
+    propose(&mut raft_thread, RequestKind::LeaseGrant, &grant);
     raft_thread.advance(now).expect("a working disk");
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
-    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
-    propose(&mut raft_thread, Field::LeaseGrant, &grant);
+    propose(&mut raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(&mut raft_thread, RequestKind::LeaseGrant, &grant);
     raft_thread.advance(now).expect("a working disk");
     // The old lease has 100 seconds left, and is due for a checkpoint before these requests are on disk.
     shared.leases.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
@@ -179,11 +187,11 @@ fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
         let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
         let user = pb::AuthUserAddRequest { name, options, ..Default::default() };
         let put = pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() };
-        propose(raft_thread, Field::Put, &put);
+        propose(raft_thread, RequestKind::Put, &put);
         raft_thread.advance(raft_thread.next_tick).expect("a working disk");
-        propose(raft_thread, Field::AuthUserAdd, &user);
-        propose(raft_thread, Field::AuthUserGrantRole, &role);
-        propose(raft_thread, Field::AuthEnable, &pb::AuthEnableRequest {});
+        propose(raft_thread, RequestKind::AuthUserAdd, &user);
+        propose(raft_thread, RequestKind::AuthUserGrantRole, &role);
+        propose(raft_thread, RequestKind::AuthEnable, &pb::AuthEnableRequest {});
     });
     assert_eq!(left, [0; 0]);
 }
@@ -203,19 +211,19 @@ fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_
     raft_thread.advance(later).expect("a working disk");
     write_until(&mut raft_thread, later, |raft_thread| !raft_thread.node.is_sole_leader());
     raft_thread.advance(later + Duration::from_millis(200)).expect("a working disk");
-    assert_eq!(raft_thread.node.disk_waits(), Duration::from_millis(200));
+    assert_eq!(raft_thread.node.disk_wait_time(), Duration::from_millis(200));
 }
 
 #[test]
 fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
     let mut raft_thread = member();
     let now = clock::now();
-    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
+    propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
     raft_thread.on_event(Event::Transfer(9)).expect("a working disk");
-    assert!(raft_thread.node.is_handing_over());
-    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    assert!(raft_thread.node.is_transferring_leadership());
+    propose(&mut raft_thread, RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
     put(&mut raft_thread);
     raft_thread.advance(now).expect("a working disk");
     assert_eq!(raft_thread.next_batch.len(), 1, "the next leader gets the write alone");
@@ -225,9 +233,13 @@ fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     let mut raft_thread = member();
-    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
+    propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 1 }];
-    propose(&mut raft_thread, Field::LeaseCheckpoint, &pb::LeaseCheckpointRequest { checkpoints });
+    propose(
+        &mut raft_thread,
+        RequestKind::LeaseCheckpoint,
+        &pb::LeaseCheckpointRequest { checkpoints },
+    );
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(clock::now()).expect("a working disk");
     drop(raft_thread.apply.drain().expect("a working disk"));
@@ -240,7 +252,7 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     assert!(raft_thread.next_batch.is_empty(), "the next leader would get its end");
     raft_thread.leadership_check = None;
     raft_thread.expiry.next_pass = clock::now();
-    raft_thread.on_time(clock::now());
+    raft_thread.run_timers(clock::now());
     assert_eq!(raft_thread.next_batch.len(), 1, "it had run out");
 }
 
@@ -263,10 +275,10 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     let value = Bytes::from(vec![b'v'; 1 << 20]);
     let put = || pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
     let delete = || pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-    assert!(!raises_with(Field::Put, &|| put().encode_to_vec()));
-    assert!(!raises_with(Field::Put, &|| put().encode_to_vec()), "there was room before");
-    assert!(!raises_with(Field::DeleteRange, &|| delete().encode_to_vec()), "it has to work");
-    assert!(raises_with(Field::Put, &|| put().encode_to_vec()));
+    assert!(!raises_with(RequestKind::Put, &|| put().encode_to_vec()));
+    assert!(!raises_with(RequestKind::Put, &|| put().encode_to_vec()), "there was room before");
+    assert!(!raises_with(RequestKind::DeleteRange, &|| delete().encode_to_vec()), "it has to work");
+    assert!(raises_with(RequestKind::Put, &|| put().encode_to_vec()));
 }
 
 /// So the stores of members with the same log are the same.
@@ -313,14 +325,14 @@ async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_re
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
     let _other = call(&mut raft_thread, ConfChangeKind::AddNode, 10);
-    let answer = call(&mut raft_thread, ConfChangeKind::RemoveNode, shared.member_id);
+    let response = call(&mut raft_thread, ConfChangeKind::RemoveNode, shared.member_id);
     raft_thread.advance(raft_thread.next_tick).expect("a working disk");
     assert_eq!(
         raft_thread.waiters.proposals.lock().len(),
         2,
         "nothing is committed without member 9"
     );
-    shared.leave();
+    shared.stop_as_removed();
     // The response does not wait for the next tick.
     raft_thread.advance(raft_thread.next_tick - Duration::from_millis(1)).expect("a working disk");
     assert_eq!(
@@ -328,7 +340,7 @@ async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_re
         1,
         "the result of the other change is not known"
     );
-    let Ok(Answer::Members(members)) = answer.await.expect("an answer").result else {
+    let Ok(ApplyResponse::Members(members)) = response.await.expect("an answer").result else {
         panic!("the removal has succeeded");
     };
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [9]);
@@ -361,7 +373,7 @@ fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
     let (mut raft_thread, now) = (member(), clock::now());
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
-    raft_thread.log.turn().expect("a working disk");
+    raft_thread.log.run_once().expect("a working disk");
     raft_thread.log.set_space(0, 1);
     put(&mut raft_thread);
     put(&mut raft_thread);
@@ -386,9 +398,9 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
     let value = Bytes::from(vec![b'v'; 1 << 20]);
     for megabytes in 1.. {
         let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
-        propose(&mut raft_thread, Field::Put, &put);
+        propose(&mut raft_thread, RequestKind::Put, &put);
         raft_thread.advance(now).expect("a working disk");
-        raft_thread.log.turn().expect("a working disk");
+        raft_thread.log.run_once().expect("a working disk");
         if raft_thread.shared.store.disk.log_is_full() {
             break;
         }
@@ -407,7 +419,7 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
         now += raft_thread.shared.config.heartbeat_interval;
     }
     let [timed_out, _waiting] = [1, 2].map(|id| {
-        let data = raft_request::encode_message(id, Field::Put, &pb::PutRequest::default());
+        let data = raft_request::encode_message(id, RequestKind::Put, &pb::PutRequest::default());
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: 0, sender });
         raft_thread.on_event(Event::Propose { id, data, waiter }).expect("a working disk");
@@ -425,5 +437,5 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     raft_thread.node.step(heartbeat).expect("a valid message");
     raft_thread.propose().expect("a working disk");
     assert!(!raft_thread.has_proposals());
-    assert_eq!([1, 2].map(|id| raft_thread.waiters.has(id)), [false, true]);
+    assert_eq!([1, 2].map(|id| raft_thread.waiters.contains(id)), [false, true]);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use etched_apply::answer::Outcome;
+use etched_apply::response::Outcome;
 use etched_consensus::Binding;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -73,14 +73,14 @@ impl Waiters {
     }
 
     /// Forgets the client of a request if it has given up. Returns whether it had.
-    pub(crate) fn forget_if_gone(&self, id: u64) -> bool {
+    pub(crate) fn remove_if_cancelled(&self, id: u64) -> bool {
         let mut proposals = self.proposals.lock();
         let is_gone = proposals.get(&id).is_some_and(|of| of.waiter.sender.is_closed());
         is_gone && proposals.remove(&id).is_some()
     }
 
     /// Whether a client waits for a request.
-    pub(crate) fn has(&self, id: u64) -> bool {
+    pub(crate) fn contains(&self, id: u64) -> bool {
         self.proposals.lock().contains_key(&id)
     }
 
@@ -91,7 +91,7 @@ impl Waiters {
     }
 
     /// Updates the number of waiting proposals in `status`.
-    pub(crate) fn count(&self, status: &RaftStatus) {
+    pub(crate) fn update_pending_count(&self, status: &RaftStatus) {
         let proposals = self.proposals.lock();
         status.pending.store(proposals.len() as u64, Ordering::Relaxed);
     }
@@ -116,14 +116,14 @@ impl Waiters {
 }
 
 /// Collects outcomes, so that each network thread gets all of its own in one message.
-pub(crate) struct Answers {
+pub(crate) struct ResponseBatch {
     threads: Vec<(Arc<Mailbox>, Vec<Delivery>)>,
 }
 
 /// An outcome, and the client that waits for it.
 type Delivery = (oneshot::Sender<Outcome>, Outcome);
 
-impl Answers {
+impl ResponseBatch {
     pub(crate) fn new(mailboxes: &[Arc<Mailbox>]) -> Self {
         Self {
             threads: mailboxes.iter().map(|mailbox| (Arc::clone(mailbox), Vec::new())).collect(),

@@ -21,7 +21,7 @@ impl StrayLeases {
         let Some(((_, Hashed { hash: own, .. }), others)) = hashes.split_first() else { return };
         let (mut were_equal, mut has_older_member) = (true, false);
         for (id, other) in others.iter().filter(|(_, other)| other.hash.state.is_some()) {
-            self.note(own, *id, other);
+            self.record(own, *id, other);
             were_equal &= self.equal.get(id) == Some(&other.nonce);
             has_older_member |= other.hash.without_leases.is_none();
         }
@@ -33,7 +33,7 @@ impl StrayLeases {
         }
     }
 
-    fn note(&mut self, own: &RollingHash, id: u64, other: &Hashed<RollingHash>) {
+    fn record(&mut self, own: &RollingHash, id: u64, other: &Hashed<RollingHash>) {
         let rest = |hash: &RollingHash| hash.without_leases.map(|[state, _]| state);
         // Equal states are not enough: the range of entries may have begun with a stray lease.
         if other.hash == *own {

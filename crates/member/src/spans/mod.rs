@@ -25,7 +25,7 @@ use std::task::{Context, Poll};
 use std::time::{Instant, SystemTime};
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;
 use http::HeaderMap;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
@@ -106,7 +106,7 @@ impl Tracer {
             code: CANCELLED,
             operation: None,
             proposal: None,
-            reads_index: None,
+            read_index_since: None,
             renewals: Vec::new(),
             watches: HashMap::new(),
             call: span,
@@ -147,7 +147,7 @@ struct Spans {
     operation: Option<Span>,
     proposal: Option<Proposal>,
     /// Since when the call waits for the read index.
-    reads_index: Option<Instant>,
+    read_index_since: Option<Instant>,
     /// Leases that are being renewed.
     renewals: Vec<Span>,
     /// Watchers by their ids.
@@ -166,7 +166,7 @@ struct Proposal {
 
 impl Drop for Proposal {
     fn drop(&mut self) {
-        self.timings.forget(self.id);
+        self.timings.untrack(self.id);
     }
 }
 
@@ -181,12 +181,12 @@ impl Call {
     }
 
     /// Polls `future` as part of this call.
-    pub const fn within<F: Future>(self, future: F) -> InSpan<F> {
+    pub const fn instrument<F: Future>(self, future: F) -> InSpan<F> {
         InSpan { future, call: self }
     }
 
     /// Ends the present operation. Notes the status of the call, and the error if it is the server's fault.
-    pub fn answered(&self, code: &'static str, error: Option<String>) {
+    pub fn record_outcome(&self, code: &'static str, error: Option<String>) {
         let mut spans = self.0.lock();
         spans.operation = None;
         spans.code = code;
@@ -197,7 +197,7 @@ impl Call {
 }
 
 pin_project! {
-    /// See [`Call::within`].
+    /// See [`Call::instrument`].
     pub struct InSpan<F> {
         #[pin]
         future: F,
@@ -221,7 +221,7 @@ where
     F::Output: 'static,
 {
     match CURRENT.with_borrow(Clone::clone) {
-        Some(call) => tokio::task::spawn_local(call.within(future)),
+        Some(call) => tokio::task::spawn_local(call.instrument(future)),
         None => tokio::task::spawn_local(future),
     }
 }
@@ -252,13 +252,13 @@ pub fn read_only_txn(request: &pb::TxnRequest) {
 
 /// A linearizable read begins to wait for the read index, until [`read_index_done`].
 pub(crate) fn read_index() {
-    with_current(|spans| spans.reads_index = Some(Instant::now()));
+    with_current(|spans| spans.read_index_since = Some(Instant::now()));
 }
 
 /// The wait of [`read_index`] is over.
 pub(crate) fn read_index_done() {
     with_current(|spans| {
-        if let Some(began) = spans.reads_index.take() {
+        if let Some(began) = spans.read_index_since.take() {
             spans.add_children([("read index", began, Instant::now())]);
         }
     });
@@ -291,7 +291,7 @@ pub fn watch_canceled(id: i64) {
 }
 
 /// A request begins that will be proposed.
-pub(crate) fn proposing(field: Field, body: &[u8]) {
+pub(crate) fn proposing(field: RequestKind, body: &[u8]) {
     with_current(|spans| {
         if let Some(operation) = operations::proposed(field, body) {
             spans.begin(operation);
@@ -303,14 +303,14 @@ pub(crate) fn proposing(field: Field, body: &[u8]) {
 pub(crate) fn proposed(id: u64, timings: &Arc<Timings>) {
     with_current(|spans| {
         spans.current().add_event("Send raft proposal", Vec::new());
-        timings.follow(id);
+        timings.track(id);
         let timings = Arc::clone(timings);
         spans.proposal = Some(Proposal { id, sent: Instant::now(), timings });
     });
 }
 
 /// The request was applied, or has failed.
-pub(crate) fn answered<T>(outcome: &Result<T, Error>) {
+pub(crate) fn record_outcome<T>(outcome: &Result<T, Error>) {
     with_current(|spans| {
         match outcome {
             Ok(_) => {
@@ -341,7 +341,7 @@ impl Spans {
     /// A child of the call.
     fn start(&self, Operation { name, attributes }: Operation) -> Span {
         let builder = SpanBuilder::from_name(name).with_attributes(attributes);
-        self.tracer.build_with_context(builder, &below(&self.call))
+        self.tracer.build_with_context(builder, &parent_context(&self.call))
     }
 
     /// The span that gets the events.
@@ -352,13 +352,13 @@ impl Spans {
     /// Makes a child of the present operation for each stage of the proposal.
     fn add_stages(&mut self) {
         let Some(proposal) = self.proposal.take() else { return };
-        let Some(stages) = proposal.timings.forget(proposal.id) else { return };
+        let Some(stages) = proposal.timings.untrack(proposal.id) else { return };
         self.add_children(stages.since(proposal.sent));
     }
 
     /// Makes children of the present operation for stages that are over, each with its name, beginning and end.
     fn add_children(&self, parts: impl IntoIterator<Item = (&'static str, Instant, Instant)>) {
-        let parent = below(self.operation.as_ref().unwrap_or(&self.call));
+        let parent = parent_context(self.operation.as_ref().unwrap_or(&self.call));
         let (now, wall_clock) = (Instant::now(), SystemTime::now());
         let at = |moment: Instant| wall_clock - now.saturating_duration_since(moment);
         for (name, began, ended) in parts {
@@ -369,7 +369,7 @@ impl Spans {
 }
 
 /// The parent of a span under `span`.
-fn below(span: &Span) -> Parent {
+fn parent_context(span: &Span) -> Parent {
     Parent::new().with_remote_span_context(span.span_context().clone())
 }
 

@@ -1,7 +1,7 @@
 //! Names and attributes of the spans below a call, which are etcd's.
 
 use bytes::Bytes;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_mvcc::check;
 use etched_proto::{etcdserverpb as pb, txn as deep_txn};
 use opentelemetry::KeyValue;
@@ -21,32 +21,32 @@ pub(super) struct Operation {
 }
 
 /// The span for a request that is proposed. None if etcd has no span for it.
-pub(super) fn proposed(field: Field, body: &[u8]) -> Option<Operation> {
+pub(super) fn proposed(field: RequestKind, body: &[u8]) -> Option<Operation> {
     let (name, attributes) = match field {
-        Field::Put => {
+        RequestKind::Put => {
             let request = pb::PutRequest::decode(body).ok()?;
             ("put", vec![key("key", &request.key)])
         }
-        Field::DeleteRange => {
+        RequestKind::DeleteRange => {
             let request = pb::DeleteRangeRequest::decode(body).ok()?;
             let range = [key("range_begin", &request.key), key("range_end", &request.range_end)];
             ("delete_range", range.into())
         }
-        Field::Txn => {
+        RequestKind::Txn => {
             let request = deep_txn::decode(Bytes::copy_from_slice(body)).ok()?;
             return Some(txn(&request, check::is_read_only(&request)));
         }
-        Field::Compaction => {
+        RequestKind::Compaction => {
             let request = pb::CompactionRequest::decode(body).ok()?;
             let physical = KeyValue::new("is_physical", request.physical);
             ("compact", vec![physical, KeyValue::new("rev", request.revision)])
         }
-        Field::LeaseGrant => {
+        RequestKind::LeaseGrant => {
             let request = pb::LeaseGrantRequest::decode(body).ok()?;
             let id = KeyValue::new("id", request.id);
             ("lease_grant", vec![id, KeyValue::new("ttl", request.ttl)])
         }
-        Field::LeaseRevoke => {
+        RequestKind::LeaseRevoke => {
             let request = pb::LeaseRevokeRequest::decode(body).ok()?;
             ("lease_revoke", vec![KeyValue::new("id", request.id)])
         }

@@ -19,7 +19,7 @@ const WRITES_MAX: usize = 1024;
 /// The times of all traced proposals.
 #[derive(Debug, Default)]
 pub(crate) struct Timings {
-    followed: AtomicUsize,
+    tracked: AtomicUsize,
     state: Mutex<State>,
 }
 
@@ -50,16 +50,16 @@ pub(super) struct Stages {
 }
 
 impl Timings {
-    pub(super) fn follow(&self, id: u64) {
-        self.followed.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn track(&self, id: u64) {
+        self.tracked.fetch_add(1, Ordering::Relaxed);
         self.state.lock().proposals.insert(id, Stages::default());
     }
 
     /// Returns the times of a proposal, and stops following it.
-    pub(super) fn forget(&self, id: u64) -> Option<Stages> {
+    pub(super) fn untrack(&self, id: u64) -> Option<Stages> {
         let mut state = self.state.lock();
         let stages = state.proposals.remove(&id)?;
-        self.followed.fetch_sub(1, Ordering::Relaxed);
+        self.tracked.fetch_sub(1, Ordering::Relaxed);
         if state.proposals.is_empty() {
             state.writes.clear();
         }
@@ -68,7 +68,7 @@ impl Timings {
 
     /// Whether no proposal is followed. A proposal is followed before it is in the raft thread's inbox.
     fn is_idle(&self) -> bool {
-        self.followed.load(Ordering::Relaxed) == 0
+        self.tracked.load(Ordering::Relaxed) == 0
     }
 
     /// The raft thread proposes these.
@@ -100,10 +100,10 @@ impl Timings {
         state.writes.push_back((last_index, LogWrite { began, written, synced }));
     }
 
-    /// The entries that are applied next were committed just now. `by_others` is false for a single member.
-    pub(crate) fn committed(&self, by_others: bool) {
+    /// The entries that are applied next were committed just now. `is_clustered` is false for a single member.
+    pub(crate) fn committed(&self, is_clustered: bool) {
         if !self.is_idle() {
-            self.state.lock().committed = by_others.then(Instant::now);
+            self.state.lock().committed = is_clustered.then(Instant::now);
         }
     }
 
@@ -157,9 +157,9 @@ mod tests {
         };
         pass();
         assert!(timings.state.lock().writes.is_empty());
-        timings.follow(7);
+        timings.track(7);
         pass();
-        let stages = timings.forget(7).expect("it is followed");
+        let stages = timings.untrack(7).expect("it is followed");
         let names: Vec<&str> = stages.since(sent).map(|(name, ..)| name).collect();
         assert_eq!(names, ["queue", "log write", "fdatasync", "quorum", "apply"]);
         let sync = stages.since(sent).nth(2).map(|(_, began, ended)| ended - began);

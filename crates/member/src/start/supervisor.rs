@@ -17,8 +17,8 @@ use etched_wal::disk::Disk;
 
 use crate::lifecycle::{Cause, Failure, StopReason};
 use crate::peers::state::received_snapshots::ReceivedSnapshots;
-use crate::repair::standby::{self, Briefing, Start};
-use crate::repair::state::damage::Finding;
+use crate::repair::standby::{self, Start, StartContext};
+use crate::repair::state::damage::DataFault;
 use crate::repair::state::files::RepairFiles;
 use crate::repair::state::ticket::JoinSecret;
 use crate::state::clock;
@@ -27,8 +27,8 @@ use crate::state::member::MemberState;
 
 /// After a failure for lack of space, the member waits this long before each start. The pause doubles up to the second
 /// value.
-const SPACE_PAUSE: Duration = Duration::from_millis(250);
-const SPACE_PAUSE_MAX: Duration = Duration::from_secs(8);
+const SPACE_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const SPACE_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// This many releases use up the margin. The limit is needed because a failing start may reserve the margin again.
 const MARGIN_RELEASES_MAX: u32 = 7;
 
@@ -43,14 +43,14 @@ pub trait Host {
         &self,
         start: &mut Start<'_, Self::Disk>,
         config: &Config,
-    ) -> impl Future<Output = Result<Briefing, StartError>>;
+    ) -> impl Future<Output = Result<StartContext, StartError>>;
 
     /// Opens the files and the ports, and starts the threads.
     fn open(
         &self,
         config: &Config,
         received: &ReceivedSnapshots,
-        briefing: Briefing,
+        briefing: StartContext,
     ) -> impl Future<Output = Result<Self::Member, StartError>>;
 
     /// Returns when the member is stopping.
@@ -97,7 +97,7 @@ enum Restart {
     First,
     OnSnapshot(Box<ReceivedSnapshots>),
     /// Without a finding, the start checks the files and asks the others again.
-    After(Option<Finding>),
+    After(Option<DataFault>),
     /// The files are reopened, because retrying a failed sync does not prove that the data are durable.
     WithoutSpace,
 }
@@ -110,7 +110,7 @@ pub struct Supervisor<'h, H: Host> {
     secret: Option<JoinSecret>,
     has_panicked: bool,
     has_checked_index: bool,
-    space_pause: SpacePause,
+    space_backoff: SpaceBackoff,
 }
 
 impl<'h, H: Host> Supervisor<'h, H> {
@@ -123,8 +123,8 @@ impl<'h, H: Host> Supervisor<'h, H> {
         has_panicked: bool,
     ) -> Self {
         let files = RepairFiles::new(disk, &config);
-        let space_pause = SpacePause { ended: clock::now(), length: Duration::ZERO };
-        Self { host, config, files, secret, has_panicked, has_checked_index: false, space_pause }
+        let space_backoff = SpaceBackoff { ended: clock::now(), length: Duration::ZERO };
+        Self { host, config, files, secret, has_panicked, has_checked_index: false, space_backoff }
     }
 
     pub async fn run(mut self) -> Exit<H::Member> {
@@ -150,7 +150,9 @@ impl<'h, H: Host> Supervisor<'h, H> {
                 StopReason::Snapshot => {
                     tracing::info!("a leader sent a snapshot; starting anew on it");
                     self.host.stop(member, StopMode::Restart);
-                    return Ok(Restart::OnSnapshot(Box::new(shared.peers.take_received())));
+                    return Ok(Restart::OnSnapshot(Box::new(
+                        shared.peers.take_received_snapshots(),
+                    )));
                 }
                 StopReason::Failed => {
                     let failure = shared.lifecycle.failure().expect("set before the phase");
@@ -179,7 +181,9 @@ impl<'h, H: Host> Supervisor<'h, H> {
             self.files.verify_at_next_start();
         }
         match cause {
-            Cause::Data(finding) if standby::can_wait(&self.config, &self.files, finding) => {
+            Cause::Data(finding)
+                if standby::can_enter_standby(&self.config, &self.files, finding) =>
+            {
                 Some(Restart::After(Some(finding.clone())))
             }
             // If only the saved index is damaged, the start removes it. Only once, because it may not find this damage.
@@ -205,13 +209,13 @@ impl<'h, H: Host> Supervisor<'h, H> {
             Restart::First => None,
             Restart::After(finding) => finding,
             Restart::OnSnapshot(received) => {
-                match host.open(config, &received, Briefing::default()).await {
+                match host.open(config, &received, StartContext::default()).await {
                     Err(error) if lacks_space(&error) => None,
                     started => return started,
                 }
             }
             Restart::WithoutSpace => {
-                host.pause(self.space_pause.begin()).await;
+                host.pause(self.space_backoff.next_delay()).await;
                 host.release_margin(config);
                 None
             }
@@ -222,11 +226,11 @@ impl<'h, H: Host> Supervisor<'h, H> {
         loop {
             match attempt(host, &mut start, config).await {
                 Ok(member) => return Ok(member),
-                Err(error) if !lacks_space(&error) => start.failed(error)?,
+                Err(error) if !lacks_space(&error) => start.on_failure(error)?,
                 Err(_) if releases.next().is_some() && host.release_margin(config) => {}
                 Err(error) if has_run && !host.is_cancelled() => {
                     tracing::warn!(error = %error, "there is no space to start; waiting");
-                    host.pause(self.space_pause.begin()).await;
+                    host.pause(self.space_backoff.next_delay()).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -239,23 +243,23 @@ async fn attempt<H: Host>(
     start: &mut Start<'_, H::Disk>,
     config: &Config,
 ) -> Result<H::Member, StartError> {
-    let briefing = match start.needs_others() {
+    let briefing = match start.needs_peers() {
         true => host.prepare(start, config).await?,
-        false => Briefing::default(),
+        false => StartContext::default(),
     };
     host.open(config, &ReceivedSnapshots::default(), briefing).await
 }
 
 /// The last pause for space.
-struct SpacePause {
+struct SpaceBackoff {
     ended: Instant,
     length: Duration,
 }
 
-impl SpacePause {
+impl SpaceBackoff {
     /// Returns the length of the next one.
-    fn begin(&mut self) -> Duration {
-        self.length = next_space_pause(self.length, clock::since(self.ended));
+    fn next_delay(&mut self) -> Duration {
+        self.length = next_space_backoff(self.length, clock::since(self.ended));
         self.ended = clock::now() + self.length;
         self.length
     }
@@ -263,9 +267,9 @@ impl SpacePause {
 
 /// The backoff after the `last` one. `ago` is the time since that one ended. The backoff doubles if failures follow
 /// each other closely.
-fn next_space_pause(last: Duration, ago: Duration) -> Duration {
-    let next = if ago < 2 * SPACE_PAUSE_MAX { 2 * last } else { Duration::ZERO };
-    next.clamp(SPACE_PAUSE, SPACE_PAUSE_MAX)
+fn next_space_backoff(last: Duration, ago: Duration) -> Duration {
+    let next = if ago < 2 * SPACE_BACKOFF_MAX { 2 * last } else { Duration::ZERO };
+    next.clamp(SPACE_BACKOFF_MIN, SPACE_BACKOFF_MAX)
 }
 
 fn lacks_space(error: &StartError) -> bool {
@@ -287,7 +291,7 @@ mod tests {
     fn the_pause_for_space_doubles_up_to_its_limit_and_is_short_again_after_a_quiet_time() {
         let mut last = Duration::ZERO;
         let pauses = [0, 0, 1, 0, 0, 0, 15, 16, 0].map(|seconds| {
-            last = next_space_pause(last, Duration::from_secs(seconds));
+            last = next_space_backoff(last, Duration::from_secs(seconds));
             last.as_millis()
         });
         assert_eq!(pauses, [250, 500, 1000, 2000, 4000, 8000, 8000, 250, 500]);

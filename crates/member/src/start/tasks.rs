@@ -32,9 +32,9 @@ pub fn spawn<D: Disk>(
     local.spawn_local(monitor::run(member(), files.clone(), stop.clone()));
     local.spawn_local(compare::run(member(), stop.clone()));
     local.spawn_local(promote::run(member(), stop.clone()));
-    local.spawn_local(corruption::watch_store(member(), stop.clone()));
-    local.spawn_local(corruption::watch_compactions(member(), stop.clone()));
-    local.spawn_local(corruption::watch_disputes(member(), stop.clone()));
+    local.spawn_local(corruption::run_periodic_checks(member(), stop.clone()));
+    local.spawn_local(corruption::run_compact_hash_checks(member(), stop.clone()));
+    local.spawn_local(corruption::run_dispute_checks(member(), stop.clone()));
     let (member, mut stop) = (member(), stop.clone());
     local.spawn_local(async move {
         tokio::select! {
@@ -47,10 +47,10 @@ pub fn spawn<D: Disk>(
 /// Gives each job its handles.
 async fn run_jobs(member: &Arc<MemberState>) {
     let MemberState { config, store, reader, raft, metrics, lifecycle, .. } = &**member;
-    let (proposer, threads) = (Proposer::of(member), &lifecycle.threads);
-    let rounds = member.rounds();
+    let (proposer, threads) = (Proposer::new(member), &lifecycle.threads);
+    let rounds = member.job_ticker();
     let rank = || member.cluster().members.range(..member.member_id).count();
-    let defragment = async || defragment::run_unasked(Arc::clone(member)).await;
+    let defragment = async || defragment::run_automatic(Arc::clone(member)).await;
     let upkeep = async {
         // The member has applied its log by then.
         member.lifecycle.published().await;

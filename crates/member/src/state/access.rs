@@ -3,29 +3,29 @@
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
-use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
+use etched_apply::response::Outcome;
 use etched_cluster::member::Member;
 use etched_transport::Recipient;
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Cause, Failure};
 use crate::network_thread;
-use crate::peers::state::ask::PeerClient;
+use crate::peers::state::client::PeerClient;
 use crate::raft::state::event::{Event, Waiter};
-use crate::repair::state::damage::{Damage, Finding, Kind};
-use crate::repair::state::history::History;
+use crate::repair::state::damage::{Damage, DamageKind, DataFault};
+use crate::repair::state::history::LogHistory;
 use crate::repair::state::protocol::Caller;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 impl MemberState {
     /// Proposes a request in the name of the server, at once and without a timeout.
-    pub fn propose_as_server(&self, field: Field, body: &[u8]) -> oneshot::Receiver<Outcome> {
+    pub fn propose_as_server(&self, field: RequestKind, body: &[u8]) -> oneshot::Receiver<Outcome> {
         let id = self.raft.next_id();
-        let data = raft_request::encode_for(id, &self.auth.own_caller(), field, body);
+        let data = raft_request::encode_with_caller(id, &self.auth.internal_caller(), field, body);
         let (sender, outcome) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
         self.raft.inbox.push(Event::Propose { id, data, waiter });
@@ -59,7 +59,7 @@ impl MemberState {
         self.repair.unix_start + self.now()
     }
 
-    pub(crate) fn history(&self) -> History {
+    pub(crate) fn history(&self) -> LogHistory {
         let mut history = self.repair.history.lock().clone();
         let cluster = self.cluster();
         let served = cluster.members.values().filter(|member| !member.client_urls.is_empty());
@@ -84,16 +84,18 @@ impl MemberState {
     }
 
     /// Stops this member, because its data do not fit those of the others.
-    pub(crate) fn stop_for(&self, finding: Finding) {
-        self.raft.fail(Fatal::Unfit(self.repair.finding.get_or_init(|| finding).to_string()));
+    pub(crate) fn stop_for(&self, finding: DataFault) {
+        self.raft.fail(Fatal::Unfit(self.repair.fault.get_or_init(|| finding).to_string()));
     }
 
     /// Called when a thread has ended that the member cannot do without. Any reader can find damage, and the store then
     /// refuses the others too. So the store is asked for the cause first.
     pub fn fail(&self, error: &dyn std::fmt::Display) {
-        let damage =
-            self.store.damage().map(|reason| Finding::Damage(Damage { kind: Kind::Store, reason }));
-        let cause = match damage.or_else(|| self.repair.finding.get().cloned()) {
+        let damage = self
+            .store
+            .damage()
+            .map(|reason| DataFault::Damage(Damage { kind: DamageKind::Store, reason }));
+        let cause = match damage.or_else(|| self.repair.fault.get().cloned()) {
             Some(finding) => Cause::Data(finding),
             None if self.store.has_failed_for_space() => Cause::NoSpace,
             None => Cause::Other,
@@ -102,14 +104,14 @@ impl MemberState {
     }
 
     /// The other members that have asked this one for help with their repair.
-    pub fn others_under_repair(&self) -> Vec<u64> {
-        self.repair.others_under_repair(|id| self.peers.active_since(id))
+    pub fn peers_under_repair(&self) -> Vec<u64> {
+        self.repair.peers_under_repair(|id| self.peers.active_since(id))
     }
 
     /// The other members in standby, with their reasons. Each of their rounds takes up to three election timeouts.
-    pub fn others_waiting(&self) -> Vec<(u64, &'static str)> {
+    pub fn peers_waiting(&self) -> Vec<(u64, &'static str)> {
         let recent = self.config.request_timeout() + self.config.election_timeout;
-        self.repair.others_waiting(recent, |id| self.peers.active_since(id))
+        self.repair.peers_waiting(recent, |id| self.peers.active_since(id))
     }
 
     /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an

@@ -18,9 +18,9 @@ pub const STACK_BYTES: usize = 8 << 20;
 /// Nice value of background threads. Such a thread gets a tenth of the CPU time of a normal one.
 const NICE: i32 = 10;
 /// While requests come in, the pause after a slice of work is this many times as long as the slice.
-const REST_PARTS: u32 = 3;
+const THROTTLE_FACTOR: u32 = 3;
 /// Longest pause. Without this limit, a slice that waited for the disk would delay all the work.
-const REST_MAX: Duration = Duration::from_millis(100);
+const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Gives the current thread a lower priority, for the rest of its life. A thread that writes files must not call this:
 /// while it waits for the CPU, it could hold up the file system, and with it the sync of the log.
@@ -91,28 +91,28 @@ impl Threads {
 
 /// The rate of some background work, slowed down while requests change the store.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     applied: u64,
     begun: Instant,
 }
 
-impl Pace {
+impl Throttle {
     /// The first slice of work begins now.
     pub(crate) fn new(status: &RaftStatus) -> Self {
         Self { applied: status.applied.load(Ordering::Relaxed), begun: clock::now() }
     }
 
     /// Called after a slice of work. Returns how long to pause before the next one.
-    pub(crate) fn rest(&mut self, status: &RaftStatus) -> Duration {
+    pub(crate) fn next_delay(&mut self, status: &RaftStatus) -> Duration {
         let applied = status.applied.load(Ordering::Relaxed);
         let busy = std::mem::replace(&mut self.applied, applied) != applied;
         let took = clock::since(self.begun);
-        if busy { (took * REST_PARTS).min(REST_MAX) } else { Duration::ZERO }
+        if busy { (took * THROTTLE_FACTOR).min(THROTTLE_DELAY_MAX) } else { Duration::ZERO }
     }
 
     /// Called between two slices of work, by a thread that may sleep.
     pub(crate) fn pause(&mut self, status: &RaftStatus) {
-        std::thread::sleep(self.rest(status));
+        std::thread::sleep(self.next_delay(status));
         self.begin_slice();
     }
 

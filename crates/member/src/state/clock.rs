@@ -17,20 +17,20 @@ pub fn since(earlier: Instant) -> Duration {
 
 /// The shared schedule of periodic jobs, so that an idle thread wakes up once for all of them.
 #[derive(Debug, Clone, Copy)]
-pub struct Rounds {
+pub struct JobTicker {
     pub(crate) first: Instant,
 }
 
-impl Rounds {
+impl JobTicker {
     const INTERVAL: Duration = Duration::from_millis(400);
 
     /// The time of the next tick.
-    pub fn next(self) -> tokio::time::Instant {
-        self.within(Self::INTERVAL)
+    pub fn next_tick(self) -> tokio::time::Instant {
+        self.last_tick_within(Self::INTERVAL)
     }
 
     /// The last tick within `longest` from now. If there is none, the end of that period.
-    pub(crate) fn within(self, longest: Duration) -> tokio::time::Instant {
+    pub(crate) fn last_tick_within(self, longest: Duration) -> tokio::time::Instant {
         let latest = now() + longest;
         let after_round = (latest - self.first).as_nanos() % Self::INTERVAL.as_nanos();
         let after_round = Duration::from_nanos(after_round as u64);
@@ -45,11 +45,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_job_wakes_up_in_a_round_but_neither_late_nor_at_once() {
-        let rounds = Rounds { first: now() };
+        let rounds = JobTicker { first: now() };
         for (longest, wakes_at) in
             [(400, 400), (100, 500), (400, 800), (1000, 1600), (399, 1999), (100, 2000)]
         {
-            tokio::time::sleep_until(rounds.within(Duration::from_millis(longest))).await;
+            tokio::time::sleep_until(rounds.last_tick_within(Duration::from_millis(longest))).await;
             assert_eq!(since(rounds.first), Duration::from_millis(wakes_at));
         }
     }

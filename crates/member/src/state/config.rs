@@ -21,7 +21,7 @@ pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 /// The default of `--snapshot-catchup-entries`, as in etcd.
 const CATCH_UP_ENTRIES_DEFAULT: usize = 5000;
 /// A leader keeps this many bytes of entries for a member that is away: ten minutes of 1,000 small writes a second.
-const LACKED_BYTES_MAX: usize = 256 << 20;
+const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
 /// An address to listen on. The same address may be listed twice, with TLS and without.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -384,9 +384,9 @@ impl Config {
 
     /// Bytes of entries that a leader keeps for a member that is away. An operator who has chosen a number of entries
     /// gets that number.
-    pub(crate) fn lacked_bytes_max(&self) -> usize {
+    pub(crate) fn backlog_bytes_max(&self) -> usize {
         let is_default = self.snapshot_catch_up_entries == CATCH_UP_ENTRIES_DEFAULT;
-        if is_default && self.has(Gate::KeepLogForAbsentMembers) { LACKED_BYTES_MAX } else { 0 }
+        if is_default && self.has(Gate::KeepLogForAbsentMembers) { BACKLOG_BYTES_MAX } else { 0 }
     }
 
     /// How long a request may take: 5 s for the disk and the queue, and two elections.

@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
+use etched_apply::response::Outcome;
 use etched_authentication::{Auth, Credentials, HasCredentials};
 use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 use crate::leases::state::Leases;
 use crate::lifecycle::{Lifecycle, Phase, StopReason, Transition};
 use crate::network_thread;
-use crate::network_thread::deadlines::{Elapsed, within};
+use crate::network_thread::deadlines::{Elapsed, with_deadline};
 use crate::network_thread::wakes::StreamWakers;
 use crate::peers::state::PeerHandles;
 use crate::raft::state::event::{Event, Waiter};
@@ -116,8 +116,8 @@ impl MemberState {
         self.lifecycle.now()
     }
 
-    pub fn rounds(&self) -> clock::Rounds {
-        clock::Rounds { first: self.lifecycle.started }
+    pub fn job_ticker(&self) -> clock::JobTicker {
+        clock::JobTicker { first: self.lifecycle.started }
     }
 
     /// Leader's id; 0 when there is none.
@@ -179,23 +179,23 @@ impl MemberState {
     /// As [`Self::wait_for_linearizable_read`].
     pub async fn wait_for_raft_thread(&self) -> Result<(), Error> {
         // Boxed, because a single member's reads do not come here, and their futures should be small.
-        let answer = Box::pin(async {
+        let response = Box::pin(async {
             let started = clock::now();
             let cancelled = OnCancel(|| {
                 let is_slow = clock::since(started) >= SLOW_READ_INDEX;
                 self.metrics.slow_read_indexes.inc_by(is_slow.into());
             });
-            let answer = self.raft.mailbox().read_index(self.config.request_timeout()).await;
+            let response = self.raft.mailbox().read_index(self.config.request_timeout()).await;
             cancelled.disarm();
-            answer
+            response
         })
         .await;
-        match answer {
+        match response {
             Ok(()) => {}
             Err(Error::Timeout) => self.metrics.slow_read_indexes.inc(),
             Err(_) => self.metrics.read_indexes_failed.inc(),
         }
-        answer
+        response
     }
 
     /// Waits until a quorum has confirmed the leader, but not for apply. Returns the leases that an entry grants or
@@ -210,7 +210,8 @@ impl MemberState {
         let (sender, receiver) = oneshot::channel();
         self.raft.mailbox().send(Event::Renew(sender));
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
-        let confirmed = within(Some(deadline), receiver).await.map_err(|Elapsed| Error::Timeout)?;
+        let confirmed =
+            with_deadline(Some(deadline), receiver).await.map_err(|Elapsed| Error::Timeout)?;
         confirmed.map_err(|_| Error::Stopped)
     }
 
@@ -222,7 +223,7 @@ impl MemberState {
     pub async fn propose(
         &self,
         credentials: impl HasCredentials,
-        field: Field,
+        field: RequestKind,
         body: &[u8],
     ) -> Result<Outcome, Error> {
         let started = clock::now();
@@ -241,7 +242,7 @@ impl MemberState {
                     Ok(Prepared::Refused(error)) => {
                         let revision = self.reader.current_revision();
                         let refused = Ok(Outcome { result: Err(error), revision });
-                        spans::answered(&refused);
+                        spans::record_outcome(&refused);
                         return refused;
                     }
                     Err(error) => Err(error),
@@ -257,7 +258,7 @@ impl MemberState {
             Ok(data) if data.len() <= self.config.max_request_bytes => data,
             refused => {
                 let refused = Err(refused.err().unwrap_or(Error::RequestTooLarge));
-                spans::answered(&refused);
+                spans::record_outcome(&refused);
                 return refused;
             }
         };
@@ -269,19 +270,19 @@ impl MemberState {
         let cancelled = OnCancel(|| self.metrics.proposals_failed.inc());
         let waited = match field {
             // Boxed for the same reason.
-            Field::Compaction if is_physical(body) => {
+            RequestKind::Compaction if is_physical(body) => {
                 Box::pin(self.wait_for_physical_compaction(receiver, deadline)).await
             }
-            _ => within(Some(deadline), receiver).await,
+            _ => with_deadline(Some(deadline), receiver).await,
         };
         cancelled.disarm();
         let mut outcome = self.proposal_outcome(waited, started);
         if is_guarded && let Ok(outcome) = &mut outcome {
             Self::remove_guard(outcome);
         }
-        spans::answered(&outcome);
+        spans::record_outcome(&outcome);
         let success = outcome.as_ref().is_ok_and(|outcome| outcome.result.is_ok());
-        self.metrics.requested(TimedRequest::Proposal(field), success, clock::since(started));
+        self.metrics.observe_request(TimedRequest::Proposal(field), success, clock::since(started));
         outcome
     }
 
@@ -298,7 +299,7 @@ impl MemberState {
         mut deadline: tokio::time::Instant,
     ) -> Result<Result<Outcome, oneshot::error::RecvError>, Elapsed> {
         loop {
-            let waited = within(Some(deadline), &mut receiver).await;
+            let waited = with_deadline(Some(deadline), &mut receiver).await;
             // This thread does not know which compactions are applied. But if no applied compaction waits for its
             // answer any more, this one was lost.
             if waited.is_ok() || !self.is_compaction_awaited() {
@@ -331,7 +332,8 @@ impl MemberState {
     pub(crate) fn timeout_error(&self, started: Instant) -> Error {
         // See `RaftThread::end_wait_for_leader`.
         std::sync::atomic::fence(Ordering::SeqCst);
-        let led_since = Duration::from_nanos(self.raft.status.led_since.load(Ordering::Acquire));
+        let led_since =
+            Duration::from_nanos(self.raft.status.leader_elected_at.load(Ordering::Acquire));
         let elected = self.lifecycle.started + led_since;
         let lost = elected.checked_sub(2 * self.config.election_timeout);
         if lost.is_none_or(|lost| started > lost) && started < elected {
@@ -374,7 +376,7 @@ impl MemberState {
     }
 
     /// Ends this member, because it was removed from the cluster.
-    pub fn leave(&self) {
+    pub fn stop_as_removed(&self) {
         self.lifecycle.advance(Transition::Stop(StopReason::Removed));
     }
 
@@ -383,11 +385,11 @@ impl MemberState {
         &self,
         id: u64,
         credentials: &Credentials,
-        field: Field,
+        field: RequestKind,
         body: &[u8],
     ) -> Result<Bytes, Error> {
         let caller = self.caller(credentials)?;
-        Ok(raft_request::encode_for(id, &caller, field, body))
+        Ok(raft_request::encode_with_caller(id, &caller, field, body))
     }
 
     /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.
@@ -395,7 +397,7 @@ impl MemberState {
     ///
     /// # Errors
     /// [`Error::NoSpace`].
-    pub fn admit(&self, cost: u64) -> Result<(), Error> {
+    pub fn check_quota(&self, cost: u64) -> Result<(), Error> {
         if cost == 0 {
             // Deletions and reads must work when the quota is used up.
             return Ok(());
@@ -403,7 +405,7 @@ impl MemberState {
         if self.store.disk.lacks_space() {
             self.report_full_disk();
         } else if self.exceeds_quota(cost) {
-            self.raise(AlarmType::Nospace);
+            self.raise_alarm(AlarmType::Nospace);
         } else if !self.disk_is_full() {
             return Ok(());
         }
@@ -417,15 +419,16 @@ impl MemberState {
     pub async fn wait_for_nospace_alarm(&self) {
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let is_raising = || {
-            self.raft.status.raises_nospace.load(Ordering::Acquire) || self.store.disk.lacks_space()
+            self.raft.status.nospace_proposed.load(Ordering::Acquire)
+                || self.store.disk.lacks_space()
         };
         loop {
             let applied = self.raft.alarm_raised.notified();
             if self.has_nospace_alarm() || !is_raising() || self.leader() == 0 {
                 return;
             }
-            if within(Some(deadline), applied).await.is_err() {
-                return self.raft.status.raises_nospace.store(false, Ordering::Release);
+            if with_deadline(Some(deadline), applied).await.is_err() {
+                return self.raft.status.nospace_proposed.store(false, Ordering::Release);
             }
         }
     }
@@ -457,26 +460,26 @@ impl MemberState {
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;
         disk.found_full.notify_one();
-        if !disk.holds_alarm.load(Ordering::Acquire) || self.cluster().members.len() == 1 {
-            self.raise(AlarmType::Nospace);
+        if !disk.defers_alarm.load(Ordering::Acquire) || self.cluster().members.len() == 1 {
+            self.raise_alarm(AlarmType::Nospace);
         }
     }
 
     /// Raises an alarm for this member, unless the alarm is active already.
-    pub fn raise(&self, alarm: AlarmType) {
-        self.raise_for(self.member_id, alarm);
+    pub fn raise_alarm(&self, alarm: AlarmType) {
+        self.raise_alarm_for(self.member_id, alarm);
     }
 
     /// Raises an alarm for a member, or for all members if `member_id` is 0, unless the alarm is active already.
     /// Without a leader this does nothing: each refused request would add one more waiting proposal, and a later
     /// request raises the alarm anyway.
-    pub(crate) fn raise_for(&self, member_id: u64, alarm: AlarmType) {
+    pub(crate) fn raise_alarm_for(&self, member_id: u64, alarm: AlarmType) {
         let alarm = alarm as i32;
         if self.leader() == 0 || self.cluster.read().alarms.contains(&(member_id, alarm)) {
             return;
         }
         if alarm == AlarmType::Nospace as i32 {
-            self.raft.status.raises_nospace.store(true, Ordering::Release);
+            self.raft.status.nospace_proposed.store(true, Ordering::Release);
             self.store.own_alarm.proposed(clock::now());
         }
         self.propose_alarm(AlarmAction::Activate, member_id, alarm);
@@ -486,7 +489,7 @@ impl MemberState {
     pub(crate) fn propose_alarm(&self, action: AlarmAction, member_id: u64, alarm: i32) {
         let request = AlarmRequest { action: action as i32, member_id, alarm };
         let id = self.raft.ids.next();
-        let data = raft_request::encode_message(id, Field::Alarm, &request);
+        let data = raft_request::encode_message(id, RequestKind::Alarm, &request);
         self.raft.inbox.push(Event::Propose { id, data, waiter: None });
     }
 
@@ -505,7 +508,7 @@ impl MemberState {
             quota: self.config.quota_bytes.map_or(-1.0, |quota| quota as f64),
             db_size: db_size as f64,
             db_in_use: db_in_use as f64,
-            keys: self.reader.keys() as f64,
+            keys: self.reader.key_count() as f64,
             revision: self.reader.current_revision() as f64,
             compact_revision: self.reader.compact_revision() as f64,
             compaction_last: self.raft.status.compacted_at.load(Ordering::Relaxed) as f64,

@@ -51,7 +51,7 @@ impl Schedule {
         }
     }
 
-    /// Time between two calls of [`Self::due`].
+    /// Time between two calls of [`Self::due_revision`].
     pub(crate) fn interval(&self) -> Duration {
         match self {
             Self::Periodic { period, .. } => (*period).min(HOUR) / 10,
@@ -60,7 +60,7 @@ impl Schedule {
     }
 
     /// Notes the current revision; to be called once at the start and after each interval.
-    pub(crate) fn note(&mut self, revision: i64) {
+    pub(crate) fn record_revision(&mut self, revision: i64) {
         let interval = self.interval();
         if let Self::Periodic { period, samples, .. } = self {
             samples.push_back(revision);
@@ -72,7 +72,7 @@ impl Schedule {
     }
 
     /// The revision at which a compaction is due now.
-    pub(crate) fn due(&self, now: Instant, revision: i64) -> Option<i64> {
+    pub(crate) fn due_revision(&self, now: Instant, revision: i64) -> Option<i64> {
         match self {
             Self::Periodic { period, samples, last, first, compacted } => {
                 let wait = if *first { *period } else { (*period).min(HOUR) };
@@ -87,7 +87,7 @@ impl Schedule {
     }
 
     /// Called when the compaction at `revision` is done, by this member or by a client.
-    pub(crate) fn done(&mut self, now: Instant, revision: i64) {
+    pub(crate) fn mark_compacted(&mut self, now: Instant, revision: i64) {
         match self {
             Self::Periodic { last, first, compacted, .. } => {
                 (*last, *first, *compacted) = (now, false, revision);
@@ -103,20 +103,20 @@ pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Propose
         return;
     };
     loop {
-        schedule.note(reader.current_revision());
+        schedule.record_revision(reader.current_revision());
         tokio::time::sleep(schedule.interval()).await;
         if !proposer.is_leader() {
             continue;
         }
         let now = clock::now();
-        let Some(revision) = schedule.due(now, reader.current_revision()) else {
+        let Some(revision) = schedule.due_revision(now, reader.current_revision()) else {
             continue;
         };
         tracing::info!(revision, "starting auto compaction");
         let request = CompactionRequest { revision, physical: false };
         match proposer.compact(request).await {
             Ok(()) | Err(Error::Compacted) => {
-                schedule.done(now, revision);
+                schedule.mark_compacted(now, revision);
                 tracing::info!(revision, "completed auto compaction");
             }
             Err(error) => {
@@ -140,17 +140,17 @@ mod tests {
         let mut schedule = periodic(10 * minute, start);
         assert_eq!(schedule.interval(), minute);
         for tick in 0..10 {
-            schedule.note(i64::from(tick) * 100 + 1);
+            schedule.record_revision(i64::from(tick) * 100 + 1);
             if tick < 9 {
                 let now = start + minute * (tick + 1);
-                assert_eq!(schedule.due(now, 5000), None, "minute {}", tick + 1);
+                assert_eq!(schedule.due_revision(now, 5000), None, "minute {}", tick + 1);
             }
         }
         let now = start + 10 * minute;
-        assert_eq!(schedule.due(now, 5000), Some(1), "the revision of ten minutes ago");
-        schedule.done(now, 1);
-        schedule.note(1001);
-        assert_eq!(schedule.due(now + minute, 5000), None);
+        assert_eq!(schedule.due_revision(now, 5000), Some(1), "the revision of ten minutes ago");
+        schedule.mark_compacted(now, 1);
+        schedule.record_revision(1001);
+        assert_eq!(schedule.due_revision(now + minute, 5000), None);
     }
 
     #[test]
@@ -158,21 +158,21 @@ mod tests {
         let start = Instant::now();
         let mut schedule = periodic(10 * HOUR, start);
         assert_eq!(schedule.interval(), HOUR / 10);
-        (1..=101).for_each(|sample| schedule.note(sample));
-        assert_eq!(schedule.due(start + 9 * HOUR, 500), None);
-        assert_eq!(schedule.due(start + 10 * HOUR, 500), Some(1));
-        schedule.done(start + 10 * HOUR, 1);
-        (102..=111).for_each(|sample| schedule.note(sample));
-        assert_eq!(schedule.due(start + 11 * HOUR, 500), Some(11));
+        (1..=101).for_each(|sample| schedule.record_revision(sample));
+        assert_eq!(schedule.due_revision(start + 9 * HOUR, 500), None);
+        assert_eq!(schedule.due_revision(start + 10 * HOUR, 500), Some(1));
+        schedule.mark_compacted(start + 10 * HOUR, 1);
+        (102..=111).for_each(|sample| schedule.record_revision(sample));
+        assert_eq!(schedule.due_revision(start + 11 * HOUR, 500), Some(11));
     }
 
     #[test]
     fn revision_mode_keeps_so_many_revisions() {
         let mut schedule =
             Schedule::new(AutoCompaction::Revision(1000), Instant::now()).expect("a mode");
-        assert_eq!(schedule.due(Instant::now(), 900), None);
-        assert_eq!(schedule.due(Instant::now(), 1500), Some(500));
-        schedule.done(Instant::now(), 500);
-        assert_eq!(schedule.due(Instant::now(), 1500), None);
+        assert_eq!(schedule.due_revision(Instant::now(), 900), None);
+        assert_eq!(schedule.due_revision(Instant::now(), 1500), Some(500));
+        schedule.mark_compacted(Instant::now(), 500);
+        assert_eq!(schedule.due_revision(Instant::now(), 1500), None);
     }
 }

@@ -5,9 +5,9 @@
 //! other members may run etcd. So in a cluster with other members, etched proposes such a compaction at a lower
 //! revision (see [`Reader::safe_compact_revision`](etched_mvcc::Reader::safe_compact_revision)).
 
-use etched_apply::answer::{Answer, Outcome};
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::{ApplyResponse, Outcome};
 use etched_authentication::HasCredentials;
 use etched_proto::etcdserverpb::CompactionRequest;
 use prost::Message as _;
@@ -21,19 +21,19 @@ use crate::state::member::MemberState;
 pub async fn propose(
     shared: &MemberState,
     credentials: impl HasCredentials,
-    asked: CompactionRequest,
+    request: CompactionRequest,
 ) -> Result<Outcome, Error> {
-    let revision = safe(shared, asked.revision).await?;
-    let body = CompactionRequest { revision, ..asked }.encode_to_vec();
-    let mut outcome = shared.propose(credentials, Field::Compaction, &body).await?;
-    if revision < asked.revision && matches!(outcome.result, Err(Error::Compacted)) {
+    let revision = safe_revision(shared, request.revision).await?;
+    let body = CompactionRequest { revision, ..request }.encode_to_vec();
+    let mut outcome = shared.propose(credentials, RequestKind::Compaction, &body).await?;
+    if revision < request.revision && matches!(outcome.result, Err(Error::Compacted)) {
         // The last compaction removed everything that this one may remove.
-        outcome.result = Ok(Answer::Done);
+        outcome.result = Ok(ApplyResponse::Done);
     }
     Ok(outcome)
 }
 
-async fn safe(shared: &MemberState, revision: i64) -> Result<i64, Error> {
+async fn safe_revision(shared: &MemberState, revision: i64) -> Result<i64, Error> {
     let alone = shared.cluster.read().members.len() < 2;
     if alone || revision <= shared.reader.compact_revision() {
         return Ok(revision);

@@ -30,7 +30,7 @@ pub struct Unreadable(etched_mvcc::RecordsError);
 /// The store cannot be read. Then all streams are ended, because a watcher must not miss an event.
 pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), Unreadable> {
     let budget = Budget::default();
-    let mut writes = Writes::new(&shared.raft.status);
+    let mut writes = WriteActivity::new(&shared.raft.status);
     while catch_up.wait() {
         loop {
             let began = Instant::now();
@@ -51,12 +51,12 @@ pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), Unreadable
 }
 
 /// Notices whether there are writes.
-struct Writes {
+struct WriteActivity {
     applied: u64,
     seen: Option<Instant>,
 }
 
-impl Writes {
+impl WriteActivity {
     fn new(status: &RaftStatus) -> Self {
         Self { applied: status.applied.load(Ordering::Acquire), seen: None }
     }

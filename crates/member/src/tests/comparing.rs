@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb::{AlarmType, PutRequest};
 use tokio::task::spawn_local;
 
@@ -11,7 +11,7 @@ use super::others::assert_has;
 use super::running::{Running, caller, pass, with_member};
 use crate::lifecycle::Transition;
 use crate::repair::running::compare;
-use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::state::damage::{Damage, DamageKind, DataFault};
 use crate::repair::state::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
 };
@@ -20,7 +20,7 @@ use crate::state::gate::Gate::SelfRepair;
 impl Running {
     async fn put(&self) -> i64 {
         let put = PutRequest { key: "key".into(), ..Default::default() };
-        crate::testing::propose(&self.shared, Field::Put, &put).await.unwrap()
+        crate::testing::propose(&self.shared, RequestKind::Put, &put).await.unwrap()
     }
 
     /// Writes a key, and returns the hash of the store.
@@ -39,13 +39,13 @@ impl Running {
 
     fn tell(&self, hashes: [RollingHash; 2], nonce: u64) {
         for (id, hash) in [2, 3].into_iter().zip(hashes) {
-            self.others.answer(id, ROLLING_HASH, &Hashed { hash, nonce: Some(nonce) });
+            self.others.set_response(id, ROLLING_HASH, &Hashed { hash, nonce: Some(nonce) });
         }
     }
 
     fn tell_store(&self, ids: &[u64], hash: StoreHash) {
         for id in ids {
-            self.others.answer(*id, STORE_HASH, &Hashed { hash, nonce: Some(1) });
+            self.others.set_response(*id, STORE_HASH, &Hashed { hash, nonce: Some(1) });
         }
     }
 
@@ -68,9 +68,9 @@ impl Running {
     }
 
     fn verdict(&self) -> &'static str {
-        match self.shared.repair.finding.get() {
-            Some(Finding::Damage(Damage { kind: Kind::Divergence, .. })) => "repair",
-            Some(Finding::Outvoted(_)) => "stop",
+        match self.shared.repair.fault.get() {
+            Some(DataFault::Damage(Damage { kind: DamageKind::Divergence, .. })) => "repair",
+            Some(DataFault::Outvoted(_)) => "stop",
             Some(other) => panic!("{other}"),
             None if self.shared.cluster().has_alarm(AlarmType::Corrupt) => "alarm",
             None => "none",
@@ -196,9 +196,9 @@ fn a_member_that_is_behind_waits_shortly_for_the_entry() {
                 pass(late).await;
                 hashes.lock().push([7; 2], [1; 2]);
             };
-            let (answer, ()) =
+            let (response, ()) =
                 tokio::join!(member.json::<RollingHash>(ROLLING_HASH, &request), apply);
-            assert_eq!(answer.unwrap().changes, wanted);
+            assert_eq!(response.unwrap().changes, wanted);
         }
     });
 }

@@ -6,12 +6,12 @@ use http::Response;
 
 use super::others::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
 use super::running::{caller, pass};
-use crate::peers::state::ask::{CLUSTER_ID, PeerClient};
-use crate::repair::state::callers::Callers;
-use crate::repair::state::damage::Kind;
-use crate::repair::state::files::{PastRepair, Peers};
+use crate::peers::state::client::{CLUSTER_ID, PeerClient};
+use crate::repair::state::callers::UnknownPeers;
+use crate::repair::state::damage::DamageKind;
+use crate::repair::state::files::{PastRepair, PeersFile};
 use crate::repair::state::forks::Forks;
-use crate::repair::state::history::History;
+use crate::repair::state::history::LogHistory;
 use crate::repair::state::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
 use crate::repair::state::removals::Removal;
 use crate::repair::state::repair_state::{RepairState, metrics};
@@ -37,7 +37,7 @@ async fn a_survey_describes_each_kind_of_process() {
     others.wait(5, Standby::default());
     others.refuse(6, STATUS, 409);
     let all: Vec<_> = (2..=6).map(urls).collect();
-    let survey = Survey::take(
+    let survey = Survey::collect(
         &PeerClient::new(others),
         None,
         &all,
@@ -60,7 +60,7 @@ async fn a_survey_describes_each_kind_of_process() {
 
 #[test]
 fn another_history_counts_if_its_cluster_works_and_expects_this_member() {
-    let mut restored = History::default();
+    let mut restored = LogHistory::default();
     restored.restored = Some(1);
     let mut unserved = view(2);
     unserved.members[0].client_urls.clear();
@@ -73,15 +73,8 @@ fn another_history_counts_if_its_cluster_works_and_expects_this_member() {
         (unserved, 1, false, false),
     ] {
         let survey = survey(view);
-        assert_eq!(
-            survey.with_other_history(caller(1), &restored),
-            urls(2)[..usize::from(is_apart)]
-        );
-        assert_eq!(
-            survey.leads_other_history(caller(1), &urls(at), &restored),
-            leads,
-            "{survey:?}"
-        );
+        assert_eq!(survey.forked_peer_urls(caller(1), &restored), urls(2)[..usize::from(is_apart)]);
+        assert_eq!(survey.has_active_fork(caller(1), &urls(at), &restored), leads, "{survey:?}");
     }
 }
 
@@ -94,26 +87,26 @@ fn a_replaced_member_is_expected_until_an_operator_removes_its_successor() {
     assert!(is_expected(&view));
     view.removals.add(Removal { peer_urls: urls(4), ..removal(5, None) });
     assert!(!is_expected(&view));
-    view.removals.cut(removal(4, None).index);
+    view.removals.truncate(removal(4, None).index);
     assert!(is_expected(&view), "that removal was rolled back");
 }
 
 #[test]
 fn a_history_keeps_the_facts_that_show_a_fork() {
     let of = |entries: &[(u64, u64, u32)]| {
-        let mut history = History::default();
-        entries.iter().for_each(|(index, term, sum)| history.note(*index, *term, Some(*sum)));
+        let mut history = LogHistory::default();
+        entries.iter().for_each(|(index, term, sum)| history.record(*index, *term, Some(*sum)));
         history
     };
     let own = of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1), (7, 3, 1)]);
-    assert_eq!(own.lasting(), of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1)]));
+    assert_eq!(own.to_persistent(), of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1)]));
     let mut joined = of(&[(9, 3, 1)]);
     joined.inherit(&own);
     assert!(joined.contradicts(&of(&[(4, 2, 9)])));
     for (end, keeps_request) in [(5, false), (6, true), (7, true)] {
         let mut cut = history(1, 4);
-        cut.note(6, 2, Some(1));
-        cut.cut(end, 2);
+        cut.record(6, 2, Some(1));
+        cut.truncate(end, 2);
         assert_eq!(cut.contradicts(&of(&[(6, 2, 9)])), keeps_request);
     }
     let long = of(&(2..=26).map(|term| (term, term, 1)).collect::<Vec<_>>());
@@ -126,15 +119,15 @@ fn a_history_keeps_the_facts_that_show_a_fork() {
 #[test]
 fn a_removed_member_is_no_longer_apart() {
     let forks = Forks::default();
-    forks.connected(2, history(7, 4), &history(1, 4));
-    assert!(forks.is_apart(2));
+    forks.on_connected(2, history(7, 4), &history(1, 4));
+    assert!(forks.is_forked(2));
     forks.forget(2);
-    assert!(!forks.is_apart(2));
+    assert!(!forks.is_forked(2));
 }
 
 #[test]
 fn callers_are_valid_distinct_and_few() {
-    let callers = Callers::default();
+    let callers = UnknownPeers::default();
     callers.add("no URL");
     (2..40).for_each(|number| callers.add(&urls(number / 2)[0]));
     assert_eq!(callers.take(), (1..=8).map(urls).collect::<Vec<_>>());
@@ -144,20 +137,20 @@ fn callers_are_valid_distinct_and_few() {
 #[tokio::test(start_paused = true)]
 async fn a_member_is_under_repair_until_it_connects_again_or_is_silent_for_long() {
     let (state, asked) =
-        (RepairState::new(Peers::default(), Vec::new(), None, Duration::ZERO), clock::now());
-    (2..=4).for_each(|id| state.note_repair_of(id));
+        (RepairState::new(PeersFile::default(), Vec::new(), None, Duration::ZERO), clock::now());
+    (2..=4).for_each(|id| state.mark_under_repair(id));
     pass(29_000).await;
     assert_eq!(
-        state.others_under_repair(|id| [asked, clock::now()].get(id as usize - 2).copied()),
+        state.peers_under_repair(|id| [asked, clock::now()].get(id as usize - 2).copied()),
         [2, 4]
     );
     pass(1000).await;
-    assert_eq!(state.others_under_repair(|_| None), [0; 0]);
+    assert_eq!(state.peers_under_repair(|_| None), [0; 0]);
 }
 
 #[test]
 fn the_metrics_count_repairs_by_kind() {
-    let text = metrics(&[PastRepair { time: 7, kind: Kind::Store }], true);
+    let text = metrics(&[PastRepair { time: 7, kind: DamageKind::Store }], true);
     for line in ["in_progress 1\n", "seconds 7\n", "{kind=\"store\"} 1\n", "{kind=\"member\"} 0\n"]
     {
         assert_has(&text, line);
@@ -188,10 +181,10 @@ async fn a_survey_believes_only_the_owner_of_a_url() {
         ("a neighbour", Status::Running(ClusterView { cluster_id: 1, ..elsewhere }), false),
     ] {
         let others = Others::default();
-        others.answer(2, STATUS, &status);
+        others.set_response(2, STATUS, &status);
         let (client, request) = (PeerClient::new(others), StatusRequest::default());
         let survey =
-            Survey::take(&client, Some(CLUSTER), &[urls(2)], &request, Duration::from_secs(1))
+            Survey::collect(&client, Some(CLUSTER), &[urls(2)], &request, Duration::from_secs(1))
                 .await;
         assert_eq!(survey.0[0].1.is_ok(), is_believed, "{who}");
     }

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use super::others::damage;
 use super::stopped::{OLD_STORE, Stopped};
-use crate::repair::state::damage::{Damage, Kind};
-use crate::repair::state::files::{Peers, RepairFiles};
+use crate::repair::state::damage::{Damage, DamageKind};
+use crate::repair::state::files::{PeersFile, RepairFiles};
 
 #[test]
 fn only_errors_that_prove_damage_cause_a_repair() {
@@ -36,30 +36,33 @@ fn only_errors_that_prove_damage_cause_a_repair() {
         }),
     };
     for (error, wanted) in [
-        (log(Errno::IO).into(), Some(Kind::Member)),
+        (log(Errno::IO).into(), Some(DamageKind::Member)),
         (log(Errno::ACCESS).into(), None),
-        (store(Errno::IO).into(), Some(Kind::Store)),
+        (store(Errno::IO).into(), Some(DamageKind::Store)),
         (store(Errno::ACCESS).into(), None),
-        (sector(&paths.store, Errno::IO), Some(Kind::Store)),
+        (sector(&paths.store, Errno::IO), Some(DamageKind::Store)),
         (sector(&paths.store, Errno::ACCESS), None),
         (sector(&paths.wal, Errno::IO), None),
         (etched_storage::Error::TooNew { file: String::new(), found: 2, known: 1 }.into(), None),
-        (StartError::LogMissing { dir: PathBuf::new() }, Some(Kind::Member)),
-        (StartError::StoreBehindLog { dir: PathBuf::new(), applied: 1 }, Some(Kind::Store)),
+        (StartError::LogMissing { dir: PathBuf::new() }, Some(DamageKind::Member)),
+        (StartError::StoreBehindLog { dir: PathBuf::new(), applied: 1 }, Some(DamageKind::Store)),
     ] {
-        let kinds =
-            [&disk, &empty].map(|disk| Damage::of_start(&error, disk, &paths).map(|of| of.kind));
-        assert_eq!(kinds, [wanted, wanted.and(Some(Kind::Member))], "{error}");
+        let kinds = [&disk, &empty]
+            .map(|disk| Damage::from_start_error(&error, disk, &paths).map(|of| of.kind));
+        assert_eq!(kinds, [wanted, wanted.and(Some(DamageKind::Member))], "{error}");
     }
 }
 
 #[test]
 fn the_files_of_the_last_repair_stay_while_two_stores_fit() {
     let member = Stopped::empty(&[]);
-    let (files, folder) = (&member.files, member.files.paths.store.parent().unwrap());
+    let (files, directory) = (&member.files, member.files.paths.store.parent().unwrap());
     for number in 1..=3 {
         member.put_store();
-        assert_eq!(files.set_aside(&damage(Kind::Store)).unwrap(), format!("*.damaged-{number}"));
+        assert_eq!(
+            files.quarantine(&damage(DamageKind::Store)).unwrap(),
+            format!("*.damaged-{number}")
+        );
     }
     member.put_store();
     for (lacking, wanted) in [(0, &["db", "db.damaged-3"][..]), (1, &["db"])] {
@@ -67,7 +70,7 @@ fn the_files_of_the_last_repair_stay_while_two_stores_fit() {
             .disk
             .set_capacity(Some(files.disk.reserved_bytes() + 2 * OLD_STORE.len() as u64 - lacking));
         files.free_space();
-        assert_eq!(files.disk.list(folder).unwrap(), wanted);
+        assert_eq!(files.disk.list(directory).unwrap(), wanted);
     }
 }
 
@@ -88,12 +91,12 @@ fn old_repairs_do_not_prevent_a_new_one() {
     let files = Stopped::with_data(&[]).files;
     let past = [r#"{"time":1000,"kind":"store"}"#; 5].join(",");
     files.disk.put(&files.paths.member.join("repairs"), format!("[{past}]").as_bytes()).unwrap();
-    assert_eq!((files.past_repairs().len(), files.refusal()), (5, None));
+    assert_eq!((files.past_repairs().len(), files.repair_limit_error()), (5, None));
 }
 
 #[test]
 fn the_list_of_peers_does_not_bring_a_deleted_directory_back() {
     let files = Stopped::empty(&[]).files;
-    assert_eq!(files.set_peers(&Peers::default()).unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert_eq!(files.set_peers(&PeersFile::default()).unwrap_err().kind(), io::ErrorKind::NotFound);
     assert!(files.disk.list(&files.paths.member).is_err());
 }

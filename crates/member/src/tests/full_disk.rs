@@ -9,7 +9,7 @@ use super::others::{CLUSTER, assert_has, member, view};
 use super::running::{Running, caller, pass, with_member};
 use super::stopped::Stopped;
 use crate::repair::running::full_member;
-use crate::repair::state::damage::{Finding, FullDisk};
+use crate::repair::state::damage::{DataFault, FullDisk};
 use crate::repair::state::protocol::{ClusterView, STATUS, Status, StatusRequest};
 use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
 
@@ -25,14 +25,14 @@ impl Running {
         let (shared, files) = (Arc::clone(&self.shared), self.files.clone());
         tokio::task::spawn_local(async move { full_member::run(&shared, &files).await });
         pass(100).await;
-        self.shared.store.disk.commit_refused();
-        self.files.disk.set_left_for_store(Some(0));
+        self.shared.store.disk.on_commit_no_space();
+        self.files.disk.set_store_free_bytes(Some(0));
         self.shared.report_full_disk();
         pass(1000).await;
     }
 
     fn has_left_and_alarm(&self) -> (bool, bool) {
-        (self.shared.repair.finding.get().is_some(), self.shared.has_nospace_alarm())
+        (self.shared.repair.fault.get().is_some(), self.shared.has_nospace_alarm())
     }
 }
 
@@ -58,7 +58,7 @@ fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
 fn a_member_tells_that_it_is_short_of_space_before_it_is_full() {
     with_member(&[], async |member| {
         for (fitting, is_short) in [(16 << 20, false), ((16 << 20) - 1, true)] {
-            member.shared.store.flush.set_fitting_bytes(fitting);
+            member.shared.store.flush.set_disk_capacity_bytes(fitting);
             let status = member.json(STATUS, &StatusRequest::default()).await;
             assert!(
                 matches!(status, Ok(Status::Running(view)) if view.has_little_space == is_short)
@@ -106,7 +106,7 @@ async fn a_full_member_returns_for_space_for_the_quorum_or_after_five_minutes() 
         let free_bytes = stopped.files.free_bytes() - (gained_mib << 20);
         let found = FullDisk { own: caller(1), members: (1..=3).map(member).collect(), free_bytes };
         assert_has(
-            &stopped.prepare(&mut stopped.start(Some(Finding::FullDisk(found)))).await,
+            &stopped.prepare(&mut stopped.start(Some(DataFault::FullDisk(found)))).await,
             "starts",
         );
         assert_eq!(stopped.waited().as_secs(), seconds);

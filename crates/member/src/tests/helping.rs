@@ -10,7 +10,7 @@ use tokio::task::spawn_local;
 use super::others::{history, removal, urls, view};
 use super::running::{Running, SECRET, caller, pass, with_member};
 use crate::lifecycle::Transition;
-use crate::repair::running::serve::{self, Answer};
+use crate::repair::running::serve::{self, RepairResponse};
 use crate::repair::running::{join, promote};
 use crate::repair::state::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
@@ -35,7 +35,7 @@ fn store_request(member: &Running, id: u64) -> StoreRequest {
 /// The request of a process without data at the URL of this member.
 fn join_request(member: &Running, id: u64) -> JoinRequest {
     JoinRequest {
-        token: join::token(&member.shared.config),
+        token: join::token_hash(&member.shared.config),
         name: format!("m{id}"),
         peer_urls: urls(id),
         nonce: 5,
@@ -95,7 +95,7 @@ fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
             Status::Standby(standby(request.ticket, 3)),
             Status::Standby(Standby { damage: None, ..standby(request.ticket, 1) }),
         ] {
-            member.others.answer(2, STATUS, &status);
+            member.others.set_response(2, STATUS, &status);
             assert_eq!(
                 member.post(STORE, &request).await.err(),
                 Some(other_process(2)),
@@ -108,15 +108,15 @@ fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
             assert_eq!(member.post(STORE, &request).await.err(), Some(Refusal::Corrupt));
         }
         member.accuse(2);
-        let Ok(Answer::Store(mut rows)) = member.post(STORE, &request).await else {
+        let Ok(RepairResponse::Store(mut rows)) = member.post(STORE, &request).await else {
             panic!("no store")
         };
         let mark = protocol::read_mark(rows.mark.as_bytes()).unwrap();
         assert_eq!(mark.index, member.shared.raft.log_position().applied);
-        while let Some(part) = rows.parts.recv().await {
+        while let Some(part) = rows.chunks.recv().await {
             part.unwrap();
         }
-        assert_eq!(member.shared.others_under_repair(), [2]);
+        assert_eq!(member.shared.peers_under_repair(), [2]);
         member.expect_audit("member 2");
     });
 }
@@ -128,7 +128,7 @@ fn a_request_without_a_ticket_needs_an_older_release_its_address_and_a_quorum() 
         assert_eq!(member.post(STORE, &request).await.err(), Some(other_process(2)));
         member.others.wait(2, standby(None, 1));
         let body = serde_json::to_vec(&request).unwrap();
-        let refusal = serve::answer(&member.shared, None, STORE, &body).await.err();
+        let refusal = serve::handle(&member.shared, None, STORE, &body).await.err();
         assert_eq!(refusal, Some(Refusal::OtherAddress(urls(2).concat())));
         assert_eq!(member.post(STORE, &request).await.err(), None);
         pass(100).await;
@@ -153,7 +153,7 @@ fn a_refused_joiner_changes_no_member() {
         let proof = |secret, id| JoinSecret::new(secret).prove(&urls(id));
         let mut config = member.shared.config.clone();
         config.initial_cluster_token.push('2');
-        let (token, stranger) = (join::token(&config), Caller { cluster_id: 1, member_id: 2 });
+        let (token, stranger) = (join::token_hash(&config), Caller { cluster_id: 1, member_id: 2 });
         let moved = Refusal::OtherUrls { id: 2, name: "m2".to_owned(), urls: urls(2).concat() };
         assert!(matches!(refusal(2, &|of| of.peer_urls.clear()).await, Refusal::Malformed(_)));
         assert_eq!(refusal(2, &|of| of.proof = proof(SECRET, 3)).await, Refusal::OtherSecret);
@@ -195,7 +195,7 @@ fn a_refused_joiner_changes_no_member() {
 #[test]
 fn a_joiner_replaces_only_the_member_at_its_url() {
     let cases: [fn(&Running, &mut JoinRequest); 5] = [
-        |member, _| member.shared.repair.removals.lock().cut(0),
+        |member, _| member.shared.repair.removals.lock().truncate(0),
         |member, _| member.change(2, |old| old.is_learner = true),
         |_, request| request.always = true,
         |_, request| (request.has_log, request.former, request.token) = (true, Some(caller(2)), 0),
@@ -231,7 +231,7 @@ fn a_promotion_without_a_login_needs_the_consent_of_the_learner() {
             (ClusterView { admits: false, ..view(1) }, Error::PermissionDenied.into()),
             (view(1), Error::MemberNotLearner.into()),
         ] {
-            member.others.answer(1, STATUS, &Status::Running(status));
+            member.others.set_response(1, STATUS, &Status::Running(status));
             assert_eq!(member.post(PROMOTE, &caller(1)).await.err(), Some(wanted));
         }
     });
@@ -267,7 +267,7 @@ fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
             shared.lifecycle.advance(Transition::Published);
             pass(2000).await;
             assert_eq!(others.asked(PROMOTE), [2, 3].repeat(3 * gates.len()), "the pause doubles");
-            others.answer(2, PROMOTE, &());
+            others.set_response(2, PROMOTE, &());
             pass(2000).await;
             assert!(task.is_finished());
             assert_eq!(shared.repair.promotes_itself.load(Ordering::Relaxed), !gates.is_empty());

@@ -10,7 +10,7 @@ use super::others::{config, history, removal, urls, view};
 use super::running::{Running, pass, with_config, with_member};
 use crate::repair::running::monitor;
 use crate::repair::standby::was_replaced;
-use crate::repair::state::history::{EMPTY, UNRECORDED};
+use crate::repair::state::history::{EMPTY_ORIGIN, UNRECORDED_ORIGIN};
 use crate::repair::state::protocol::{ClusterView, STATUS};
 use crate::state::config::Config;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
@@ -26,7 +26,7 @@ impl Running {
     }
 
     fn has_stopped(&self) -> bool {
-        self.shared.repair.finding.get().is_some()
+        self.shared.repair.fault.get().is_some()
     }
 }
 
@@ -89,11 +89,11 @@ fn a_restored_member_that_gets_its_first_entry_during_a_survey_goes_on() {
 #[test]
 fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
     for (gates, origin, stops) in
-        [(&[AutoJoin][..], EMPTY, true), (&[AutoJoin], 5, false), (&[], EMPTY, false)]
+        [(&[AutoJoin][..], EMPTY_ORIGIN, true), (&[AutoJoin], 5, false), (&[], EMPTY_ORIGIN, false)]
     {
         with_member(gates, async |member| {
             member.shared.repair.history.lock().origin = Some(origin);
-            member.shared.repair.callers.add(&urls(4)[0]);
+            member.shared.repair.unknown_peers.add(&urls(4)[0]);
             member.others.run(restored(4));
             member.monitor().await;
             assert_eq!(member.has_stopped(), stops);
@@ -103,12 +103,12 @@ fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
 
 #[test]
 fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
-    for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED)] {
+    for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
         with_member(&[], async |member| {
             member.shared.repair.history.lock().origin = None;
             let (mut same, mut later) = (member.shared.history(), history(8, 20));
             same.origin = origin;
-            later.note(30, 3, None);
+            later.record(30, 3, None);
             member.others.run(member.view(2));
             member.others.run(ClusterView { history: Some(later), ..view(3) });
             member.monitor().await;

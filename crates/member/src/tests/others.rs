@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::peers::state::calls::{Calls, Pending, Pieces};
-use crate::repair::state::damage::{Damage, Kind};
-use crate::repair::state::history::History;
+use crate::peers::state::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
+use crate::repair::state::damage::{Damage, DamageKind};
+use crate::repair::state::history::LogHistory;
 use crate::repair::state::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
 use crate::repair::state::removals::{Removal, Replaced};
 use crate::state::config::{Config, Feature};
@@ -28,17 +28,17 @@ pub(super) struct Others(Arc<Mutex<Script>>);
 #[derive(Default)]
 struct Script {
     /// By member and path. A request without a response fails.
-    answers: BTreeMap<(u64, String), Response<Bytes>>,
+    responses: BTreeMap<(u64, String), Response<Bytes>>,
     requests: Vec<(u64, Request<Bytes>)>,
     delay: Duration,
 }
 
 impl Others {
     pub(super) fn respond(&self, id: u64, path: &str, response: Response<Bytes>) {
-        self.0.lock().answers.insert((id, path.to_owned()), response);
+        self.0.lock().responses.insert((id, path.to_owned()), response);
     }
 
-    pub(super) fn answer(&self, id: u64, path: &str, body: &impl Serialize) {
+    pub(super) fn set_response(&self, id: u64, path: &str, body: &impl Serialize) {
         self.respond(id, path, Response::new(serde_json::to_vec(body).unwrap().into()));
     }
 
@@ -47,11 +47,11 @@ impl Others {
     }
 
     pub(super) fn run(&self, view: ClusterView) {
-        self.answer(view.member_id, STATUS, &Status::Running(view));
+        self.set_response(view.member_id, STATUS, &Status::Running(view));
     }
 
     pub(super) fn wait(&self, id: u64, standby: Standby) {
-        self.answer(id, STATUS, &Status::Standby(standby));
+        self.set_response(id, STATUS, &Status::Standby(standby));
     }
 
     pub(super) fn delay(&self, milliseconds: u64) {
@@ -69,22 +69,22 @@ impl Others {
     }
 }
 
-impl Calls for Others {
-    fn ask<'a>(
+impl PeerHttp for Others {
+    fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
         repeatable: bool,
         wait: Duration,
-    ) -> Pending<'a, Bytes> {
+    ) -> ResponseFuture<'a, Bytes> {
         assert!(!repeatable || request.uri() != JOIN, "a request for an id is sent once");
         let (id, mut script) = (url.rsplit(':').next().unwrap().parse().unwrap(), self.0.lock());
-        let (answer, delay) =
-            (script.answers.get(&(id, request.uri().to_string())).cloned(), script.delay);
+        let (response, delay) =
+            (script.responses.get(&(id, request.uri().to_string())).cloned(), script.delay);
         script.requests.push((id, request));
         Box::pin(async move {
             tokio::time::sleep(delay.min(wait).max(Duration::from_millis(1))).await;
-            answer.filter(|_| delay < wait).ok_or(Error::Timeout("the request"))
+            response.filter(|_| delay < wait).ok_or(Error::Timeout("the request"))
         })
     }
 
@@ -93,9 +93,9 @@ impl Calls for Others {
         url: &'a str,
         request: Request<Bytes>,
         idle: Duration,
-    ) -> Pending<'a, Pieces> {
+    ) -> ResponseFuture<'a, ChunkReceiver> {
         Box::pin(async move {
-            Ok(self.ask(url, request, false, idle).await?.map(|body| {
+            Ok(self.request(url, request, false, idle).await?.map(|body| {
                 let (sender, pieces) = mpsc::channel(2);
                 sender.try_send(Some(body)).and_then(|()| sender.try_send(None)).unwrap();
                 pieces
@@ -132,10 +132,10 @@ pub(super) fn config(flipped: &[Gate]) -> Config {
 }
 
 /// A log that began at this revision, with entries of term 2 up to `last`.
-pub(super) fn history(origin: i64, last: u64) -> History {
-    let mut history = History::default();
+pub(super) fn history(origin: i64, last: u64) -> LogHistory {
+    let mut history = LogHistory::default();
     history.origin = Some(origin);
-    history.note(last, 2, None);
+    history.record(last, 2, None);
     history
 }
 
@@ -162,7 +162,7 @@ pub(super) fn removal(member_id: u64, replaced_at: Option<u64>) -> Removal {
     Removal { index: 1000 + member_id, member_id, peer_urls: urls(member_id), replaced }
 }
 
-pub(super) fn damage(kind: Kind) -> Damage {
+pub(super) fn damage(kind: DamageKind) -> Damage {
     Damage { kind, reason: "a wrong checksum".to_owned() }
 }
 

@@ -16,14 +16,14 @@ use tokio::time::sleep;
 use super::others::{self, Others, config, member};
 use crate::lifecycle::Transition;
 use crate::network_thread;
-use crate::peers::state::ask::PeerClient;
+use crate::peers::state::client::PeerClient;
 use crate::raft::stepped::{SteppedMember, Thread};
-use crate::repair::running::serve::{self, Answer};
+use crate::repair::running::serve::{self, RepairResponse};
 use crate::repair::state::files::RepairFiles;
 use crate::repair::state::protocol::{Caller, ClusterView};
 use crate::repair::state::refusal::Refusal;
 use crate::repair::state::ticket::JoinSecret;
-use crate::start::bootstrap::Process;
+use crate::start::bootstrap::Environment;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
@@ -54,15 +54,15 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         let begins = InitialCluster {
             member_id: 1,
             cluster_id: others::CLUSTER,
-            first: vec![member(1)],
+            initial_members: vec![member(1)],
             remotes: Vec::new(),
         };
         let audit = tempfile::NamedTempFile::new().unwrap();
-        let process = Process {
+        let process = Environment {
             audit: Some(Audit::start("m1", Vec::new(), Box::new(audit.reopen().unwrap())).unwrap()),
             join_secret: Some(JoinSecret::new(SECRET)),
             unix_time: Duration::from_secs(1),
-            ..Process::new(PeerClient::new(others.clone()), 1)
+            ..Environment::new(PeerClient::new(others.clone()), 1)
         };
         let mut parts = crate::testing::open_member(
             &disk,
@@ -80,12 +80,12 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         shared.lifecycle.advance(Transition::Published);
         network_thread::enter::enter(&local, &shared, 0);
         local.spawn_local(async move {
-            while stepped.shared.repair.finding.get().is_none() {
+            while stepped.shared.repair.fault.get().is_none() {
                 for thread in [Thread::Raft, Thread::Jobs, Thread::Flusher] {
                     if stepped.shared.raft.status.is_sole_leader.load(Ordering::Acquire)
                         && stepped.has_work(thread)
                     {
-                        stepped.turn(thread).and_then(|()| stepped.settle()).unwrap();
+                        stepped.run_once(thread).and_then(|()| stepped.settle()).unwrap();
                         // This stands for the quorum, also after a learner has joined.
                         stepped.shared.raft.status.is_sole_leader.store(true, Ordering::Release);
                     }
@@ -123,9 +123,13 @@ pub(super) fn caller(member_id: u64) -> Caller {
 
 impl Running {
     /// Sends a request from a loopback address.
-    pub(super) async fn post(&self, path: &str, body: &impl Serialize) -> Result<Answer, Refusal> {
+    pub(super) async fn post(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<RepairResponse, Refusal> {
         let body = serde_json::to_vec(body).unwrap();
-        serve::answer(&self.shared, "127.0.0.1:1".parse().ok(), path, &body).await
+        serve::handle(&self.shared, "127.0.0.1:1".parse().ok(), path, &body).await
     }
 
     pub(super) async fn json<T: serde::de::DeserializeOwned>(
@@ -133,7 +137,7 @@ impl Running {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, Refusal> {
-        let Answer::Json(json) = self.post(path, body).await? else {
+        let RepairResponse::Json(json) = self.post(path, body).await? else {
             panic!("{path} sends a store")
         };
         Ok(serde_json::from_str(&json).unwrap())

@@ -12,10 +12,10 @@ use super::lines;
 use super::others::{CLUSTER, assert_has, damage, history, removal, urls, view};
 use super::running::caller;
 use super::stopped::{OLD_STORE, Stopped, mark};
-use crate::raft::state::lost_entries::Loss;
-use crate::repair::running::store::OwnLog;
-use crate::repair::standby::{Start, advice, can_wait};
-use crate::repair::state::damage::{Finding, Kind};
+use crate::raft::state::lost_entries::LostEntries;
+use crate::repair::running::store::LocalLog;
+use crate::repair::standby::{Start, advice, can_enter_standby};
+use crate::repair::state::damage::{DamageKind, DataFault};
 use crate::repair::state::files::RepairFiles;
 use crate::repair::state::protocol::{
     ClusterView, JOIN, JoinRequest, Joined, STATUS, STORE, Standby, Status,
@@ -38,7 +38,7 @@ impl Stopped {
             let mut view = view(id);
             change(&mut view);
             self.others.run(view);
-            self.others.answer(
+            self.others.set_response(
                 id,
                 JOIN,
                 &Joined { cluster_id: CLUSTER, member_id: 11, members: Vec::new() },
@@ -48,11 +48,13 @@ impl Stopped {
     }
 
     fn loss(&self) -> Option<u64> {
-        Loss::read(&self.files.disk, &self.files.paths.wal).map(|loss| loss.index)
+        LostEntries::read(&self.files.disk, &self.files.paths.wal).map(|loss| loss.index)
     }
 
     fn lose(self, index: u64) -> Self {
-        Loss { index, witness: None }.write(&self.files.disk, &self.files.paths.wal).unwrap();
+        LostEntries { index, witness: None }
+            .write(&self.files.disk, &self.files.paths.wal)
+            .unwrap();
         self
     }
 
@@ -72,7 +74,7 @@ async fn a_new_store_keeps_the_vote_and_each_entry_that_may_be_committed() {
         let member = Stopped::with_data(&[]).beside(HEALTHY);
         member.offer_store(2, index, term);
         member.others.delay(2500);
-        assert_eq!(member.repair(Kind::Store).await, "starts");
+        assert_eq!(member.repair(DamageKind::Store).await, "starts");
         let RepairFiles { disk, paths } = &member.files;
         disk.restart(etched_sim::Loss::Unsynced);
         let (_, store) = disk.open_store(&paths.store, Default::default()).unwrap();
@@ -81,7 +83,7 @@ async fn a_new_store_keeps_the_vote_and_each_entry_that_may_be_committed() {
         let newest = etched_wal::valid_snapshots(disk, &paths.wal).unwrap().pop().unwrap();
         let log = etched_wal::read(disk, &paths.wal, &newest, u64::MAX).unwrap();
         assert_eq!(log.hard_state, HardState { term, vote, commit });
-        assert_eq!(OwnLog::read(&member.files).unwrap().last(), (last, term));
+        assert_eq!(LocalLog::read(&member.files).unwrap().last(), (last, term));
         assert_eq!((member.files.damage(), member.files.past_repairs().len()), (None, 1));
     }
 }
@@ -92,7 +94,7 @@ async fn a_store_that_the_log_does_not_continue_is_refused_three_times() {
         let member = Stopped::with_data(&[]).beside(HEALTHY);
         member.offer_store(2, index, term);
         member.offer_store(3, index, term);
-        assert_has(&member.repair(Kind::Store).await, "the log does not continue");
+        assert_has(&member.repair(DamageKind::Store).await, "the log does not continue");
         assert_eq!(member.others.asked(STORE), [2, 3, 2, 3, 2]);
         assert!(member.has_old_store());
     }
@@ -101,25 +103,25 @@ async fn a_store_that_the_log_does_not_continue_is_refused_three_times() {
 #[tokio::test(start_paused = true)]
 async fn only_members_of_the_same_log_are_asked_for_their_store() {
     for (kind, change, asked, wanted) in [
-        (Kind::Divergence, HEALTHY, &[2, 3][..], "not now"),
-        (Kind::Store, |view| view.is_leader = view.member_id == 2, &[3, 2], "not now"),
-        (Kind::Store, |view| view.is_confirmed = view.member_id == 3, &[3, 2], "not now"),
-        (Kind::Divergence, |view| view.is_confirmed = false, &[], NO_HELP),
-        (Kind::Store, |view| (view.is_confirmed, view.history) = (false, None), &[], NO_HELP),
+        (DamageKind::Divergence, HEALTHY, &[2, 3][..], "not now"),
+        (DamageKind::Store, |view| view.is_leader = view.member_id == 2, &[3, 2], "not now"),
+        (DamageKind::Store, |view| view.is_confirmed = view.member_id == 3, &[3, 2], "not now"),
+        (DamageKind::Divergence, |view| view.is_confirmed = false, &[], NO_HELP),
+        (DamageKind::Store, |view| (view.is_confirmed, view.history) = (false, None), &[], NO_HELP),
         (
-            Kind::Store,
+            DamageKind::Store,
             |view| {
                 (view.is_confirmed, view.history) = (false, Some(history(1, view.member_id + 1)))
             },
             &[3],
             "not now",
         ),
-        (Kind::Store, |view| view.cluster_id += view.member_id - 2, &[2], "not now"),
-        (Kind::Store, |view| view.cluster_id += 1, &[], HOPELESS),
-        (Kind::Store, |view| view.sends_store = false, &[], "member remove 1,"),
-        (Kind::Store, RESTORED, &[], OTHER_HISTORY),
+        (DamageKind::Store, |view| view.cluster_id += view.member_id - 2, &[2], "not now"),
+        (DamageKind::Store, |view| view.cluster_id += 1, &[], HOPELESS),
+        (DamageKind::Store, |view| view.sends_store = false, &[], "member remove 1,"),
+        (DamageKind::Store, RESTORED, &[], OTHER_HISTORY),
         (
-            Kind::Store,
+            DamageKind::Store,
             |view| (view.has_leader, view.history) = (false, Some(history(7, 20))),
             &[],
             NO_HELP,
@@ -140,7 +142,7 @@ async fn a_repair_records_that_the_log_lacks_applied_entries() {
     let mut member = Stopped::with_data(&[]);
     for (applied, loss) in [(10, None), (12, Some(12)), (11, Some(12))] {
         member = member.beside(|view| view.applied = [(1, applied)].into());
-        assert_has(&member.repair(Kind::Store).await, "entries up to 10, committed up to 8");
+        assert_has(&member.repair(DamageKind::Store).await, "entries up to 10, committed up to 8");
         assert_eq!(member.loss(), loss);
     }
 }
@@ -170,7 +172,7 @@ async fn an_older_copy_starts_only_when_no_member_can_have_the_lost_entry() {
     // The others are rolled back too, and write another entry at that index.
     let member = member.lose(20).beside(HEALTHY);
     assert_has(&member.outcome().await, ":2 may have them");
-    let member = member.beside(|view| view.history.insert(history(1, 8)).note(20, 3, None));
+    let member = member.beside(|view| view.history.insert(history(1, 8)).record(20, 3, None));
     assert_eq!((&*member.outcome().await, member.loss()), ("starts", None));
 
     let unchecked = Stopped::with_data(&[SelfRepair]).lose(20).beside(behind);
@@ -201,7 +203,7 @@ async fn a_member_that_has_met_another_history_keeps_asking_those_who_have_it() 
     for (others, asked) in [(vec![urls(4)], 4), (Vec::new(), 2)] {
         let member = Stopped::with_data(&[]);
         member.others.run(view(asked));
-        let finding = Finding::OtherHistory { history: history(7, 8), others };
+        let finding = DataFault::OtherHistory { history: history(7, 8), others };
         assert_has(&member.prepare(&mut member.start(Some(finding))).await, OTHER_HISTORY);
     }
 }
@@ -214,7 +216,7 @@ async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() 
         (|view| view.admits = false, HOPELESS),
     ] {
         let member = Stopped::with_data(&[AutoJoin]).beside(change);
-        assert_has(&member.repair(Kind::Member).await, wanted);
+        assert_has(&member.repair(DamageKind::Member).await, wanted);
         assert!(member.has_old_store() && member.others.asked(JOIN).is_empty());
     }
     let member = Stopped::with_data(&[AutoJoin])
@@ -222,10 +224,10 @@ async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() 
         .beside(|view| view.is_leader = view.member_id == 3);
     let RepairFiles { disk, paths } = &member.files;
     disk.set_read_only(true);
-    assert_has(&member.repair(Kind::Member).await, "cannot write to the data directory");
+    assert_has(&member.repair(DamageKind::Member).await, "cannot write to the data directory");
     disk.set_read_only(false);
     member.others.delay(2500);
-    assert_eq!(member.repair(Kind::Member).await, "joins as 11");
+    assert_eq!(member.repair(DamageKind::Member).await, "joins as 11");
     let request: JoinRequest = serde_json::from_slice(&member.others.last_body()).unwrap();
     let (status, digest) = (member.status(), request.ticket.unwrap().digest(&urls(3)));
     assert_eq!((status.nonce, status.digest), (request.nonce, Some(digest)));
@@ -255,7 +257,7 @@ async fn a_member_without_data_takes_an_id_only_with_the_gate() {
 
 #[tokio::test(start_paused = true)]
 async fn an_empty_member_does_not_form_a_cluster_with_restored_ones() {
-    let own = InitialCluster::of_new(&Stopped::empty(&[]).config).unwrap();
+    let own = InitialCluster::for_new_cluster(&Stopped::empty(&[]).config).unwrap();
     for (gates, origin, cluster_id, wanted) in [
         (&[][..], 2, own.cluster_id, "was restored from a snapshot"),
         (&[], 2, CLUSTER, "starts"),
@@ -264,7 +266,7 @@ async fn an_empty_member_does_not_form_a_cluster_with_restored_ones() {
     ] {
         let member = Stopped::empty(gates).beside(|view| {
             (view.cluster_id, view.members, view.history) =
-                (cluster_id, own.first.clone(), Some(history(origin, 20)));
+                (cluster_id, own.initial_members.clone(), Some(history(origin, 20)));
         });
         assert_has(&member.outcome().await, wanted);
         assert_eq!(member.waited().as_secs(), 0);
@@ -292,7 +294,7 @@ async fn only_a_member_without_a_log_asks_unknown_callers() {
         [(Stopped::empty(&[AutoJoin]), &[2, 3, 4][..]), (Stopped::with_data(&[AutoJoin]), &[2, 3])]
     {
         (member.callers, member.patience) = (vec![2, 4], Duration::ZERO);
-        assert_has(&member.repair(Kind::Member).await, NO_HELP);
+        assert_has(&member.repair(DamageKind::Member).await, NO_HELP);
         assert_eq!(member.others.asked(STATUS), asked);
     }
 }
@@ -323,16 +325,17 @@ async fn data_in_an_unexpected_place_are_not_taken_for_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn a_verdict_outlasts_a_power_cut_until_an_operator_decides() {
-    for finding in
-        [Finding::Outvoted("outvoted".to_owned()), Finding::Damage(damage(Kind::Divergence))]
-    {
+    for finding in [
+        DataFault::Outvoted("outvoted".to_owned()),
+        DataFault::Damage(damage(DamageKind::Divergence)),
+    ] {
         let mut member = Stopped::with_data(&[]);
         member.patience = Duration::from_secs(6);
         member.start(Some(finding.clone()));
         member.files.disk.restart(etched_sim::Loss::Unsynced);
         assert_has(&member.outcome().await, &finding.to_string());
         member.config.force_new_cluster = true;
-        assert!(!member.start(None).needs_others());
+        assert!(!member.start(None).needs_peers());
         member.config.force_new_cluster = false;
         member.files.disk.restart(etched_sim::Loss::Unsynced);
         assert_eq!(member.outcome().await, "starts");
@@ -345,18 +348,18 @@ async fn a_store_without_help_is_read_again_unless_it_has_caused_a_panic() {
     member.patience = Duration::from_secs(12);
     let (RepairFiles { disk, paths }, mut start) = (&member.files, member.start(None));
     for seconds in [5, 10] {
-        start.failed(StartError::BadRow("a row".to_owned())).unwrap();
+        start.on_failure(StartError::BadRow("a row".to_owned())).unwrap();
         assert_eq!(
             (&*member.prepare(&mut start).await, member.waited().as_secs()),
             ("starts", seconds)
         );
         disk.remove(&paths.read_all_records()).unwrap();
     }
-    let finding = Some(Finding::Damage(damage(Kind::Store)));
+    let finding = Some(DataFault::Damage(damage(DamageKind::Store)));
     let mut start = Start::new(&member.config, None, disk.clone(), finding, true).unwrap();
     assert_has(&member.prepare(&mut start).await, NO_HELP);
     assert_eq!(member.files.damage(), None);
-    member.files.set_damage(&damage(Kind::Store)).unwrap();
+    member.files.set_damage(&damage(DamageKind::Store)).unwrap();
     for has_panicked in [true, false] {
         Start::new(&member.config, None, disk.clone(), None, has_panicked).unwrap();
         assert_eq!(member.files.damage().is_some(), has_panicked);
@@ -369,23 +372,23 @@ async fn repairs_are_limited_for_each_start_and_each_day() {
     member.offer_store(2, 9, 2);
     let (mut start, bad_row) = (member.start(None), || StartError::BadRow("a row".to_owned()));
     for _ in 0..2 {
-        start.failed(bad_row()).unwrap();
+        start.on_failure(bad_row()).unwrap();
         assert_eq!(member.prepare(&mut start).await, "starts");
     }
-    assert!(start.failed(bad_row()).is_err());
+    assert!(start.on_failure(bad_row()).is_err());
     for _ in 0..3 {
-        assert_eq!(member.files.refusal(), None);
-        member.files.repaired(Kind::Store).unwrap();
+        assert_eq!(member.files.repair_limit_error(), None);
+        member.files.record_repair(DamageKind::Store).unwrap();
     }
-    assert_has(&member.repair(Kind::Store).await, "repaired 5 times within a day");
+    assert_has(&member.repair(DamageKind::Store).await, "repaired 5 times within a day");
 }
 
 #[test]
 fn a_member_waits_only_if_its_gates_allow_it_and_it_has_others() {
     let findings = [
-        Finding::Damage(damage(Kind::Store)),
-        Finding::Damage(damage(Kind::Member)),
-        Finding::OtherHistory { history: history(1, 8), others: Vec::new() },
+        DataFault::Damage(damage(DamageKind::Store)),
+        DataFault::Damage(damage(DamageKind::Member)),
+        DataFault::OtherHistory { history: history(1, 8), others: Vec::new() },
     ];
     for (gates, members, asks, waits, advised) in [
         (&[][..], 3, true, [true, false, true], "existing. With --feature-gates=AutoJoin"),
@@ -396,12 +399,15 @@ fn a_member_waits_only_if_its_gates_allow_it_and_it_has_others() {
         let mut member = Stopped::empty(gates);
         member.config.initial_cluster.truncate(members);
         let Stopped { config, files, .. } = &member;
-        assert_eq!(member.start(None).needs_others(), asks);
-        assert_eq!(findings.each_ref().map(|finding| can_wait(config, files, finding)), waits);
-        assert_has(&(advice(config, files, &damage(Kind::Member)) + "\n"), advised);
+        assert_eq!(member.start(None).needs_peers(), asks);
+        assert_eq!(
+            findings.each_ref().map(|finding| can_enter_standby(config, files, finding)),
+            waits
+        );
+        assert_has(&(advice(config, files, &damage(DamageKind::Member)) + "\n"), advised);
     }
     let waits =
-        |member: Stopped| member.start(None).failed(StartError::Replay(String::new())).is_ok();
+        |member: Stopped| member.start(None).on_failure(StartError::Replay(String::new())).is_ok();
     assert!(waits(Stopped::with_data(&[]).lose(20)) && !waits(Stopped::with_data(&[])));
 }
 
@@ -419,7 +425,7 @@ async fn only_a_log_that_begins_with_a_snapshot_and_has_had_no_leader_counts_as_
         wal.save(Some(&HardState { term, vote: 0, commit: index }), &[], true).unwrap();
         wal.close().unwrap();
         member.save_peers(|peers| peers.history.origin = Some(origin));
-        assert_has(&member.repair(Kind::Store).await, NO_HELP);
+        assert_has(&member.repair(DamageKind::Store).await, NO_HELP);
         let (_, history) = member.status().log.unwrap();
         assert_eq!((history.restored, history.origin), wanted);
     }
@@ -429,7 +435,7 @@ async fn only_a_log_that_begins_with_a_snapshot_and_has_had_no_leader_counts_as_
 async fn a_member_without_a_quorum_is_asked_for_its_store_again_after_a_refusal() {
     let mut member = Stopped::with_data(&[]).beside(|view| view.is_confirmed = false);
     member.patience = Duration::from_millis(200);
-    member.repair(Kind::Store).await;
+    member.repair(DamageKind::Store).await;
     assert_eq!(member.others.asked(STORE), [2, 3, 2, 3]);
 }
 
@@ -438,7 +444,7 @@ async fn a_member_that_has_applied_nothing_is_not_asked_for_its_store() {
     let member = Stopped::empty(&[])
         .beside(|view| (view.is_confirmed, view.history) = (false, Some(Default::default())));
     member.create_log().close().unwrap();
-    assert_has(&member.repair(Kind::Store).await, NO_HELP);
+    assert_has(&member.repair(DamageKind::Store).await, NO_HELP);
     assert_eq!(member.others.asked(STORE), [0; 0]);
 }
 
@@ -448,7 +454,7 @@ async fn a_member_listens_before_it_asks_for_an_id_or_a_store() {
     assert_eq!(empty.outcome().await, "joins as 11");
     let damaged = Stopped::with_data(&[]).beside(HEALTHY);
     damaged.offer_store(2, 9, 2);
-    assert_eq!(damaged.repair(Kind::Store).await, "starts");
+    assert_eq!(damaged.repair(DamageKind::Store).await, "starts");
     assert!(empty.pages.take().is_some() && damaged.pages.take().is_some());
 }
 
@@ -495,8 +501,8 @@ async fn neither_a_garbled_marker_nor_a_closed_gate_lets_different_data_be_serve
 #[tokio::test(start_paused = true)]
 async fn a_member_that_waits_for_a_person_claims_no_repair() {
     for (finding, reason, repairs) in [
-        (Finding::Outvoted("outvoted".to_owned()), "outvoted", 0),
-        (Finding::Damage(damage(Kind::Store)), "needs_peers", 1),
+        (DataFault::Outvoted("outvoted".to_owned()), "outvoted", 0),
+        (DataFault::Damage(damage(DamageKind::Store)), "needs_peers", 1),
     ] {
         let member = Stopped::with_data(&[]);
         member.prepare(&mut member.start(Some(finding))).await;

@@ -18,10 +18,10 @@ use http::Response;
 use prost::Message as _;
 
 use super::others::{CLUSTER, Others, config, damage, history, member, urls};
-use crate::peers::state::ask::PeerClient;
-use crate::repair::standby::{Machine, Pages, Start};
-use crate::repair::state::damage::{Finding, Kind};
-use crate::repair::state::files::{Peers, RepairFiles};
+use crate::peers::state::client::PeerClient;
+use crate::repair::standby::{StandbyEndpoints, StandbyHost, Start};
+use crate::repair::state::damage::{DamageKind, DataFault};
+use crate::repair::state::files::{PeersFile, RepairFiles};
 use crate::repair::state::protocol::{self, MARK, STORE};
 use crate::state::clock;
 use crate::state::config::{Config, wal_options};
@@ -37,7 +37,7 @@ pub(super) struct Stopped {
     pub(super) patience: Duration,
     /// Those that call as soon as it listens.
     pub(super) callers: Vec<u64>,
-    pub(super) pages: RefCell<Option<Arc<Pages>>>,
+    pub(super) pages: RefCell<Option<Arc<StandbyEndpoints>>>,
     pub(super) began: RefCell<Instant>,
     client: PeerClient,
 }
@@ -92,14 +92,14 @@ impl Stopped {
         self.files.disk.read(&self.files.paths.store).is_ok_and(|bytes| bytes == OLD_STORE)
     }
 
-    pub(super) fn save_peers(&self, change: impl FnOnce(&mut Peers)) {
+    pub(super) fn save_peers(&self, change: impl FnOnce(&mut PeersFile)) {
         let members = (1..=3).map(member).collect();
-        let mut peers = Peers {
+        let mut peers = PeersFile {
             cluster_id: CLUSTER,
             member_id: 1,
             members,
             history: history(1, 8),
-            ..Peers::default()
+            ..PeersFile::default()
         };
         change(&mut peers);
         self.files.disk.create_dir(&self.files.paths.member).unwrap();
@@ -131,7 +131,7 @@ impl Stopped {
         store
     }
 
-    pub(super) fn start(&self, finding: Option<Finding>) -> Start<'_, SimDisk> {
+    pub(super) fn start(&self, finding: Option<DataFault>) -> Start<'_, SimDisk> {
         Start::new(&self.config, None, self.files.disk.clone(), finding, false).unwrap()
     }
 
@@ -150,8 +150,8 @@ impl Stopped {
         self.prepare(&mut self.start(None)).await
     }
 
-    pub(super) async fn repair(&self, kind: Kind) -> String {
-        self.prepare(&mut self.start(Some(Finding::Damage(damage(kind))))).await
+    pub(super) async fn repair(&self, kind: DamageKind) -> String {
+        self.prepare(&mut self.start(Some(DataFault::Damage(damage(kind))))).await
     }
 
     pub(super) fn waited(&self) -> Duration {
@@ -159,18 +159,18 @@ impl Stopped {
     }
 }
 
-impl Machine for Stopped {
+impl StandbyHost for Stopped {
     fn client(&self) -> &PeerClient {
         &self.client
     }
 
-    fn listen(&self, pages: Arc<Pages>) -> Result<(), StartError> {
+    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError> {
         self.callers.iter().for_each(|id| pages.callers.add(&urls(*id)[0]));
         assert!(self.pages.replace(Some(pages)).is_none(), "the port is in use");
         Ok(())
     }
 
-    fn gives_up(&self) -> bool {
+    fn should_stop(&self) -> bool {
         self.waited() >= self.patience
     }
 

@@ -17,10 +17,10 @@ use crate::record::RecordsError;
 
 use super::Tree;
 use super::entry::Entry;
-use super::keys::common;
+use super::keys::common_prefix_len;
 use super::leaf::Leaf;
 use super::node::{Child, Inner, Node, separator};
-use super::saved::{Blocks, SavedIndex};
+use super::saved::{BlockReader, SavedIndex};
 
 /// Nodes are built with this many children or keys, so that the first writes do not split all of them.
 const FILL: usize = limit(56, 4);
@@ -59,7 +59,7 @@ struct Chunk {
 
 /// The result of a [`Builder`].
 #[derive(Debug)]
-pub(crate) struct Built {
+pub(crate) struct BuiltIndex {
     pub(crate) tree: Tree,
     /// Existing keys with a lease, and their leases, in key order.
     pub(crate) leases: Vec<(Bytes, i64)>,
@@ -71,10 +71,10 @@ pub(crate) struct Built {
 /// A change to sort: the next bytes of its key, their number (9: more than eight), and its place, which is a chunk and
 /// a slot in one number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Item {
+struct SortItem {
     word: u64,
     len: u8,
-    place: u32,
+    position: u32,
 }
 
 /// The leaves for a range of keys, which are added in order.
@@ -109,8 +109,8 @@ impl Part {
     }
 }
 
-impl Built {
-    fn of(parts: [Part; 2]) -> Self {
+impl BuiltIndex {
+    fn from_parts(parts: [Part; 2]) -> Self {
         let (mut leaves, mut leases, mut changes, mut last) = (Vec::new(), Vec::new(), 0, 0);
         for mut part in parts {
             part.close_leaf();
@@ -118,7 +118,7 @@ impl Built {
             leases.append(&mut part.leases);
             (changes, last) = (changes + part.changes, last.max(part.last));
         }
-        Self { tree: Tree { root: stack(leaves) }, leases, changes, last }
+        Self { tree: Tree { root: build_inner_nodes(leaves) }, leases, changes, last }
     }
 }
 
@@ -138,7 +138,7 @@ impl Builder {
     pub(crate) fn push(&mut self, key: &[u8], change: Entry, lease: i64) {
         let prefix = self.prefix.get_or_insert_with(|| key.to_vec());
         if !key.starts_with(prefix) {
-            prefix.truncate(common(prefix, key));
+            prefix.truncate(common_prefix_len(prefix, key));
         }
         if self.chunks.last().is_none_or(Chunk::is_full) {
             let (ends, changes) = (Vec::with_capacity(CHUNK), Vec::with_capacity(CHUNK));
@@ -155,11 +155,11 @@ impl Builder {
     }
 
     /// Makes the tree from the changes of several builders. Each change must have been added once.
-    pub(crate) fn finish(builders: impl IntoIterator<Item = Self>) -> Built {
-        let all = Self::joined(builders);
+    pub(crate) fn finish(builders: impl IntoIterator<Item = Self>) -> BuiltIndex {
+        let all = Self::merge(builders);
         let (items, middle) = all.sorted();
         let (low, high) = items.split_at(middle);
-        Built::of(both(middle > 0, [low, high], |items| {
+        BuiltIndex::from_parts(map_halves(middle > 0, [low, high], |items| {
             let (mut part, mut changes) = (Part::default(), Vec::new());
             all.groups(items).for_each(|group| all.add(&mut part, group, &mut changes));
             part
@@ -170,15 +170,15 @@ impl Builder {
     pub(crate) fn finish_saved(
         builders: impl IntoIterator<Item = Self>,
         saved: &dyn SavedIndex,
-    ) -> Result<Built, RecordsError> {
-        let (all, blocks) = (Self::joined(builders), Blocks::new(saved)?);
+    ) -> Result<BuiltIndex, RecordsError> {
+        let (all, blocks) = (Self::merge(builders), BlockReader::new(saved)?);
         let (items, _) = all.sorted();
         let (middle, pivot) = blocks.middle()?;
         let (low, high) =
-            items.split_at(items.partition_point(|item| all.key(item.place) <= &*pivot));
+            items.split_at(items.partition_point(|item| all.key(item.position) <= &*pivot));
         // The changes of the pivot may begin before the middle block, so it belongs to the lower half.
         let [low, high] =
-            both(true, [(low, 0, false), (high, middle, true)], |(items, first, is_high)| {
+            map_halves(true, [(low, 0, false), (high, middle, true)], |(items, first, is_high)| {
                 let (mut part, mut newer) = (Part::default(), Vec::new());
                 let mut groups = all.groups(items).peekable();
                 blocks.visit(first, &mut |key, changes, lease| {
@@ -187,10 +187,11 @@ impl Builder {
                         (false, true) => return ControlFlow::Continue(()),
                         _ => {}
                     }
-                    while let Some(group) = groups.next_if(|group| all.key(group[0].place) < key) {
+                    while let Some(group) = groups.next_if(|group| all.key(group[0].position) < key)
+                    {
                         all.add(&mut part, group, &mut newer);
                     }
-                    match groups.next_if(|group| all.key(group[0].place) == key) {
+                    match groups.next_if(|group| all.key(group[0].position) == key) {
                         Some(group) => all.add(&mut part, group, changes),
                         None => part.push(key, changes, lease),
                     }
@@ -199,14 +200,14 @@ impl Builder {
                 groups.for_each(|group| all.add(&mut part, group, &mut newer));
                 Ok(part)
             });
-        Ok(Built::of([low?, high?]))
+        Ok(BuiltIndex::from_parts([low?, high?]))
     }
 
-    fn joined(builders: impl IntoIterator<Item = Self>) -> Self {
+    fn merge(builders: impl IntoIterator<Item = Self>) -> Self {
         let mut all = Self::default();
         for builder in builders {
             all.prefix = match (all.prefix, builder.prefix) {
-                (Some(one), Some(other)) => Some(one[..common(&one, &other)].to_vec()),
+                (Some(one), Some(other)) => Some(one[..common_prefix_len(&one, &other)].to_vec()),
                 (one, other) => one.or(other),
             };
             all.chunks.extend(builder.chunks);
@@ -216,48 +217,50 @@ impl Builder {
 
     /// All changes in the order of their keys, and a place near the middle at which a key begins. That place is 0 if
     /// the changes are too few for two threads.
-    fn sorted(&self) -> (Vec<Item>, usize) {
+    fn sorted(&self) -> (Vec<SortItem>, usize) {
         let depth = self.prefix.as_ref().map_or(0, Vec::len);
-        let mut items: Vec<Item> = Vec::with_capacity(self.chunks.len() * CHUNK);
+        let mut items: Vec<SortItem> = Vec::with_capacity(self.chunks.len() * CHUNK);
         for (nth, chunk) in self.chunks.iter().enumerate() {
             let slots = 0..chunk.changes.len();
-            items.extend(slots.map(|slot| item(&chunk.key(slot)[depth..], place_of(nth, slot))));
+            items.extend(
+                slots.map(|slot| sort_item(&chunk.key(slot)[depth..], pack_position(nth, slot))),
+            );
         }
         let middle = if items.len() < PARALLEL_MIN { 0 } else { partition(&mut items) };
-        both(middle > 0, items.split_at_mut(middle).into(), |half| self.sort(half, depth, 0));
+        map_halves(middle > 0, items.split_at_mut(middle).into(), |half| self.sort(half, depth, 0));
         (items, middle)
     }
 
-    fn chunk(&self, place: u32) -> (&Chunk, usize) {
-        let place = place as usize;
-        (&self.chunks[place / CHUNK], place % CHUNK)
+    fn chunk(&self, position: u32) -> (&Chunk, usize) {
+        let position = position as usize;
+        (&self.chunks[position / CHUNK], position % CHUNK)
     }
 
-    fn key(&self, place: u32) -> &[u8] {
-        let (chunk, slot) = self.chunk(place);
+    fn key(&self, position: u32) -> &[u8] {
+        let (chunk, slot) = self.chunk(position);
         chunk.key(slot)
     }
 
-    fn change(&self, place: u32) -> Entry {
-        let (chunk, slot) = self.chunk(place);
+    fn change(&self, position: u32) -> Entry {
+        let (chunk, slot) = self.chunk(position);
         chunk.changes[slot]
     }
 
     /// The lease of a change; 0 without one.
-    fn lease(&self, place: u32) -> i64 {
-        let (chunk, slot) = self.chunk(place);
+    fn lease(&self, position: u32) -> i64 {
+        let (chunk, slot) = self.chunk(position);
         let found = chunk.leases.binary_search_by_key(&(slot as u32), |(slot, _)| *slot);
         found.map_or(0, |found| chunk.leases[found].1)
     }
 
     /// Whether two sorted neighbours have the same key. Equal keys were sorted together at every level, so their items
     /// have the same word.
-    fn same_key(&self, a: Item, b: Item) -> bool {
-        a.word == b.word && a.len == b.len && self.key(a.place) == self.key(b.place)
+    fn same_key(&self, a: SortItem, b: SortItem) -> bool {
+        a.word == b.word && a.len == b.len && self.key(a.position) == self.key(b.position)
     }
 
     /// Sorts by key, then by place. All keys agree in `depth` bytes, and the items were loaded there.
-    fn sort(&self, items: &mut [Item], depth: usize, level: usize) {
+    fn sort(&self, items: &mut [SortItem], depth: usize, level: usize) {
         items.sort_unstable();
         for run in items.chunk_by_mut(|a, b| a.word == b.word && a.len == b.len) {
             if run.len() == 1 || run[0].len <= 8 {
@@ -265,11 +268,11 @@ impl Builder {
             }
             let depth = depth + 8;
             if run.len() <= SHORT_RUN || level == LEVELS_MAX {
-                let rest = |item: &Item| &self.key(item.place)[depth..];
-                run.sort_unstable_by(|a, b| rest(a).cmp(rest(b)).then(a.place.cmp(&b.place)));
+                let rest = |item: &SortItem| &self.key(item.position)[depth..];
+                run.sort_unstable_by(|a, b| rest(a).cmp(rest(b)).then(a.position.cmp(&b.position)));
             } else {
                 run.iter_mut().for_each(|loaded| {
-                    *loaded = item(&self.key(loaded.place)[depth..], loaded.place);
+                    *loaded = sort_item(&self.key(loaded.position)[depth..], loaded.position);
                 });
                 self.sort(run, depth, level + 1);
             }
@@ -277,16 +280,16 @@ impl Builder {
     }
 
     /// The sorted items of each key.
-    fn groups<'i>(&self, items: &'i [Item]) -> impl Iterator<Item = &'i [Item]> {
+    fn groups<'i>(&self, items: &'i [SortItem]) -> impl Iterator<Item = &'i [SortItem]> {
         items.chunk_by(|a, b| self.same_key(*a, *b))
     }
 
     /// Adds a key to `part`: its older `changes`, which are taken out, and then those of `group`.
-    fn add(&self, part: &mut Part, group: &[Item], changes: &mut Vec<Entry>) {
+    fn add(&self, part: &mut Part, group: &[SortItem], changes: &mut Vec<Entry>) {
         let older = changes.len();
-        changes.extend(group.iter().map(|item| self.change(item.place)));
+        changes.extend(group.iter().map(|item| self.change(item.position)));
         let newest = (0..group.len()).max_by_key(|nth| changes[older + nth].revision());
-        let newest = group[newest.expect("a group has an item")].place;
+        let newest = group[newest.expect("a group has an item")].position;
         // A few ascending runs, which a stable sort merges.
         changes[older..].sort_by_key(|change| change.revision());
         part.push(self.key(newest), changes, self.lease(newest));
@@ -295,7 +298,11 @@ impl Builder {
 }
 
 /// Does `work` for both halves, on two threads or on this one.
-fn both<H: Send, T: Send>(parallel: bool, halves: [H; 2], work: impl Fn(H) -> T + Sync) -> [T; 2] {
+fn map_halves<H: Send, T: Send>(
+    parallel: bool,
+    halves: [H; 2],
+    work: impl Fn(H) -> T + Sync,
+) -> [T; 2] {
     if !parallel {
         return halves.map(work);
     }
@@ -308,7 +315,7 @@ fn both<H: Send, T: Send>(parallel: bool, halves: [H; 2], work: impl Fn(H) -> T 
 }
 
 /// Moves the items below a middle word to the front. Returns their number.
-fn partition(items: &mut [Item]) -> usize {
+fn partition(items: &mut [SortItem]) -> usize {
     let mut sample: Vec<u64> =
         items.iter().step_by(items.len().div_ceil(500)).map(|i| i.word).collect();
     sample.sort_unstable();
@@ -324,7 +331,7 @@ fn partition(items: &mut [Item]) -> usize {
 }
 
 /// Inner nodes over the leaves, level by level up to one root.
-fn stack(mut level: Vec<Child>) -> Child {
+fn build_inner_nodes(mut level: Vec<Child>) -> Child {
     let between = |pair: &[Child]| match (&*pair[0].node, &*pair[1].node) {
         (Node::Leaf(low), Node::Leaf(high)) => separator(low.key(low.len() - 1), high.key(0)),
         _ => unreachable!("the lowest level has only leaves"),
@@ -350,17 +357,17 @@ fn stack(mut level: Vec<Child>) -> Child {
     level.pop().unwrap_or_else(|| Child::new(Node::Leaf(Leaf::default())))
 }
 
-/// The item for the change at `place`. `rest` is the part of its key that is not compared yet.
-fn item(rest: &[u8], place: u32) -> Item {
+/// The item for the change at `position`. `rest` is the part of its key that is not compared yet.
+fn sort_item(rest: &[u8], position: u32) -> SortItem {
     let word = rest.first_chunk().copied().unwrap_or_else(|| {
         let mut word = [0; 8];
         word[..rest.len()].copy_from_slice(rest);
         word
     });
-    Item { word: u64::from_be_bytes(word), len: rest.len().min(9) as u8, place }
+    SortItem { word: u64::from_be_bytes(word), len: rest.len().min(9) as u8, position }
 }
 
-fn place_of(chunk: usize, slot: usize) -> u32 {
+fn pack_position(chunk: usize, slot: usize) -> u32 {
     u32::try_from(chunk * CHUNK + slot).expect("a store has fewer than 2^31 changes")
 }
 

@@ -19,16 +19,16 @@ const REVISIONS_MAX: usize = limit(4, 2);
 type Count = (i64, u64);
 
 #[derive(Debug, Default)]
-pub(super) struct OldCounts(Mutex<[Count; REVISIONS_MAX]>);
+pub(super) struct CountCache(Mutex<[Count; REVISIONS_MAX]>);
 
-impl OldCounts {
+impl CountCache {
     /// The remembered count at `main`. This must be a revision before the last change of the node's keys.
-    pub(super) fn at(&self, main: i64) -> Option<usize> {
+    pub(super) fn get(&self, main: i64) -> Option<usize> {
         let counts = self.0.lock();
         counts.iter().find(|(at, _)| *at == main && main > 0).map(|&(_, count)| count as usize)
     }
 
-    pub(super) fn note(&self, main: i64, count: usize) {
+    pub(super) fn insert(&self, main: i64, count: usize) {
         let mut counts = self.0.lock();
         if counts.iter().all(|(at, _)| *at != main) {
             counts.rotate_right(1);
@@ -37,13 +37,13 @@ impl OldCounts {
     }
 
     /// Called when keys have moved between this node and another one.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
 }
 
 /// A copy of a node has the same keys.
-impl Clone for OldCounts {
+impl Clone for CountCache {
     fn clone(&self) -> Self {
         Self(Mutex::new(*self.0.lock()))
     }

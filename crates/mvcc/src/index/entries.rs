@@ -15,7 +15,7 @@ const BITS: [usize; 6] = [40, 32, limit(19, 2), 14, 22, 1];
 pub(super) struct Packed(u128);
 
 impl Packed {
-    fn of(entry: Entry) -> Option<Self> {
+    fn pack(entry: Entry) -> Option<Self> {
         let Revision { main, sub } = entry.revision();
         let age = if entry.is_live() { main.checked_sub(entry.created())? } else { 0 };
         let numbers =
@@ -26,7 +26,7 @@ impl Packed {
         packed.map(Self)
     }
 
-    fn entry(mut self) -> Entry {
+    fn unpack(mut self) -> Entry {
         let [main, age, version, sub, tail, leased] = BITS.map(|bits| {
             let number = self.0 as i64 & ((1 << bits) - 1);
             self.0 >>= bits;
@@ -46,7 +46,7 @@ impl Packed {
 #[derive(Debug, Clone)]
 pub(super) enum EntryList {
     Packed(Vec<Packed>),
-    Whole(Vec<Entry>),
+    Unpacked(Vec<Entry>),
 }
 
 impl Default for EntryList {
@@ -59,15 +59,15 @@ impl EntryList {
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Packed(list) => list.len(),
-            Self::Whole(list) => list.len(),
+            Self::Unpacked(list) => list.len(),
         }
     }
 
     #[inline]
     pub(super) fn get(&self, slot: usize) -> Entry {
         match self {
-            Self::Packed(list) => list[slot].entry(),
-            Self::Whole(list) => list[slot],
+            Self::Packed(list) => list[slot].unpack(),
+            Self::Unpacked(list) => list[slot],
         }
     }
 
@@ -76,7 +76,7 @@ impl EntryList {
     }
 
     pub(super) fn set(&mut self, slot: usize, entry: Entry) {
-        match (&mut *self, Packed::of(entry)) {
+        match (&mut *self, Packed::pack(entry)) {
             (Self::Packed(list), Some(packed)) => list[slot] = packed,
             _ => self.unpack()[slot] = entry,
         }
@@ -87,7 +87,7 @@ impl EntryList {
             grow(list, 1);
             list.insert(slot, element);
         }
-        match (&mut *self, Packed::of(entry)) {
+        match (&mut *self, Packed::pack(entry)) {
             (Self::Packed(list), Some(packed)) => insert(list, slot, packed),
             _ => insert(self.unpack(), slot, entry),
         }
@@ -100,14 +100,14 @@ impl EntryList {
     pub(super) fn remove(&mut self, slot: usize) {
         match self {
             Self::Packed(list) => _ = list.remove(slot),
-            Self::Whole(list) => _ = list.remove(slot),
+            Self::Unpacked(list) => _ = list.remove(slot),
         }
     }
 
     pub(super) fn clear(&mut self) {
         match self {
             Self::Packed(list) => list.clear(),
-            Self::Whole(_) => *self = Self::default(),
+            Self::Unpacked(_) => *self = Self::default(),
         }
     }
 
@@ -124,9 +124,9 @@ impl EntryList {
 
     fn unpack(&mut self) -> &mut Vec<Entry> {
         if let Self::Packed(list) = self {
-            *self = Self::Whole(list.iter().map(|packed| packed.entry()).collect());
+            *self = Self::Unpacked(list.iter().map(|packed| packed.unpack()).collect());
         }
-        let Self::Whole(list) = self else { unreachable!("it was unpacked") };
+        let Self::Unpacked(list) = self else { unreachable!("it was unpacked") };
         list
     }
 }

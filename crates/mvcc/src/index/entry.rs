@@ -20,15 +20,15 @@ pub(crate) struct Entry {
 impl Entry {
     pub(crate) fn put(revision: Revision, created: i64, version: i64, tail: u32) -> Self {
         debug_assert!(version > 0, "a put has a version");
-        Self { main: revision.main, created, version, sub: sub_of(revision), tail }
+        Self { main: revision.main, created, version, sub: narrow_sub(revision), tail }
     }
 
     pub(crate) fn tombstone(revision: Revision) -> Self {
-        Self { main: revision.main, created: 0, version: 0, sub: sub_of(revision), tail: 0 }
+        Self { main: revision.main, created: 0, version: 0, sub: narrow_sub(revision), tail: 0 }
     }
 
     /// The change that follows `before`: a put whose record has this tail, or a deletion if there is none.
-    pub(super) fn next(before: Option<Self>, revision: Revision, put: Option<u32>) -> Self {
+    pub(super) fn successor(before: Option<Self>, revision: Revision, put: Option<u32>) -> Self {
         let Some(tail) = put else { return Self::tombstone(revision) };
         match before {
             Some(before) if before.is_live() => {
@@ -68,11 +68,11 @@ impl Entry {
     }
 
     /// The newest revision at which the key appeared or vanished, up to this change.
-    pub(super) fn turned(self) -> i64 {
+    pub(super) fn liveness_changed_at(self) -> i64 {
         if self.is_live() { self.created } else { self.main }
     }
 }
 
-fn sub_of(revision: Revision) -> u32 {
+fn narrow_sub(revision: Revision) -> u32 {
     u32::try_from(revision.sub).expect("a revision has fewer than 2^32 changes")
 }

@@ -34,17 +34,17 @@ impl Recent {
 
 /// Older changes by slot. Ordered by slot, then by revision.
 #[derive(Debug, Clone, Default)]
-pub(super) struct History {
+pub(super) struct OlderChanges {
     recent: Vec<Recent>,
     /// Chunks in ascending order. All their changes are older than the slot's recent ones.
     sealed: Vec<(u16, Vec<Arc<[Entry]>>)>,
 }
 
-impl History {
-    pub(super) fn has(&self, slot: usize) -> bool {
+impl OlderChanges {
+    pub(super) fn contains_slot(&self, slot: usize) -> bool {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);
         self.recent.get(recent).is_some_and(|recent| recent.slot() == slot)
-            || self.sealed_of(slot).is_some()
+            || self.sealed_chunks(slot).is_some()
     }
 
     /// The slots with older changes, some of them several times.
@@ -89,14 +89,14 @@ impl History {
         if let Some(recent) = self.recent[..after].last().filter(|recent| recent.slot() == slot) {
             return Some(recent.entry);
         }
-        let chunks = self.sealed_of(slot)?;
+        let chunks = self.sealed_chunks(slot)?;
         let chunk = chunks[..chunks.partition_point(|c| c[0].revision() < revision)].last()?;
         chunk[..chunk.partition_point(|entry| entry.revision() < revision)].last().copied()
     }
 
     /// The older changes of the slot from `from` on, the oldest first.
     pub(super) fn since(&self, slot: usize, from: Revision) -> impl Iterator<Item = Entry> {
-        let chunks = self.sealed_of(slot).unwrap_or_default();
+        let chunks = self.sealed_chunks(slot).unwrap_or_default();
         let passed = chunks.partition_point(|chunk| chunk[chunk.len() - 1].revision() < from);
         let sealed = chunks[passed..].iter().flat_map(|chunk| chunk.iter().copied());
         let recent = &self.recent[self.recent.partition_point(|recent| recent.slot() < slot)..];
@@ -112,7 +112,7 @@ impl History {
     }
 
     /// A key was inserted at `slot`.
-    pub(super) fn open_slot(&mut self, slot: usize) {
+    pub(super) fn insert_slot(&mut self, slot: usize) {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);
         self.recent[recent..].iter_mut().for_each(|recent| recent.slot += 1);
         let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) < slot);
@@ -120,8 +120,11 @@ impl History {
     }
 
     /// The key at `slot`, which has no older changes, was removed.
-    pub(super) fn close_slot(&mut self, slot: usize) {
-        assert!(!self.has(slot), "the changes of a removed key would go to its neighbour");
+    pub(super) fn remove_slot(&mut self, slot: usize) {
+        assert!(
+            !self.contains_slot(slot),
+            "the changes of a removed key would go to its neighbour"
+        );
         let recent = self.recent.partition_point(|recent| recent.slot() <= slot);
         self.recent[recent..].iter_mut().for_each(|recent| recent.slot -= 1);
         let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) <= slot);
@@ -147,22 +150,23 @@ impl History {
         self.sealed.extend(right.sealed.iter().map(|(other, c)| (moved(*other), c.clone())));
     }
 
-    /// Drops the slot's sealed changes below `cut`, the oldest first, chunk by chunk, while there is budget. Returns
+    /// Drops the slot's sealed changes below `cutoff`, the oldest first, chunk by chunk, while there is budget. Returns
     /// whether all are dropped.
     pub(super) fn prune_sealed(
         &mut self,
         slot: usize,
-        cut: Revision,
+        cutoff: Revision,
         budget: &mut usize,
         dropped: &mut Vec<Revision>,
     ) -> bool {
-        let Ok(place) = self.sealed.binary_search_by_key(&narrow(slot), |(other, _)| *other) else {
+        let Ok(position) = self.sealed.binary_search_by_key(&narrow(slot), |(other, _)| *other)
+        else {
             return true;
         };
-        let chunks = &mut self.sealed[place].1;
-        let mut gone = 0;
+        let chunks = &mut self.sealed[position].1;
+        let mut removed = 0;
         for chunk in chunks.iter_mut() {
-            let below = chunk.partition_point(|entry| entry.revision() < cut);
+            let below = chunk.partition_point(|entry| entry.revision() < cutoff);
             if below == 0 || *budget == 0 {
                 break;
             }
@@ -172,45 +176,45 @@ impl History {
                 *chunk = Arc::from(&chunk[below..]);
                 break;
             }
-            gone += 1;
+            removed += 1;
         }
-        chunks.drain(..gone);
-        let done = chunks.first().is_none_or(|chunk| chunk[0].revision() >= cut);
+        chunks.drain(..removed);
+        let done = chunks.first().is_none_or(|chunk| chunk[0].revision() >= cutoff);
         if chunks.is_empty() {
-            self.sealed.remove(place);
+            self.sealed.remove(position);
         }
         done
     }
 
     /// Drops the recent changes of each slot that are below its cut.
-    pub(super) fn prune_recent(&mut self, cuts: &[Revision], dropped: &mut Vec<Revision>) {
+    pub(super) fn prune_recent(&mut self, cutoffs: &[Revision], dropped: &mut Vec<Revision>) {
         self.recent.retain(|recent| {
-            let (cut, revision) = (cuts[recent.slot()], { recent.entry }.revision());
-            if revision < cut {
+            let (cutoff, revision) = (cutoffs[recent.slot()], { recent.entry }.revision());
+            if revision < cutoff {
                 dropped.push(revision);
             }
-            revision >= cut
+            revision >= cutoff
         });
         if self.recent.capacity() > 2 * self.recent.len() + 8 {
             self.recent.shrink_to_fit();
         }
     }
 
-    fn sealed_of(&self, slot: usize) -> Option<&[Arc<[Entry]>]> {
-        let place = self.sealed.binary_search_by_key(&slot, |(other, _)| usize::from(*other));
-        place.ok().map(|place| self.sealed[place].1.as_slice())
+    fn sealed_chunks(&self, slot: usize) -> Option<&[Arc<[Entry]>]> {
+        let position = self.sealed.binary_search_by_key(&slot, |(other, _)| usize::from(*other));
+        position.ok().map(|position| self.sealed[position].1.as_slice())
     }
 
     fn seal(&mut self, slot: usize, run: Arc<[Entry]>) {
         let key = narrow(slot);
-        let place = match self.sealed.binary_search_by_key(&key, |(other, _)| *other) {
-            Ok(place) => place,
-            Err(place) => {
-                self.sealed.insert(place, (key, Vec::new()));
-                place
+        let position = match self.sealed.binary_search_by_key(&key, |(other, _)| *other) {
+            Ok(position) => position,
+            Err(position) => {
+                self.sealed.insert(position, (key, Vec::new()));
+                position
             }
         };
-        let chunks = &mut self.sealed[place].1;
+        let chunks = &mut self.sealed[position].1;
         let newest = chunks.last().and_then(|chunk| chunk.last()).map(|entry| entry.revision());
         debug_assert!(newest < Some(run[0].revision()), "chunks are in order");
         chunks.push(run);

@@ -21,7 +21,7 @@ impl KeyList {
     }
 
     /// Number of keys for which `before` is true. These must be the first keys of the list.
-    pub(super) fn partition(&self, before: impl Fn(&[u8]) -> bool) -> usize {
+    pub(super) fn partition_point(&self, before: impl Fn(&[u8]) -> bool) -> usize {
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = (low + high) / 2;
@@ -32,7 +32,7 @@ impl KeyList {
 
     /// The slot of `key`, or the slot where it would be inserted.
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let slot = self.partition(|other| other < key);
+        let slot = self.partition_point(|other| other < key);
         if slot < self.len() && self.get(slot) == key { Ok(slot) } else { Err(slot) }
     }
 
@@ -41,7 +41,7 @@ impl KeyList {
         grow(&mut self.bytes, key.len());
         grow(&mut self.ends, 1);
         self.bytes.extend_from_slice(key);
-        self.ends.push(end(self.bytes.len()));
+        self.ends.push(narrow_offset(self.bytes.len()));
     }
 
     pub(super) fn clear(&mut self) {
@@ -50,14 +50,14 @@ impl KeyList {
     }
 
     pub(super) fn insert(&mut self, slot: usize, key: &[u8]) {
-        let (start, added) = (self.start(slot), end(key.len()));
+        let (start, added) = (self.start(slot), narrow_offset(key.len()));
         grow(&mut self.bytes, key.len());
         grow(&mut self.ends, 1);
         let old_len = self.bytes.len();
         self.bytes.resize(old_len + key.len(), 0);
         self.bytes.copy_within(start..old_len, start + key.len());
         self.bytes[start..start + key.len()].copy_from_slice(key);
-        self.ends.insert(slot, end(start));
+        self.ends.insert(slot, narrow_offset(start));
         self.ends[slot..].iter_mut().for_each(|end| *end += added);
     }
 
@@ -65,7 +65,7 @@ impl KeyList {
         let (start, stop) = (self.start(slot), self.ends[slot] as usize);
         self.bytes.drain(start..stop);
         self.ends.remove(slot);
-        let removed = end(stop - start);
+        let removed = narrow_offset(stop - start);
         self.ends[slot..].iter_mut().for_each(|end| *end -= removed);
     }
 
@@ -82,7 +82,7 @@ impl KeyList {
     }
 
     pub(super) fn append(&mut self, other: &Self) {
-        let start = end(self.bytes.len());
+        let start = narrow_offset(self.bytes.len());
         self.bytes.reserve_exact(other.bytes.len());
         self.bytes.extend_from_slice(&other.bytes);
         self.ends.reserve_exact(other.ends.len());
@@ -94,7 +94,7 @@ impl KeyList {
     }
 }
 
-fn end(len: usize) -> u32 {
+fn narrow_offset(len: usize) -> u32 {
     u32::try_from(len).expect("a node is split long before its keys fill 4 GiB")
 }
 
@@ -106,6 +106,6 @@ pub(super) fn grow<T>(list: &mut Vec<T>, more: usize) {
 }
 
 /// Length of the common prefix of two keys.
-pub(super) fn common(one: &[u8], other: &[u8]) -> usize {
+pub(super) fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }

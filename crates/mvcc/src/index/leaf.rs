@@ -5,7 +5,7 @@ use crate::record::Revision;
 
 use super::entries::EntryList;
 use super::entry::Entry;
-use super::history::History;
+use super::history::OlderChanges;
 use super::keys::KeyList;
 
 /// Keys of a leaf.
@@ -18,23 +18,23 @@ const KEYS_PER_BUDGET: usize = 4;
 
 /// The sums that a parent keeps for a subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Sums {
+pub(super) struct SubtreeStats {
     /// Keys that exist now.
     pub(super) live: usize,
     /// Keys that have something to prune after a compaction: older changes or a tombstone.
     pub(super) dirty: usize,
     /// No key appeared or vanished after this revision. Pruning does not lower it.
-    pub(super) turned: i64,
+    pub(super) liveness_changed_at: i64,
 }
 
-impl Sums {
+impl SubtreeStats {
     pub(super) fn add(&mut self, other: Self) {
         self.live += other.live;
         self.dirty += other.dirty;
-        self.turned = self.turned.max(other.turned);
+        self.liveness_changed_at = self.liveness_changed_at.max(other.liveness_changed_at);
     }
 
-    /// Reverses [`Sums::add`], except for `turned`.
+    /// Reverses [`SubtreeStats::add`], except for `liveness_changed_at`.
     pub(super) fn subtract(&mut self, other: Self) {
         self.live -= other.live;
         self.dirty -= other.dirty;
@@ -45,8 +45,8 @@ impl Sums {
 pub(super) struct Leaf {
     keys: KeyList,
     latest: EntryList,
-    older: History,
-    sums: Sums,
+    older: OlderChanges,
+    sums: SubtreeStats,
 }
 
 impl Leaf {
@@ -56,7 +56,7 @@ impl Leaf {
         self.keys.clear();
         self.latest.clear();
         self.older.clear();
-        self.sums = Sums::default();
+        self.sums = SubtreeStats::default();
         taken
     }
 
@@ -70,8 +70,8 @@ impl Leaf {
         self.older.push_run(self.latest.len() - 1, older);
         self.sums.live += usize::from(latest.is_live());
         self.sums.dirty += usize::from(!older.is_empty() || !latest.is_live());
-        let turned = changes.iter().map(|entry| entry.turned()).max().unwrap_or(0);
-        self.sums.turned = self.sums.turned.max(turned);
+        let turned = changes.iter().map(|entry| entry.liveness_changed_at()).max().unwrap_or(0);
+        self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(turned);
     }
 
     /// Adds the newest change of the whole store to a key. Returns the key's latest change before it.
@@ -84,7 +84,7 @@ impl Leaf {
         match self.keys.search(key) {
             Ok(slot) => Some(self.supersede(slot, revision, put)),
             Err(slot) => {
-                self.insert(slot, key, Entry::next(None, revision, put));
+                self.insert(slot, key, Entry::successor(None, revision, put));
                 None
             }
         }
@@ -93,28 +93,28 @@ impl Leaf {
     fn supersede(&mut self, slot: usize, revision: Revision, put: Option<u32>) -> Entry {
         let before = self.latest.get(slot);
         assert!(before.revision() < revision, "{revision:?} is not the newest change of its key");
-        let entry = Entry::next(Some(before), revision, put);
-        let was_clean = before.is_live() && !self.older.has(slot);
+        let entry = Entry::successor(Some(before), revision, put);
+        let was_clean = before.is_live() && !self.older.contains_slot(slot);
         self.latest.set(slot, entry);
         self.older.push(slot, before);
         self.sums.dirty += usize::from(was_clean);
         self.sums.live -= usize::from(before.is_live());
-        self.count_in(entry, before.is_live() != entry.is_live());
+        self.account_for(entry, before.is_live() != entry.is_live());
         before
     }
 
     fn insert(&mut self, slot: usize, key: &[u8], entry: Entry) {
         self.keys.insert(slot, key);
         self.latest.insert(slot, entry);
-        self.older.open_slot(slot);
+        self.older.insert_slot(slot);
         self.sums.dirty += usize::from(!entry.is_live());
-        self.count_in(entry, true);
+        self.account_for(entry, true);
     }
 
-    fn count_in(&mut self, entry: Entry, turned: bool) {
+    fn account_for(&mut self, entry: Entry, turned: bool) {
         self.sums.live += usize::from(entry.is_live());
         if turned {
-            self.sums.turned = self.sums.turned.max(entry.main());
+            self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(entry.main());
         }
     }
 
@@ -129,16 +129,16 @@ impl Leaf {
             keys: self.keys.split_off(slot),
             latest: self.latest.split_off(slot),
             older: self.older.split_off(slot),
-            sums: Sums::default(),
+            sums: SubtreeStats::default(),
         };
         let live = self.sums.live;
-        right.sums = right.recount(self.sums.turned);
-        self.sums = self.recount(self.sums.turned);
+        right.sums = right.recount(self.sums.liveness_changed_at);
+        self.sums = self.recount(self.sums.liveness_changed_at);
         assert_eq!(self.sums.live + right.sums.live, live, "a split loses no key");
         right
     }
 
-    pub(super) fn fits_with(&self, right: &Self) -> bool {
+    pub(super) fn can_merge_with(&self, right: &Self) -> bool {
         self.len() + right.len() <= LEAF_KEYS_MAX / 2
             && self.keys.byte_len() + right.keys.byte_len() <= LEAF_BYTES_MAX / 2
     }
@@ -162,18 +162,19 @@ impl Leaf {
         budget: &mut usize,
         dropped: &mut Vec<Revision>,
     ) -> bool {
-        let cuts: Vec<Revision> =
-            (0..self.len()).map(|slot| self.cut(slot, compact_revision)).collect();
-        for (slot, &cut) in cuts.iter().enumerate() {
+        let cutoffs: Vec<Revision> =
+            (0..self.len()).map(|slot| self.prune_cutoff(slot, compact_revision)).collect();
+        for (slot, &cut) in cutoffs.iter().enumerate() {
             if !self.older.prune_sealed(slot, cut, budget, dropped) {
                 return false;
             }
         }
         let before = dropped.len();
-        self.older.prune_recent(&cuts, dropped);
+        self.older.prune_recent(&cutoffs, dropped);
         self.remove_dead(compact_revision, dropped);
-        *budget = budget.saturating_sub(dropped.len() - before + 1 + cuts.len() / KEYS_PER_BUDGET);
-        self.sums = self.recount(self.sums.turned);
+        *budget =
+            budget.saturating_sub(dropped.len() - before + 1 + cutoffs.len() / KEYS_PER_BUDGET);
+        self.sums = self.recount(self.sums.liveness_changed_at);
         true
     }
 
@@ -181,7 +182,7 @@ impl Leaf {
     ///
     /// A read at the compact revision finds the newest change up to it. This change stays if the key exists there. It
     /// also stays if it is a deletion of exactly that revision, for watchers that start there.
-    fn cut(&self, slot: usize, compact_revision: i64) -> Revision {
+    fn prune_cutoff(&self, slot: usize, compact_revision: i64) -> Revision {
         let latest = self.latest.get(slot);
         if latest.main() <= compact_revision {
             return latest.revision();
@@ -202,18 +203,22 @@ impl Leaf {
             let latest = self.latest.get(slot);
             if !latest.is_live() && latest.main() < compact_revision {
                 dropped.push(latest.revision());
-                self.older.close_slot(slot);
+                self.older.remove_slot(slot);
                 self.latest.remove(slot);
                 self.keys.remove(slot);
             }
         }
     }
 
-    fn recount(&self, turned: i64) -> Sums {
+    fn recount(&self, turned: i64) -> SubtreeStats {
         let live = self.latest.iter().filter(|entry| entry.is_live()).count();
         let mut dirty: Vec<bool> = self.latest.iter().map(|entry| !entry.is_live()).collect();
         self.older.slots().for_each(|slot| dirty[slot] = true);
-        Sums { live, dirty: dirty.into_iter().filter(|dirty| *dirty).count(), turned }
+        SubtreeStats {
+            live,
+            dirty: dirty.into_iter().filter(|dirty| *dirty).count(),
+            liveness_changed_at: turned,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -224,7 +229,7 @@ impl Leaf {
         self.keys.byte_len()
     }
 
-    pub(super) fn sums(&self) -> Sums {
+    pub(super) fn sums(&self) -> SubtreeStats {
         self.sums
     }
 
@@ -242,7 +247,7 @@ impl Leaf {
         from: Option<&[u8]>,
         until: Option<&[u8]>,
     ) -> std::ops::Range<usize> {
-        let place = |bound: &[u8]| self.keys.partition(|key| key < bound);
+        let place = |bound: &[u8]| self.keys.partition_point(|key| key < bound);
         let start = from.map_or(0, place);
         start..until.map_or(self.len(), place).max(start)
     }

@@ -35,10 +35,10 @@ use std::ops::ControlFlow;
 
 use crate::record::Revision;
 
-pub(crate) use build::{Builder, Built};
+pub(crate) use build::{Builder, BuiltIndex};
 pub(crate) use entry::Entry;
 pub use saved::SavedIndex;
-pub(crate) use saved::{LEASE_BYTES, put_change};
+pub(crate) use saved::{LEASE_BYTES, encode_change};
 
 use leaf::Leaf;
 use node::{Child, Inner, Node, Span};
@@ -72,7 +72,7 @@ impl<'a> KeyRange<'a> {
 }
 
 /// The highest possible main revision. A read at it finds the keys that exist now.
-pub(crate) const NOW: i64 = i64::MAX;
+pub(crate) const LATEST: i64 = i64::MAX;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Tree {
@@ -87,7 +87,7 @@ impl Default for Tree {
 
 impl Tree {
     /// Number of keys that exist now.
-    pub(crate) fn live(&self) -> usize {
+    pub(crate) fn live_keys(&self) -> usize {
         self.root.sums.live
     }
 
@@ -171,7 +171,7 @@ impl Tree {
         dropped: &mut Vec<Revision>,
     ) -> Option<Vec<u8>> {
         let from = Some(from).filter(|from| !from.is_empty());
-        let live = self.live();
+        let live = self.live_keys();
         let resume = self.root.sweep(from, compact_revision, &mut budget, dropped);
         while let Node::Inner(inner) = &*self.root.node {
             match inner.single_child() {
@@ -180,7 +180,7 @@ impl Tree {
                 None => *self = Self::default(),
             }
         }
-        assert_eq!(self.live(), live, "a compaction removes no key that exists");
+        assert_eq!(self.live_keys(), live, "a compaction removes no key that exists");
         resume
     }
 }

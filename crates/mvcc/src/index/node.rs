@@ -7,9 +7,9 @@ use crate::limit;
 use crate::record::Revision;
 
 use super::Entry;
-use super::counts::OldCounts;
+use super::counts::CountCache;
 use super::keys::{KeyList, grow};
-use super::leaf::{Leaf, Sums};
+use super::leaf::{Leaf, SubtreeStats};
 
 /// Children of an inner node.
 pub(super) const CHILDREN_MAX: usize = limit(64, 6);
@@ -26,7 +26,7 @@ pub(super) enum Node {
 #[derive(Debug, Clone)]
 pub(super) struct Child {
     pub(super) node: Arc<Node>,
-    pub(super) sums: Sums,
+    pub(super) sums: SubtreeStats,
 }
 
 /// The keys of child i are below separator i, and not below separator i - 1.
@@ -34,14 +34,14 @@ pub(super) struct Child {
 pub(super) struct Inner {
     separators: KeyList,
     children: Vec<Child>,
-    old_counts: OldCounts,
+    count_cache: CountCache,
 }
 
 /// The upper part of a node that was split. The bytes are the lowest key that it may have.
 pub(super) type Split = (Vec<u8>, Child);
 
 /// The key where an interrupted sweep continues.
-pub(super) type Resume = Vec<u8>;
+pub(super) type ResumeKey = Vec<u8>;
 
 /// The keys in `from..until`. A missing bound means that there is no limit.
 #[derive(Debug, Clone, Copy)]
@@ -84,7 +84,7 @@ impl Child {
         loop {
             match node {
                 Node::Leaf(leaf) => return leaf.find(key).map(|slot| (leaf, slot)),
-                Node::Inner(inner) => node = &inner.children[inner.place(key)].node,
+                Node::Inner(inner) => node = &inner.children[inner.child_index(key)].node,
             }
         }
     }
@@ -102,7 +102,7 @@ impl Child {
 
     /// Number of keys of the span that exist at the main revision `main`.
     pub(super) fn count(&self, span: Span<'_>, main: i64) -> usize {
-        if self.sums.turned <= main && span.is_everything() {
+        if self.sums.liveness_changed_at <= main && span.is_unbounded() {
             return self.sums.live;
         }
         match &*self.node {
@@ -110,17 +110,17 @@ impl Child {
                 let slots = leaf.slots(span.from, span.until);
                 slots.filter(|&slot| leaf.at(slot, main).is_some()).count()
             }
-            Node::Inner(inner) if span.is_everything() => inner.old_count(main),
+            Node::Inner(inner) if span.is_unbounded() => inner.cached_count(main),
             Node::Inner(inner) => inner.count(span, main),
         }
     }
 
     /// Whether the sums show that no key exists at the main revision `main`.
-    fn is_void(&self, main: i64) -> bool {
+    fn is_known_empty(&self, main: i64) -> bool {
         match &*self.node {
-            _ if self.sums.turned <= main => self.sums.live == 0,
+            _ if self.sums.liveness_changed_at <= main => self.sums.live == 0,
             Node::Leaf(_) => false,
-            Node::Inner(inner) => inner.old_counts.at(main) == Some(0),
+            Node::Inner(inner) => inner.count_cache.get(main) == Some(0),
         }
     }
 
@@ -131,7 +131,7 @@ impl Child {
         main: i64,
         visit: &mut impl FnMut(&'a [u8], Entry) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        if self.is_void(main) {
+        if self.is_known_empty(main) {
             return ControlFlow::Continue(());
         }
         match &*self.node {
@@ -163,7 +163,7 @@ impl Child {
                 let from = if found == key { from } else { Revision::default() };
                 leaf.changes(slot, from).try_for_each(|entry| visit(found, entry))
             }),
-            Node::Inner(inner) => inner.children[inner.place(key)..]
+            Node::Inner(inner) => inner.children[inner.child_index(key)..]
                 .iter()
                 .try_for_each(|child| child.visit_changes((key, from), visit)),
         }
@@ -176,7 +176,7 @@ impl Child {
         compact_revision: i64,
         budget: &mut usize,
         dropped: &mut Vec<Revision>,
-    ) -> Option<Resume> {
+    ) -> Option<ResumeKey> {
         if self.sums.dirty == 0 {
             return None;
         }
@@ -194,13 +194,13 @@ impl Child {
 }
 
 impl Span<'_> {
-    fn is_everything(&self) -> bool {
+    fn is_unbounded(&self) -> bool {
         self.from.is_none() && self.until.is_none()
     }
 }
 
 impl Node {
-    fn sums(&self) -> Sums {
+    fn sums(&self) -> SubtreeStats {
         match self {
             Self::Leaf(leaf) => leaf.sums(),
             Self::Inner(inner) => inner.sums(),
@@ -230,10 +230,12 @@ impl Node {
     }
 
     /// Takes over the content of its right neighbour if both are small.
-    fn absorb(&mut self, right: &Self, separator: &[u8]) -> bool {
+    fn try_merge(&mut self, right: &Self, separator: &[u8]) -> bool {
         match (self, right) {
-            (Self::Leaf(left), Self::Leaf(right)) if left.fits_with(right) => left.append(right),
-            (Self::Inner(left), Self::Inner(right)) if left.fits_with(right) => {
+            (Self::Leaf(left), Self::Leaf(right)) if left.can_merge_with(right) => {
+                left.append(right)
+            }
+            (Self::Inner(left), Self::Inner(right)) if left.can_merge_with(right) => {
                 left.append(right, separator);
             }
             _ => return false,
@@ -251,7 +253,7 @@ impl Inner {
         let mut list = KeyList::default();
         separators.for_each(|separator| list.push(separator));
         assert_eq!(list.len() + 1, children.len(), "one separator between two children");
-        Self { separators: list, children, old_counts: OldCounts::default() }
+        Self { separators: list, children, count_cache: CountCache::default() }
     }
 
     #[cfg(test)]
@@ -270,18 +272,18 @@ impl Inner {
         key: &[u8],
         revision: Revision,
         put: Option<u32>,
-        sums: &mut Sums,
+        sums: &mut SubtreeStats,
     ) -> Option<Entry> {
-        let place = self.place(key);
-        let child = &mut self.children[place];
+        let child_index = self.child_index(key);
+        let child = &mut self.children[child_index];
         sums.subtract(child.sums);
         let (before, split) = child.write(key, revision, put);
         sums.add(child.sums);
         if let Some((separator, right)) = split {
             sums.add(right.sums);
-            self.separators.insert(place, &separator);
+            self.separators.insert(child_index, &separator);
             grow(&mut self.children, 1);
-            self.children.insert(place + 1, right);
+            self.children.insert(child_index + 1, right);
         }
         before
     }
@@ -292,46 +294,46 @@ impl Inner {
         compact_revision: i64,
         budget: &mut usize,
         dropped: &mut Vec<Revision>,
-    ) -> Option<Resume> {
-        let mut place = from.map_or(0, |key| self.place(key));
+    ) -> Option<ResumeKey> {
+        let mut child_index = from.map_or(0, |key| self.child_index(key));
         let mut from = from;
-        while place < self.children.len() {
+        while child_index < self.children.len() {
             if *budget == 0 {
-                return Some(self.children[place].first_key().to_vec());
+                return Some(self.children[child_index].first_key().to_vec());
             }
             if let Some(resume) =
-                self.children[place].sweep(from, compact_revision, budget, dropped)
+                self.children[child_index].sweep(from, compact_revision, budget, dropped)
             {
                 return Some(resume);
             }
             from = None;
-            if !self.fold(place) {
-                place += 1;
+            if !self.merge_or_remove_child(child_index) {
+                child_index += 1;
             }
         }
         None
     }
 
     /// Removes the child if it is empty, or moves it into its left neighbour if both are small. Returns whether the
-    /// next child is at `place` now.
-    fn fold(&mut self, place: usize) -> bool {
-        if !self.children[place].node.is_empty() {
-            if place == 0 {
+    /// next child is at `child_index` now.
+    fn merge_or_remove_child(&mut self, child_index: usize) -> bool {
+        if !self.children[child_index].node.is_empty() {
+            if child_index == 0 {
                 return false;
             }
-            let (left, right) = self.children.split_at_mut(place);
-            let (left, right) = (&mut left[place - 1], &right[0]);
-            if !left.node.fits_with(&right.node) {
+            let (left, right) = self.children.split_at_mut(child_index);
+            let (left, right) = (&mut left[child_index - 1], &right[0]);
+            if !left.node.can_merge_with(&right.node) {
                 return false;
             }
             let node = Arc::make_mut(&mut left.node);
-            let folded = node.absorb(&right.node, self.separators.get(place - 1));
-            assert!(folded, "two nodes of one level that fit");
+            let merged = node.try_merge(&right.node, self.separators.get(child_index - 1));
+            assert!(merged, "two nodes of one level that fit");
             left.sums = node.sums();
         }
-        self.children.remove(place);
+        self.children.remove(child_index);
         if self.separators.len() > 0 {
-            self.separators.remove(place.saturating_sub(1));
+            self.separators.remove(child_index.saturating_sub(1));
         }
         true
     }
@@ -348,26 +350,26 @@ impl Inner {
         self.separators.remove(half - 1);
         let children = self.children.split_off(half);
         self.children.shrink_to_fit();
-        self.old_counts.forget();
-        (separator, Self { separators, children, old_counts: OldCounts::default() })
+        self.count_cache.clear();
+        (separator, Self { separators, children, count_cache: CountCache::default() })
     }
 
     fn append(&mut self, right: &Self, separator: &[u8]) {
-        let place = self.children.len();
+        let child_index = self.children.len();
         self.separators.push(separator);
         self.separators.append(&right.separators);
         self.children.extend_from_slice(&right.children);
-        self.old_counts.forget();
-        self.fold(place);
+        self.count_cache.clear();
+        self.merge_or_remove_child(child_index);
     }
 
-    fn fits_with(&self, right: &Self) -> bool {
+    fn can_merge_with(&self, right: &Self) -> bool {
         self.children.len() + right.children.len() <= CHILDREN_MAX / 2
             && self.separators.byte_len() + right.separators.byte_len() <= SEPARATOR_BYTES_MAX / 2
     }
 
-    fn sums(&self) -> Sums {
-        let mut sums = Sums::default();
+    fn sums(&self) -> SubtreeStats {
+        let mut sums = SubtreeStats::default();
         self.children.iter().for_each(|child| sums.add(child.sums));
         sums
     }
@@ -377,17 +379,17 @@ impl Inner {
     }
 
     /// Number of keys that existed at the main revision `main`, if some appeared or vanished later.
-    fn old_count(&self, main: i64) -> usize {
-        self.old_counts.at(main).unwrap_or_else(|| {
+    fn cached_count(&self, main: i64) -> usize {
+        self.count_cache.get(main).unwrap_or_else(|| {
             let count = self.count(Span { from: None, until: None }, main);
-            self.old_counts.note(main, count);
+            self.count_cache.insert(main, count);
             count
         })
     }
 
     /// The place of the child for `key`.
-    fn place(&self, key: &[u8]) -> usize {
-        self.separators.partition(|separator| separator <= key)
+    fn child_index(&self, key: &[u8]) -> usize {
+        self.separators.partition_point(|separator| separator <= key)
     }
 
     /// The children with keys of the span, each with the bounds that still apply to it.
@@ -395,8 +397,9 @@ impl Inner {
         &'a self,
         span: Span<'s>,
     ) -> impl Iterator<Item = (&'a Child, Span<'s>)> {
-        let first = span.from.map_or(0, |key| self.place(key));
-        let last = span.until.map_or(self.children.len().saturating_sub(1), |key| self.place(key));
+        let first = span.from.map_or(0, |key| self.child_index(key));
+        let last =
+            span.until.map_or(self.children.len().saturating_sub(1), |key| self.child_index(key));
         let children = self.children.get(first..=last).unwrap_or_default();
         children.iter().enumerate().map(move |(nth, child)| {
             let from = span.from.filter(|_| nth == 0);
@@ -407,10 +410,10 @@ impl Inner {
 }
 
 impl Node {
-    fn fits_with(&self, right: &Self) -> bool {
+    fn can_merge_with(&self, right: &Self) -> bool {
         match (self, right) {
-            (Self::Leaf(left), Self::Leaf(right)) => left.fits_with(right),
-            (Self::Inner(left), Self::Inner(right)) => left.fits_with(right),
+            (Self::Leaf(left), Self::Leaf(right)) => left.can_merge_with(right),
+            (Self::Inner(left), Self::Inner(right)) => left.can_merge_with(right),
             _ => false,
         }
     }

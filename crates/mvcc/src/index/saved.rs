@@ -44,8 +44,8 @@ pub trait SavedIndex: Sync {
 pub(crate) const LEASE_BYTES: usize = size_of::<i64>();
 
 /// Appends a change. Its lease is 0.
-pub(crate) fn put_change(block: &mut Vec<u8>, last_key: &[u8], key: &[u8], entry: Entry) {
-    let shared = super::keys::common(last_key, key);
+pub(crate) fn encode_change(block: &mut Vec<u8>, last_key: &[u8], key: &[u8], entry: Entry) {
+    let shared = super::keys::common_prefix_len(last_key, key);
     encode_varint(shared as u64, block);
     encode_varint((key.len() - shared) as u64, block);
     block.extend_from_slice(&key[shared..]);
@@ -71,7 +71,7 @@ struct Change<'b> {
     lease: i64,
 }
 
-fn take_change<'b>(block: &mut &'b [u8]) -> Option<Change<'b>> {
+fn decode_change<'b>(block: &mut &'b [u8]) -> Option<Change<'b>> {
     let number = |block: &mut &[u8]| decode_varint(block).ok().map(u64::cast_signed);
     let shared = usize::try_from(number(block)?).ok()?;
     let length = usize::try_from(number(block)?).ok()?;
@@ -92,16 +92,16 @@ fn take_change<'b>(block: &mut &'b [u8]) -> Option<Change<'b>> {
     Some(Change { shared, rest, entry, lease })
 }
 
-/// The callback of [`Blocks::visit`]: a key, its changes, and the lease of the last one.
+/// The callback of [`BlockReader::visit`]: a key, its changes, and the lease of the last one.
 pub(super) type VisitKey<'a> = dyn FnMut(&[u8], &mut Vec<Entry>, i64) -> ControlFlow<()> + 'a;
 
 /// Reads the blocks of a saved index, without the changes that were removed since.
-pub(super) struct Blocks<'s> {
+pub(super) struct BlockReader<'s> {
     saved: &'s dyn SavedIndex,
     removed: FxHashSet<Revision>,
 }
 
-impl<'s> Blocks<'s> {
+impl<'s> BlockReader<'s> {
     pub(super) fn new(saved: &'s dyn SavedIndex) -> Result<Self, RecordsError> {
         Ok(Self { saved, removed: saved.removed()?.into_iter().collect() })
     }
@@ -113,7 +113,7 @@ impl<'s> Blocks<'s> {
             return Ok((number, Vec::new()));
         }
         let block = self.saved.block(number)?;
-        let first = take_change(&mut &block[..]).ok_or_else(|| invalid(number))?;
+        let first = decode_change(&mut &block[..]).ok_or_else(|| invalid(number))?;
         Ok((number, first.rest.to_vec()))
     }
 
@@ -125,7 +125,7 @@ impl<'s> Blocks<'s> {
             let block = self.saved.block(number)?;
             let mut left = &block[..];
             while !left.is_empty() {
-                let change = take_change(&mut left).ok_or_else(|| invalid(number))?;
+                let change = decode_change(&mut left).ok_or_else(|| invalid(number))?;
                 let revision = change.entry.revision();
                 match key.get(change.shared..).map(|rest| change.rest.cmp(rest)) {
                     Some(Ordering::Greater) => {

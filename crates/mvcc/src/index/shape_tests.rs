@@ -2,7 +2,7 @@
 //!
 //! In tests, a node has at most six keys or children, and a new tree has four.
 
-use super::counts::OldCounts;
+use super::counts::CountCache;
 use super::keys::grow;
 use super::leaf::Leaf;
 use super::*;
@@ -12,7 +12,7 @@ fn at(main: usize) -> Revision {
 }
 
 fn put(nth: usize) -> Entry {
-    Entry::next(None, at(nth), Some(1))
+    Entry::successor(None, at(nth), Some(1))
 }
 
 /// A key of this length. Keys differ only in their last byte.
@@ -40,7 +40,7 @@ struct Shape {
 }
 
 impl Shape {
-    fn of(tree: &Tree) -> Self {
+    fn from_tree(tree: &Tree) -> Self {
         let (mut shape, mut left) = (Self::default(), vec![&tree.root]);
         while let Some(child) = left.pop() {
             match &*child.node {
@@ -74,7 +74,7 @@ fn two_leaves_are_merged_if_they_fill_at_most_half_of_one() {
     for (left, right, bytes, is_merged) in
         [(1, 2, 1, true), (1, 3, 1, false), (1, 1, 8 << 10, true), (1, 1, (8 << 10) + 1, false)]
     {
-        let fits = leaf(left, bytes).fits_with(&leaf(right, bytes));
+        let fits = leaf(left, bytes).can_merge_with(&leaf(right, bytes));
         assert_eq!(fits, is_merged, "{left} and {right} keys of {bytes} bytes");
     }
 }
@@ -85,7 +85,7 @@ fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_sep
         let (mut tree, mut seen) = (Tree::default(), Vec::new());
         for nth in 0..60 {
             tree.write(&key(nth, bytes), at(nth), Some(1));
-            seen.extend(Shape::of(&tree).inner);
+            seen.extend(Shape::from_tree(&tree).inner);
         }
         let sizes = (seen.iter().min(), seen.iter().max());
         assert_eq!(sizes, (Some(&2), Some(&most)), "keys of {bytes} bytes");
@@ -100,7 +100,7 @@ fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
             tree.write(&key(nth, bytes), at(200 + nth), None);
         }
         tree.sweep(&[], 999, usize::MAX, &mut Vec::new());
-        let Shape { leaves, inner } = Shape::of(&tree);
+        let Shape { leaves, inner } = Shape::from_tree(&tree);
         assert!(leaves.iter().chain(&inner).all(|size| *size <= 4), "{leaves:?} {inner:?}");
         assert!(kept == 0 || !leaves.contains(&0), "{leaves:?}");
         assert!(inner.first().is_none_or(|root| *root > 1), "{kept} keys: {inner:?}");
@@ -111,10 +111,10 @@ fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
 fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
     for (keys, bytes, most) in (1..90).map(|keys| (keys, 1, 4)).chain([(9, 8 << 10, 2)]) {
         let tree = built(keys, bytes);
-        let Shape { leaves, inner } = Shape::of(&tree);
+        let Shape { leaves, inner } = Shape::from_tree(&tree);
         assert_eq!(leaves.iter().max(), Some(&most.min(keys)), "{keys} keys");
         assert!(inner.iter().all(|children| (2..=4).contains(children)), "{keys}: {inner:?}");
-        assert!((0..keys).all(|nth| tree.at(&key(nth, bytes), NOW).is_some()), "{keys} keys");
+        assert!((0..keys).all(|nth| tree.at(&key(nth, bytes), LATEST).is_some()), "{keys} keys");
     }
 }
 
@@ -156,12 +156,12 @@ fn a_step_of_a_sweep_drops_at_most_one_chunk_of_a_key_with_many_changes() {
 
 #[test]
 fn a_node_and_its_copy_remember_the_counts_of_the_last_revisions() {
-    let counts = OldCounts::default();
-    assert_eq!(counts.at(0), None);
+    let counts = CountCache::default();
+    assert_eq!(counts.get(0), None);
     for main in [5, 6, 7, 7] {
-        counts.note(main, 10 * main as usize);
+        counts.insert(main, 10 * main as usize);
     }
-    assert_eq!([5, 6, 7].map(|main| counts.clone().at(main)), [None, Some(60), Some(70)]);
+    assert_eq!([5, 6, 7].map(|main| counts.clone().get(main)), [None, Some(60), Some(70)]);
 }
 
 #[test]

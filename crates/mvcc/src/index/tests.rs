@@ -126,7 +126,7 @@ fn rebuilt(model: &Model) -> Tree {
     for (key, changes) in model {
         let mut before = None;
         for &(revision, dead) in changes {
-            let entry = Entry::next(before, revision, (!dead).then_some(1));
+            let entry = Entry::successor(before, revision, (!dead).then_some(1));
             before = Some(entry);
             all.push((revision, key, entry));
         }
@@ -184,11 +184,11 @@ proptest! {
         snapshots.push((tree, model, main));
         for (tree, model, main) in &snapshots {
             check(tree, model, *main);
-            check(tree, model, NOW);
+            check(tree, model, LATEST);
         }
         let (tree, model, main) = &snapshots[snapshots.len() - 1];
         (compact_revision.max(1)..*main).step_by(5).for_each(|main| check(tree, model, main));
-        prop_assert_eq!(tree.live(), found(tree, KeyRange::ALL, NOW).len());
+        prop_assert_eq!(tree.live_keys(), found(tree, KeyRange::ALL, LATEST).len());
     }
 
     #[test]
@@ -203,7 +203,7 @@ proptest! {
         }
         let built = Builder::finish(builders);
         let expected: Vec<_> = model.iter().map(|(key, (at, _))| (key.clone(), *at)).collect();
-        prop_assert_eq!(found(&built.tree, KeyRange::ALL, NOW), expected);
+        prop_assert_eq!(found(&built.tree, KeyRange::ALL, LATEST), expected);
         let leased = model.iter().filter(|(_, (_, lease))| *lease != 0);
         let leased: Vec<_> = leased.map(|(key, (_, lease))| (Bytes::from(key.clone()), *lease)).collect();
         prop_assert_eq!(built.leases, leased);
@@ -220,7 +220,7 @@ fn tree_shrinks_when_its_keys_are_deleted_and_swept() {
     for nth in (0..1000).filter(|nth| nth % 100 != 0) {
         tree.write(&name(nth), Revision { main: nth + 2000, sub: 0 }, None);
     }
-    assert_eq!(tree.count(KeyRange::ALL, NOW), 10);
+    assert_eq!(tree.count(KeyRange::ALL, LATEST), 10);
     assert_eq!(tree.count(KeyRange::ALL, 1001), 1000);
     assert_eq!(tree.sweep(&[], 5000, usize::MAX, &mut Vec::new()), None);
     assert!(nodes(&tree.root) <= 10, "{} nodes for 10 keys", nodes(&tree.root));

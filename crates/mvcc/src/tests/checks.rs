@@ -195,10 +195,10 @@ proptest! {
         let mut rig = super::fake::Rig::new();
         rig.leases.granted.extend([1, 2, 3]);
         for put in puts {
-            let _ = rig.store.put(&put, &mut rig.leases, crate::ReplyMode::Minimal);
+            let _ = rig.store.put(&put, &mut rig.leases, crate::ResponseMode::Minimal);
         }
         if check::txn(&txn, 128).is_ok() {
-            let reply = rig.store.txn(&txn, &mut rig.leases, crate::ReplyMode::Minimal);
+            let reply = rig.store.txn(&txn, &mut rig.leases, crate::ResponseMode::Minimal);
             let panics = [Error::EmptyOperation, Error::UnknownSortTarget, Error::KeptKeyDeleted];
             prop_assert!(reply.as_ref().err().is_none_or(|error| !panics.contains(error)), "{reply:?}");
         }

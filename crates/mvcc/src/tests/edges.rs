@@ -10,14 +10,14 @@ use etched_proto::etcdserverpb::{
 
 use super::fake::Rig;
 use super::specs::{everything, put, txn};
-use crate::{CompactState, Error, IndexLoader, Record, ReplyMode, Revision, Store};
+use crate::{CompactState, Error, IndexLoader, Record, ResponseMode, Revision, Store};
 
 fn delete(key: &'static str) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
 }
 
 fn apply(rig: &mut Rig, txn: &TxnRequest) -> Result<(), Error> {
-    rig.store.txn(txn, &mut rig.leases, ReplyMode::Full).map(drop)
+    rig.store.txn(txn, &mut rig.leases, ResponseMode::Full).map(drop)
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn the_hash_of_a_compaction_is_known_without_reading_storage() {
     rig.flush(8);
     *rig.records.broken.lock() = true;
     let reader = rig.store.reader();
-    assert_eq!((reader.kept_hash(3), reader.kept_hash(4)), (Some((hash, 4)), None));
+    assert_eq!((reader.cached_hash(3), reader.cached_hash(4)), (Some((hash, 4)), None));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn only_a_small_transaction_is_answered_at_once() {
     rig.put("a", "a value that is longer than the fifty bytes which the reader may need");
     rig.put("b", "");
     let reader = rig.store.reader();
-    let at_once = |txn: &TxnRequest, bytes| reader.txn_at_once(txn, bytes).unwrap().is_some();
+    let at_once = |txn: &TxnRequest, bytes| reader.txn_if_small(txn, bytes).unwrap().is_some();
     let reads = |range, times| txn(vec![Request::RequestRange(range); times]);
     assert!(at_once(&reads(everything(), 2), 1000));
     assert!(!at_once(&reads(everything(), 3), 1000), "too many keys");
@@ -155,7 +155,7 @@ fn one_key_decides_a_large_compare_of_a_write_whichever_thread_reads_it() {
             target_union: Some(TargetUnion::Value(value.to_string().into())),
         };
         let request = TxnRequest { compare: vec![compare], ..txn(vec![delete("none")]) };
-        rig.store.txn(&request, &mut rig.leases, ReplyMode::Full).unwrap().succeeded
+        rig.store.txn(&request, &mut rig.leases, ResponseMode::Full).unwrap().succeeded
     };
     assert!(has_none(keys.end));
     assert_eq!(keys.step_by(9).find(|value| has_none(*value)), None);

@@ -185,7 +185,7 @@ impl Rig {
         self.write();
         let flushed = self.written.len() * part / 8;
         if let Some(upto) = self.written.drain(..flushed).next_back() {
-            self.store.flushed(upto);
+            self.store.evict_flushed(upto);
         }
         self.save_blocks(part);
     }

@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use super::fake::Rig;
 use super::specs::{everything, put, range, txn};
-use crate::{Error, ReplyMode};
+use crate::{Error, ResponseMode};
 
 fn write(key: &'static str) -> Request {
     Request::RequestPut(put(key, "v"))
@@ -22,7 +22,7 @@ fn transaction_that_writes_and_reads_a_compacted_revision_writes_on_no_member() 
         Request::RequestRange(RangeRequest { key: "a".into(), revision, ..Default::default() })
     };
     for (swept, mode) in
-        [(true, ReplyMode::Full), (true, ReplyMode::Minimal), (false, ReplyMode::Minimal)]
+        [(true, ResponseMode::Full), (true, ResponseMode::Minimal), (false, ResponseMode::Minimal)]
     {
         let mut rig = Rig::new();
         (1..5).for_each(|value| rig.put("a", value.to_string()));

@@ -16,8 +16,8 @@ use super::fake::{FakeRecords, Rig};
 use super::replay::PREFIX;
 use super::specs::{everything, range, txn};
 use crate::{
-    CompactState, LargeRange, Leases, RangeAnswer, RawRecord, Reader, Record, Records,
-    RecordsError, ReplyMode, Revision, Store,
+    CompactState, LargeRange, Leases, RangeResult, RawRecord, Reader, Record, Records,
+    RecordsError, ResponseMode, Revision, Store,
 };
 
 /// A store with the keys from `000` on.
@@ -37,8 +37,8 @@ fn bytes_of(reader: &Reader, request: &RangeRequest) -> usize {
 }
 
 fn large(reader: &Reader, request: &RangeRequest) -> LargeRange {
-    match reader.answer(request, 0).unwrap().0 {
-        RangeAnswer::Large(large) => large,
+    match reader.range_bounded(request, 0).unwrap().0 {
+        RangeResult::Large(large) => large,
         other => panic!("{other:?}"),
     }
 }
@@ -57,8 +57,8 @@ fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() 
         (everything(), false),
         (RangeRequest { revision: 5, ..three }, false),
     ] {
-        let answer = reader.range_at_once(&request, usize::MAX).unwrap();
-        assert_eq!(answer.is_some(), is_quick, "{request:?}");
+        let response = reader.range_if_small(&request, usize::MAX).unwrap();
+        assert_eq!(response.is_some(), is_quick, "{request:?}");
     }
 }
 
@@ -66,11 +66,11 @@ fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() 
 fn an_answer_with_too_many_bytes_is_not_given_at_once() {
     let reader = with_keys(2).store.reader();
     let bytes = bytes_of(&reader, &everything());
-    let is_given = |bytes_max| reader.range_at_once(&everything(), bytes_max).unwrap().is_some();
+    let is_given = |bytes_max| reader.range_if_small(&everything(), bytes_max).unwrap().is_some();
     assert_eq!([bytes - 1, bytes, bytes + 1].map(is_given), [false, true, true]);
     let descending = RangeRequest { sort_order: SortOrder::Descend as i32, ..everything() };
-    let (answer, _) = reader.answer(&descending, bytes - 1).unwrap();
-    assert!(matches!(answer, RangeAnswer::LargeUnordered), "{answer:?}");
+    let (response, _) = reader.range_bounded(&descending, bytes - 1).unwrap();
+    assert!(matches!(response, RangeResult::LargeUnordered), "{response:?}");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_window_has_as_many_records_as_fit_and_at_least_one() {
             let kvs = RangeResponse::decode(&*window.blocks.concat()).unwrap().kvs;
             keys.push(kvs.len());
             all.extend(kvs);
-            large.pass(&window);
+            large.advance(&window);
         }
         assert!(large.is_done());
         assert_eq!((&keys[..], all), (expected, range(&reader, &first(5))));
@@ -113,7 +113,7 @@ impl Records for Sequential {
         self.0.get(revision)
     }
 
-    fn near(&self) -> i64 {
+    fn scan_gap_max(&self) -> i64 {
         100
     }
 
@@ -129,7 +129,7 @@ impl Records for Sequential {
 
 #[test]
 fn a_window_is_read_in_the_order_of_storage_and_says_if_its_records_are_far_apart() {
-    assert!(FakeRecords::default().near() >= 1);
+    assert!(FakeRecords::default().scan_gap_max() >= 1);
     // For three records, a reader may pass twelve.
     for (others, is_scattered) in [(4, false), (5, false), (6, true), (9, true)] {
         let mut rig = Rig::new();
@@ -198,7 +198,7 @@ impl Leases for Reading {
     fn lease_of(&self, _: &[u8]) -> i64 {
         if self.1.get().is_none() {
             let (reader, (tell, told)) = (self.0.clone(), mpsc::channel());
-            std::thread::spawn(move || tell.send(reader.keys()));
+            std::thread::spawn(move || tell.send(reader.key_count()));
             self.1.set(Some(told.recv_timeout(Duration::from_secs(10)).expect("a reader waits")));
         }
         0
@@ -221,10 +221,10 @@ fn readers_do_not_wait_while_many_keys_are_deleted() {
         let mut leases = Reading(store.reader(), Cell::new(None));
         if is_txn {
             let txn = txn(vec![Request::RequestDeleteRange(all.clone())]);
-            store.txn(&txn, &mut leases, ReplyMode::Minimal).unwrap();
+            store.txn(&txn, &mut leases, ResponseMode::Minimal).unwrap();
         } else {
-            store.delete_range(&all, &mut leases, ReplyMode::Minimal).unwrap();
+            store.delete_range(&all, &mut leases, ResponseMode::Minimal).unwrap();
         }
-        assert_eq!((leases.1.get(), store.reader().keys()), (Some(10), 0));
+        assert_eq!((leases.1.get(), store.reader().key_count()), (Some(10), 0));
     }
 }

@@ -5,14 +5,14 @@ use std::ops::ControlFlow;
 
 use bytes::{Bytes, BytesMut};
 use etched_proto::etcdserverpb::{DeleteRangeResponse, RangeRequest, RangeResponse};
-use etched_proto::raw::{RangeReply, Wire};
+use etched_proto::raw::{RawRangeResponse, Wire};
 use proptest::prelude::*;
 use prost::Message;
 
 use super::fake::Rig;
 use super::model::Model;
 use super::requests::{Step, all, beginning, settle, settle_txn, step, use_one_key};
-use crate::{Chunk, Error, HashJob, KvHash, RangeAnswer, Reader, ReplyMode, check};
+use crate::{Chunk, Error, HashJob, KvHash, RangeResult, Reader, ResponseMode, check};
 
 /// Decodes a reply into the generated message.
 pub(super) fn decoded<M: Message + Default>(reply: &impl Wire) -> M {
@@ -53,21 +53,21 @@ impl Replay {
         let (rig, model) = (&mut self.rig, &mut self.model);
         match &step {
             Step::Put(put) => {
-                let reply = rig.store.put(put, &mut rig.leases, ReplyMode::Full);
+                let reply = rig.store.put(put, &mut rig.leases, ResponseMode::Full);
                 assert_eq!(reply.map(|reply| decoded(&reply)), model.put(put));
             }
             Step::Delete(delete) => {
-                let reply = rig.store.delete_range(delete, &mut rig.leases, ReplyMode::Full);
+                let reply = rig.store.delete_range(delete, &mut rig.leases, ResponseMode::Full);
                 let reply: DeleteRangeResponse = decoded(&reply.unwrap());
                 assert_eq!(reply, model.delete_range(delete));
             }
             Step::Txn(txn) => {
                 let reader = rig.store.reader();
                 let read_only = check::is_read_only(txn).then(|| {
-                    let at_once = reader.txn_at_once(txn, 100).transpose();
+                    let at_once = reader.txn_if_small(txn, 100).transpose();
                     at_once.unwrap_or_else(|| reader.txn_read_only(txn))
                 });
-                let reply = rig.store.txn(txn, &mut rig.leases, ReplyMode::Full);
+                let reply = rig.store.txn(txn, &mut rig.leases, ResponseMode::Full);
                 let reply = reply.map(|reply| decoded(&reply));
                 assert_eq!(reply, model.txn(txn));
                 if let Some(read_only) = read_only {
@@ -154,10 +154,10 @@ impl Replay {
         while let Some(chunk) = stream.next_chunk(PREFIX).unwrap() {
             assert_eq!(ended, None, "nothing follows the last chunk");
             let reply = reply_of(&chunk);
-            assert!(chunk.last.is_some() || (reply.count == 0 && !reply.more));
-            assert!(chunk.last.is_some() || !reply.kvs.is_empty(), "progress");
+            assert!(chunk.final_revision.is_some() || (reply.count == 0 && !reply.more));
+            assert!(chunk.final_revision.is_some() || !reply.kvs.is_empty(), "progress");
             sent.kvs.extend(reply.kvs);
-            (sent.count, sent.more, ended) = (reply.count, reply.more, chunk.last);
+            (sent.count, sent.more, ended) = (reply.count, reply.more, chunk.final_revision);
         }
         assert_eq!(ended, Some(self.model.current()));
         assert_eq!(sent, expected.expect("the stream began"));
@@ -195,7 +195,7 @@ impl Replay {
         let reader = store.reader();
         assert_eq!(store.current_revision(), model.current());
         assert_eq!(reader.compact_revision(), model.compact_revision);
-        assert_eq!(reader.keys(), model.now().len());
+        assert_eq!(reader.key_count(), model.now().len());
         let leases = model.now().values().filter(|kv| kv.lease != 0);
         let leases = leases.map(|kv| (kv.key.to_vec(), kv.lease)).collect();
         assert_eq!(self.rig.leases.attached, leases);
@@ -250,11 +250,11 @@ proptest! {
 }
 
 /// Checks that the windows of a response have the same bytes as the whole response, for any size of the windows.
-fn by_windows(reader: &Reader, request: &RangeRequest, plain: &RangeReply) {
-    let mut range = match reader.answer(request, 0).unwrap().0 {
-        RangeAnswer::Reply(reply) => return assert_eq!(&reply, plain),
-        RangeAnswer::LargeUnordered => return,
-        RangeAnswer::Large(range) => range,
+fn by_windows(reader: &Reader, request: &RangeRequest, plain: &RawRangeResponse) {
+    let mut range = match reader.range_bounded(request, 0).unwrap().0 {
+        RangeResult::Complete(reply) => return assert_eq!(&reply, plain),
+        RangeResult::LargeUnordered => return,
+        RangeResult::Large(range) => range,
     };
     let mut sent = BytesMut::new();
     for bytes_max in [1, 30, 500].into_iter().cycle() {
@@ -265,7 +265,7 @@ fn by_windows(reader: &Reader, request: &RangeRequest, plain: &RangeReply) {
         let again = range.window(bytes_max, false).unwrap();
         assert!(again.is_none_or(|again| again == window), "a window is the same each time");
         window.blocks.iter().for_each(|block| sent.extend_from_slice(block));
-        range.pass(&window);
+        range.advance(&window);
     }
     assert_eq!(sent.len(), range.bytes(), "the length was known before");
     range.head().write(&mut sent);

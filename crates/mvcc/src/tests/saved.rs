@@ -6,18 +6,18 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
 use super::fake::{FakeIndex, Rig, whole_index};
-use crate::{Attachment, Error, Record, RecordSize, ReplyMode, Revision, Store};
+use crate::{Attachment, Error, Record, RecordSize, ResponseMode, Revision, Store};
 
 fn put(rig: &mut Rig, key: &'static str, lease: i64) {
     let request =
         PutRequest { key: Bytes::from(key), value: "v".into(), lease, ..PutRequest::default() };
     rig.leases.granted.insert(lease);
-    rig.store.put(&request, &mut rig.leases, ReplyMode::Minimal).unwrap();
+    rig.store.put(&request, &mut rig.leases, ResponseMode::Minimal).unwrap();
 }
 
 fn delete(rig: &mut Rig, key: &'static str) {
     let request = DeleteRangeRequest { key: Bytes::from(key), ..DeleteRangeRequest::default() };
-    rig.store.delete_range(&request, &mut rig.leases, ReplyMode::Minimal).unwrap();
+    rig.store.delete_range(&request, &mut rig.leases, ResponseMode::Minimal).unwrap();
 }
 
 /// Revisions 2 to 6: `ab` with lease 7, `ab` with lease 9, `ac`, its deletion, `b`.

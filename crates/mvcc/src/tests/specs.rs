@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::fake::Rig;
 use super::replay::{PREFIX, decoded};
 use crate::{
-    CompactState, Error, RangeAnswer, Reader, Record, RecordsError, ReplyMode, Revision, Store,
+    CompactState, Error, RangeResult, Reader, Record, RecordsError, ResponseMode, Revision, Store,
 };
 
 pub(super) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
@@ -38,12 +38,12 @@ pub(super) fn txn(requests: Vec<Request>) -> TxnRequest {
 
 impl Rig {
     pub(super) fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.store.put(&put(key, value), &mut self.leases, ReplyMode::Full).unwrap();
+        self.store.put(&put(key, value), &mut self.leases, ResponseMode::Full).unwrap();
     }
 
     pub(super) fn delete(&mut self, key: impl Into<Bytes>) {
         let request = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
-        self.store.delete_range(&request, &mut self.leases, ReplyMode::Full).unwrap();
+        self.store.delete_range(&request, &mut self.leases, ResponseMode::Full).unwrap();
     }
 
     /// Compacts, and does everything that follows from it.
@@ -62,7 +62,7 @@ impl Rig {
     }
 
     pub(super) fn txn(&mut self, requests: Vec<Request>) -> Result<(), Error> {
-        self.store.txn(&txn(requests), &mut self.leases, ReplyMode::Full).map(|_| ())
+        self.store.txn(&txn(requests), &mut self.leases, ResponseMode::Full).map(|_| ())
     }
 }
 
@@ -234,10 +234,10 @@ fn write_that_nobody_waits_for_reads_no_old_record() {
     rig.flush(8);
     *rig.records.broken.lock() = true;
     let request = PutRequest { prev_kv: true, ..put("k", "2") };
-    let unwanted = rig.store.put(&request, &mut rig.leases, ReplyMode::Minimal);
+    let unwanted = rig.store.put(&request, &mut rig.leases, ResponseMode::Minimal);
     assert_eq!(unwanted.unwrap().prev_kv, None);
     rig.flush(8);
-    let wanted = rig.store.put(&request, &mut rig.leases, ReplyMode::Full);
+    let wanted = rig.store.put(&request, &mut rig.leases, ResponseMode::Full);
     assert_eq!(wanted, Err(Error::Records(RecordsError("broken".to_owned()))));
 }
 
@@ -394,7 +394,7 @@ fn refused_transaction_changes_nothing() {
     let mut rig = Rig::new();
     rig.leases.granted.insert(1);
     rig.store
-        .put(&PutRequest { lease: 1, ..put("k", "v") }, &mut rig.leases, ReplyMode::Full)
+        .put(&PutRequest { lease: 1, ..put("k", "v") }, &mut rig.leases, ResponseMode::Full)
         .unwrap();
     let kept = PutRequest { ignore_value: true, ..put("k", "") };
     let delete = DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() };
@@ -426,9 +426,9 @@ fn changes_and_events_are_handed_out_once_and_in_order() {
     assert_eq!((changes.records.len(), changes.scheduled), (0, Some(3)));
     assert_eq!(rig.store.take_changes().scheduled, None);
     let bytes = rig.store.memory_bytes();
-    rig.store.flushed(Revision::start_of(3));
+    rig.store.evict_flushed(Revision::start_of(3));
     assert!(rig.store.memory_bytes() < bytes);
-    rig.store.flushed(Revision::start_of(4));
+    rig.store.evict_flushed(Revision::start_of(4));
     assert_eq!(rig.store.memory_bytes(), 0);
 }
 
@@ -439,7 +439,8 @@ fn a_large_answer_keeps_its_revision_readable_until_it_is_unpinned() {
         rig.put(format!("k{nth:02}"), "old");
     }
     let at = rig.store.current_revision();
-    let (RangeAnswer::Large(mut range), _) = rig.store.reader().answer(&everything(), 0).unwrap()
+    let (RangeResult::Large(mut range), _) =
+        rig.store.reader().range_bounded(&everything(), 0).unwrap()
     else {
         panic!("above no bytes at all")
     };
@@ -463,8 +464,8 @@ fn large_answers_release_compactions_on_at_most_two_frozen_copies() {
     for releases in [true, true, false] {
         rig.flush(8);
         rig.put("in memory", "old");
-        let (RangeAnswer::Large(mut range), _) =
-            rig.store.reader().answer(&everything(), 0).unwrap()
+        let (RangeResult::Large(mut range), _) =
+            rig.store.reader().range_bounded(&everything(), 0).unwrap()
         else {
             panic!("above no bytes at all")
         };

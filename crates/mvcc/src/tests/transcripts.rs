@@ -18,7 +18,7 @@ use prost::Message;
 
 use super::fake::Rig;
 use super::replay::{PREFIX, decoded, reply_of};
-use crate::{Error, ReplyMode, check};
+use crate::{Error, ResponseMode, check};
 
 const MAX_OPS: usize = 128;
 
@@ -62,7 +62,7 @@ fn omit_leases_in_txn(request: &TxnRequest, response: &mut TxnResponse) {
 }
 
 impl Player {
-    fn answer(&mut self, method: &str, bytes: &[u8]) -> Result<Vec<u8>, Error> {
+    fn respond(&mut self, method: &str, bytes: &[u8]) -> Result<Vec<u8>, Error> {
         match method {
             "put" => self.put(&request(bytes)),
             "delete" => self.delete(&request(bytes)),
@@ -82,14 +82,15 @@ impl Player {
 
     fn put(&mut self, put: &PutRequest) -> Result<Vec<u8>, Error> {
         check::put(put)?;
-        let reply = self.rig.store.put(put, &mut self.rig.leases, ReplyMode::Full)?;
+        let reply = self.rig.store.put(put, &mut self.rig.leases, ResponseMode::Full)?;
         let revision = self.rig.store.current_revision();
         Ok(with_header(&reply, revision, |reply: &mut PutResponse, header| reply.header = header))
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest) -> Result<Vec<u8>, Error> {
         check::delete_range(delete)?;
-        let reply = self.rig.store.delete_range(delete, &mut self.rig.leases, ReplyMode::Full)?;
+        let reply =
+            self.rig.store.delete_range(delete, &mut self.rig.leases, ResponseMode::Full)?;
         let revision = self.rig.store.current_revision();
         let set = |reply: &mut DeleteRangeResponse, header| reply.header = header;
         Ok(with_header(&reply, revision, set))
@@ -105,7 +106,7 @@ impl Player {
             let (reply, revision) = self.rig.store.reader().txn_read_only(txn)?;
             return Ok(with_header(&reply, revision, set));
         }
-        let reply = self.rig.store.txn(txn, &mut self.rig.leases, ReplyMode::Full)?;
+        let reply = self.rig.store.txn(txn, &mut self.rig.leases, ResponseMode::Full)?;
         Ok(with_header(&reply, self.rig.store.current_revision(), set))
     }
 
@@ -127,7 +128,7 @@ impl Player {
             joined.kvs.extend(reply.kvs);
             (joined.more, joined.count) = (reply.more, reply.count);
             let header = |revision| ResponseHeader { revision, ..ResponseHeader::default() };
-            joined.header = chunk.last.map(header);
+            joined.header = chunk.final_revision.map(header);
         }
         omit_leases(range, &mut joined);
         Ok(joined.encode_to_vec())
@@ -178,12 +179,12 @@ fn check_transcript(transcript: &str) {
         let mut words = line.splitn(4, ' ');
         let mut word = || words.next().expect("four words");
         let (method, asked, outcome, expected) = (word(), bytes(word()), word(), word());
-        let answer = player.answer(method, &asked).map_err(|error| error.to_string());
+        let response = player.respond(method, &asked).map_err(|error| error.to_string());
         let expected = match outcome {
             "ok" => Ok(bytes(expected)),
             _ => Err(expected.to_owned()),
         };
-        assert_eq!(answer, expected, "line {}: {method}", number + 1);
+        assert_eq!(response, expected, "line {}: {method}", number + 1);
         if number % 7 == 0 {
             player.rig.flush(number % 9);
         }

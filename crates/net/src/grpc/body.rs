@@ -32,7 +32,7 @@ pub trait ChunkSource: Send {
 /// A plain response could not be completed. Its end is missing, so that no client takes it for the whole response.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer was cut short: {0}")]
-pub struct TruncatedAnswer(String);
+pub struct TruncatedResponse(String);
 
 /// The body of a response.
 pub enum Body {
@@ -65,12 +65,12 @@ impl Body {
 
 impl http_body::Body for Body {
     type Data = Bytes;
-    type Error = TruncatedAnswer;
+    type Error = TruncatedResponse;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, TruncatedAnswer>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, TruncatedResponse>>> {
         let this = self.get_mut();
         let frame = match this {
             Self::Empty => None,
@@ -91,7 +91,7 @@ impl http_body::Body for Body {
                 Poll::Ready(Some(Ok(chunk))) => Some(Frame::data(chunk)),
                 Poll::Ready(Some(Err(status))) => {
                     *this = Self::Empty;
-                    return Poll::Ready(Some(Err(TruncatedAnswer(status.message().to_owned()))));
+                    return Poll::Ready(Some(Err(TruncatedResponse(status.message().to_owned()))));
                 }
                 Poll::Ready(None) => None,
             },

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::{ChunkSource, Encoding, GrpcRequestBody};
 
 /// Bytes before a message.
-pub const PREFIX: usize = 5;
+pub const PREFIX_LEN: usize = 5;
 
 /// The highest compression ratio that gzip can reach.
 const GZIP_RATIO_MAX: usize = 1032;
@@ -23,11 +23,11 @@ pub enum Framed {
     /// The whole message.
     Whole(Bytes),
     /// A large message. Boxed, because all other values are smaller.
-    Large(Box<Pieces>),
+    Large(Box<ChunkedMessage>),
 }
 
 /// A message that is sent in pieces.
-pub struct Pieces {
+pub struct ChunkedMessage {
     first: Bytes,
     rest: Pin<Box<dyn ChunkSource>>,
     /// See [`Framed::summary`].
@@ -37,12 +37,12 @@ pub struct Pieces {
 impl Framed {
     /// Makes a message whose first piece, with the prefix, is `first`. `rest` gets the number of missing bytes, and
     /// makes the source of the other pieces.
-    pub fn pieces<S: ChunkSource + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
-        let left = announced(&first) - first.len();
+    pub fn chunked<S: ChunkSource + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
+        let left = declared_len(&first) - first.len();
         if left == 0 {
             Self::Whole(first)
         } else {
-            Self::Large(Box::new(Pieces {
+            Self::Large(Box::new(ChunkedMessage {
                 first,
                 rest: Box::pin(rest(left)),
                 summary: Bytes::new(),
@@ -62,7 +62,7 @@ impl Framed {
     /// The message without its prefix. For a large one, that is its short form, which may be empty.
     pub fn summary(&self) -> Bytes {
         match self {
-            Self::Whole(bytes) => bytes.slice(PREFIX..),
+            Self::Whole(bytes) => bytes.slice(PREFIX_LEN..),
             Self::Large(large) => large.summary.clone(),
         }
     }
@@ -90,19 +90,19 @@ impl Framed {
     pub fn len(&self) -> usize {
         match self {
             Self::Whole(bytes) => bytes.len(),
-            Self::Large(large) => announced(&large.first),
+            Self::Large(large) => declared_len(&large.first),
         }
     }
 
     /// Compresses a whole message.
     pub fn gzip(self) -> Result<Self, Status> {
-        GzipMessage::default().push(&self.into_bytes()[PREFIX..])?.finish()
+        GzipMessage::default().push(&self.into_bytes()[PREFIX_LEN..])?.finish()
     }
 }
 
 /// Bytes of a message with its prefix, as the prefix says.
-fn announced(first: &[u8]) -> usize {
-    PREFIX + (&first[1..PREFIX]).get_u32() as usize
+fn declared_len(first: &[u8]) -> usize {
+    PREFIX_LEN + (&first[1..PREFIX_LEN]).get_u32() as usize
 }
 
 impl From<Bytes> for Framed {
@@ -117,40 +117,40 @@ pub struct GzipMessage(flate2::write::GzEncoder<Vec<u8>>);
 
 impl Default for GzipMessage {
     fn default() -> Self {
-        Self(flate2::write::GzEncoder::new(vec![0; PREFIX], flate2::Compression::fast()))
+        Self(flate2::write::GzEncoder::new(vec![0; PREFIX_LEN], flate2::Compression::fast()))
     }
 }
 
 impl GzipMessage {
     /// Adds a piece of the message.
     pub fn push(mut self, piece: &[u8]) -> Result<Self, Status> {
-        std::io::Write::write_all(&mut self.0, piece).map_err(not_compressed)?;
+        std::io::Write::write_all(&mut self.0, piece).map_err(compression_error)?;
         Ok(self)
     }
 
     /// The message.
     pub fn finish(self) -> Result<Framed, Status> {
-        let mut out = self.0.finish().map_err(not_compressed)?;
-        let length = (out.len() - PREFIX) as u32;
+        let mut out = self.0.finish().map_err(compression_error)?;
+        let length = (out.len() - PREFIX_LEN) as u32;
         out[0] = 1;
-        out[1..PREFIX].copy_from_slice(&length.to_be_bytes());
+        out[1..PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
         Ok(Framed::from(Bytes::from(out)))
     }
 }
 
 /// Bytes compressed, for plain HTTP.
 pub fn gzip(bytes: &[u8]) -> Result<Bytes, Status> {
-    let packed = GzipMessage::default().push(bytes)?.finish()?;
-    Ok(packed.into_bytes().slice(PREFIX..))
+    let compressed = GzipMessage::default().push(bytes)?.finish()?;
+    Ok(compressed.into_bytes().slice(PREFIX_LEN..))
 }
 
-fn not_compressed(error: std::io::Error) -> Status {
+fn compression_error(error: std::io::Error) -> Status {
     Status::internal(format!("gzip: {error}"))
 }
 
 /// Encodes one message into a buffer of its own.
 pub fn frame(message: &(impl Wire + ?Sized)) -> Framed {
-    let mut out = BytesMut::with_capacity(PREFIX + message.wire_len());
+    let mut out = BytesMut::with_capacity(PREFIX_LEN + message.wire_len());
     push_frame(message, &mut out);
     Framed::from(out.freeze())
 }
@@ -164,13 +164,13 @@ pub fn push_frame(message: &(impl Wire + ?Sized), out: &mut BytesMut) {
 
 /// How much of a message has arrived.
 #[derive(Debug, Clone, Copy)]
-pub struct Arrival {
+pub struct ReceiveProgress {
     /// Bytes that the whole message needs at most.
     pub expected: usize,
     pub received: usize,
 }
 
-impl Arrival {
+impl ReceiveProgress {
     pub const fn complete(bytes: usize) -> Self {
         Self { expected: bytes, received: bytes }
     }
@@ -199,17 +199,17 @@ impl MessageReader {
     /// # Errors
     /// The status that ends the call; [`tonic::Code::Cancelled`] if the client has left.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        self.next_within(|_, _| Poll::Ready(Ok(()))).await
+        self.next_with_capacity(|_, _| Poll::Ready(Ok(()))).await
     }
 
     /// Like [`Self::next`], but reads only while the callback reports capacity. Meanwhile flow control holds the client
     /// back. The JSON gateway reserves capacity for its messages itself.
-    pub fn next_within(
+    pub fn next_with_capacity(
         &mut self,
-        mut room: impl FnMut(&mut Context<'_>, Arrival) -> Poll<Result<(), Status>>,
+        mut poll_capacity: impl FnMut(&mut Context<'_>, ReceiveProgress) -> Poll<Result<(), Status>>,
     ) -> impl Future<Output = Result<Option<Bytes>, Status>> {
         // Yields to other tasks from time to time, in case thousands of messages are queued on one stream.
-        cooperative(std::future::poll_fn(move |cx| self.poll_next(cx, &mut room)))
+        cooperative(std::future::poll_fn(move |cx| self.poll_next(cx, &mut poll_capacity)))
     }
 
     /// To be called if the caller stops waiting for [`Self::next`]. From then on, messages of the client do not wait in
@@ -219,19 +219,20 @@ impl MessageReader {
     }
 
     /// Whether the client ended its side in the middle of a message.
-    pub fn is_cut_short(&self) -> bool {
-        self.ended && self.buffer.len() >= PREFIX
+    pub fn is_truncated(&self) -> bool {
+        self.ended && self.buffer.len() >= PREFIX_LEN
     }
 
     fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
-        room: &mut impl FnMut(&mut Context<'_>, Arrival) -> Poll<Result<(), Status>>,
+        poll_capacity: &mut impl FnMut(&mut Context<'_>, ReceiveProgress) -> Poll<Result<(), Status>>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
-        let is_made = self.body.is_made();
+        let is_made = self.body.is_from_gateway();
         loop {
-            let room = |arrival| if is_made { Poll::Ready(Ok(())) } else { room(cx, arrival) };
-            if let Some(message) = ready!(self.take_message(room))? {
+            let poll_capacity =
+                |arrival| if is_made { Poll::Ready(Ok(())) } else { poll_capacity(cx, arrival) };
+            if let Some(message) = ready!(self.take_message(poll_capacity))? {
                 return Poll::Ready(Ok(Some(message)));
             }
             if self.ended {
@@ -255,34 +256,36 @@ impl MessageReader {
 
     /// The end of the body. As in etcd, an incomplete prefix is ignored.
     fn end(&self) -> Result<Option<Bytes>, Status> {
-        if self.is_cut_short() { Err(Status::internal("unexpected EOF")) } else { Ok(None) }
+        if self.is_truncated() { Err(Status::internal("unexpected EOF")) } else { Ok(None) }
     }
 
     fn take_message(
         &mut self,
-        room: impl FnOnce(Arrival) -> Poll<Result<(), Status>>,
+        poll_capacity: impl FnOnce(ReceiveProgress) -> Poll<Result<(), Status>>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
         let waiting = if self.buffer.is_empty() { &self.chunk[..] } else { &self.buffer[..] };
-        if let Some((&[flag, ref length @ ..], _)) = waiting.split_first_chunk::<PREFIX>() {
+        if let Some((&[flag, ref length @ ..], _)) = waiting.split_first_chunk::<PREFIX_LEN>() {
             let length = u32::from_be_bytes(*length) as usize;
             if length > self.limit {
                 return Poll::Ready(Err(too_large(length, self.limit)));
             }
-            if let Some(message) = waiting.get(PREFIX..PREFIX + length) {
+            if let Some(message) = waiting.get(PREFIX_LEN..PREFIX_LEN + length) {
                 // A message that has to wait stays compressed, and is decompressed again.
-                let plain = self.decompressed(flag, message)?;
-                ready!(room(Arrival::complete(plain.as_ref().map_or(length, Bytes::len))))?;
-                let message = self.message(length);
+                let plain = self.decompress(flag, message)?;
+                ready!(poll_capacity(ReceiveProgress::complete(
+                    plain.as_ref().map_or(length, Bytes::len)
+                )))?;
+                let message = self.split_message(length);
                 return Poll::Ready(Ok(Some(plain.unwrap_or(message))));
             }
             let ratio = if flag == 0 { 1 } else { GZIP_RATIO_MAX };
             let (expected, received) =
                 (length.saturating_mul(ratio).min(self.limit), waiting.len());
-            ready!(room(Arrival { expected, received: received - PREFIX }))?;
+            ready!(poll_capacity(ReceiveProgress { expected, received: received - PREFIX_LEN }))?;
             // The buffer grows with the received bytes. An announced length alone allocates nothing.
             if !self.buffer.is_empty() && received >= length / 4 {
                 // Otherwise the buffer would double for the last bytes.
-                self.buffer.reserve(PREFIX + length - received);
+                self.buffer.reserve(PREFIX_LEN + length - received);
             }
         }
         if !self.chunk.is_empty() {
@@ -292,18 +295,18 @@ impl MessageReader {
     }
 
     /// Takes a complete message out of the buffer.
-    fn message(&mut self, length: usize) -> Bytes {
+    fn split_message(&mut self, length: usize) -> Bytes {
         if self.buffer.is_empty() {
-            self.chunk.advance(PREFIX);
+            self.chunk.advance(PREFIX_LEN);
             self.chunk.split_to(length)
         } else {
-            self.buffer.advance(PREFIX);
+            self.buffer.advance(PREFIX_LEN);
             self.buffer.split_to(length).freeze()
         }
     }
 
     /// None if the message is not compressed.
-    fn decompressed(&self, flag: u8, message: &[u8]) -> Result<Option<Bytes>, Status> {
+    fn decompress(&self, flag: u8, message: &[u8]) -> Result<Option<Bytes>, Status> {
         match (flag, self.encoding) {
             (0, _) => Ok(None),
             (1, Encoding::Gzip) => unzip(message, self.limit).map(Some),
@@ -348,9 +351,9 @@ mod tests {
             etched_proto::mvccpb::KeyValue { value: vec![0; 1 << 20].into(), ..Default::default() };
         let bomb = frame(&zeros).gzip().expect("in memory").into_bytes();
         assert!(bomb.len() < 10_000);
-        let refused = unzip(&bomb[PREFIX..], 4096).expect_err("above the limit");
+        let refused = unzip(&bomb[PREFIX_LEN..], 4096).expect_err("above the limit");
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        let whole = unzip(&bomb[PREFIX..], 2 << 20).expect("below the limit");
+        let whole = unzip(&bomb[PREFIX_LEN..], 2 << 20).expect("below the limit");
         assert_eq!(whole.len(), prost::Message::encoded_len(&zeros));
     }
 }

@@ -23,11 +23,11 @@ pub struct GrpcHeaders<'a> {
     token: Option<&'a HeaderValue>,
     authorization: Option<&'a HeaderValue>,
     /// Whether the request names a host.
-    names_host: bool,
+    has_host: bool,
     /// Whether the request comes from the JSON gateway.
     pub through_gateway: bool,
     /// Whether the client requires a member that knows a leader.
-    pub wants_leader: bool,
+    pub requires_leader: bool,
 }
 
 impl<'a> GrpcHeaders<'a> {
@@ -42,34 +42,34 @@ impl<'a> GrpcHeaders<'a> {
             client_version: None,
             token: None,
             authorization: None,
-            names_host: request.uri().authority().is_some(),
+            has_host: request.uri().authority().is_some(),
             through_gateway: false,
-            wants_leader: false,
+            requires_leader: false,
         };
-        let (mut typed, mut leader) = (false, false);
+        let (mut has_content_type, mut leader) = (false, false);
         for (name, value) in request.headers() {
             match name.as_str() {
-                "content-type" if !std::mem::replace(&mut typed, true) => {
+                "content-type" if !std::mem::replace(&mut has_content_type, true) => {
                     head.content_type = value.as_bytes();
                 }
-                "grpc-timeout" => head.timeout(value),
+                "grpc-timeout" => head.read_timeout(value),
                 "grpc-encoding" => head.encoding = head.encoding.or(Some(value)),
                 "client-api-version" => head.client_version = head.client_version.or(Some(value)),
                 "token" => head.token = head.token.or(Some(value)),
                 "authorization" => head.authorization = head.authorization.or(Some(value)),
-                "host" => head.names_host = true,
+                "host" => head.has_host = true,
                 "grpcgateway-accept" => head.through_gateway = true,
                 "hasleader" if !std::mem::replace(&mut leader, true) => {
-                    head.wants_leader = value.as_bytes() == b"true";
+                    head.requires_leader = value.as_bytes() == b"true";
                 }
-                name if name.ends_with("-bin") => head.binary(name, value),
+                name if name.ends_with("-bin") => head.check_binary_header(name, value),
                 _ => {}
             }
         }
         head
     }
 
-    fn timeout(&mut self, value: &HeaderValue) {
+    fn read_timeout(&mut self, value: &HeaderValue) {
         if self.timeout.is_ok() {
             let parsed = parse_timeout(&String::from_utf8_lossy(value.as_bytes()));
             let malformed = |reason| format!("malformed grpc-timeout: {reason}");
@@ -77,8 +77,8 @@ impl<'a> GrpcHeaders<'a> {
         }
     }
 
-    fn binary(&mut self, name: &str, value: &HeaderValue) {
-        if let (None, Some(place)) = (&self.bad_binary, bad_base64(value.as_bytes())) {
+    fn check_binary_header(&mut self, name: &str, value: &HeaderValue) {
+        if let (None, Some(place)) = (&self.bad_binary, find_invalid_base64(value.as_bytes())) {
             let text = String::from_utf8_lossy(value.as_bytes());
             self.bad_binary = Some(format!(
                 "malformed binary metadata {text:?} in header {name:?}: illegal base64 data at input \
@@ -89,7 +89,7 @@ impl<'a> GrpcHeaders<'a> {
 
     /// The error of a request that is refused before its service is known. With `needs_host` the request must name a
     /// host: etcd's gRPC library requires that on connections that it does not share with HTTP.
-    pub fn refusal(&self, needs_host: bool) -> Option<Response<Body>> {
+    pub fn rejection(&self, needs_host: bool) -> Option<Response<Body>> {
         let (code, status) = self.check(needs_host).err()?;
         let mut response = error(&status);
         *response.status_mut() = code;
@@ -107,21 +107,21 @@ impl<'a> GrpcHeaders<'a> {
         if let Some(text) = self.timeout.as_ref().err().or(self.bad_binary.as_ref()) {
             return malformed(text);
         }
-        if needs_host && !self.names_host {
+        if needs_host && !self.has_host {
             return malformed(&"no host or :authority header present".to_owned());
         }
         if self.method != Method::POST {
             let text = format!(
                 "Received a HEADERS frame with :method {:?} which should be POST",
-                spelling::method(self.method)
+                spelling::unescape_method(self.method)
             );
             return Err((StatusCode::METHOD_NOT_ALLOWED, Status::internal(text)));
         }
         Ok(())
     }
 
-    /// The timeout of the call, for a request without [`Self::refusal`]. None if it has none.
-    pub fn timeout_of_call(&self) -> Option<Duration> {
+    /// The timeout of the call, for a request without [`Self::rejection`]. None if it has none.
+    pub fn call_timeout(&self) -> Option<Duration> {
         self.timeout.as_ref().ok().copied().flatten()
     }
 
@@ -146,7 +146,7 @@ impl<'a> GrpcHeaders<'a> {
     }
 
     /// The content type of the response. It has the subtype of the request, if there is one.
-    pub fn answer_type(&self) -> Option<HeaderValue> {
+    pub fn response_content_type(&self) -> Option<HeaderValue> {
         let subtype = subtype(self.content_type).filter(|tail| !tail.is_empty())?;
         HeaderValue::from_bytes(&[b"application/grpc+", subtype].concat()).ok()
     }
@@ -187,7 +187,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// A `grpc-timeout` of at least this long, in eight digits.
-pub fn timeout_text(timeout: Duration) -> String {
+pub fn format_timeout(timeout: Duration) -> String {
     const COUNT_MAX: u128 = 99_999_999;
     let units =
         [(1, 'n'), (1_000, 'u'), (1_000_000, 'm'), (1_000_000_000, 'S'), (60_000_000_000, 'M')];
@@ -198,7 +198,7 @@ pub fn timeout_text(timeout: Duration) -> String {
 }
 
 /// The position of the first byte that is not valid base64. Padding is optional.
-pub fn bad_base64(value: &[u8]) -> Option<usize> {
+pub fn find_invalid_base64(value: &[u8]) -> Option<usize> {
     let padded = value.len().is_multiple_of(4);
     let end = match value {
         [.., b'=', b'='] if padded => value.len() - 2,
@@ -259,10 +259,10 @@ mod tests {
     #[test]
     fn a_timeout_that_is_written_is_read_as_at_least_as_long() {
         for (nanos, text) in [(1, "1n"), (99_999_999, "99999999n"), (100_000_001, "100001u")] {
-            assert_eq!(timeout_text(Duration::from_nanos(nanos)), text);
+            assert_eq!(format_timeout(Duration::from_nanos(nanos)), text);
         }
-        assert_eq!(timeout_text(Duration::from_secs(100_000)), "100000S");
-        assert_eq!(timeout_text(Duration::MAX), "99999999H");
+        assert_eq!(format_timeout(Duration::from_secs(100_000)), "100000S");
+        assert_eq!(format_timeout(Duration::MAX), "99999999H");
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
         let expected = "malformed binary metadata \"!!!\" in header \"x-foo-bin\": illegal base64 \
                         data at input byte 0";
         assert_eq!(refused(&[("x-foo-bin", "!!!")]), Some((400, expected.to_owned())));
-        assert_eq!(bad_base64(b"AA=A"), Some(2));
+        assert_eq!(find_invalid_base64(b"AA=A"), Some(2));
     }
 
     #[test]
@@ -279,13 +279,13 @@ mod tests {
         let code = GrpcHeaders::new(&get).check(false).expect_err("refused").0;
         assert_eq!(code, StatusCode::METHOD_NOT_ALLOWED);
         assert_eq!(refused(&[("content-type", "application/grpcx")]).map(|r| r.0), Some(415));
-        let answer_type = |value| {
+        let response_type = |value| {
             let request = request(Method::POST, &[("content-type", value)]);
-            GrpcHeaders::new(&request).answer_type()
+            GrpcHeaders::new(&request).response_content_type()
         };
-        let echoed = answer_type("application/grpc;charset=utf-8");
+        let echoed = response_type("application/grpc;charset=utf-8");
         assert_eq!(echoed, Some(HeaderValue::from_static("application/grpc+charset=utf-8")));
-        assert_eq!(answer_type("application/grpc"), None);
+        assert_eq!(response_type("application/grpc"), None);
     }
 
     #[test]
@@ -302,8 +302,8 @@ mod tests {
             ],
         );
         let head = GrpcHeaders::new(&request);
-        assert_eq!(head.timeout_of_call(), Some(Duration::from_secs(2)));
+        assert_eq!(head.call_timeout(), Some(Duration::from_secs(2)));
         assert_eq!(head.encoding().ok(), Some(Encoding::Gzip));
-        assert!(head.wants_leader);
+        assert!(head.requires_leader);
     }
 }

@@ -28,7 +28,7 @@ impl MethodKind {
 
 impl Method {
     /// Whether a learner answers this method. It answers only those ranges that are not linearizable.
-    pub fn is_for_learners(self) -> bool {
+    pub fn is_allowed_on_learner(self) -> bool {
         matches!(self, Self::Status | Self::Snapshot | Self::Range)
     }
 }
@@ -49,10 +49,10 @@ macro_rules! methods {
             ///
             /// # Errors
             /// gRPC's status for a service or a method that does not exist.
-            pub fn at(path: &str) -> Result<Self, Status> {
+            pub fn from_path(path: &str) -> Result<Self, Status> {
                 match path {
                     $($(concat!("/", $service, "/", $name) => Ok(Self::$variant),)*)*
-                    _ => Err(unknown(path)),
+                    _ => Err(unknown_method_status(path)),
                 }
             }
 
@@ -151,8 +151,8 @@ impl Method {
     }
 }
 
-fn unknown(path: &str) -> Status {
-    let path = &*spelling::path(path);
+fn unknown_method_status(path: &str) -> Status {
+    let path = &*spelling::unescape_path(path);
     let name = path.strip_prefix('/').and_then(|name| name.rsplit_once('/'));
     let Some((service, method)) = name else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn every_path_finds_its_method() {
         for (method, service, name, _) in METHODS {
-            let found = Method::at(&format!("/{service}/{name}")).expect("a known path");
+            let found = Method::from_path(&format!("/{service}/{name}")).expect("a known path");
             assert_eq!(found, *method);
             assert_eq!(METHODS[*method as usize].0, *method);
         }
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn unknown_paths_are_told_apart() {
-        let message = |path| Method::at(path).expect_err("unknown").message().to_owned();
+        let message = |path| Method::from_path(path).expect_err("unknown").message().to_owned();
         assert_eq!(
             message("/etcdserverpb.KV/Nope"),
             "unknown method Nope for service etcdserverpb.KV"

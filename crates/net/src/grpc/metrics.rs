@@ -29,7 +29,7 @@ const CODES: [&str; 17] = [
 ];
 
 /// Upper bounds of the buckets of handling times, in milliseconds: those of the Prometheus libraries.
-const HANDLING_MS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
+const HANDLING_BUCKETS_MS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
 /// Counters of one method.
 #[derive(Default)]
@@ -39,7 +39,7 @@ struct Counters {
     sent: AtomicU64,
     handled: [AtomicU64; CODES.len()],
     /// Number of calls by the first bucket that they fit into. The last bucket has all slower ones.
-    handling: [AtomicU64; HANDLING_MS.len() + 1],
+    handling: [AtomicU64; HANDLING_BUCKETS_MS.len() + 1],
     handling_ns: AtomicU64,
 }
 
@@ -57,46 +57,50 @@ impl MethodCounters {
         Self(METHODS.iter().map(|_| Counters::default()).collect())
     }
 
-    fn of(&self, method: Method) -> &Counters {
+    fn counters(&self, method: Method) -> &Counters {
         &self.0[method as usize]
     }
 
     pub fn started(&self, method: Method) {
-        self.of(method).started.fetch_add(1, Ordering::Relaxed);
+        self.counters(method).started.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Called at the end of a call. `took` is known only with `--metrics=extensive`.
     pub fn handled(&self, method: Method, code: Code, took: Option<Duration>) {
-        let counters = self.of(method);
+        let counters = self.counters(method);
         counters.handled[code as usize].fetch_add(1, Ordering::Relaxed);
         if let Some(took) = took {
             let fits = |bound: &u64| took <= Duration::from_millis(*bound);
-            let bucket = HANDLING_MS.iter().position(fits).unwrap_or(HANDLING_MS.len());
+            let bucket =
+                HANDLING_BUCKETS_MS.iter().position(fits).unwrap_or(HANDLING_BUCKETS_MS.len());
             counters.handling[bucket].fetch_add(1, Ordering::Relaxed);
             counters.handling_ns.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
         }
     }
 
     pub fn received(&self, method: Method) {
-        self.of(method).received.fetch_add(1, Ordering::Relaxed);
+        self.counters(method).received.fetch_add(1, Ordering::Relaxed);
     }
 
     pub fn sent(&self, method: Method, messages: u64) {
-        self.of(method).sent.fetch_add(messages, Ordering::Relaxed);
+        self.counters(method).sent.fetch_add(messages, Ordering::Relaxed);
     }
 
     /// Writes all metrics. Handling times only with `extensive`.
     pub fn render(&self, text: &mut String, extensive: bool) {
-        self.family(text, "started_total", "Total number of RPCs started on the server.", |c| {
-            &c.started
-        });
-        self.family(
+        self.render_family(
+            text,
+            "started_total",
+            "Total number of RPCs started on the server.",
+            |c| &c.started,
+        );
+        self.render_family(
             text,
             "msg_received_total",
             "Total number of RPC stream messages received on the server.",
             |c| &c.received,
         );
-        self.family(
+        self.render_family(
             text,
             "msg_sent_total",
             "Total number of gRPC stream messages sent by the server.",
@@ -118,7 +122,13 @@ impl MethodCounters {
         }
     }
 
-    fn family(&self, text: &mut String, name: &str, help: &str, pick: fn(&Counters) -> &AtomicU64) {
+    fn render_family(
+        &self,
+        text: &mut String,
+        name: &str,
+        help: &str,
+        pick: fn(&Counters) -> &AtomicU64,
+    ) {
         let mut family = Family::new(text, format!("grpc_server_{name}"), "counter", help);
         for (counters, labels) in self.labelled() {
             family.sample(&labels, pick(counters).load(Ordering::Relaxed));
@@ -134,7 +144,7 @@ impl MethodCounters {
                 count += bucket.load(Ordering::Relaxed);
                 count
             });
-            let bounds = HANDLING_MS.map(|bound| bound as f64 / 1000.0);
+            let bounds = HANDLING_BUCKETS_MS.map(|bound| bound as f64 / 1000.0);
             let sum = counters.handling_ns.load(Ordering::Relaxed) as f64 / 1e9;
             family.histogram(&labels, bounds.into_iter().zip(cumulative), sum, count);
         }

@@ -16,9 +16,10 @@ pub use body::{Body, ChunkSource};
 use encoding::start_headers;
 pub use encoding::{Encoding, deadline_exceeded, trailers};
 pub use frame::{
-    Arrival, Framed, GzipMessage, MessageReader, PREFIX, frame, gzip, push_frame, too_large,
+    Framed, GzipMessage, MessageReader, PREFIX_LEN, ReceiveProgress, frame, gzip, push_frame,
+    too_large,
 };
-pub use headers::{GrpcHeaders, bad_base64, timeout_text};
+pub use headers::{GrpcHeaders, find_invalid_base64, format_timeout};
 pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
 pub use request_body::GrpcRequestBody;

@@ -14,13 +14,13 @@ pub enum GrpcRequestBody {
     /// From a connection.
     Connection(RequestBody),
     /// Framed messages from the JSON gateway. An error ends the call.
-    Made(Pin<Box<dyn ChunkSource>>),
+    Gateway(Pin<Box<dyn ChunkSource>>),
 }
 
 impl GrpcRequestBody {
     /// Whether the messages come from the JSON gateway.
-    pub(super) const fn is_made(&self) -> bool {
-        matches!(self, Self::Made(_))
+    pub(super) const fn is_from_gateway(&self) -> bool {
+        matches!(self, Self::Gateway(_))
     }
 
     /// Called when the reader does something else before it reads on, see [`RequestBody::pause`].
@@ -40,7 +40,7 @@ impl GrpcRequestBody {
                 let gone = |_| Status::cancelled("context canceled");
                 body.poll_data(cx).map(|data| data.map(|data| data.map_err(gone)))
             }
-            Self::Made(source) => source.as_mut().poll_chunk(cx),
+            Self::Gateway(source) => source.as_mut().poll_chunk(cx),
         }
     }
 }

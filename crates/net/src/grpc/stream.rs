@@ -25,7 +25,7 @@ pub fn stream(
     }
     if let Some(deadline) = deadline {
         let end = Box::pin(tokio::time::sleep_until(deadline));
-        source = Box::pin(Until { source, end });
+        source = Box::pin(WithDeadline { source, end });
     }
     let mut response = Response::new(Body::Stream(source));
     start_headers(&mut response, encoding);
@@ -81,12 +81,12 @@ pub fn gzip_chunk(mut chunk: Bytes) -> Result<Bytes, Status> {
 }
 
 /// Ends the stream at the deadline of the client.
-struct Until {
+struct WithDeadline {
     source: Pin<Box<dyn ChunkSource>>,
     end: Pin<Box<Sleep>>,
 }
 
-impl ChunkSource for Until {
+impl ChunkSource for WithDeadline {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

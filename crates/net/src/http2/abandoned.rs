@@ -13,13 +13,13 @@ const SMALL_FRAME_MAX: usize = 512;
 const REFUND_MIN: u32 = 16 << 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Abandoned {
+pub(super) struct AbandonedStreams {
     latest: BTreeSet<u32>,
     earlier: BTreeSet<u32>,
     discarded_bytes: u32,
 }
 
-impl Abandoned {
+impl AbandonedStreams {
     pub(super) fn insert(&mut self, stream: u32) {
         if self.latest.len() == STREAMS_MAX {
             self.earlier = std::mem::take(&mut self.latest);
@@ -32,11 +32,11 @@ impl Abandoned {
     }
 
     /// Whether a DATA frame of this length is to be discarded.
-    pub(super) fn discards(&self, stream: u32, length: usize) -> bool {
+    pub(super) fn should_discard(&self, stream: u32, length: usize) -> bool {
         length < SMALL_FRAME_MAX && self.contains(stream)
     }
 
-    pub(super) fn note_discarded(&mut self, length: usize) {
+    pub(super) fn record_discarded(&mut self, length: usize) {
         self.discarded_bytes = self.discarded_bytes.saturating_add(length as u32);
     }
 

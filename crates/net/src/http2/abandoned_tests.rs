@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::runtime::Builder;
 use tokio::task::{LocalSet, spawn_local};
 
-use super::filter::{FrameHeader, HEAD};
+use super::filter::{FRAME_HEADER_LEN, FrameHeader};
 use super::tests::{call, frame};
 use super::{Connection, PREFACE, RequestBody, Settings};
 use crate::grpc::Body;
@@ -34,9 +34,9 @@ async fn respond(request: Request<RequestBody>) -> Response<Body> {
 async fn updates_until(client: &mut DuplexStream, kind: u8) -> Vec<(u32, u32)> {
     let mut updates = Vec::new();
     loop {
-        let mut head = [0; HEAD];
+        let mut head = [0; FRAME_HEADER_LEN];
         client.read_exact(&mut head).await.expect("the connection is open");
-        let head = FrameHeader::of(&head).unwrap();
+        let head = FrameHeader::parse(&head).unwrap();
         let mut payload = vec![0; head.length];
         client.read_exact(&mut payload).await.unwrap();
         if head.kind == kind {

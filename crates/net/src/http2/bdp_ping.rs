@@ -16,20 +16,20 @@ pub(super) const WRITTEN_BYTES_MIN: usize = 16 << 10;
 /// The state of one connection.
 #[derive(Debug, Default)]
 pub(super) struct BdpPing {
-    is_kept: bool,
+    is_deferred: bool,
     /// Bytes that were written since the last response.
     written: usize,
 }
 
 impl BdpPing {
     /// Counts bytes that were written to the client.
-    pub(super) fn wrote(&mut self, bytes: usize) {
+    pub(super) fn on_write(&mut self, bytes: usize) {
         self.written = self.written.saturating_add(bytes);
     }
 
     /// Whether the kept ping has to be passed on now, before the next frame. `is_ping` describes that frame.
-    pub(super) fn releases(&mut self, is_ping: bool) -> bool {
-        let releases = self.is_kept && (is_ping || self.written >= WRITTEN_BYTES_MIN);
+    pub(super) fn try_release(&mut self, is_ping: bool) -> bool {
+        let releases = self.is_deferred && (is_ping || self.written >= WRITTEN_BYTES_MIN);
         if releases {
             *self = Self::default();
         }
@@ -37,15 +37,15 @@ impl BdpPing {
     }
 
     /// Whether the ping at the beginning of `bytes` is kept.
-    pub(super) fn keeps(&mut self, bytes: &[u8]) -> bool {
+    pub(super) fn try_defer(&mut self, bytes: &[u8]) -> bool {
         if !bytes.starts_with(FRAME) {
             return false;
         }
         if self.written >= WRITTEN_BYTES_MIN {
             self.written = 0;
         } else {
-            self.is_kept = true;
+            self.is_deferred = true;
         }
-        self.is_kept
+        self.is_deferred
     }
 }

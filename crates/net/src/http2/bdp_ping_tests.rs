@@ -14,7 +14,7 @@ fn connected() -> Filter {
 
 fn passed(filter: &mut Filter, bytes: &[u8]) -> Vec<u8> {
     let mut changed = Vec::new();
-    let unchanged = filter.take(bytes, &mut changed);
+    let unchanged = filter.feed(bytes, &mut changed);
     [&bytes[..unchanged], &changed].concat()
 }
 
@@ -23,9 +23,9 @@ fn a_ping_for_the_window_waits_until_enough_was_written() {
     let mut filter = connected();
     for _ in 0..2 {
         assert_eq!(passed(&mut filter, &[WINDOW_UPDATE, FRAME].concat()), WINDOW_UPDATE);
-        filter.bdp_ping.wrote(WRITTEN_BYTES_MIN - 1);
+        filter.bdp_ping.on_write(WRITTEN_BYTES_MIN - 1);
         assert_eq!(passed(&mut filter, WINDOW_UPDATE), WINDOW_UPDATE);
-        filter.bdp_ping.wrote(1);
+        filter.bdp_ping.on_write(1);
         assert_eq!(passed(&mut filter, WINDOW_UPDATE), [FRAME, WINDOW_UPDATE].concat());
         assert_eq!(passed(&mut filter, WINDOW_UPDATE), WINDOW_UPDATE);
     }
@@ -35,7 +35,7 @@ fn a_ping_for_the_window_waits_until_enough_was_written() {
 fn a_ping_for_the_window_does_not_wait_during_a_large_answer() {
     let mut filter = connected();
     for _ in 0..2 {
-        filter.bdp_ping.wrote(WRITTEN_BYTES_MIN);
+        filter.bdp_ping.on_write(WRITTEN_BYTES_MIN);
         assert_eq!(passed(&mut filter, FRAME), FRAME);
     }
     assert!(passed(&mut filter, FRAME).is_empty(), "the answer has ended");

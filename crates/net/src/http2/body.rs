@@ -1,8 +1,8 @@
 //! Receives the bodies of HTTP/2 requests.
 //!
 //! ```text
-//! library ──as soon as it comes──> Inflow ──when it is asked for──> reader
-//!    ^                                                                 │
+//! library ──as soon as it comes──> RecvBuffer ──when it is asked for──> reader
+//!    ^                                                                     │
 //!    └────────────── capacity for more, once it was asked for ─────────────┘
 //! ```
 //! The library stores each frame separately, and ends a connection on which too many small ones wait. So this module
@@ -20,7 +20,7 @@ use h2::RecvStream;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 
-use super::windows::Opener;
+use super::windows::WindowOpener;
 
 /// The body of a request.
 #[derive(Debug)]
@@ -34,14 +34,14 @@ pub enum RequestBody {
 /// The reader of a body. Dropping it releases the stream. It has a lock only because the sources of responses, which may
 /// have a reader, must be `Send`.
 #[derive(Debug)]
-pub struct BodyReader(Arc<Mutex<Inflow>>);
+pub struct BodyReader(Arc<Mutex<RecvBuffer>>);
 
 /// The handle of the exchange's task to the request's body.
 #[derive(Debug, Clone)]
-pub(super) struct BodyReceiver(Arc<Mutex<Inflow>>);
+pub(super) struct BodyReceiver(Arc<Mutex<RecvBuffer>>);
 
 #[derive(Debug)]
-struct Inflow {
+struct RecvBuffer {
     /// None after the reader is gone or the stream has failed.
     stream: Option<RecvStream>,
     /// The first received bytes.
@@ -57,14 +57,14 @@ struct Inflow {
     /// Whether the reader has got any bytes. If it asks for more after that, the stream gets its full window.
     has_read: bool,
     has_full_window: bool,
-    opener: Opener,
+    opener: WindowOpener,
 }
 
 impl RequestBody {
     /// The body of a request that was just accepted. Most bodies have arrived completely by then.
     pub(super) fn new(
         mut stream: RecvStream,
-        opener: &Opener,
+        opener: &WindowOpener,
         cx: &mut Context<'_>,
     ) -> (Self, Option<BodyReceiver>) {
         if stream.is_end_stream() {
@@ -79,7 +79,7 @@ impl RequestBody {
             // The next call returns the error again.
             _ => Bytes::new(),
         };
-        let inflow = Arc::new(Mutex::new(Inflow {
+        let recv_buf = Arc::new(Mutex::new(RecvBuffer {
             stream: Some(stream),
             first,
             rest: BytesMut::new(),
@@ -90,13 +90,13 @@ impl RequestBody {
             has_full_window: false,
             opener: opener.clone(),
         }));
-        (Self::Streaming(BodyReader(Arc::clone(&inflow))), Some(BodyReceiver(inflow)))
+        (Self::Streaming(BodyReader(Arc::clone(&recv_buf))), Some(BodyReceiver(recv_buf)))
     }
 
     /// To be called if a waiting reader does something else first. From then on, received bytes are kept here.
     pub fn pause(&self) {
-        if let Self::Streaming(coming) = self {
-            coming.0.lock().pause();
+        if let Self::Streaming(reader) = self {
+            reader.0.lock().pause();
         }
     }
 
@@ -107,17 +107,17 @@ impl RequestBody {
     ) -> Poll<Option<Result<Bytes, h2::Error>>> {
         match self {
             Self::Whole(data) => Poll::Ready(data.take().map(Ok)),
-            Self::Streaming(coming) => coming.0.lock().poll_next(cx),
+            Self::Streaming(reader) => reader.0.lock().poll_next(cx),
         }
     }
 }
 
-impl Inflow {
+impl RecvBuffer {
     /// Called when the reader does something else before it reads on.
     fn pause(&mut self) {
         self.is_awaited = false;
         if let Some(task) = self.task.take() {
-            self.take_all(&mut Context::from_waker(&task));
+            self.drain_stream(&mut Context::from_waker(&task));
             self.task = Some(task);
         }
     }
@@ -132,19 +132,19 @@ fn release(stream: &mut RecvStream, bytes: usize) {
 impl BodyReceiver {
     /// Takes the received bytes. To be called whenever the task of the exchange runs.
     pub(super) fn poll(&self, cx: &mut Context<'_>) {
-        let mut inflow = self.0.lock();
-        if !inflow.task.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
-            inflow.task = Some(cx.waker().clone());
+        let mut recv_buf = self.0.lock();
+        if !recv_buf.task.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
+            recv_buf.task = Some(cx.waker().clone());
         }
-        if !inflow.is_awaited {
-            inflow.take_all(cx);
+        if !recv_buf.is_awaited {
+            recv_buf.drain_stream(cx);
         }
     }
 }
 
-impl Inflow {
+impl RecvBuffer {
     /// Takes all bytes from the library. The task of `cx` is woken when there are more.
-    fn take_all(&mut self, cx: &mut Context<'_>) {
+    fn drain_stream(&mut self, cx: &mut Context<'_>) {
         while let Some(stream) = &mut self.stream {
             match stream.poll_data(cx) {
                 Poll::Pending => return,
@@ -197,17 +197,17 @@ impl Inflow {
 
 impl Drop for BodyReader {
     fn drop(&mut self) {
-        let mut inflow = self.0.lock();
-        let unread = inflow.first.len() + inflow.rest.len();
-        if let Some(mut stream) = inflow.stream.take() {
+        let mut recv_buf = self.0.lock();
+        let unread = recv_buf.first.len() + recv_buf.rest.len();
+        if let Some(mut stream) = recv_buf.stream.take() {
             // The response may take long, and other streams need the window.
             release(&mut stream, unread);
             if !stream.is_end_stream() {
                 let id = stream.stream_id().as_u32();
-                inflow.opener.abandoned().insert(id);
+                recv_buf.opener.abandoned().insert(id);
             }
         }
-        (inflow.first, inflow.rest) = (Bytes::new(), BytesMut::new());
+        (recv_buf.first, recv_buf.rest) = (Bytes::new(), BytesMut::new());
     }
 }
 

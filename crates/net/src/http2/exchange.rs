@@ -13,28 +13,28 @@ use http_body::Body as _;
 use tonic::Code;
 
 use super::body::BodyReceiver;
-use crate::grpc::{Body, PREFIX};
+use crate::grpc::{Body, PREFIX_LEN};
 
 /// A response with this extension is not sent. Its stream is reset, as one that the server has not processed.
 #[derive(Debug, Clone, Copy)]
 pub struct RefusedStream;
 
 /// Why an exchange ended early. The client knows the reason.
-type Ended = h2::Error;
+type StreamError = h2::Error;
 
 /// Waits for the response and sends it. Ends early when the client does not want it any more.
 pub(super) async fn run(
-    answering: impl Future<Output = Response<Body>>,
+    response_future: impl Future<Output = Response<Body>>,
     mut respond: SendResponse<Bytes>,
     receiver: Option<BodyReceiver>,
     is_head: bool,
 ) {
-    let mut answering = std::pin::pin!(answering);
+    let mut response_future = std::pin::pin!(response_future);
     let response = poll_fn(|cx| {
         if let Some(receiver) = &receiver {
             receiver.poll(cx);
         }
-        match answering.as_mut().poll(cx) {
+        match response_future.as_mut().poll(cx) {
             Poll::Ready(response) if response.extensions().get::<RefusedStream>().is_some() => {
                 respond.send_reset(Reason::REFUSED_STREAM);
                 Poll::Ready(None)
@@ -44,7 +44,8 @@ pub(super) async fn run(
         }
     });
     // The headers are dropped before the body is sent.
-    let begun = response.await.map(|response| begin(response, &mut respond, receiver, is_head));
+    let begun =
+        response.await.map(|response| send_headers(response, &mut respond, receiver, is_head));
     let ended = match begun {
         Some(Ok(Some(sending))) => sending.await,
         Some(Err(error)) => Err(error),
@@ -56,32 +57,32 @@ pub(super) async fn run(
 }
 
 /// Sends the headers of a response, and returns its body.
-fn begin(
+fn send_headers(
     response: Response<Body>,
     respond: &mut SendResponse<Bytes>,
     receiver: Option<BodyReceiver>,
     is_head: bool,
-) -> Result<Option<Sending>, Ended> {
+) -> Result<Option<SendBody>, StreamError> {
     let (mut head, body) = response.into_parts();
-    if let Some(length) = body.size_hint().exact().filter(|_| !is_plain_end(&body)) {
+    if let Some(length) = body.size_hint().exact().filter(|_| !is_headers_only(&body)) {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
     }
     // HTTP/2 forbids the `Connection` header.
     head.headers.remove(CONNECTION);
-    let is_all = is_head || body.is_end_stream();
-    let stream = respond.send_response(Response::from_parts(head, ()), is_all)?;
+    let end_of_stream = is_head || body.is_end_stream();
+    let stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
     let sending =
-        Sending { stream, body, waiting: None, position: MessagePosition::default(), receiver };
-    Ok((!is_all).then_some(sending))
+        SendBody { stream, body, waiting: None, position: MessagePosition::default(), receiver };
+    Ok((!end_of_stream).then_some(sending))
 }
 
 /// Whether the response never has a body, like a gRPC response that is only a status. Then it needs no length either.
-fn is_plain_end(body: &Body) -> bool {
+fn is_headers_only(body: &Body) -> bool {
     matches!(body, Body::Empty)
 }
 
 /// Sends the body of a response.
-struct Sending {
+struct SendBody {
     stream: SendStream<Bytes>,
     body: Body,
     /// Data that waits until the client has capacity.
@@ -91,10 +92,10 @@ struct Sending {
     receiver: Option<BodyReceiver>,
 }
 
-impl Future for Sending {
-    type Output = Result<(), Ended>;
+impl Future for SendBody {
+    type Output = Result<(), StreamError>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
         let this = &mut *self;
         if let Some(receiver) = &this.receiver {
             receiver.poll(cx);
@@ -106,15 +107,15 @@ impl Future for Sending {
             if this.waiting.is_some() {
                 ready!(this.poll_capacity(cx))?;
                 let data = this.waiting.take().unwrap_or_default();
-                let is_all = this.body.is_end_stream();
-                this.stream.send_data(data, is_all)?;
-                if is_all {
+                let end_of_stream = this.body.is_end_stream();
+                this.stream.send_data(data, end_of_stream)?;
+                if end_of_stream {
                     return Poll::Ready(Ok(()));
                 }
             }
             match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
                 None => return Poll::Ready(this.stream.send_data(Bytes::new(), true)),
-                Some(Err(_)) => return this.cut(Reason::INTERNAL_ERROR),
+                Some(Err(_)) => return this.reset(Reason::INTERNAL_ERROR),
                 Some(Ok(frame)) => match frame.into_data() {
                     // Nothing follows that would have to wait for capacity.
                     Ok(data) if matches!(this.body, Body::Trailers) => {
@@ -127,7 +128,7 @@ impl Future for Sending {
                     }
                     Ok(data) => {
                         if matches!(this.body, Body::Stream(_)) {
-                            this.position.pass(&data);
+                            this.position.advance(&data);
                         }
                         // This reserves only one byte. All streams share the client's window, and none may keep a part
                         // of it that it cannot fill at once.
@@ -136,8 +137,8 @@ impl Future for Sending {
                     }
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        if !this.position.is_between() {
-                            return this.cut(reason(&trailers));
+                        if !this.position.is_at_boundary() {
+                            return this.reset(reset_reason(&trailers));
                         }
                         return Poll::Ready(this.stream.send_trailers(trailers));
                     }
@@ -147,15 +148,15 @@ impl Future for Sending {
     }
 }
 
-impl Sending {
+impl SendBody {
     /// Resets a response that cannot be completed. A status after half a message would look like a broken server.
-    fn cut(&mut self, reason: Reason) -> Poll<Result<(), Ended>> {
+    fn reset(&mut self, reason: Reason) -> Poll<Result<(), StreamError>> {
         self.stream.send_reset(reason);
         Poll::Ready(Err(reason.into()))
     }
 
     /// Waits until the client has capacity.
-    fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+    fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
         while self.stream.capacity() == 0 {
             match ready!(self.stream.poll_capacity(cx)) {
                 Some(capacity) => drop(capacity?),
@@ -168,7 +169,7 @@ impl Sending {
 
 /// The reset code for a response that ends with these trailers in the middle of a message. It depends on whether the
 /// client's deadline is over or the client has left.
-fn reason(trailers: &HeaderMap) -> Reason {
+fn reset_reason(trailers: &HeaderMap) -> Reason {
     let code = trailers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
     match code {
         Some(Code::DeadlineExceeded | Code::Cancelled) => Reason::CANCEL,
@@ -180,34 +181,34 @@ fn reason(trailers: &HeaderMap) -> Reason {
 #[derive(Debug, Default)]
 pub struct MessagePosition {
     /// The received part of the next message's prefix.
-    prefix: [u8; PREFIX],
-    begun: usize,
+    prefix: [u8; PREFIX_LEN],
+    prefix_len: usize,
     /// Missing bytes of the present message.
-    left: usize,
+    remaining: usize,
 }
 
 impl MessagePosition {
-    pub fn is_between(&self) -> bool {
-        self.begun == 0 && self.left == 0
+    pub fn is_at_boundary(&self) -> bool {
+        self.prefix_len == 0 && self.remaining == 0
     }
 
     /// Returns the number of messages that begin in `data`.
-    pub fn pass(&mut self, mut data: &[u8]) -> u64 {
+    pub fn advance(&mut self, mut data: &[u8]) -> u64 {
         let mut messages = 0;
         while !data.is_empty() {
-            if self.left > 0 {
-                let count = self.left.min(data.len());
-                self.left -= count;
+            if self.remaining > 0 {
+                let count = self.remaining.min(data.len());
+                self.remaining -= count;
                 data = &data[count..];
                 continue;
             }
-            let count = (PREFIX - self.begun).min(data.len());
-            self.prefix[self.begun..][..count].copy_from_slice(&data[..count]);
-            self.begun += count;
+            let count = (PREFIX_LEN - self.prefix_len).min(data.len());
+            self.prefix[self.prefix_len..][..count].copy_from_slice(&data[..count]);
+            self.prefix_len += count;
             data = &data[count..];
-            if self.begun == PREFIX {
+            if self.prefix_len == PREFIX_LEN {
                 let [_, length @ ..] = self.prefix;
-                (self.begun, self.left) = (0, u32::from_be_bytes(length) as usize);
+                (self.prefix_len, self.remaining) = (0, u32::from_be_bytes(length) as usize);
                 messages += 1;
             }
         }
@@ -224,9 +225,9 @@ mod tests {
         let is_between = |parts: &[&[u8]]| {
             let mut position = MessagePosition::default();
             for part in parts {
-                position.pass(part);
+                position.advance(part);
             }
-            position.is_between()
+            position.is_at_boundary()
         };
         assert!(is_between(&[]));
         assert!(is_between(&[b"\0\0\0\0\0"]));
@@ -239,7 +240,10 @@ mod tests {
     #[test]
     fn a_client_whose_time_is_over_is_told_so() {
         let trailers = |status| crate::grpc::trailers(&status);
-        assert_eq!(reason(&trailers(crate::grpc::deadline_exceeded())), Reason::CANCEL);
-        assert_eq!(reason(&trailers(tonic::Status::internal("the file"))), Reason::INTERNAL_ERROR);
+        assert_eq!(reset_reason(&trailers(crate::grpc::deadline_exceeded())), Reason::CANCEL);
+        assert_eq!(
+            reset_reason(&trailers(tonic::Status::internal("the file"))),
+            Reason::INTERNAL_ERROR
+        );
     }
 }

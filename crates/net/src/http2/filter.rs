@@ -21,22 +21,22 @@
 use std::borrow::Cow;
 
 use super::bdp_ping::{self, BdpPing};
-use super::hpack::{HEADERS_BYTES_MAX, Malformed, Table, Verdict};
+use super::hpack::{DynamicTable, FieldValidity, HEADERS_BYTES_MAX, Malformed};
 use super::spelling;
-use super::windows::Opener;
+use super::windows::WindowOpener;
 
 /// The first bytes of a client, before all frames.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Bytes before a frame's payload.
-pub(super) const HEAD: usize = 9;
+pub(super) const FRAME_HEADER_LEN: usize = 9;
 /// Bytes of the largest frame that a client may send.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Frames that may continue a request's headers before the last one; the library ends the connection for one more.
 const CONTINUATIONS_MAX: usize = HEADERS_BYTES_MAX as usize / FRAME_BYTES_MAX * 5 / 4;
 
 /// Most bytes of a frame's beginning that may be read more than once.
-const GIVEN_BACK_MAX: usize = 1 << 10;
+const REREAD_BYTES_MAX: usize = 1 << 10;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -52,45 +52,45 @@ const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
 /// A block that the library refuses without ending the connection: a field before the method.
-const REFUSED: &[u8] = &[0x90, 0x82];
+const STREAM_ERROR_BLOCK: &[u8] = &[0x90, 0x82];
 /// A block that is not valid.
-const UNREADABLE: &[u8] = &[0x80];
+const MALFORMED_BLOCK: &[u8] = &[0x80];
 
 /// The state of one connection.
 #[derive(Debug)]
 pub(super) struct Filter {
-    opener: Opener,
-    table: Table,
+    opener: WindowOpener,
+    table: DynamicTable,
     pub(super) bdp_ping: BdpPing,
     /// Missing bytes of a frame that passes.
-    passing: usize,
+    pass_bytes: usize,
     /// Incomplete frames.
     held: Vec<u8>,
     /// How many bytes are needed before the frame can be judged.
-    wanted: usize,
+    needed_bytes: usize,
     /// Whether all headers are rewritten, because the library does not know the client's table.
     rewrites: bool,
     /// Whether everything passes, because the connection is about to end.
-    is_open: bool,
+    is_bypassed: bool,
 }
 
 impl Default for Filter {
     fn default() -> Self {
         Self {
-            opener: Opener::default(),
-            table: Table::default(),
+            opener: WindowOpener::default(),
+            table: DynamicTable::default(),
             bdp_ping: BdpPing::default(),
-            passing: PREFACE.len(),
+            pass_bytes: PREFACE.len(),
             held: Vec::new(),
-            wanted: 0,
+            needed_bytes: 0,
             rewrites: false,
-            is_open: false,
+            is_bypassed: false,
         }
     }
 }
 
 /// What happens to the first frame of some bytes.
-enum Next {
+enum FrameAction {
     /// Pass this many bytes through. Some of them may not have arrived yet.
     Pass(usize),
     /// Drop this many bytes. Their replacement, if any, has been written.
@@ -109,14 +109,14 @@ pub(super) struct FrameHeader {
 }
 
 impl FrameHeader {
-    pub(super) fn of(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let (&[high, middle, low, kind, flags, ref stream @ ..], _) =
-            bytes.split_first_chunk::<HEAD>()?;
+            bytes.split_first_chunk::<FRAME_HEADER_LEN>()?;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         Some(Self { length, kind, flags, stream: *stream })
     }
 
-    fn has(self, flag: u8) -> bool {
+    fn has_flag(self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
@@ -128,59 +128,59 @@ impl FrameHeader {
 }
 
 impl Filter {
-    pub(super) fn new(opener: Opener) -> Self {
+    pub(super) fn new(opener: WindowOpener) -> Self {
         Self { opener, ..Self::default() }
     }
 
     /// Takes out the kept beginning of a frame, if it is short. The caller passes it again together with the next
     /// bytes, which then need not be copied.
-    pub(super) fn give_back(&mut self, capacity: usize) -> Option<Vec<u8>> {
-        let is_short = (1..=GIVEN_BACK_MAX.min(capacity / 2)).contains(&self.held.len());
+    pub(super) fn take_partial_frame(&mut self, capacity: usize) -> Option<Vec<u8>> {
+        let is_short = (1..=REREAD_BYTES_MAX.min(capacity / 2)).contains(&self.held.len());
         is_short.then(|| std::mem::take(&mut self.held))
     }
 
     /// Keeps these bytes again, because no further ones have arrived.
-    pub(super) fn hold(&mut self, held: Vec<u8>) {
+    pub(super) fn restore_partial_frame(&mut self, held: Vec<u8>) {
         self.held = held;
     }
 
     /// Filters received bytes. Returns the length of the prefix that passes unchanged, and appends to `out` the bytes
     /// that the library must read after that prefix.
-    pub(super) fn take(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> usize {
+    pub(super) fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> usize {
         if self.held.is_empty() {
-            return self.walk(bytes, false, out);
+            return self.filter_frames(bytes, false, out);
         }
         self.held.extend_from_slice(bytes);
-        if self.held.len() >= self.wanted {
+        if self.held.len() >= self.needed_bytes {
             let held = std::mem::take(&mut self.held);
-            self.walk(&held, true, out);
+            self.filter_frames(&held, true, out);
         }
         0
     }
 
     /// Reads the frames. Frames before the first change are only counted, unless everything has to be copied.
-    fn walk(&mut self, bytes: &[u8], copies: bool, out: &mut Vec<u8>) -> usize {
+    fn filter_frames(&mut self, bytes: &[u8], copies: bool, out: &mut Vec<u8>) -> usize {
         let (mut at, mut changed) = (0, copies.then_some(0));
         while at < bytes.len() {
             let rest = &bytes[at..];
-            let count = if self.is_open { rest.len() } else { self.passing.min(rest.len()) };
+            let count = if self.is_bypassed { rest.len() } else { self.pass_bytes.min(rest.len()) };
             if count > 0 {
                 if changed.is_some() {
                     out.extend_from_slice(&rest[..count]);
                 }
-                self.passing = self.passing.saturating_sub(count);
+                self.pass_bytes = self.pass_bytes.saturating_sub(count);
                 at += count;
                 continue;
             }
-            match self.next(rest, out) {
-                Next::Pass(count) => self.passing = count,
-                Next::Skip(count) => {
+            match self.next_action(rest, out) {
+                FrameAction::Pass(count) => self.pass_bytes = count,
+                FrameAction::Skip(count) => {
                     changed.get_or_insert(at);
                     at += count;
                 }
-                Next::Wait(count) => {
+                FrameAction::Wait(count) => {
                     changed.get_or_insert(at);
-                    self.wanted = count;
+                    self.needed_bytes = count;
                     self.held = rest.to_vec();
                     break;
                 }
@@ -189,153 +189,168 @@ impl Filter {
         changed.unwrap_or(at)
     }
 
-    fn next(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Next {
-        let Some(head) = FrameHeader::of(bytes) else { return Next::Wait(HEAD) };
-        let is_ping = head.kind == PING && HEAD + head.length == bdp_ping::FRAME.len();
-        if self.bdp_ping.releases(is_ping) {
+    fn next_action(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> FrameAction {
+        let Some(head) = FrameHeader::parse(bytes) else {
+            return FrameAction::Wait(FRAME_HEADER_LEN);
+        };
+        let is_ping = head.kind == PING && FRAME_HEADER_LEN + head.length == bdp_ping::FRAME.len();
+        if self.bdp_ping.try_release(is_ping) {
             out.extend_from_slice(bdp_ping::FRAME);
-            return Next::Skip(0);
+            return FrameAction::Skip(0);
         }
         match head.kind {
-            HEADERS => self.headers(head, bytes, out),
-            PING if is_ping && bytes.len() < HEAD + head.length => Next::Wait(HEAD + head.length),
-            PING if self.bdp_ping.keeps(bytes) => Next::Skip(HEAD + head.length),
-            DATA if head.length == 0 && !head.has(END_STREAM | PADDED) => Next::Skip(HEAD),
-            DATA if !head.has(END_STREAM) => self.data(head, bytes),
+            HEADERS => self.on_headers(head, bytes, out),
+            PING if is_ping && bytes.len() < FRAME_HEADER_LEN + head.length => {
+                FrameAction::Wait(FRAME_HEADER_LEN + head.length)
+            }
+            PING if self.bdp_ping.try_defer(bytes) => {
+                FrameAction::Skip(FRAME_HEADER_LEN + head.length)
+            }
+            DATA if head.length == 0 && !head.has_flag(END_STREAM | PADDED) => {
+                FrameAction::Skip(FRAME_HEADER_LEN)
+            }
+            DATA if !head.has_flag(END_STREAM) => self.on_data(head, bytes),
             // A client must not send these frames here.
-            CONTINUATION | PUSH_PROMISE => self.open_after(head, bytes, 0, out),
-            _ => Next::Pass(HEAD + head.length),
+            CONTINUATION | PUSH_PROMISE => self.bypass_after(head, bytes, 0, out),
+            _ => FrameAction::Pass(FRAME_HEADER_LEN + head.length),
         }
     }
 
-    fn data(&self, head: FrameHeader, bytes: &[u8]) -> Next {
-        let (mut abandoned, length) = (self.opener.abandoned(), HEAD + head.length);
-        if !abandoned.discards(u32::from_be_bytes(head.stream), head.length) {
-            return Next::Pass(length);
+    fn on_data(&self, head: FrameHeader, bytes: &[u8]) -> FrameAction {
+        let (mut abandoned, length) = (self.opener.abandoned(), FRAME_HEADER_LEN + head.length);
+        if !abandoned.should_discard(u32::from_be_bytes(head.stream), head.length) {
+            return FrameAction::Pass(length);
         }
         if bytes.len() < length {
-            return Next::Wait(length);
+            return FrameAction::Wait(length);
         }
-        abandoned.note_discarded(head.length);
-        Next::Skip(length)
+        abandoned.record_discarded(head.length);
+        FrameAction::Skip(length)
     }
 
-    /// As [`Self::open`], for the wrong frame that begins at `at`. The library would go on until that frame is complete.
-    fn open_after(
+    /// As [`Self::bypass`], for the wrong frame that begins at `at`. The library would go on until that frame is complete.
+    fn bypass_after(
         &mut self,
         head: FrameHeader,
         bytes: &[u8],
         at: usize,
         out: &mut Vec<u8>,
-    ) -> Next {
-        let wrong = FrameHeader::of(&bytes[at..]).filter(|wrong| wrong.length <= FRAME_BYTES_MAX);
-        match wrong.map(|wrong| at + HEAD + wrong.length) {
-            Some(end) if self.rewrites && bytes.len() < end => Next::Wait(end),
-            _ => self.open(head, out),
+    ) -> FrameAction {
+        let wrong =
+            FrameHeader::parse(&bytes[at..]).filter(|wrong| wrong.length <= FRAME_BYTES_MAX);
+        match wrong.map(|wrong| at + FRAME_HEADER_LEN + wrong.length) {
+            Some(end) if self.rewrites && bytes.len() < end => FrameAction::Wait(end),
+            _ => self.bypass(head, out),
         }
     }
 
     /// Stops filtering, because the library ends the connection for the next bytes.
-    fn open(&mut self, head: FrameHeader, out: &mut Vec<u8>) -> Next {
-        self.is_open = true;
+    fn bypass(&mut self, head: FrameHeader, out: &mut Vec<u8>) -> FrameAction {
+        self.is_bypassed = true;
         if self.rewrites {
             // The library must not read it with a table that is not the client's.
-            let head =
-                FrameHeader { length: UNREADABLE.len(), kind: HEADERS, flags: END_HEADERS, ..head };
+            let head = FrameHeader {
+                length: MALFORMED_BLOCK.len(),
+                kind: HEADERS,
+                flags: END_HEADERS,
+                ..head
+            };
             head.write(out);
-            out.extend_from_slice(UNREADABLE);
-            return Next::Skip(0);
+            out.extend_from_slice(MALFORMED_BLOCK);
+            return FrameAction::Skip(0);
         }
-        Next::Pass(0)
+        FrameAction::Pass(0)
     }
 
-    fn headers(&mut self, first: FrameHeader, bytes: &[u8], out: &mut Vec<u8>) -> Next {
+    fn on_headers(&mut self, first: FrameHeader, bytes: &[u8], out: &mut Vec<u8>) -> FrameAction {
         let (mut last, mut end, mut continuations) = (first, 0, 0);
         let (mut payload_of_first, mut further) = (0..0, Vec::new());
         loop {
-            let is_flood = continuations > CONTINUATIONS_MAX && !last.has(END_HEADERS);
+            let is_flood = continuations > CONTINUATIONS_MAX && !last.has_flag(END_HEADERS);
             if last.length > FRAME_BYTES_MAX || is_flood {
-                return self.open_after(first, bytes, end, out);
+                return self.bypass_after(first, bytes, end, out);
             }
-            let payload = end + HEAD;
+            let payload = end + FRAME_HEADER_LEN;
             end = payload + last.length;
             if bytes.len() < end {
-                return Next::Wait(end);
+                return FrameAction::Wait(end);
             }
             if continuations == 0 {
                 payload_of_first = payload..end;
             } else {
                 further.push(payload..end);
             }
-            if last.has(END_HEADERS) {
+            if last.has_flag(END_HEADERS) {
                 break;
             }
-            last = match FrameHeader::of(&bytes[end..]) {
-                None => return Next::Wait(end + HEAD),
+            last = match FrameHeader::parse(&bytes[end..]) {
+                None => return FrameAction::Wait(end + FRAME_HEADER_LEN),
                 Some(next) if next.kind == CONTINUATION && next.stream == first.stream => next,
-                Some(_) => return self.open_after(first, bytes, end, out),
+                Some(_) => return self.bypass_after(first, bytes, end, out),
             };
             continuations += 1;
         }
         // This comes only now, because a client may send the frames one by one.
-        let Some(fields) = fields(first, &bytes[payload_of_first]) else {
-            return self.open(first, out);
+        let Some(fields) = header_block(first, &bytes[payload_of_first]) else {
+            return self.bypass(first, out);
         };
         let mut block = Cow::Borrowed(fields);
         for payload in further {
             block.to_mut().extend_from_slice(&bytes[payload]);
         }
-        let next = match self.table.follow(&block) {
-            Err(Malformed) => self.open(first, out),
-            Ok(Verdict::Fine) if !self.rewrites => Next::Pass(end),
-            Ok(verdict) => {
+        let next = match self.table.decode_block(&block) {
+            Err(Malformed) => self.bypass(first, out),
+            Ok(FieldValidity::Accepted) if !self.rewrites => FrameAction::Pass(end),
+            Ok(validity) => {
                 self.rewrites = true;
-                let fields = match verdict {
-                    Verdict::Broken => REFUSED.to_vec(),
+                let fields = match validity {
+                    FieldValidity::Invalid => STREAM_ERROR_BLOCK.to_vec(),
                     _ => rewrite(&mut self.table, &block),
                 };
-                let priority = &bytes[HEAD + usize::from(first.has(PADDED))..];
+                let priority = &bytes[FRAME_HEADER_LEN + usize::from(first.has_flag(PADDED))..];
                 write_headers(first, priority, &fields, out);
-                Next::Skip(end)
+                FrameAction::Skip(end)
             }
         };
-        self.table.forget();
+        self.table.drop_evicted();
         next
     }
 }
 
 /// The part of a payload that holds headers.
-fn fields(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
+fn header_block(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
     let mut padding = 0;
-    if head.has(PADDED) {
+    if head.has_flag(PADDED) {
         let length;
         (length, payload) = payload.split_first()?;
         padding = usize::from(*length);
     }
-    if head.has(PRIORITY) {
+    if head.has_flag(PRIORITY) {
         payload = payload.get(PRIORITY_BYTES..)?;
     }
     payload.get(..payload.len().checked_sub(padding)?)
 }
 
 /// Writes the fields of the last block in a form that the library accepts, and without references to the table.
-fn rewrite(table: &mut Table, block: &[u8]) -> Vec<u8> {
+fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
     let (mut out, mut host, mut has_host) = (Vec::new(), None, false);
     if has_misplaced_pseudo_header(table, block) {
         // With the authority as the field `host`, the order might no longer be wrong.
-        return REFUSED.to_vec();
+        return STREAM_ERROR_BLOCK.to_vec();
     }
-    table.again(block, |name, value, verdict| match (name, verdict) {
+    table.replay_block(block, |name, value, validity| match (name, validity) {
         // Above this size, the library only counts the bytes.
         _ if out.len() > HEADERS_BYTES_MAX as usize => {}
-        (b":authority", Verdict::Odd) => host = Some(value.to_vec()),
+        (b":authority", FieldValidity::NeedsRewrite) => host = Some(value.to_vec()),
         // If the authority is empty, the client's field `host` stays.
         (b"host", _) if host.as_ref().is_some_and(|host| !host.is_empty()) => {}
-        (b":method", Verdict::Odd) => {
+        (b":method", FieldValidity::NeedsRewrite) => {
             write(name, spelling::escape_method(value).as_bytes(), &mut out)
         }
-        (b":path", Verdict::Odd) => write(name, spelling::escape_path(value).as_bytes(), &mut out),
-        (b":scheme", Verdict::Odd) => write(name, b"http", &mut out),
+        (b":path", FieldValidity::NeedsRewrite) => {
+            write(name, spelling::escape_path(value).as_bytes(), &mut out)
+        }
+        (b":scheme", FieldValidity::NeedsRewrite) => write(name, b"http", &mut out),
         _ => {
             has_host |= name == b"host";
             write(name, value, &mut out);
@@ -348,9 +363,9 @@ fn rewrite(table: &mut Table, block: &[u8]) -> Vec<u8> {
 }
 
 /// Whether a pseudo-header follows a regular field, or an authority follows another one. etcd refuses such a request.
-fn has_misplaced_pseudo_header(table: &mut Table, block: &[u8]) -> bool {
+fn has_misplaced_pseudo_header(table: &mut DynamicTable, block: &[u8]) -> bool {
     let (mut has_regular, mut has_authority, mut is_misplaced) = (false, false, false);
-    table.again(block, |name, _, _| {
+    table.replay_block(block, |name, _, _| {
         let (is_pseudo, is_authority) = (name.starts_with(b":"), name == b":authority");
         is_misplaced |= (is_pseudo && has_regular) || (is_authority && has_authority);
         has_regular |= !is_pseudo;
@@ -380,7 +395,7 @@ fn write_length(length: usize, out: &mut Vec<u8>) {
 
 /// Appends the frames of a request whose first one was `first`.
 fn write_headers(first: FrameHeader, priority: &[u8], mut fields: &[u8], out: &mut Vec<u8>) {
-    let priority = if first.has(PRIORITY) { &priority[..PRIORITY_BYTES] } else { &[] };
+    let priority = if first.has_flag(PRIORITY) { &priority[..PRIORITY_BYTES] } else { &[] };
     let (mut head, mut before) =
         (FrameHeader { flags: first.flags & (END_STREAM | PRIORITY), ..first }, priority);
     loop {

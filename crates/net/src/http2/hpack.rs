@@ -18,14 +18,14 @@ const TABLE_BYTES_MAX: usize = 4096;
 /// Size that is counted for an entry in addition to its name and value.
 const ENTRY_OVERHEAD: usize = 32;
 /// Most bytes of removed entries that stay in memory between two blocks.
-const PUSHED_OUT_BYTES_MAX: usize = 4096;
+const EVICTED_BYTES_MAX: usize = 4096;
 /// Most removed entries that stay, because entries may be empty.
-const PUSHED_OUT_ENTRIES_MAX: usize = 128;
+const EVICTED_ENTRIES_MAX: usize = 128;
 /// The library ends the connection if the fields of a block have more bytes.
 const FIELDS_BYTES_MAX: usize = 4 * HEADERS_BYTES_MAX as usize;
 
 /// The fields that need no entry.
-const STATIC: [(&str, &str); 61] = [
+const STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),
     (":method", "POST"),
@@ -91,13 +91,13 @@ const STATIC: [(&str, &str); 61] = [
 
 /// What the HTTP/2 library does with a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Verdict {
+pub(super) enum FieldValidity {
     /// It accepts the field, or refuses the request as etcd's library does.
-    Fine,
+    Accepted,
     /// It refuses the request, but etcd's library accepts it.
-    Odd,
+    NeedsRewrite,
     /// It ends the connection, but etcd's library only refuses the request.
-    Broken,
+    Invalid,
 }
 
 /// A block that cannot be read.
@@ -106,7 +106,7 @@ pub(super) struct Malformed;
 
 /// The table of a client, and its state before the last block.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct DynamicTable {
     /// Names and values of all entries, the oldest first.
     bytes: Vec<u8>,
     entries: Vec<Entry>,
@@ -133,30 +133,34 @@ struct Entry {
     start: usize,
     value: usize,
     end: usize,
-    verdict: Verdict,
+    validity: FieldValidity,
 }
 
-impl Default for Table {
+impl Default for DynamicTable {
     fn default() -> Self {
         let state = State { bytes: 0, entries: 0, first: 0, size: 0, size_max: TABLE_BYTES_MAX };
         Self { bytes: Vec::new(), entries: Vec::new(), state, before: state }
     }
 }
 
-impl Table {
+impl DynamicTable {
     /// Decodes a block and updates the table. Returns the worst validity among its fields.
     ///
     /// # Errors
     /// [`Malformed`]. The table must not be used after that.
-    pub(super) fn follow(&mut self, block: &[u8]) -> Result<Verdict, Malformed> {
+    pub(super) fn decode_block(&mut self, block: &[u8]) -> Result<FieldValidity, Malformed> {
         self.before = self.state;
-        let mut worst = Verdict::Fine;
-        self.read(block, |_, _, verdict| worst = worst.max(verdict))?;
+        let mut worst = FieldValidity::Accepted;
+        self.read(block, |_, _, validity| worst = worst.max(validity))?;
         Ok(worst)
     }
 
     /// Reads the last block again, and calls `visit` for its fields.
-    pub(super) fn again(&mut self, block: &[u8], visit: impl FnMut(&[u8], &[u8], Verdict)) {
+    pub(super) fn replay_block(
+        &mut self,
+        block: &[u8],
+        visit: impl FnMut(&[u8], &[u8], FieldValidity),
+    ) {
         self.bytes.truncate(self.before.bytes);
         self.entries.truncate(self.before.entries);
         self.state = self.before;
@@ -165,24 +169,24 @@ impl Table {
     }
 
     /// Drops removed entries, and the memory of a large block. To be called after each block.
-    pub(super) fn forget(&mut self) {
-        let gone = self.state.first;
-        let bytes = self.entries.get(gone).map_or(self.bytes.len(), |entry| entry.start);
-        if self.bytes.capacity() > 8 * PUSHED_OUT_BYTES_MAX {
-            self.bytes.shrink_to(4 * PUSHED_OUT_BYTES_MAX);
+    pub(super) fn drop_evicted(&mut self) {
+        let evicted = self.state.first;
+        let bytes = self.entries.get(evicted).map_or(self.bytes.len(), |entry| entry.start);
+        if self.bytes.capacity() > 8 * EVICTED_BYTES_MAX {
+            self.bytes.shrink_to(4 * EVICTED_BYTES_MAX);
         }
-        if bytes < PUSHED_OUT_BYTES_MAX && gone < PUSHED_OUT_ENTRIES_MAX {
+        if bytes < EVICTED_BYTES_MAX && evicted < EVICTED_ENTRIES_MAX {
             return;
         }
         self.bytes.drain(..bytes);
-        self.entries.drain(..gone);
+        self.entries.drain(..evicted);
         for entry in &mut self.entries {
             entry.start -= bytes;
             entry.value -= bytes;
             entry.end -= bytes;
         }
-        self.bytes.shrink_to(4 * PUSHED_OUT_BYTES_MAX);
-        self.entries.shrink_to(2 * PUSHED_OUT_ENTRIES_MAX);
+        self.bytes.shrink_to(4 * EVICTED_BYTES_MAX);
+        self.entries.shrink_to(2 * EVICTED_ENTRIES_MAX);
         self.state.first = 0;
         self.state.bytes = self.bytes.len();
         self.state.entries = self.entries.len();
@@ -191,17 +195,17 @@ impl Table {
     fn read(
         &mut self,
         mut block: &[u8],
-        mut visit: impl FnMut(&[u8], &[u8], Verdict),
+        mut visit: impl FnMut(&[u8], &[u8], FieldValidity),
     ) -> Result<(), Malformed> {
         let (mut may_resize, mut bytes) = (true, 0);
-        let mut visit = |name: &[u8], value: &[u8], verdict| {
-            visit(name, value, verdict);
+        let mut visit = |name: &[u8], value: &[u8], validity| {
+            visit(name, value, validity);
             bytes += name.len() + value.len() + ENTRY_OVERHEAD;
             if bytes > FIELDS_BYTES_MAX { Err(Malformed) } else { Ok(()) }
         };
         while let Some(first) = block.first().copied() {
             if first & 0xe0 == 0x20 {
-                let size = integer(&mut block, 5)?;
+                let size = decode_integer(&mut block, 5)?;
                 if !may_resize || size > TABLE_BYTES_MAX {
                     return Err(Malformed);
                 }
@@ -210,13 +214,13 @@ impl Table {
             }
             may_resize = false;
             if first & 0x80 != 0 {
-                let (name, value, verdict) = self.get(integer(&mut block, 7)?)?;
-                visit(name, value, verdict)?;
+                let (name, value, validity) = self.get(decode_integer(&mut block, 7)?)?;
+                visit(name, value, validity)?;
             } else {
                 let keep = first & 0x40 != 0;
-                let entry = self.literal(&mut block, if keep { 6 } else { 4 })?;
-                let (name, value) = self.text(entry);
-                visit(name, value, entry.verdict)?;
+                let entry = self.decode_literal(&mut block, if keep { 6 } else { 4 })?;
+                let (name, value) = self.name_and_value(entry);
+                visit(name, value, entry.validity)?;
                 if keep {
                     self.push(entry);
                 } else {
@@ -228,45 +232,46 @@ impl Table {
     }
 
     /// The field with this index. Indexes count the static fields first, and then the entries from the newest on.
-    fn get(&self, place: usize) -> Result<(&[u8], &[u8], Verdict), Malformed> {
-        let place = place.checked_sub(1).ok_or(Malformed)?;
-        if let Some((name, value)) = STATIC.get(place) {
+    fn get(&self, index: usize) -> Result<(&[u8], &[u8], FieldValidity), Malformed> {
+        let index = index.checked_sub(1).ok_or(Malformed)?;
+        if let Some((name, value)) = STATIC_TABLE.get(index) {
             // The first field is an empty authority.
-            let verdict = if place == 0 { Verdict::Odd } else { Verdict::Fine };
-            return Ok((name.as_bytes(), value.as_bytes(), verdict));
+            let validity =
+                if index == 0 { FieldValidity::NeedsRewrite } else { FieldValidity::Accepted };
+            return Ok((name.as_bytes(), value.as_bytes(), validity));
         }
         let live = &self.entries[self.state.first..];
-        let place = live.len().checked_sub(place - STATIC.len() + 1).ok_or(Malformed)?;
-        let (name, value) = self.text(live[place]);
-        Ok((name, value, live[place].verdict))
+        let index = live.len().checked_sub(index - STATIC_TABLE.len() + 1).ok_or(Malformed)?;
+        let (name, value) = self.name_and_value(live[index]);
+        Ok((name, value, live[index].validity))
     }
 
-    fn text(&self, entry: Entry) -> (&[u8], &[u8]) {
+    fn name_and_value(&self, entry: Entry) -> (&[u8], &[u8]) {
         (&self.bytes[entry.start..entry.value], &self.bytes[entry.value..entry.end])
     }
 
     /// Decodes a literal field into `bytes`, after the last entry, without adding it to the table.
-    fn literal(&mut self, block: &mut &[u8], prefix: u32) -> Result<Entry, Malformed> {
+    fn decode_literal(&mut self, block: &mut &[u8], prefix: u32) -> Result<Entry, Malformed> {
         let start = self.bytes.len();
-        match integer(block, prefix)? {
-            0 => string(block, &mut self.bytes)?,
-            place => match STATIC.get(place - 1) {
+        match decode_integer(block, prefix)? {
+            0 => decode_string(block, &mut self.bytes)?,
+            index => match STATIC_TABLE.get(index - 1) {
                 Some((name, _)) => self.bytes.extend_from_slice(name.as_bytes()),
                 None => {
-                    let name = self.get(place)?.0.to_vec();
+                    let name = self.get(index)?.0.to_vec();
                     self.bytes.extend_from_slice(&name);
                 }
             },
         }
         let value = self.bytes.len();
-        string(block, &mut self.bytes)?;
-        let verdict = judge(&self.bytes[start..value], &self.bytes[value..]);
-        Ok(Entry { start, value, end: self.bytes.len(), verdict })
+        decode_string(block, &mut self.bytes)?;
+        let validity = classify_field(&self.bytes[start..value], &self.bytes[value..]);
+        Ok(Entry { start, value, end: self.bytes.len(), validity })
     }
 
     fn push(&mut self, entry: Entry) {
         let size = entry.end - entry.start + ENTRY_OVERHEAD;
-        self.shrink(self.state.size_max.saturating_sub(size));
+        self.evict_to(self.state.size_max.saturating_sub(size));
         if size > self.state.size_max {
             self.bytes.truncate(entry.start);
             return;
@@ -279,11 +284,11 @@ impl Table {
 
     fn resize(&mut self, size: usize) {
         self.state.size_max = size;
-        self.shrink(size);
+        self.evict_to(size);
     }
 
     /// Removes the oldest entries until the others have at most `size`.
-    fn shrink(&mut self, size: usize) {
+    fn evict_to(&mut self, size: usize) {
         while self.state.size > size {
             let oldest = self.entries[self.state.first];
             self.state.size -= oldest.end - oldest.start + ENTRY_OVERHEAD;
@@ -293,11 +298,11 @@ impl Table {
 }
 
 /// Decodes an integer with a prefix of `prefix` bits (RFC 7541, section 5.1).
-fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, Malformed> {
+fn decode_integer(block: &mut &[u8], prefix: u32) -> Result<usize, Malformed> {
     let (first, mut rest) = block.split_first().ok_or(Malformed)?;
-    let most = (1 << prefix) - 1;
-    let mut number = usize::from(*first) & most;
-    if number == most {
+    let mask = (1 << prefix) - 1;
+    let mut number = usize::from(*first) & mask;
+    if number == mask {
         // The library reads no more than four further bytes.
         for shift in [0, 7, 14, 21, 28] {
             let byte;
@@ -312,12 +317,12 @@ fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, Malformed> {
     Ok(number)
 }
 
-fn string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
-    let is_packed = block.first().ok_or(Malformed)? & 0x80 != 0;
-    let length = integer(block, 7)?;
+fn decode_string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+    let is_huffman = block.first().ok_or(Malformed)? & 0x80 != 0;
+    let length = decode_integer(block, 7)?;
     let (text, rest) = block.split_at_checked(length).ok_or(Malformed)?;
     *block = rest;
-    if !is_packed {
+    if !is_huffman {
         out.extend_from_slice(text);
     } else if !huffman::decode(text, out) {
         return Err(Malformed);
@@ -325,18 +330,18 @@ fn string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     Ok(())
 }
 
-fn judge(name: &[u8], value: &[u8]) -> Verdict {
-    let odd = |is_odd| if is_odd { Verdict::Odd } else { Verdict::Fine };
+fn classify_field(name: &[u8], value: &[u8]) -> FieldValidity {
+    let odd = |is_odd| if is_odd { FieldValidity::NeedsRewrite } else { FieldValidity::Accepted };
     if !value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~' | 0x80..)) {
-        return Verdict::Broken;
+        return FieldValidity::Invalid;
     }
     match name {
         b":authority" => odd(!is_plain_host(value) && Authority::try_from(value).is_err()),
-        b":path" => odd(!value.is_empty() && !is_plain_path(value) && is_odd_path(value)),
+        b":path" => odd(!value.is_empty() && !is_plain_path(value) && path_needs_rewrite(value)),
         b":scheme" => odd(Scheme::try_from(value).is_err()),
         b":method" => odd(!value.iter().all(is_token) || matches!(value, [] | [ESCAPE, ..])),
-        _ if !name.is_empty() && name.iter().all(is_token_in_lower_case) => Verdict::Fine,
-        _ => Verdict::Broken,
+        _ if !name.is_empty() && name.iter().all(is_token_in_lower_case) => FieldValidity::Accepted,
+        _ => FieldValidity::Invalid,
     }
 }
 
@@ -356,7 +361,7 @@ fn is_plain(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_')
 }
 
-fn is_odd_path(value: &[u8]) -> bool {
+fn path_needs_rewrite(value: &[u8]) -> bool {
     // The library drops what follows a `#`.
     !matches!(value.first(), Some(b'/' | b'*'))
         || value.contains(&b'#')
@@ -378,10 +383,10 @@ mod tests {
 
     /// Reads so many blocks, and returns what stays in memory after them.
     fn left_of(blocks: usize, block: &[u8]) -> (usize, usize) {
-        let mut table = Table::default();
+        let mut table = DynamicTable::default();
         for _ in 0..blocks {
-            table.follow(block).expect("a block");
-            table.forget();
+            table.decode_block(block).expect("a block");
+            table.drop_evicted();
         }
         (table.entries.capacity(), table.bytes.capacity())
     }
@@ -396,8 +401,8 @@ mod tests {
         long_names.extend([0x7e, 0].repeat(1000));
         for block in [empty_fields, long_names] {
             let (entries, bytes) = left_of(20, &block);
-            assert!(entries <= 2 * PUSHED_OUT_ENTRIES_MAX, "{entries} entries");
-            assert!(bytes <= 8 * PUSHED_OUT_BYTES_MAX, "{bytes} bytes");
+            assert!(entries <= 2 * EVICTED_ENTRIES_MAX, "{entries} entries");
+            assert!(bytes <= 8 * EVICTED_BYTES_MAX, "{bytes} bytes");
         }
     }
 }

@@ -64,7 +64,9 @@ pub(super) fn decode(code: &[u8], out: &mut Vec<u8>) -> bool {
     for byte in code {
         bits |= u64::from(*byte) << (56 - count);
         count += 8;
-        while let Some((byte, length)) = first((bits >> 32) as u32).filter(|code| code.1 <= count) {
+        while let Some((byte, length)) =
+            decode_symbol((bits >> 32) as u32).filter(|code| code.1 <= count)
+        {
             out.push(byte);
             bits <<= length;
             count -= length;
@@ -78,7 +80,7 @@ pub(super) fn decode(code: &[u8], out: &mut Vec<u8>) -> bool {
 }
 
 /// The first byte in a word of code, and the length of its code. None for the end code, which no string may have.
-fn first(word: u32) -> Option<(u8, u32)> {
+fn decode_symbol(word: u32) -> Option<(u8, u32)> {
     let at = ENDS.iter().position(|end| word < *end)?;
     let (bits, bytes) = LENGTHS[at];
     let start = if at == 0 { 0 } else { ENDS[at - 1] };

@@ -10,17 +10,17 @@ use h2::{Ping, PingPong};
 use tokio::time::{Instant, Sleep};
 
 /// When the client last sent something.
-pub(super) type Heard = Rc<Cell<Instant>>;
+pub(super) type LastReceived = Rc<Cell<Instant>>;
 
 /// Pings a silent client, and reports if it does not answer in time.
 pub(super) struct KeepAlive {
     interval: Duration,
     timeout: Duration,
     pings: PingPong,
-    heard: Heard,
+    last_received: LastReceived,
     timer: Pin<Box<Sleep>>,
     /// When the ping was sent, if it is not answered yet.
-    asked: Option<Instant>,
+    ping_sent_at: Option<Instant>,
 }
 
 impl KeepAlive {
@@ -28,33 +28,34 @@ impl KeepAlive {
         interval: Duration,
         timeout: Duration,
         pings: PingPong,
-        heard: Heard,
+        last_received: LastReceived,
     ) -> Self {
-        let timer = Box::pin(tokio::time::sleep_until(after(heard.get(), interval)));
-        Self { interval, timeout, pings, heard, timer, asked: None }
+        let timer =
+            Box::pin(tokio::time::sleep_until(deadline_after(last_received.get(), interval)));
+        Self { interval, timeout, pings, last_received, timer, ping_sent_at: None }
     }
 
     /// Ready when the client is gone. Any bytes from the client count as a response, because the real response may wait
     /// behind them.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            if self.asked.is_some() && self.pings.poll_pong(cx).is_ready() {
-                self.asked = None;
-                self.timer.as_mut().reset(after(self.heard.get(), self.interval));
+            if self.ping_sent_at.is_some() && self.pings.poll_pong(cx).is_ready() {
+                self.ping_sent_at = None;
+                self.timer.as_mut().reset(deadline_after(self.last_received.get(), self.interval));
             }
             ready!(self.timer.as_mut().poll(cx));
-            let heard = self.heard.get();
-            match self.asked {
-                Some(asked) if heard <= asked => return Poll::Ready(()),
-                Some(_) => self.timer.as_mut().reset(after(heard, self.timeout)),
-                None if heard.elapsed() < self.interval => {
-                    self.timer.as_mut().reset(after(heard, self.interval));
+            let last_received = self.last_received.get();
+            match self.ping_sent_at {
+                Some(ping_sent_at) if last_received <= ping_sent_at => return Poll::Ready(()),
+                Some(_) => self.timer.as_mut().reset(deadline_after(last_received, self.timeout)),
+                None if last_received.elapsed() < self.interval => {
+                    self.timer.as_mut().reset(deadline_after(last_received, self.interval));
                 }
                 None => {
                     // This fails only if the connection has ended.
                     let _ = self.pings.send_ping(Ping::opaque());
-                    self.asked = Some(Instant::now());
-                    self.timer.as_mut().reset(after(Instant::now(), self.timeout));
+                    self.ping_sent_at = Some(Instant::now());
+                    self.timer.as_mut().reset(deadline_after(Instant::now(), self.timeout));
                 }
             }
         }
@@ -62,7 +63,7 @@ impl KeepAlive {
 }
 
 /// Adds a duration. On overflow, returns a time in the far future.
-fn after(instant: Instant, duration: Duration) -> Instant {
+fn deadline_after(instant: Instant, duration: Duration) -> Instant {
     const FAR: Duration = Duration::from_secs(86_400 * 365);
     instant + duration.min(FAR)
 }

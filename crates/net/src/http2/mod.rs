@@ -51,13 +51,13 @@ pub use body::RequestBody;
 pub use exchange::{MessagePosition, RefusedStream};
 pub use filter::PREFACE;
 use hpack::HEADERS_BYTES_MAX;
-use keepalive::{Heard, KeepAlive};
+use keepalive::{KeepAlive, LastReceived};
 use socket::FilteredSocket;
 pub use windows::WAITING_REQUESTS_MAX;
-use windows::{Opener, Windows};
+use windows::{WindowOpener, Windows};
 
 /// Why a connection ended early.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Bytes a client may send on all streams of a connection, in addition to the first windows of waiting requests.
 const CONNECTION_WINDOW: u32 = 16 << 20;
@@ -79,20 +79,20 @@ pub struct Settings {
     pub memory_limit: Option<usize>,
 }
 
-/// A connection. It ends when the client closes it, or after [`Self::end`] when all requests are answered.
+/// A connection. It ends when the client closes it, or after [`Self::graceful_shutdown`] when all requests are answered.
 pub struct Connection<S, A> {
     state: State<S>,
-    answer: A,
+    handler: A,
     /// The idle time before a client is pinged, and the timeout of that ping.
-    silence: Option<(Duration, Duration)>,
-    heard: Heard,
+    ping_settings: Option<(Duration, Duration)>,
+    last_received: LastReceived,
     keep_alive: Option<KeepAlive>,
-    opener: Opener,
-    ends: bool,
+    opener: WindowOpener,
+    is_shutting_down: bool,
 }
 
 enum State<S> {
-    Beginning(Handshake<FilteredSocket<S>, Bytes>),
+    Handshaking(Handshake<FilteredSocket<S>, Bytes>),
     Open(h2::server::Connection<FilteredSocket<S>, Bytes>),
 }
 
@@ -102,12 +102,13 @@ where
     A: Fn(Request<RequestBody>) -> F,
     F: Future<Output = Response<Body>> + 'static,
 {
-    /// Serves the client of `socket`, from which nothing has been read yet. `answer` is called for each request.
-    pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, answer: A) -> Self {
-        let (first, opener) = (windows::first(settings.memory_limit), Opener::default());
+    /// Serves the client of `socket`, from which nothing has been read yet. `handler` is called for each request.
+    pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, handler: A) -> Self {
+        let (first, opener) =
+            (windows::initial_window(settings.memory_limit), WindowOpener::default());
         let mut builder = Builder::new();
         builder
-            .initial_window_size(windows::FULL)
+            .initial_window_size(windows::FULL_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW + WAITING_REQUESTS_MAX as u32 * first)
             .data_frame_budget(FRAMES_BYTES_MAX)
             .max_concurrent_streams(settings.max_streams)
@@ -115,17 +116,26 @@ where
             .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
             .max_local_error_reset_streams(Some(RESET_STREAMS_MAX))
             .max_send_buffer_size(SEND_BUFFER.min(first) as usize);
-        let heard = Heard::new(Cell::new(Instant::now()));
+        let last_received = LastReceived::new(Cell::new(Instant::now()));
         let windows = Windows::new(first, opener.clone());
-        let socket = FilteredSocket::new(socket, remote, Heard::clone(&heard), windows);
-        let state = State::Beginning(builder.handshake(socket));
-        let silence = settings.keepalive;
-        Self { state, answer, silence, heard, keep_alive: None, opener, ends: false }
+        let socket =
+            FilteredSocket::new(socket, remote, LastReceived::clone(&last_received), windows);
+        let state = State::Handshaking(builder.handshake(socket));
+        let ping_settings = settings.keepalive;
+        Self {
+            state,
+            handler,
+            ping_settings,
+            last_received,
+            keep_alive: None,
+            opener,
+            is_shutting_down: false,
+        }
     }
 
     /// Accepts no more requests. Accepted requests are still answered.
-    pub fn end(&mut self) {
-        self.ends = true;
+    pub fn graceful_shutdown(&mut self) {
+        self.is_shutting_down = true;
         if let State::Open(connection) = &mut self.state {
             connection.graceful_shutdown();
         }
@@ -138,28 +148,29 @@ where
     A: Fn(Request<RequestBody>) -> F + Unpin,
     F: Future<Output = Response<Body>> + 'static,
 {
-    type Output = Result<(), Failure>;
+    type Output = Result<(), ConnectionError>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionError>> {
         let this = &mut *self;
         loop {
             let connection = match &mut this.state {
                 State::Open(connection) => connection,
-                State::Beginning(handshake) => {
+                State::Handshaking(handshake) => {
                     let mut connection = match Pin::new(handshake).poll(cx)? {
                         Poll::Ready(connection) => connection,
                         // A client that has sent nothing does not wait for a response.
-                        Poll::Pending if this.ends => return Poll::Ready(Ok(())),
+                        Poll::Pending if this.is_shutting_down => return Poll::Ready(Ok(())),
                         Poll::Pending => return Poll::Pending,
                     };
-                    if this.ends {
+                    if this.is_shutting_down {
                         connection.graceful_shutdown();
                     }
                     if let (Some((interval, timeout)), Some(pings)) =
-                        (this.silence, connection.ping_pong())
+                        (this.ping_settings, connection.ping_pong())
                     {
-                        let heard = Heard::clone(&this.heard);
-                        this.keep_alive = Some(KeepAlive::new(interval, timeout, pings, heard));
+                        let last_received = LastReceived::clone(&this.last_received);
+                        this.keep_alive =
+                            Some(KeepAlive::new(interval, timeout, pings, last_received));
                     }
                     this.state = State::Open(connection);
                     continue;
@@ -176,8 +187,8 @@ where
             let is_head = request.method() == Method::HEAD;
             let (head, stream) = request.into_parts();
             let (body, receiver) = RequestBody::new(stream, &this.opener, cx);
-            let answering = (this.answer)(Request::from_parts(head, body));
-            tokio::task::spawn_local(exchange::run(answering, respond, receiver, is_head));
+            let response_future = (this.handler)(Request::from_parts(head, body));
+            tokio::task::spawn_local(exchange::run(response_future, respond, receiver, is_head));
         }
     }
 }

@@ -9,91 +9,99 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use h2::Reason;
 
-use super::filter::{FrameHeader, HEAD};
+use super::filter::{FRAME_HEADER_LEN, FrameHeader};
 
 /// Seconds between two lines, of all connections together.
-const PAUSE: u64 = 1;
+const LOG_INTERVAL_SECS: u64 = 1;
 const RST_STREAM: u8 = 3;
 const GOAWAY: u8 = 7;
 /// Bytes of a frame that are read: a stream, a code and a text.
-const WORDS_MAX: usize = 64;
+const PAYLOAD_BYTES_MAX: usize = 64;
 
 /// When the last line was written, and how many lines were left out since then.
-static LAST: AtomicU64 = AtomicU64::new(0);
-static LEFT_OUT: AtomicU64 = AtomicU64::new(0);
+static LAST_LOGGED_AT: AtomicU64 = AtomicU64::new(0);
+static SUPPRESSED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Finds the RST_STREAM and GOAWAY frames among the bytes that are written to one connection.
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct ErrorFrameScanner {
     /// The written part of the next frame's header, and of a payload that is needed.
-    words: Vec<u8>,
+    buf: Vec<u8>,
     /// Missing bytes of the payload.
-    left: usize,
+    remaining: usize,
 }
 
-impl Refusals {
-    /// Reads written bytes, and calls `tell` for each RST_STREAM and GOAWAY: the stream, or 0 for the connection, the
+impl ErrorFrameScanner {
+    /// Reads written bytes, and calls `on_error` for each RST_STREAM and GOAWAY: the stream, or 0 for the connection, the
     /// code and the reason.
-    pub(super) fn follow(&mut self, mut written: &[u8], mut tell: impl FnMut(u32, Reason, &[u8])) {
+    pub(super) fn scan(
+        &mut self,
+        mut written: &[u8],
+        mut on_error: impl FnMut(u32, Reason, &[u8]),
+    ) {
         while !written.is_empty() {
-            if self.words.is_empty() && self.left > 0 {
-                let count = self.left.min(written.len());
-                self.left -= count;
+            if self.buf.is_empty() && self.remaining > 0 {
+                let count = self.remaining.min(written.len());
+                self.remaining -= count;
                 written = &written[count..];
                 continue;
             }
             // Most frames are complete and are not refusals.
-            if self.words.is_empty()
-                && let Some(head) = FrameHeader::of(written)
+            if self.buf.is_empty()
+                && let Some(head) = FrameHeader::parse(written)
                 && !matches!(head.kind, RST_STREAM | GOAWAY)
             {
-                self.left = head.length;
-                written = &written[HEAD..];
+                self.remaining = head.length;
+                written = &written[FRAME_HEADER_LEN..];
                 continue;
             }
-            written = self.collect(written, &mut tell);
+            written = self.buffer_frame(written, &mut on_error);
         }
     }
 
     /// Collects a refusal, or a header that comes in parts.
-    fn collect<'a>(
+    fn buffer_frame<'a>(
         &mut self,
         written: &'a [u8],
-        tell: &mut impl FnMut(u32, Reason, &[u8]),
+        on_error: &mut impl FnMut(u32, Reason, &[u8]),
     ) -> &'a [u8] {
-        let wanted = match FrameHeader::of(&self.words) {
-            None => HEAD,
-            Some(head) => HEAD + head.length.min(WORDS_MAX),
+        let wanted = match FrameHeader::parse(&self.buf) {
+            None => FRAME_HEADER_LEN,
+            Some(head) => FRAME_HEADER_LEN + head.length.min(PAYLOAD_BYTES_MAX),
         };
-        let (part, rest) = written.split_at(written.len().min(wanted - self.words.len()));
-        self.words.extend_from_slice(part);
-        let Some(head) = FrameHeader::of(&self.words) else { return rest };
-        let says = matches!(head.kind, RST_STREAM | GOAWAY);
-        if says && self.words.len() < HEAD + head.length.min(WORDS_MAX) {
+        let (part, rest) = written.split_at(written.len().min(wanted - self.buf.len()));
+        self.buf.extend_from_slice(part);
+        let Some(head) = FrameHeader::parse(&self.buf) else { return rest };
+        let is_error_frame = matches!(head.kind, RST_STREAM | GOAWAY);
+        if is_error_frame && self.buf.len() < FRAME_HEADER_LEN + head.length.min(PAYLOAD_BYTES_MAX)
+        {
             return rest;
         }
-        if says && let Some((stream, code, why)) = refusal(head, &self.words[HEAD..]) {
-            tell(stream, code, why);
+        if is_error_frame
+            && let Some((stream, code, debug_data)) =
+                parse_error_frame(head, &self.buf[FRAME_HEADER_LEN..])
+        {
+            on_error(stream, code, debug_data);
         }
-        self.left = head.length + HEAD - self.words.len();
-        self.words = Vec::new();
+        self.remaining = head.length + FRAME_HEADER_LEN - self.buf.len();
+        self.buf = Vec::new();
         rest
     }
 }
 
 /// The stream, the code and the reason in a frame.
-fn refusal(head: FrameHeader, payload: &[u8]) -> Option<(u32, Reason, &[u8])> {
-    let (code, why) = match head.kind {
+fn parse_error_frame(head: FrameHeader, payload: &[u8]) -> Option<(u32, Reason, &[u8])> {
+    let (code, debug_data) = match head.kind {
         GOAWAY => payload.get(4..)?,
         _ => payload,
     }
     .split_first_chunk()?;
     let code = Reason::from(u32::from_be_bytes(*code));
-    Some((u32::from_be_bytes(head.stream), code, why))
+    Some((u32::from_be_bytes(head.stream), code, debug_data))
 }
 
 /// Logs a refusal, unless it is a normal end of a stream, or there was another line just before.
-pub(super) fn report(remote: Option<SocketAddr>, stream: u32, code: Reason, why: &[u8]) {
+pub(super) fn report(remote: Option<SocketAddr>, stream: u32, code: Reason, debug_data: &[u8]) {
     // Late frames for a closed stream are normal.
     if matches!(
         code,
@@ -102,21 +110,21 @@ pub(super) fn report(remote: Option<SocketAddr>, stream: u32, code: Reason, why:
         return;
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-    let last = LAST.load(Ordering::Relaxed);
-    let is_due = now.abs_diff(last) >= PAUSE
-        && LAST.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+    let last = LAST_LOGGED_AT.load(Ordering::Relaxed);
+    let is_due = now.abs_diff(last) >= LOG_INTERVAL_SECS
+        && LAST_LOGGED_AT.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
     if !is_due {
-        LEFT_OUT.fetch_add(1, Ordering::Relaxed);
+        SUPPRESSED_LINES.fetch_add(1, Ordering::Relaxed);
         return;
     }
     let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
-    let why = if why.is_empty() { code.description().as_bytes() } else { why };
+    let debug_data = if debug_data.is_empty() { code.description().as_bytes() } else { debug_data };
     tracing::warn!(
         "remote-addr" = remote,
         "stream-id" = stream,
         error = ?code,
-        reason = %String::from_utf8_lossy(why),
-        "others-since-the-last-line" = LEFT_OUT.swap(0, Ordering::Relaxed),
+        reason = %String::from_utf8_lossy(debug_data),
+        "others-since-the-last-line" = SUPPRESSED_LINES.swap(0, Ordering::Relaxed),
         "refused {} of a client",
         if stream == 0 { "the HTTP/2 connection" } else { "an HTTP/2 request" }
     );
@@ -141,9 +149,11 @@ mod tests {
         ]
         .concat();
         for at in 0..written.len() {
-            let (mut refusals, mut told) = (Refusals::default(), Vec::new());
+            let (mut refusals, mut told) = (ErrorFrameScanner::default(), Vec::new());
             for part in [&written[..at], &written[at..]] {
-                refusals.follow(part, |stream, code, why| told.push((stream, code, why.to_vec())));
+                refusals.scan(part, |stream, code, debug_data| {
+                    told.push((stream, code, debug_data.to_vec()))
+                });
             }
             let expected = [
                 (1, Reason::CANCEL, Vec::new()),

@@ -39,11 +39,11 @@ fn a_client_that_neither_reads_nor_answers_a_ping_is_given_up() {
 fn a_client_that_has_said_nothing_does_not_hold_up_the_end() {
     in_short_time(async {
         let (own, _client) = tokio::io::duplex(1024);
-        let answer = |_| pending::<Response<Body>>();
+        let response = |_| pending::<Response<Body>>();
         let mut connection =
-            Connection::new(own, None, Settings { keepalive: None, ..PINGS }, answer);
+            Connection::new(own, None, Settings { keepalive: None, ..PINGS }, response);
         assert!(timeout(SECOND, &mut connection).await.is_err(), "it may still come");
-        connection.end();
+        connection.graceful_shutdown();
         timeout(SECOND, connection).await.expect("it ends at once").expect("it is no failure");
     });
 }

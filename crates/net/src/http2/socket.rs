@@ -9,32 +9,42 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::filter::Filter;
-use super::keepalive::Heard;
-use super::refusals::{self, Refusals};
+use super::keepalive::LastReceived;
+use super::refusals::{self, ErrorFrameScanner};
 use super::windows::Windows;
 
 /// A socket that passes only bytes that the library accepts.
 pub(super) struct FilteredSocket<S> {
     socket: S,
     remote: Option<SocketAddr>,
-    heard: Heard,
-    refusals: Refusals,
+    last_received: LastReceived,
+    refusals: ErrorFrameScanner,
     filter: Filter,
     windows: Windows,
     /// Bytes that were kept back or rewritten, and how many of them the library has read.
     ready: Vec<u8>,
-    given: usize,
+    consumed: usize,
 }
 
 impl<S> FilteredSocket<S> {
     pub(super) fn new(
         socket: S,
         remote: Option<SocketAddr>,
-        heard: Heard,
+        last_received: LastReceived,
         windows: Windows,
     ) -> Self {
-        let (refusals, filter) = (Refusals::default(), Filter::new(windows.opener.clone()));
-        Self { socket, remote, heard, refusals, filter, windows, ready: Vec::new(), given: 0 }
+        let (refusals, filter) =
+            (ErrorFrameScanner::default(), Filter::new(windows.opener.clone()));
+        Self {
+            socket,
+            remote,
+            last_received,
+            refusals,
+            filter,
+            windows,
+            ready: Vec::new(),
+            consumed: 0,
+        }
     }
 }
 
@@ -46,28 +56,28 @@ impl<S: AsyncRead + Unpin> AsyncRead for FilteredSocket<S> {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
-            if this.given < this.ready.len() {
-                let rest = &this.ready[this.given..];
+            if this.consumed < this.ready.len() {
+                let rest = &this.ready[this.consumed..];
                 let count = rest.len().min(buffer.remaining());
                 buffer.put_slice(&rest[..count]);
-                this.given += count;
+                this.consumed += count;
                 return Poll::Ready(Ok(()));
             }
-            (this.ready, this.given) = (Vec::new(), 0);
+            (this.ready, this.consumed) = (Vec::new(), 0);
             let before = buffer.filled().len();
-            let held = this.filter.give_back(buffer.remaining()).unwrap_or_default();
+            let held = this.filter.take_partial_frame(buffer.remaining()).unwrap_or_default();
             buffer.put_slice(&held);
             let is_read = Pin::new(&mut this.socket).poll_read(cx, buffer)?.is_ready();
-            let come = &buffer.filled()[before..];
-            if come.len() == held.len() {
+            let received = &buffer.filled()[before..];
+            if received.len() == held.len() {
                 buffer.set_filled(before);
                 if !held.is_empty() {
-                    this.filter.hold(held);
+                    this.filter.restore_partial_frame(held);
                 }
                 return if is_read { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
-            this.heard.set(Instant::now());
-            let passed = this.filter.take(come, &mut this.ready);
+            this.last_received.set(Instant::now());
+            let passed = this.filter.feed(received, &mut this.ready);
             buffer.set_filled(before + passed);
             if passed > 0 {
                 return Poll::Ready(Ok(()));
@@ -96,16 +106,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FilteredSocket<S> {
             Some(taken) => taken,
             None => ready!(Pin::new(&mut this.socket).poll_write_vectored(cx, slices))?,
         };
-        this.filter.bdp_ping.wrote(written);
+        this.filter.bdp_ping.on_write(written);
         let mut left = written;
         for slice in slices {
             let part = &slice[..left.min(slice.len())];
             left -= part.len();
-            this.refusals.follow(part, |stream, code, why| {
+            this.refusals.scan(part, |stream, code, debug_data| {
                 if stream != 0 {
                     this.windows.opener.abandoned().insert(stream);
                 }
-                refusals::report(this.remote, stream, code, why);
+                refusals::report(this.remote, stream, code, debug_data);
             });
         }
         Poll::Ready(Ok(written))

@@ -35,12 +35,12 @@ fn escape(text: &[u8], out: &mut String) {
 }
 
 /// A method as the client wrote it.
-pub fn method(method: &http::Method) -> Cow<'_, str> {
+pub fn unescape_method(method: &http::Method) -> Cow<'_, str> {
     unescape(method.as_str(), char::from(ESCAPE))
 }
 
 /// A path as the client wrote it.
-pub fn path(path: &str) -> Cow<'_, str> {
+pub fn unescape_path(path: &str) -> Cow<'_, str> {
     unescape(path, PATH_ESCAPE)
 }
 
@@ -65,13 +65,13 @@ mod tests {
     fn what_was_escaped_is_shown_as_it_was() {
         for text in ["etcdserverpb.KV/Range", "", "?", "/a b#c", "%41", "\u{e9}"] {
             let escaped = escape_path(text.as_bytes());
-            assert_eq!(path(&escaped), text);
+            assert_eq!(unescape_path(&escaped), text);
             let uri: http::uri::PathAndQuery = escaped.parse().expect("a path");
             assert_eq!(uri.as_str(), escaped);
             let escaped = http::Method::from_bytes(escape_method(text.as_bytes()).as_bytes());
-            assert_eq!(method(&escaped.expect("a method")), text);
+            assert_eq!(unescape_method(&escaped.expect("a method")), text);
         }
-        assert_eq!(path("/a%20b"), "/a%20b");
-        assert_eq!(method(&http::Method::POST), "POST");
+        assert_eq!(unescape_path("/a%20b"), "/a%20b");
+        assert_eq!(unescape_method(&http::Method::POST), "POST");
     }
 }

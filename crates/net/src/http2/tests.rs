@@ -11,10 +11,10 @@ use http::Request;
 use tokio::io::{AsyncRead, ReadBuf, join, sink};
 use tokio::time::Instant;
 
-use super::filter::{Filter, FrameHeader, HEAD, PREFACE};
-use super::keepalive::Heard;
+use super::filter::{FRAME_HEADER_LEN, Filter, FrameHeader, PREFACE};
+use super::keepalive::LastReceived;
 use super::socket::FilteredSocket;
-use super::windows::{Opener, Windows};
+use super::windows::{WindowOpener, Windows};
 use super::{HEADERS_BYTES_MAX, spelling};
 
 /// Flags of frames.
@@ -80,8 +80,8 @@ impl AsyncRead for Sent<'_> {
 /// The filtered `bytes`. They arrive in parts of `size`, and the library asks for `capacity` bytes at a time.
 fn pass_into(capacity: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let bytes = [PREFACE, bytes].concat();
-    let heard = Heard::new(Cell::new(Instant::now()));
-    let windows = Windows::new(0, Opener::default());
+    let heard = LastReceived::new(Cell::new(Instant::now()));
+    let windows = Windows::new(0, WindowOpener::default());
     let mut socket =
         pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard, windows));
     let (cx, mut all) = (&mut Context::from_waker(Waker::noop()), Vec::new());
@@ -191,7 +191,7 @@ fn what_needs_no_change_passes_as_it_came() {
     let data = frame(0, END_STREAM, 1, b"0123");
     let bytes = [PREFACE, &frame(4, 0, 0, b""), &frame(1, 4, 1, &call("a:1")), &data].concat();
     let mut out = Vec::new();
-    assert_eq!(Filter::default().take(&bytes, &mut out), bytes.len());
+    assert_eq!(Filter::default().feed(&bytes, &mut out), bytes.len());
     assert!(out.is_empty());
 }
 
@@ -216,7 +216,7 @@ fn headers_that_no_client_may_send_are_not_held_back() {
 /// Whether both requests are the same, except for parts that the library cannot store.
 fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
     let spelled = behind.uri().path_and_query().map_or("", |path| path.as_str());
-    (spelling::path(spelled) != spelled || alone.uri() == behind.uri())
+    (spelling::unescape_path(spelled) != spelled || alone.uri() == behind.uri())
         && alone.method() == behind.method()
         && alone.headers() == behind.headers()
 }
@@ -225,7 +225,7 @@ fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
 /// it has refused the request. If the filter has repaired the request, the library ends the connection.
 fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
     let (mut refused, mut ended) = (Vec::new(), Vec::new());
-    while let Some(head) = FrameHeader::of(bytes) {
+    while let Some(head) = FrameHeader::parse(bytes) {
         let stream = u32::from_be_bytes(head.stream) & (u32::MAX >> 1);
         match head.kind {
             0 if ended.contains(&stream) => return true,
@@ -236,7 +236,7 @@ fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
         if head.kind <= 1 && bytes[4] & END_STREAM != 0 && refused.contains(&stream) {
             ended.push(stream);
         }
-        bytes = bytes.get(HEAD + head.length..).unwrap_or_default();
+        bytes = bytes.get(FRAME_HEADER_LEN + head.length..).unwrap_or_default();
     }
     false
 }

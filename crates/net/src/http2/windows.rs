@@ -1,7 +1,7 @@
 //! Gives each stream a small window first, and the full one when the server reads on.
 //!
 //! A request that waits for memory has to stay with its client, and one that is read must not need a round trip for each
-//! small window. The library has only one size for all streams. So it works with [`FULL`], and this module changes what
+//! small window. The library has only one size for all streams. So it works with [`FULL_WINDOW`], and this module changes what
 //! the client is told: it lowers the size in the first SETTINGS frame, and later sends the difference as a WINDOW_UPDATE.
 //!
 //! Invariant: the client's window is never larger than the library believes.
@@ -15,50 +15,50 @@ use bytes::BufMut as _;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 
-use super::abandoned::Abandoned;
+use super::abandoned::AbandonedStreams;
 
 /// Bytes that a client may send on a stream that the server reads.
-pub(super) const FULL: u32 = 1 << 20;
+pub(super) const FULL_WINDOW: u32 = 1 << 20;
 /// This many requests may wait after using up their initial window. The connection's window has capacity for all of
 /// them, so that they block no other stream.
 pub const WAITING_REQUESTS_MAX: usize = 4096;
-const FIRST_MIN: usize = 16 << 10;
-/// The library enlarges a window by itself when a third of [`FULL`] has been read.
-const FIRST_MAX: usize = 320 << 10;
+const INITIAL_WINDOW_MIN: usize = 16 << 10;
+/// The library enlarges a window by itself when a third of [`FULL_WINDOW`] has been read.
+const INITIAL_WINDOW_MAX: usize = 320 << 10;
 
-const FRAME_HEAD: usize = 9;
+const FRAME_HEADER_LEN: usize = 9;
 const SETTING_BYTES: usize = 6;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 /// The length, type and flags of a WINDOW_UPDATE frame.
 const WINDOW_UPDATE: [u8; 5] = [0, 0, 4, 8, 0];
 
 /// The first window of a stream. Those of all waiting requests fit into a quarter of the memory limit.
-pub(super) fn first(memory_limit: Option<usize>) -> u32 {
-    let part = memory_limit.map_or(FIRST_MAX, |limit| limit / 4 / WAITING_REQUESTS_MAX);
-    part.clamp(FIRST_MIN, FIRST_MAX) as u32
+pub(super) fn initial_window(memory_limit: Option<usize>) -> u32 {
+    let part = memory_limit.map_or(INITIAL_WINDOW_MAX, |limit| limit / 4 / WAITING_REQUESTS_MAX);
+    part.clamp(INITIAL_WINDOW_MIN, INITIAL_WINDOW_MAX) as u32
 }
 
 /// Queues the streams of one connection that need their full window, and tracks the abandoned streams.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Opener(Arc<Mutex<Wanted>>);
+pub(super) struct WindowOpener(Arc<Mutex<PendingUpdates>>);
 
 #[derive(Debug, Default)]
-struct Wanted {
+struct PendingUpdates {
     streams: Vec<u32>,
-    abandoned: Abandoned,
+    abandoned: AbandonedStreams,
     connection: Option<Waker>,
 }
 
-impl Opener {
-    pub(super) fn abandoned(&self) -> MappedMutexGuard<'_, Abandoned> {
-        MutexGuard::map(self.0.lock(), |wanted| &mut wanted.abandoned)
+impl WindowOpener {
+    pub(super) fn abandoned(&self) -> MappedMutexGuard<'_, AbandonedStreams> {
+        MutexGuard::map(self.0.lock(), |pending| &mut pending.abandoned)
     }
 
     /// To be called at most once for a stream.
     pub(super) fn open(&self, stream: u32) {
-        let mut wanted = self.0.lock();
-        wanted.streams.push(stream);
-        if let Some(connection) = wanted.connection.take() {
+        let mut pending = self.0.lock();
+        pending.streams.push(stream);
+        if let Some(connection) = pending.connection.take() {
             connection.wake();
         }
     }
@@ -67,13 +67,13 @@ impl Opener {
 /// The frames that this module writes between those of the library.
 pub(super) struct Windows {
     first: u32,
-    pub(super) opener: Opener,
+    pub(super) opener: WindowOpener,
     has_settings: bool,
     unwritten: Vec<u8>,
 }
 
 impl Windows {
-    pub(super) const fn new(first: u32, opener: Opener) -> Self {
+    pub(super) const fn new(first: u32, opener: WindowOpener) -> Self {
         Self { first, opener, has_settings: false, unwritten: Vec::new() }
     }
 
@@ -83,7 +83,7 @@ impl Windows {
             return None;
         }
         slices.iter().for_each(|slice| self.unwritten.put_slice(slice));
-        let mut settings = self.unwritten[FRAME_HEAD..].chunks_exact_mut(SETTING_BYTES);
+        let mut settings = self.unwritten[FRAME_HEADER_LEN..].chunks_exact_mut(SETTING_BYTES);
         let window = settings.find(|setting| setting.starts_with(&INITIAL_WINDOW_SIZE));
         let window = window.expect("a server begins with its settings");
         window[INITIAL_WINDOW_SIZE.len()..].copy_from_slice(&self.first.to_be_bytes());
@@ -92,13 +92,15 @@ impl Windows {
 
     /// Adds the wanted updates. To be called when the library flushes, because it has written only whole frames then.
     pub(super) fn add_updates(&mut self, cx: &Context<'_>) {
-        let mut wanted = self.opener.0.lock();
-        wanted.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-        let Wanted { streams, abandoned, .. } = &mut *wanted;
+        let mut pending = self.opener.0.lock();
+        pending.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        let PendingUpdates { streams, abandoned, .. } = &mut *pending;
         let refund = abandoned.take_refund().map(|bytes| (0, bytes));
         // No frame may follow the RST_STREAM of its stream (RFC 9113, 5.1).
         let open = streams.drain(..).filter(|stream| !abandoned.contains(*stream));
-        for (stream, increment) in open.map(|stream| (stream, FULL - self.first)).chain(refund) {
+        for (stream, increment) in
+            open.map(|stream| (stream, FULL_WINDOW - self.first)).chain(refund)
+        {
             self.unwritten.put_slice(&WINDOW_UPDATE);
             self.unwritten.put_u32(stream);
             self.unwritten.put_u32(increment);

@@ -20,22 +20,22 @@ use std::time::{Duration, Instant};
 use etched_tls::{Identity, check_remote};
 use parking_lot::Mutex;
 
-use system::{Source, System};
-use threads::Lookups;
+use system::{Source, SystemResolver};
+use threads::LookupPool;
 
 /// A confirmation lasts this long without a connection. The caller may have given up during a slow look-up, and try again.
-const KEPT_FOR: Duration = Duration::from_secs(15);
+const CONFIRMATION_TTL: Duration = Duration::from_secs(15);
 /// Confirmations that are remembered. Further callers are looked up for each connection.
 const CONFIRMED_MAX: usize = 256;
 /// After this time, the remaining names of a certificate are not looked up.
-const SEARCH_MAX: Duration = Duration::from_secs(30);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The checks for clients or for members.
 #[derive(Default)]
-pub(crate) struct AddressChecks {
-    forward: Lookups,
-    reverse: Lookups,
-    confirmed: Arc<Confirmed>,
+pub(crate) struct AddressVerifier {
+    forward: LookupPool,
+    reverse: LookupPool,
+    confirmed: Arc<ConfirmationCache>,
 }
 
 /// When a name server has confirmed a caller. Each connection of that caller holds it.
@@ -45,16 +45,16 @@ pub(crate) type Confirmation = Arc<Instant>;
 type Caller = (IpAddr, Vec<String>);
 
 #[derive(Default)]
-struct Confirmed(Mutex<HashMap<Caller, Confirmation>>);
+struct ConfirmationCache(Mutex<HashMap<Caller, Confirmation>>);
 
-impl Confirmed {
+impl ConfirmationCache {
     fn get(&self, caller: &Caller, now: Instant) -> Option<Confirmation> {
         let mut all = self.0.lock();
-        all.retain(|_, at| Arc::strong_count(at) > 1 || now < **at + KEPT_FOR);
+        all.retain(|_, at| Arc::strong_count(at) > 1 || now < **at + CONFIRMATION_TTL);
         all.get(caller).cloned()
     }
 
-    fn add(&self, caller: Caller, now: Instant) -> Confirmation {
+    fn insert(&self, caller: Caller, now: Instant) -> Confirmation {
         let mut all = self.0.lock();
         if all.len() >= CONFIRMED_MAX {
             return Arc::new(now);
@@ -63,7 +63,7 @@ impl Confirmed {
     }
 }
 
-impl AddressChecks {
+impl AddressVerifier {
     /// Checks the certificate of a caller. There is a confirmation if this depends on host names.
     ///
     /// # Errors
@@ -74,7 +74,7 @@ impl AddressChecks {
         remote: IpAddr,
     ) -> Result<Option<Confirmation>, String> {
         let remote = remote.to_canonical();
-        let offline = System { source: Source::Addresses, is_wanted: &|| false };
+        let offline = SystemResolver { source: Source::Addresses, is_wanted: &|| false };
         let checked = check_remote(identity, remote, &offline);
         if checked.is_ok() || identity.dns_names.is_empty() {
             return checked.map(|()| None).map_err(|error| error.to_string());
@@ -83,9 +83,9 @@ impl AddressChecks {
         if known.is_some() {
             return Ok(known);
         }
-        let ask = |lookups, sources| self.ask(lookups, sources, identity.clone(), remote);
-        let mut forward = pin!(ask(&self.forward, &[Source::Addresses]));
-        let mut reverse = pin!(ask(&self.reverse, &[Source::AllNames, Source::FirstName]));
+        let look_up = |lookups, sources| self.look_up(lookups, sources, identity.clone(), remote);
+        let mut forward = pin!(look_up(&self.forward, &[Source::Addresses]));
+        let mut reverse = pin!(look_up(&self.reverse, &[Source::AllNames, Source::FirstName]));
         let (forward, reverse) = tokio::select! {
             found = &mut forward => match found {
                 Ok(confirmation) => return Ok(Some(confirmation)),
@@ -102,22 +102,22 @@ impl AddressChecks {
     }
 
     /// Asks one source after the other, until the caller is confirmed.
-    async fn ask(
+    async fn look_up(
         &self,
-        lookups: &Lookups,
+        lookups: &LookupPool,
         sources: &'static [Source],
         identity: Identity,
         remote: IpAddr,
     ) -> Result<Confirmation, String> {
         let confirmed = Arc::clone(&self.confirmed);
         let search = move || {
-            let (caller, began) = ((remote, identity.dns_names.clone()), Instant::now());
+            let (caller, started_at) = ((remote, identity.dns_names.clone()), Instant::now());
             let known = || confirmed.get(&caller, Instant::now());
-            let is_wanted = &|| known().is_none() && began.elapsed() < SEARCH_MAX;
+            let is_wanted = &|| known().is_none() && started_at.elapsed() < SEARCH_TIMEOUT;
             let mut failure = String::new();
             for &source in sources {
-                match check_remote(&identity, remote, &System { source, is_wanted }) {
-                    Ok(()) => return Ok(confirmed.add(caller, Instant::now())),
+                match check_remote(&identity, remote, &SystemResolver { source, is_wanted }) {
+                    Ok(()) => return Ok(confirmed.insert(caller, Instant::now())),
                     Err(error) => failure = error.to_string(),
                 }
             }
@@ -137,13 +137,13 @@ mod tests {
 
     #[test]
     fn a_confirmation_is_for_one_caller_and_expires_with_its_last_connection() {
-        let (confirmed, now) = (Confirmed::default(), Instant::now());
-        drop(confirmed.add(caller(1, "a"), now));
+        let (confirmed, now) = (ConfirmationCache::default(), Instant::now());
+        drop(confirmed.insert(caller(1, "a"), now));
         assert!(confirmed.get(&caller(2, "a"), now).is_none());
         assert!(confirmed.get(&caller(1, "b"), now).is_none());
-        let connection = confirmed.get(&caller(1, "a"), now + KEPT_FOR / 2);
-        assert!(confirmed.get(&caller(1, "a"), now + 100 * KEPT_FOR).is_some());
+        let connection = confirmed.get(&caller(1, "a"), now + CONFIRMATION_TTL / 2);
+        assert!(confirmed.get(&caller(1, "a"), now + 100 * CONFIRMATION_TTL).is_some());
         drop(connection);
-        assert!(confirmed.get(&caller(1, "a"), now + 100 * KEPT_FOR).is_none());
+        assert!(confirmed.get(&caller(1, "a"), now + 100 * CONFIRMATION_TTL).is_none());
     }
 }

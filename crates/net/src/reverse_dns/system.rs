@@ -4,7 +4,7 @@ use std::io::{self, Read as _};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 
-use etched_tls::Lookup;
+use etched_tls::Resolver;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};
 use hickory_resolver::proto::op::{DnsRequestOptions, Query};
@@ -27,19 +27,19 @@ pub(super) enum Source {
 }
 
 /// Asks one source, as long as the response is wanted. The other direction has no results.
-pub(super) struct System<'a> {
+pub(super) struct SystemResolver<'a> {
     pub(super) source: Source,
     pub(super) is_wanted: &'a dyn Fn() -> bool,
 }
 
-impl Lookup for System<'_> {
+impl Resolver for SystemResolver<'_> {
     fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
         match self.source {
             Source::Addresses => Ok(Vec::new()),
             _ if !(self.is_wanted)() => Err(io::ErrorKind::TimedOut.into()),
             Source::FirstName => Ok(vec![dns_lookup::lookup_addr(&address)?]),
             Source::AllNames => {
-                let names = names_in(&hosts_file().unwrap_or_default(), address);
+                let names = names_in_hosts(&hosts_file().unwrap_or_default(), address);
                 if names.is_empty() { names_in_dns(address) } else { Ok(names) }
             }
         }
@@ -60,7 +60,7 @@ fn hosts_file() -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
+fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
     let lines = hosts.lines().filter_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         (words.next()?.parse::<IpAddr>().ok()?.to_canonical() == address).then_some(words)
@@ -73,14 +73,14 @@ fn names_in_dns(address: IpAddr) -> io::Result<Vec<String>> {
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().map_err(io::Error::other)?));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // The library's `Resolver` would not ask for loopback addresses, from which proxies beside a member connect.
-    let answer = runtime.block_on(async {
+    let response = runtime.block_on(async {
         let servers = config.name_servers().iter().cloned();
         let pool = NameServerPool::from_config(servers, context, TokioRuntimeProvider::default());
         let query = Query::query(address.into(), RecordType::PTR);
         pool.lookup(query, DnsRequestOptions::default()).first_answer().await
     });
-    let answer = answer.map_err(io::Error::other)?;
-    let names = answer.answers.iter().filter_map(|record| match &record.data {
+    let response = response.map_err(io::Error::other)?;
+    let names = response.answers.iter().filter_map(|record| match &record.data {
         RData::PTR(name) => Some(name.0.to_ascii()),
         _ => None,
     });
@@ -94,12 +94,12 @@ mod tests {
     #[test]
     fn each_name_of_an_address_in_the_hosts_file_counts() {
         let hosts = "192.0.2.1 a\tb # c\n192.0.2.10 d\n#192.0.2.1 e\n\n  192.0.2.1 f\r\n";
-        assert_eq!(names_in(hosts, [192, 0, 2, 1].into()), ["a", "b", "f"]);
+        assert_eq!(names_in_hosts(hosts, [192, 0, 2, 1].into()), ["a", "b", "f"]);
     }
 
     #[test]
     fn nothing_is_looked_up_when_the_answer_is_not_wanted() {
-        let system = |source| System { source, is_wanted: &|| false };
+        let system = |source| SystemResolver { source, is_wanted: &|| false };
         assert!(system(Source::Addresses).addresses("localhost").is_err());
         assert!(system(Source::AllNames).names([127, 0, 0, 1].into()).is_err());
     }

@@ -15,21 +15,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 const LOOKUPS_MAX: usize = 8;
 
 /// The look-ups in one direction, for clients or for members.
-pub(super) struct Lookups {
-    turns: Arc<Semaphore>,
+pub(super) struct LookupPool {
+    permits: Arc<Semaphore>,
     addresses: Addresses,
 }
 
 /// Addresses with a running or waiting look-up. Each has a semaphore for one look-up.
 type Addresses = Arc<Mutex<HashMap<IpAddr, Arc<Semaphore>>>>;
 
-impl Default for Lookups {
+impl Default for LookupPool {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(LOOKUPS_MAX)), addresses: Addresses::default() }
+        Self { permits: Arc::new(Semaphore::new(LOOKUPS_MAX)), addresses: Addresses::default() }
     }
 }
 
-impl Lookups {
+impl LookupPool {
     /// Runs `work` on a thread of its own. Once it has begun, it goes on even if nobody waits any more.
     pub(super) async fn run<T: Send + 'static>(
         &self,
@@ -40,41 +40,46 @@ impl Lookups {
             format!("cannot look up the names of the client: {reason}")
         };
         let entry = AddressEntry::new(&self.addresses, remote);
-        let one = Arc::clone(&entry.one).acquire_owned().await.map_err(|error| failed(&error))?;
-        let turn = Arc::clone(&self.turns).acquire_owned().await;
-        let held = Held { _turn: turn.map_err(|error| failed(&error))?, _one: one, _entry: entry };
+        let per_address =
+            Arc::clone(&entry.per_address).acquire_owned().await.map_err(|error| failed(&error))?;
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let guard = LookupGuard {
+            _permit: permit.map_err(|error| failed(&error))?,
+            _per_address: per_address,
+            _entry: entry,
+        };
         let (sender, receiver) = oneshot::channel();
         let thread = std::thread::Builder::new().name("names".to_owned());
-        let look = move || {
+        let lookup = move || {
             let found = work();
             // The caller may have stopped waiting.
             let _ = sender.send(found);
-            drop(held);
+            drop(guard);
         };
-        thread.spawn(look).map_err(|error| failed(&error))?;
+        thread.spawn(lookup).map_err(|error| failed(&error))?;
         receiver.await.map_err(|error| failed(&error))
     }
 }
 
 /// Everything that a look-up holds until its thread ends. It is released in this order.
-struct Held {
-    _turn: OwnedSemaphorePermit,
-    _one: OwnedSemaphorePermit,
+struct LookupGuard {
+    _permit: OwnedSemaphorePermit,
+    _per_address: OwnedSemaphorePermit,
     _entry: AddressEntry,
 }
 
 /// Keeps the semaphore of an address in the table.
 struct AddressEntry {
     remote: IpAddr,
-    one: Arc<Semaphore>,
+    per_address: Arc<Semaphore>,
     addresses: Addresses,
 }
 
 impl AddressEntry {
     fn new(addresses: &Addresses, remote: IpAddr) -> Self {
         let mut known = addresses.lock();
-        let one = known.entry(remote).or_insert_with(|| Arc::new(Semaphore::new(1)));
-        Self { remote, one: Arc::clone(one), addresses: Arc::clone(addresses) }
+        let per_address = known.entry(remote).or_insert_with(|| Arc::new(Semaphore::new(1)));
+        Self { remote, per_address: Arc::clone(per_address), addresses: Arc::clone(addresses) }
     }
 }
 
@@ -82,7 +87,7 @@ impl Drop for AddressEntry {
     fn drop(&mut self) {
         let mut known = self.addresses.lock();
         // Only this value and the table have the semaphore, so no other look-up waits.
-        if Arc::strong_count(&self.one) == 2 {
+        if Arc::strong_count(&self.per_address) == 2 {
             known.remove(&self.remote);
         }
     }
@@ -111,7 +116,7 @@ mod tests {
 
     /// Look-ups that end when their channels are dropped.
     struct Hanging {
-        lookups: Arc<Lookups>,
+        lookups: Arc<LookupPool>,
         begun: Arc<AtomicUsize>,
         gates: Vec<mpsc::Sender<()>>,
         tasks: JoinSet<Result<(), String>>,
@@ -146,7 +151,7 @@ mod tests {
                 assert_eq!(done.expect("no panic"), Ok(()));
             }
             // The last threads release their permits after their response.
-            let all = self.lookups.turns.acquire_many(LOOKUPS_MAX as u32).await;
+            let all = self.lookups.permits.acquire_many(LOOKUPS_MAX as u32).await;
             drop(all.expect("never closed"));
             self.begun.load(Ordering::SeqCst)
         }
@@ -158,7 +163,7 @@ mod tests {
         runtime.expect("a runtime").block_on(async {
             let hanging = Hanging::from((0..=LOOKUPS_MAX).map(address));
             rest().await;
-            assert_eq!(hanging.lookups.turns.available_permits(), 0);
+            assert_eq!(hanging.lookups.permits.available_permits(), 0);
             assert_eq!(tokio::task::spawn_blocking(|| 7).await.expect("it ran"), 7);
             assert_eq!(hanging.end().await, LOOKUPS_MAX + 1);
         });
@@ -168,7 +173,7 @@ mod tests {
     async fn an_address_has_one_look_up_at_a_time_and_leaves_the_others_to_others() {
         let hanging = Hanging::from((0..20).map(|_| address(1)));
         rest().await;
-        assert_eq!(hanging.lookups.turns.available_permits(), LOOKUPS_MAX - 1);
+        assert_eq!(hanging.lookups.permits.available_permits(), LOOKUPS_MAX - 1);
         let other = hanging.lookups.run(address(2), || 7).await;
         assert_eq!(other, Ok(7));
         let lookups = Arc::clone(&hanging.lookups);

@@ -7,9 +7,9 @@ use base64::alphabet::{Alphabet, STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 
 static STANDARD_PADDED: GeneralPurpose = engine(&STANDARD, true);
-static STANDARD_BARE: GeneralPurpose = engine(&STANDARD, false);
+static STANDARD_UNPADDED: GeneralPurpose = engine(&STANDARD, false);
 static URL_PADDED: GeneralPurpose = engine(&URL_SAFE, true);
-static URL_BARE: GeneralPurpose = engine(&URL_SAFE, false);
+static URL_UNPADDED: GeneralPurpose = engine(&URL_SAFE, false);
 
 /// Appends the standard form of `bytes`, with padding.
 pub(super) fn encode(bytes: &[u8], out: &mut Vec<u8>) {
@@ -24,17 +24,17 @@ pub(super) fn encode(bytes: &[u8], out: &mut Vec<u8>) {
 /// padding. Line ends are passed over, and bits that are left over may be anything.
 pub(super) fn decode(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let url = text.contains(['-', '_']);
-    let letters = match text.contains(['\r', '\n']) {
+    let encoded = match text.contains(['\r', '\n']) {
         true => Cow::Owned(text.replace(['\r', '\n'], "")),
         false => Cow::Borrowed(text),
     };
     let engine = match (url, text.len().is_multiple_of(4)) {
         (false, true) => &STANDARD_PADDED,
-        (false, false) => &STANDARD_BARE,
+        (false, false) => &STANDARD_UNPADDED,
         (true, true) => &URL_PADDED,
-        (true, false) => &URL_BARE,
+        (true, false) => &URL_UNPADDED,
     };
-    engine.decode_vec(letters.as_ref(), out).ok()
+    engine.decode_vec(encoded.as_ref(), out).ok()
 }
 
 const fn engine(alphabet: &Alphabet, padded: bool) -> GeneralPurpose {

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use super::error::{Error, Problem, repeated};
-use super::token::{Cursor, Token, TokenKind, integer};
+use super::error::{Error, Problem, excerpt};
+use super::token::{Cursor, Token, TokenKind, parse_integer};
 use super::{NESTING_MAX, base64};
 use crate::schema::{Field, Kind, Message, MessageId, Schema};
 
@@ -17,7 +17,7 @@ pub fn decode(id: MessageId, text: &[u8]) -> Result<Vec<u8>, Error> {
     let mut decoder = Decoder {
         schema: Schema::get(),
         cursor: Cursor::new(text),
-        wire: Wire::default(),
+        wire: WireBuilder::default(),
         nesting: 0,
     };
     decoder.message(id)?;
@@ -27,7 +27,7 @@ pub fn decode(id: MessageId, text: &[u8]) -> Result<Vec<u8>, Error> {
 struct Decoder<'a> {
     schema: &'static Schema,
     cursor: Cursor<'a>,
-    wire: Wire,
+    wire: WireBuilder,
     nesting: usize,
 }
 
@@ -44,7 +44,7 @@ enum FieldPosition {
 
 /// Bit sets of the fields and oneofs of a message that have been read.
 #[derive(Default)]
-struct Seen {
+struct SeenFields {
     fields: u64,
     oneofs: u64,
 }
@@ -68,12 +68,12 @@ impl<'a> Decoder<'a> {
             return Err(self.unexpected(&open));
         }
         let message = self.schema.message(id);
-        let mut seen = Seen::default();
+        let mut seen = SeenFields::default();
         loop {
             let token = self.cursor.next()?;
             match &token.kind {
                 TokenKind::ObjectClose => break,
-                TokenKind::String(name) => match find(message, name) {
+                TokenKind::String(name) => match find_field(message, name) {
                     Some(index) => self.member(message, index, &token, &mut seen)?,
                     None => self.cursor.skip()?,
                 },
@@ -90,12 +90,12 @@ impl<'a> Decoder<'a> {
         message: &'static Message,
         index: usize,
         name: &Token<'a>,
-        seen: &mut Seen,
+        seen: &mut SeenFields,
     ) -> Result<(), Error> {
         let field = &message.fields[index];
         if !mark(&mut seen.fields, index) {
-            let problem = Problem::Duplicate(repeated(name.raw));
-            return Err(self.cursor.error(name.place, problem));
+            let problem = Problem::Duplicate(excerpt(name.raw));
+            return Err(self.cursor.error(name.offset, problem));
         }
         if self.cursor.peek() == Some(b'n') {
             return self.cursor.skip();
@@ -107,8 +107,8 @@ impl<'a> Decoder<'a> {
             && !mark(&mut seen.oneofs, oneof)
         {
             let oneof = format!("{}.{}", message.name, message.oneofs[oneof]);
-            let problem = Problem::Oneof { name: repeated(name.raw), oneof };
-            return Err(self.cursor.error(name.place, problem));
+            let problem = Problem::Oneof { name: excerpt(name.raw), oneof };
+            return Err(self.cursor.error(name.offset, problem));
         }
         self.value(field, FieldPosition::Single)
     }
@@ -118,10 +118,12 @@ impl<'a> Decoder<'a> {
         if open.kind != TokenKind::ArrayOpen {
             return Err(self.unexpected(&open));
         }
-        let long = matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
-        let place = if long { FieldPosition::Element } else { FieldPosition::Packed };
+        let is_length_delimited =
+            matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
+        let place =
+            if is_length_delimited { FieldPosition::Element } else { FieldPosition::Packed };
         let before = self.wire.bytes.len();
-        let packed = (!long).then(|| {
+        let packed = (!is_length_delimited).then(|| {
             encode_key(field.number, WireType::LengthDelimited, &mut self.wire.bytes);
             self.wire.open()
         });
@@ -154,11 +156,11 @@ impl<'a> Decoder<'a> {
         match self.scalar(field, place, &token) {
             Some(()) => Ok(()),
             None => Err(self.cursor.error(
-                token.place,
+                token.offset,
                 Problem::Value {
                     kind: field.kind.name(),
                     field: field.json_name.clone(),
-                    text: repeated(token.raw),
+                    text: excerpt(token.raw),
                 },
             )),
         }
@@ -184,7 +186,7 @@ impl<'a> Decoder<'a> {
                 None => return Some(()),
             },
             (Kind::Enum(_), TokenKind::Number) => {
-                i64::from(integer(token.raw)?.parse::<i32>().ok()?) as u64
+                i64::from(parse_integer(token.raw)?.parse::<i32>().ok()?) as u64
             }
             (Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64, _) => {
                 number(field.kind, token)?
@@ -215,12 +217,12 @@ impl<'a> Decoder<'a> {
     }
 
     fn unexpected(&self, token: &Token<'_>) -> Error {
-        self.cursor.error(token.place, Problem::Token(repeated(token.raw)))
+        self.cursor.error(token.offset, Problem::Token(excerpt(token.raw)))
     }
 }
 
 /// A field by either of its names.
-fn find(message: &Message, name: &str) -> Option<usize> {
+fn find_field(message: &Message, name: &str) -> Option<usize> {
     message.fields.iter().position(|field| field.json_name == name || field.name == name)
 }
 
@@ -231,7 +233,7 @@ fn number(kind: Kind, token: &Token<'_>) -> Option<u64> {
         TokenKind::String(text) if text.trim().len() == text.len() => text.as_bytes().into(),
         _ => return None,
     };
-    let digits = integer(&text)?;
+    let digits = parse_integer(&text)?;
     match kind {
         Kind::Int32 => digits.parse::<i32>().ok().map(|value| i64::from(value) as u64),
         Kind::Int64 => digits.parse::<i64>().ok().map(|value| value as u64),
@@ -243,39 +245,44 @@ fn number(kind: Kind, token: &Token<'_>) -> Option<u64> {
 /// Builds an encoded message. Length prefixes are inserted at the end, so that each byte is moved only once, however
 /// deeply messages are nested.
 #[derive(Default)]
-struct Wire {
+struct WireBuilder {
     bytes: Vec<u8>,
     /// In the order of their places.
-    lengths: Vec<Length>,
+    lengths: Vec<PendingLength>,
     /// Bytes that the lengths closed so far will take.
-    taken: usize,
+    prefix_bytes: usize,
 }
 
 /// A length that belongs before `bytes[at]`.
-struct Length {
+struct PendingLength {
     at: usize,
-    /// [`Wire::taken`] when it was opened.
-    taken_before: usize,
+    /// [`WireBuilder::prefix_bytes`] when it was opened.
+    prefix_bytes_before: usize,
     value: usize,
 }
 
-impl Wire {
+impl WireBuilder {
     fn open(&mut self) -> usize {
-        self.lengths.push(Length { at: self.bytes.len(), taken_before: self.taken, value: 0 });
+        self.lengths.push(PendingLength {
+            at: self.bytes.len(),
+            prefix_bytes_before: self.prefix_bytes,
+            value: 0,
+        });
         self.lengths.len() - 1
     }
 
     fn close(&mut self, index: usize) {
         let length = &mut self.lengths[index];
-        length.value = self.bytes.len() - length.at + self.taken - length.taken_before;
-        self.taken += encoded_len_varint(length.value as u64);
+        length.value =
+            self.bytes.len() - length.at + self.prefix_bytes - length.prefix_bytes_before;
+        self.prefix_bytes += encoded_len_varint(length.value as u64);
     }
 
     fn finish(self) -> Vec<u8> {
         if self.lengths.is_empty() {
             return self.bytes;
         }
-        let mut out = Vec::with_capacity(self.bytes.len() + self.taken);
+        let mut out = Vec::with_capacity(self.bytes.len() + self.prefix_bytes);
         let mut done = 0;
         for length in &self.lengths {
             out.extend_from_slice(&self.bytes[done..length.at]);

@@ -24,7 +24,7 @@ pub struct Malformed;
 
 /// Writes one message.
 pub struct Encoder {
-    object: Object,
+    object: ObjectWriter,
     /// A field that has not come as a whole yet.
     rest: Vec<u8>,
 }
@@ -33,7 +33,7 @@ impl Encoder {
     /// For one message of the type `id`.
     pub fn new(id: MessageId, escape: Escape) -> Self {
         let style = Style { escape, camel_case: false };
-        Self { object: Object::new(id, style, 0), rest: Vec::new() }
+        Self { object: ObjectWriter::new(id, style, 0), rest: Vec::new() }
     }
 
     /// Writes names in lowerCamelCase, as Go does for logs, instead of those in the `.proto` files.
@@ -49,13 +49,13 @@ impl Encoder {
     /// The bytes are no message of this type.
     pub fn push(&mut self, wire: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         if self.rest.is_empty() {
-            let left = self.object.fields(wire, out)?;
+            let left = self.object.write_fields(wire, out)?;
             self.rest.extend_from_slice(left);
             return Ok(());
         }
         self.rest.extend_from_slice(wire);
         let rest = std::mem::take(&mut self.rest);
-        let left = self.object.fields(&rest, out)?.len();
+        let left = self.object.write_fields(&rest, out)?.len();
         self.rest = rest;
         self.rest.drain(..self.rest.len() - left);
         Ok(())
@@ -81,12 +81,12 @@ struct Style {
 }
 
 /// A message that is being written.
-struct Object {
+struct ObjectWriter {
     schema: &'static Schema,
     id: MessageId,
     style: Style,
     nesting: usize,
-    begun: bool,
+    is_started: bool,
     /// The number of the list that is open.
     list: Option<u32>,
 }
@@ -97,19 +97,23 @@ pub(crate) enum FieldValue<'a> {
     Bytes(&'a [u8]),
 }
 
-impl Object {
+impl ObjectWriter {
     fn new(id: MessageId, style: Style, nesting: usize) -> Self {
-        Self { schema: Schema::get(), id, style, nesting, begun: false, list: None }
+        Self { schema: Schema::get(), id, style, nesting, is_started: false, list: None }
     }
 
     /// Writes all complete fields. Returns the rest, which is the start of an incomplete field.
-    fn fields<'a>(&mut self, mut wire: &'a [u8], out: &mut Vec<u8>) -> Result<&'a [u8], Malformed> {
+    fn write_fields<'a>(
+        &mut self,
+        mut wire: &'a [u8],
+        out: &mut Vec<u8>,
+    ) -> Result<&'a [u8], Malformed> {
         while let Some((number, value, rest)) = next_field(wire)? {
             let fields = &self.schema.message(self.id).fields;
             if let Some(field) = fields.iter().find(|field| field.number == number)
                 && let Some(value) = value
             {
-                self.field(field, value, out)?;
+                self.write_field(field, value, out)?;
             }
             wire = rest;
         }
@@ -118,13 +122,13 @@ impl Object {
 
     fn end(&mut self, out: &mut Vec<u8>) {
         self.close_list(out);
-        if !self.begun {
+        if !self.is_started {
             out.push(b'{');
         }
         out.push(b'}');
     }
 
-    fn field(
+    fn write_field(
         &mut self,
         field: &'static Field,
         value: FieldValue<'_>,
@@ -133,8 +137,8 @@ impl Object {
         match (field.kind, value) {
             (Kind::String | Kind::Bytes | Kind::Message(_), FieldValue::Bytes(bytes)) => {
                 if !bytes.is_empty() || field.repeated || field.has_presence() {
-                    self.key(field, out);
-                    self.bytes(field.kind, bytes, out)?;
+                    self.write_key(field, out);
+                    self.write_bytes(field.kind, bytes, out)?;
                 }
             }
             (Kind::String | Kind::Bytes | Kind::Message(_), FieldValue::Number(_)) => {
@@ -143,15 +147,15 @@ impl Object {
             (_, FieldValue::Bytes(mut packed)) if field.repeated => {
                 while packed.has_remaining() {
                     let number = decode_varint(&mut packed).map_err(|_| Malformed)?;
-                    self.key(field, out);
-                    self.number(field.kind, number, out);
+                    self.write_key(field, out);
+                    self.write_number(field.kind, number, out);
                 }
             }
             (_, FieldValue::Bytes(_)) => return Err(Malformed),
             (_, FieldValue::Number(number)) => {
                 if number != 0 || field.repeated || field.has_presence() {
-                    self.key(field, out);
-                    self.number(field.kind, number, out);
+                    self.write_key(field, out);
+                    self.write_number(field.kind, number, out);
                 }
             }
         }
@@ -159,14 +163,14 @@ impl Object {
     }
 
     /// Writes the separator and the field name that precede a value.
-    fn key(&mut self, field: &Field, out: &mut Vec<u8>) {
+    fn write_key(&mut self, field: &Field, out: &mut Vec<u8>) {
         if self.list == Some(field.number) {
             out.push(b',');
             return;
         }
         self.close_list(out);
-        out.push(if self.begun { b',' } else { b'{' });
-        self.begun = true;
+        out.push(if self.is_started { b',' } else { b'{' });
+        self.is_started = true;
         out.push(b'"');
         let name = if self.style.camel_case { &field.json_name } else { &field.name };
         out.extend_from_slice(name.as_bytes());
@@ -183,12 +187,12 @@ impl Object {
         }
     }
 
-    fn bytes(&self, kind: Kind, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn write_bytes(&self, kind: Kind, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         match kind {
             Kind::Message(_) if self.nesting == NESTING_MAX => return Err(Malformed),
             Kind::Message(id) => {
                 let mut inner = Self::new(id, self.style, self.nesting + 1);
-                if !inner.fields(bytes, out)?.is_empty() {
+                if !inner.write_fields(bytes, out)?.is_empty() {
                     return Err(Malformed);
                 }
                 inner.end(out);
@@ -203,7 +207,7 @@ impl Object {
         Ok(())
     }
 
-    fn number(&self, kind: Kind, number: u64, out: &mut Vec<u8>) {
+    fn write_number(&self, kind: Kind, number: u64, out: &mut Vec<u8>) {
         let text = match kind {
             Kind::Bool => (number != 0).to_string(),
             Kind::Int64 => format!("\"{}\"", number as i64),
@@ -226,16 +230,16 @@ pub(crate) type NextField<'a> = (u32, Option<FieldValue<'a>>, &'a [u8]);
 pub(crate) fn next_field(wire: &[u8]) -> Result<Option<NextField<'_>>, Malformed> {
     /// Longest key and length.
     const HEAD_MAX: usize = 20;
-    let cut = |rest: &[u8]| if rest.len() < HEAD_MAX { Ok(None) } else { Err(Malformed) };
+    let incomplete = |rest: &[u8]| if rest.len() < HEAD_MAX { Ok(None) } else { Err(Malformed) };
     let mut rest = wire;
-    let Ok((number, kind)) = decode_key(&mut rest) else { return cut(wire) };
+    let Ok((number, kind)) = decode_key(&mut rest) else { return incomplete(wire) };
     let fixed = match kind {
         WireType::Varint => {
-            let Ok(value) = decode_varint(&mut rest) else { return cut(wire) };
+            let Ok(value) = decode_varint(&mut rest) else { return incomplete(wire) };
             return Ok(Some((number, Some(FieldValue::Number(value)), rest)));
         }
         WireType::LengthDelimited => {
-            let Ok(length) = decode_varint(&mut rest) else { return cut(wire) };
+            let Ok(length) = decode_varint(&mut rest) else { return incomplete(wire) };
             let length = usize::try_from(length).map_err(|_| Malformed)?;
             let Some((value, rest)) = rest.split_at_checked(length) else { return Ok(None) };
             return Ok(Some((number, Some(FieldValue::Bytes(value)), rest)));

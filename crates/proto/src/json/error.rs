@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Most bytes of the client's own text that an error repeats; Go repeats all of it.
-const REPEATED_MAX: usize = 1024;
+const EXCERPT_BYTES_MAX: usize = 1024;
 
 /// Why a text cannot be decoded as a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Error {
         place: String,
     },
     /// The input ends before the second half of a surrogate pair.
-    EscapeCut,
+    TruncatedEscape,
     /// Messages are nested deeper than the limit.
     TooNested,
     /// It is JSON, but not of this message.
@@ -75,7 +75,7 @@ impl fmt::Display for Error {
             Self::Character { byte, place } => {
                 write!(f, "invalid character {} {place}", quoted(*byte))
             }
-            Self::EscapeCut => f.write_str("proto: unexpected EOF"),
+            Self::TruncatedEscape => f.write_str("proto: unexpected EOF"),
             Self::TooNested => f.write_str("proto: exceeded max recursion depth"),
             Self::At { line, column, problem } => {
                 let syntax = if problem.is_syntax() { "syntax error " } else { "" };
@@ -105,8 +105,8 @@ impl fmt::Display for Problem {
 impl std::error::Error for Error {}
 
 /// The beginning of what a client wrote.
-pub(super) fn repeated(text: &[u8]) -> String {
-    String::from_utf8_lossy(&text[..text.len().min(REPEATED_MAX)]).into_owned()
+pub(super) fn excerpt(text: &[u8]) -> String {
+    String::from_utf8_lossy(&text[..text.len().min(EXCERPT_BYTES_MAX)]).into_owned()
 }
 
 /// A byte as Go writes a character.

@@ -40,7 +40,7 @@ enum State {
 
 /// What is open around a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Open {
+enum Container {
     ObjectKey,
     ObjectValue,
     Array,
@@ -50,20 +50,20 @@ enum Open {
 #[derive(Debug)]
 pub struct Scanner {
     state: State,
-    open: Vec<Open>,
-    begun: bool,
+    open: Vec<Container>,
+    started: bool,
 }
 
 impl Default for Scanner {
     fn default() -> Self {
-        Self { state: State::Value, open: Vec::new(), begun: false }
+        Self { state: State::Value, open: Vec::new(), started: false }
     }
 }
 
 impl Scanner {
     /// Whether more than white space has come.
-    pub fn has_begun(&self) -> bool {
-        self.begun
+    pub fn has_started(&self) -> bool {
+        self.started
     }
 
     /// Scans the next bytes. Returns the offset at which the value ends, if it ends within them.
@@ -74,12 +74,12 @@ impl Scanner {
         let mut place = 0;
         while let Some(&byte) = bytes.get(place) {
             if self.state == State::InString {
-                place += plain(&bytes[place..]);
+                place += unescaped_len(&bytes[place..]);
                 let Some(&byte) = bytes.get(place) else { break };
                 self.step(byte)?;
                 place += 1;
             } else {
-                self.begun |= !is_space(byte);
+                self.started |= !is_space(byte);
                 place += usize::from(self.step(byte)?);
             }
             if self.state == State::After && self.open.is_empty() {
@@ -97,7 +97,7 @@ impl Scanner {
         use State as S;
         let complete =
             matches!(self.state, S::After | S::Zero | S::Digits | S::Fraction | S::ExponentDigits);
-        match (self.begun, complete && self.open.is_empty()) {
+        match (self.started, complete && self.open.is_empty()) {
             (false, _) => Ok(false),
             (true, true) => Ok(true),
             (true, false) => Err(Error::UnexpectedEnd),
@@ -117,14 +117,14 @@ impl Scanner {
             (S::Value | S::FirstElement, _) => self.value(byte)?,
             (S::FirstKey | S::Key, b'"') => S::InString,
             (S::FirstKey | S::Key, _) => {
-                return refuse(byte, "looking for beginning of object key string");
+                return invalid_character(byte, "looking for beginning of object key string");
             }
             (S::InString, b'"') => S::After,
             (S::InString, b'\\') => S::Escape,
-            (S::InString, _) => return refuse(byte, "in string literal"),
+            (S::InString, _) => return invalid_character(byte, "in string literal"),
             (S::Escape, b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"') => S::InString,
             (S::Escape, b'u') => S::Hex(4),
-            (S::Escape, _) => return refuse(byte, "in string escape code"),
+            (S::Escape, _) => return invalid_character(byte, "in string escape code"),
             (S::Hex(left), byte) if byte.is_ascii_hexdigit() => {
                 if left == 1 {
                     S::InString
@@ -132,9 +132,11 @@ impl Scanner {
                     S::Hex(left - 1)
                 }
             }
-            (S::Hex(_), _) => return refuse(byte, "in \\u hexadecimal character escape"),
+            (S::Hex(_), _) => {
+                return invalid_character(byte, "in \\u hexadecimal character escape");
+            }
             (S::Literal(word, at), _) => literal(word, at, byte)?,
-            (S::After, _) => self.after(byte)?,
+            (S::After, _) => self.after_value(byte)?,
             _ => return self.number(byte),
         };
         Ok(true)
@@ -142,8 +144,8 @@ impl Scanner {
 
     fn value(&mut self, byte: u8) -> Result<State, Error> {
         Ok(match byte {
-            b'{' => self.descend(byte, Open::ObjectKey, State::FirstKey)?,
-            b'[' => self.descend(byte, Open::Array, State::FirstElement)?,
+            b'{' => self.descend(byte, Container::ObjectKey, State::FirstKey)?,
+            b'[' => self.descend(byte, Container::Array, State::FirstElement)?,
             b'"' => State::InString,
             b'-' => State::Minus,
             b'0' => State::Zero,
@@ -151,13 +153,17 @@ impl Scanner {
             b't' => State::Literal("true", 1),
             b'f' => State::Literal("false", 1),
             b'n' => State::Literal("null", 1),
-            _ => return refuse(byte, "looking for beginning of value"),
+            _ => return invalid_character(byte, "looking for beginning of value"),
         })
     }
 
-    fn descend(&mut self, byte: u8, open: Open, state: State) -> Result<State, Error> {
+    fn descend(&mut self, byte: u8, open: Container, state: State) -> Result<State, Error> {
         self.open.push(open);
-        if self.open.len() > DEPTH_MAX { refuse(byte, "exceeded max depth") } else { Ok(state) }
+        if self.open.len() > DEPTH_MAX {
+            invalid_character(byte, "exceeded max depth")
+        } else {
+            Ok(state)
+        }
     }
 
     fn close(&mut self) -> State {
@@ -165,22 +171,24 @@ impl Scanner {
         State::After
     }
 
-    fn after(&mut self, byte: u8) -> Result<State, Error> {
+    fn after_value(&mut self, byte: u8) -> Result<State, Error> {
         let Some(open) = self.open.last_mut() else { return Ok(State::After) };
         Ok(match (*open, byte) {
-            (Open::ObjectKey, b':') => {
-                *open = Open::ObjectValue;
+            (Container::ObjectKey, b':') => {
+                *open = Container::ObjectValue;
                 State::Value
             }
-            (Open::ObjectKey, _) => return refuse(byte, "after object key"),
-            (Open::ObjectValue, b',') => {
-                *open = Open::ObjectKey;
+            (Container::ObjectKey, _) => return invalid_character(byte, "after object key"),
+            (Container::ObjectValue, b',') => {
+                *open = Container::ObjectKey;
                 State::Key
             }
-            (Open::Array, b',') => State::Value,
-            (Open::ObjectValue, b'}') | (Open::Array, b']') => self.close(),
-            (Open::ObjectValue, _) => return refuse(byte, "after object key:value pair"),
-            (Open::Array, _) => return refuse(byte, "after array element"),
+            (Container::Array, b',') => State::Value,
+            (Container::ObjectValue, b'}') | (Container::Array, b']') => self.close(),
+            (Container::ObjectValue, _) => {
+                return invalid_character(byte, "after object key:value pair");
+            }
+            (Container::Array, _) => return invalid_character(byte, "after array element"),
         })
     }
 
@@ -189,15 +197,17 @@ impl Scanner {
         self.state = match (self.state, byte) {
             (S::Minus, b'0') => S::Zero,
             (S::Minus, b'1'..=b'9') | (S::Digits, b'0'..=b'9') => S::Digits,
-            (S::Minus, _) => return refuse(byte, "in numeric literal"),
+            (S::Minus, _) => return invalid_character(byte, "in numeric literal"),
             (S::Zero | S::Digits, b'.') => S::Point,
             (S::Point | S::Fraction, b'0'..=b'9') => S::Fraction,
-            (S::Point, _) => return refuse(byte, "after decimal point in numeric literal"),
+            (S::Point, _) => {
+                return invalid_character(byte, "after decimal point in numeric literal");
+            }
             (S::Zero | S::Digits | S::Fraction, b'e' | b'E') => S::Exponent,
             (S::Exponent, b'+' | b'-') => S::ExponentSign,
             (S::Exponent | S::ExponentSign | S::ExponentDigits, b'0'..=b'9') => S::ExponentDigits,
             (S::Exponent | S::ExponentSign, _) => {
-                return refuse(byte, "in exponent of numeric literal");
+                return invalid_character(byte, "in exponent of numeric literal");
             }
             // The number has ended before this byte.
             _ => {
@@ -210,22 +220,22 @@ impl Scanner {
 }
 
 fn literal(word: &'static str, at: usize, byte: u8) -> Result<State, Error> {
-    let due = word.as_bytes()[at];
-    if byte != due {
+    let expected = word.as_bytes()[at];
+    if byte != expected {
         return Err(Error::Character {
             byte,
-            place: format!("in literal {word} (expecting '{}')", char::from(due)),
+            place: format!("in literal {word} (expecting '{}')", char::from(expected)),
         });
     }
     Ok(if at + 1 == word.len() { State::After } else { State::Literal(word, at + 1) })
 }
 
-fn refuse<T>(byte: u8, place: &str) -> Result<T, Error> {
+fn invalid_character<T>(byte: u8, place: &str) -> Result<T, Error> {
     Err(Error::Character { byte, place: place.to_owned() })
 }
 
 /// How many bytes of a string can be passed over at once.
-fn plain(bytes: &[u8]) -> usize {
+fn unescaped_len(bytes: &[u8]) -> usize {
     bytes.iter().position(|&byte| matches!(byte, b'"' | b'\\' | 0..=0x1f)).unwrap_or(bytes.len())
 }
 

@@ -191,10 +191,10 @@ fn nest_too_deep() {
 #[test]
 fn logs_have_names_in_lower_camel_case() {
     let header = pb::ResponseHeader { cluster_id: 1, ..Default::default() };
-    let answer = pb::TxnResponse { header: Some(header), ..Default::default() }.encode_to_vec();
+    let response = pb::TxnResponse { header: Some(header), ..Default::default() }.encode_to_vec();
     let mut encoder = Encoder::new(id("etcdserverpb.TxnResponse"), Escape::Html).in_camel_case();
     let mut out = Vec::new();
-    encoder.push(&answer, &mut out).expect("a message");
+    encoder.push(&response, &mut out).expect("a message");
     encoder.finish(&mut out).expect("a whole one");
     assert_eq!(out, br#"{"header":{"clusterId":"1"}}"#);
 }
@@ -249,8 +249,8 @@ fn a_message_in_pieces_is_written_as_in_one() {
         ..Default::default()
     });
     let header = Some(pb::ResponseHeader { revision: 5, ..Default::default() });
-    let answer = pb::RangeResponse { header, kvs: kvs.collect(), more: true, count: 50 };
-    let wire = answer.encode_to_vec();
+    let response = pb::RangeResponse { header, kvs: kvs.collect(), more: true, count: 50 };
+    let wire = response.encode_to_vec();
     let whole = to_json("etcdserverpb.RangeResponse", &wire);
     for size in [1, 2, 3, 7, 64, wire.len()] {
         let mut encoder = Encoder::new(id("etcdserverpb.RangeResponse"), Escape::Plain);
@@ -361,7 +361,7 @@ fn messages_by_chance_come_back_as_they_were() {
         "v3electionpb.ProclaimRequest",
         "etcdserverpb.HashKVResponse",
     ];
-    let mut chance = Rng::of_run("messages by chance");
+    let mut chance = Rng::for_test("messages by chance");
     for _ in 0..2000 {
         let id = id(chance.pick(&names));
         let text = message_text(&mut chance, id, 4);

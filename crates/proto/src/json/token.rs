@@ -5,13 +5,13 @@
 
 use std::borrow::Cow;
 
-use super::error::{Error, Problem, repeated};
+use super::error::{Error, Problem, excerpt};
 
 /// A token and where it stands.
 #[derive(Debug)]
 pub(super) struct Token<'a> {
     pub(super) kind: TokenKind<'a>,
-    pub(super) place: usize,
+    pub(super) offset: usize,
     /// As it is written.
     pub(super) raw: &'a [u8],
 }
@@ -70,7 +70,7 @@ impl<'a> Cursor<'a> {
         let rest = &self.text[place..];
         let length = rest.iter().take_while(|byte| word(byte)).count().max(1);
         self.at += length;
-        Ok(Token { kind, place, raw: &rest[..length] })
+        Ok(Token { kind, offset: place, raw: &rest[..length] })
     }
 
     /// Passes over one value.
@@ -118,7 +118,7 @@ impl<'a> Cursor<'a> {
             at += length;
         }
         self.at = at + 1;
-        Ok(Token { kind: TokenKind::String(whole), place, raw: &self.text[place..=at] })
+        Ok(Token { kind: TokenKind::String(whole), offset: place, raw: &self.text[place..=at] })
     }
 
     /// The character of the escape at `at`, and how long it is written; the string begins at `place`.
@@ -130,38 +130,38 @@ impl<'a> Cursor<'a> {
             b'n' => '\n',
             b'r' => '\r',
             b't' => '\t',
-            b'u' => return self.code(place, rest),
+            b'u' => return self.unicode_escape(place, rest),
             other => char::from(*other),
         };
         Ok((simple, 2))
     }
 
-    fn code(&self, place: usize, rest: &[u8]) -> Result<(char, usize), Error> {
-        let first = unit(rest).ok_or(Error::UnexpectedEnd)?;
+    fn unicode_escape(&self, place: usize, rest: &[u8]) -> Result<(char, usize), Error> {
+        let first = utf16_code_unit(rest).ok_or(Error::UnexpectedEnd)?;
         if let Some(character) = char::from_u32(first) {
             return Ok((character, 6));
         }
-        let next = rest.get(6..12).ok_or(Error::EscapeCut)?;
-        let pair = unit(next).filter(|_| next.starts_with(b"\\u")).and_then(|second| {
+        let next = rest.get(6..12).ok_or(Error::TruncatedEscape)?;
+        let pair = utf16_code_unit(next).filter(|_| next.starts_with(b"\\u")).and_then(|second| {
             let units = [first as u16, second as u16];
             char::decode_utf16(units).next().and_then(Result::ok)
         });
         match pair {
             Some(character) => Ok((character, 12)),
-            None => Err(self.error(place, Problem::Escape(repeated(next)))),
+            None => Err(self.error(place, Problem::Escape(excerpt(next)))),
         }
     }
 }
 
 /// The four hexadecimal digits behind `\u`.
-fn unit(escape: &[u8]) -> Option<u32> {
+fn utf16_code_unit(escape: &[u8]) -> Option<u32> {
     let digits = std::str::from_utf8(escape.get(2..6)?).ok()?;
     u32::from_str_radix(digits, 16).ok()
 }
 
 /// A whole number as protojson reads it: also with a fraction or an exponent, if the value is whole. The text of a
 /// string may go on behind the number.
-pub(super) fn integer(text: &[u8]) -> Option<String> {
+pub(super) fn parse_integer(text: &[u8]) -> Option<String> {
     let (negative, rest) = match text.strip_prefix(b"-") {
         Some(rest) => (true, rest),
         None => (false, text),
@@ -178,13 +178,13 @@ pub(super) fn integer(text: &[u8]) -> Option<String> {
         _ => (&b""[..], rest),
     };
     let (exponent, rest) = exponent(rest)?;
-    let goes_on =
+    let continues_token =
         |byte: &u8| matches!(byte, b'-' | b'+' | b'.' | b'_') || byte.is_ascii_alphanumeric();
-    if rest.first().is_some_and(goes_on) {
+    if rest.first().is_some_and(continues_token) {
         return None;
     }
     let zeros = fraction.iter().rev().take_while(|digit| **digit == b'0').count();
-    let digits = shifted(whole, &fraction[..fraction.len() - zeros], exponent)?;
+    let digits = apply_exponent(whole, &fraction[..fraction.len() - zeros], exponent)?;
     Some(if negative && digits != "0" { format!("-{digits}") } else { digits })
 }
 
@@ -208,7 +208,7 @@ fn exponent(text: &[u8]) -> Option<(&str, &[u8])> {
 }
 
 /// The digits of a number with its point moved; None when it is not whole, or has more digits than any integer.
-fn shifted(whole: &[u8], fraction: &[u8], exponent: &str) -> Option<String> {
+fn apply_exponent(whole: &[u8], fraction: &[u8], exponent: &str) -> Option<String> {
     const DIGITS_MAX: usize = 20;
     if whole.is_empty() && fraction.is_empty() {
         return Some("0".to_owned());
@@ -229,7 +229,7 @@ fn shifted(whole: &[u8], fraction: &[u8], exponent: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::integer;
+    use super::parse_integer;
 
     #[test]
     fn whole_numbers_may_be_written_in_any_way() {
@@ -247,7 +247,7 @@ mod tests {
             ("5e-0", "5"),
             ("5e+2", "500"),
         ] {
-            assert_eq!(integer(text.as_bytes()).as_deref(), Some(value), "{text}");
+            assert_eq!(parse_integer(text.as_bytes()).as_deref(), Some(value), "{text}");
         }
         for text in [
             "",
@@ -264,14 +264,14 @@ mod tests {
             "a",
             "1e+",
         ] {
-            assert_eq!(integer(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_integer(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
     fn behind_the_number_of_a_string_may_stand_what_cannot_go_on_with_it() {
-        assert_eq!(integer(b"5 apples").as_deref(), Some("5"));
-        assert_eq!(integer(b"5,6").as_deref(), Some("5"));
-        assert_eq!(integer(b"5_6"), None);
+        assert_eq!(parse_integer(b"5 apples").as_deref(), Some("5"));
+        assert_eq!(parse_integer(b"5,6").as_deref(), Some("5"));
+        assert_eq!(parse_integer(b"5_6"), None);
     }
 }

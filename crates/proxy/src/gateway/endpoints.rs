@@ -11,13 +11,13 @@ use tokio::time::{sleep, timeout};
 /// How long an endpoint may take to accept a connection. etcd waits as long as the system does, which is two minutes.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// As in etcd, one in this many connections goes to the records with weight 0, if others have a weight.
-const SHARE_OF_WEIGHTLESS: u32 = 100;
+const ZERO_WEIGHT_ONE_IN: u32 = 100;
 
 pub(super) struct Endpoints {
     all: Vec<Endpoint>,
     retry_delay: Duration,
     /// Counts the connections to records without a weight, which take turns.
-    turn: Cell<usize>,
+    round_robin: Cell<usize>,
 }
 
 struct Endpoint {
@@ -31,7 +31,7 @@ impl Endpoints {
         let all: Vec<Endpoint> = records.into_iter().map(Endpoint::new).collect();
         let endpoints: Vec<&str> = all.iter().map(|endpoint| &*endpoint.address).collect();
         tracing::info!(?endpoints, "ready to proxy client requests");
-        Self { all, retry_delay, turn: Cell::new(0) }
+        Self { all, retry_delay, round_robin: Cell::new(0) }
     }
 
     /// A connection to one of the active endpoints; none if all of them fail.
@@ -88,9 +88,9 @@ impl Endpoints {
         let (weighted, weightless): (Vec<_>, Vec<_>) =
             class.partition(|endpoint| endpoint.record.weight > 0);
         let total: u32 = weighted.iter().map(|endpoint| u32::from(endpoint.record.weight)).sum();
-        if total == 0 || (!weightless.is_empty() && random(SHARE_OF_WEIGHTLESS) == 0) {
-            let turn = self.turn.replace(self.turn.get().wrapping_add(1));
-            return Some(weightless[turn % weightless.len()]);
+        if total == 0 || (!weightless.is_empty() && random(ZERO_WEIGHT_ONE_IN) == 0) {
+            let round_robin = self.round_robin.replace(self.round_robin.get().wrapping_add(1));
+            return Some(weightless[round_robin % weightless.len()]);
         }
         let mut left = random(total);
         weighted.into_iter().find(|endpoint| {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use etched_client::discovery::dns::SrvRecord;
 use etched_net::descriptors::raise_descriptors;
 use etched_net::systemd::ready;
-use etched_net::tcp::{self, pause_after, probe};
+use etched_net::tcp::{self, pause_after, set_keepalive};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
@@ -79,7 +79,7 @@ async fn serve(listener: &TcpListener, endpoints: &Rc<Endpoints>) {
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
-                tokio::task::spawn_local(pass_on(client, Rc::clone(endpoints)));
+                tokio::task::spawn_local(forward(client, Rc::clone(endpoints)));
             }
             Err(error) => pause_after(&error).await,
         }
@@ -87,11 +87,11 @@ async fn serve(listener: &TcpListener, endpoints: &Rc<Endpoints>) {
 }
 
 /// Copies bytes between a client and an endpoint until both close. Without an active endpoint, drops the client.
-async fn pass_on(mut client: TcpStream, endpoints: Rc<Endpoints>) {
+async fn forward(mut client: TcpStream, endpoints: Rc<Endpoints>) {
     let Some(mut server) = endpoints.connect().await else { return };
     for socket in [&client, &server] {
         // The socket also works without these options.
-        let _ = (socket.set_nodelay(true), probe(socket));
+        let _ = (socket.set_nodelay(true), set_keepalive(socket));
     }
     // Both sides notice an error themselves.
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await;
@@ -103,11 +103,11 @@ async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, StartError> {
     if !found.is_empty() {
         return Ok(found.into_iter().map(|found| found.record).collect());
     }
-    settings.endpoints.iter().map(|endpoint| record(endpoint)).collect()
+    settings.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect()
 }
 
 /// An endpoint as a record. Its URL scheme and path are cut off.
-fn record(endpoint: &str) -> Result<SrvRecord, StartError> {
+fn parse_endpoint(endpoint: &str) -> Result<SrvRecord, StartError> {
     let address = match endpoint.split_once("://") {
         Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or_default(),
         None => endpoint,
@@ -148,14 +148,14 @@ fn check_loop(records: &[SrvRecord], listen_addr: &str) -> Result<(), StartError
 
 /// Whether a connection to this address reaches a socket that listens at `own`.
 fn leads_to(address: IpAddr, own: IpAddr) -> bool {
-    let is_all = own.is_unspecified() && (own.is_ipv6() || address.is_ipv4());
-    address == own || (is_all && is_here(address))
+    let is_wildcard = own.is_unspecified() && (own.is_ipv6() || address.is_ipv4());
+    address == own || (is_wildcard && is_local_address(address))
 }
 
 /// Whether it is an address of this machine.
-fn is_here(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     // Connecting a UDP socket selects a source address and sends nothing. For a local address, both are equal.
-    let answers_to = |address: IpAddr| {
+    let source_address = |address: IpAddr| {
         let any: IpAddr = if address.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -167,7 +167,7 @@ fn is_here(address: IpAddr) -> bool {
     };
     address.is_unspecified()
         || address.is_loopback()
-        || answers_to(address).is_ok_and(|own| own.ip() == address)
+        || source_address(address).is_ok_and(|own| own.ip() == address)
 }
 
 /// Addresses of a host, at least one.
@@ -206,14 +206,14 @@ mod tests {
             ("::1:7", None),
             ("[::1]", None),
         ] {
-            let record = record(endpoint).ok().map(|record| (record.host, record.port));
+            let record = parse_endpoint(endpoint).ok().map(|record| (record.host, record.port));
             assert_eq!(record, expected.map(|(host, port)| (host.to_owned(), port)), "{endpoint}");
         }
     }
 
     #[test]
     fn a_gateway_on_all_addresses_does_not_lead_to_itself() {
-        let is_refused = |endpoint, own| check_loop(&[record(endpoint).ok()?], own).err();
+        let is_refused = |endpoint, own| check_loop(&[parse_endpoint(endpoint).ok()?], own).err();
         for (endpoint, own) in [
             ("127.0.0.1:7", "127.0.0.1:7"),
             ("127.0.0.1:7", "0.0.0.0:7"),

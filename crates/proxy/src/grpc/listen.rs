@@ -12,8 +12,8 @@ use etched_net::descriptors::raise_descriptors;
 use etched_net::gather_writes::{BufferedSocket, run_buffered};
 use etched_net::grpc::Body;
 use etched_net::http2::{self, PREFACE, RequestBody};
-use etched_net::tcp::{pause_after, probe};
-use etched_net::tls_accept::{TlsAcceptor, warn_of_suites};
+use etched_net::tcp::{pause_after, set_keepalive};
+use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
 use etched_tls::TlsInfo;
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
@@ -30,14 +30,14 @@ use super::{plain_http, service};
 use crate::StartError;
 use crate::gateway::listen;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How long the head of an HTTP/1 request may take.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct Listener {
     tcp: TcpListener,
-    secured: Option<TlsAcceptor>,
+    tls_acceptor: Option<TlsAcceptor>,
     http2: http2::Settings,
     only_metrics: bool,
 }
@@ -69,14 +69,14 @@ impl Listener {
             keepalive: pings.then_some((settings.ping_interval, settings.ping_timeout)),
             memory_limit: None,
         };
-        let mut secured = None;
+        let mut tls_acceptor = None;
         if let Some(info) = &settings.client_tls {
             tracing::info!("tls-info" = %info, "cipher-suites" = info.cipher_suites.join(","), "gRPC proxy server TLS");
-            secured = acceptor(info).map_err(StartError::line)?;
+            tls_acceptor = acceptor(info).map_err(StartError::line)?;
         }
         let address = &settings.listen_addr;
         tracing::info!(address, "listening for gRPC proxy client requests");
-        Ok(Self { tcp, secured, http2, only_metrics: false })
+        Ok(Self { tcp, tls_acceptor, http2, only_metrics: false })
     }
 
     /// Binds the address that is only for health and metrics, if there is one.
@@ -96,27 +96,29 @@ impl Listener {
         };
         let address = address.split('/').next().unwrap_or_default();
         let tcp = listen(address)?;
-        let secured = clients.secured.clone().filter(|_| scheme == "https");
-        if scheme == "https" && secured.is_none() {
+        let tls_acceptor = clients.tls_acceptor.clone().filter(|_| scheme == "https");
+        if scheme == "https" && tls_acceptor.is_none() {
             return Err(StartError::line(format!(
                 "cannot listen on TLS for {address}: KeyFile and CertFile are not presented"
             )));
         }
         tracing::info!(address = url, "gRPC proxy listening for metrics");
-        Ok(Some(Self { tcp, secured, http2: clients.http2, only_metrics: true }))
+        Ok(Some(Self { tcp, tls_acceptor, http2: clients.http2, only_metrics: true }))
     }
 
     /// Serves connections until the process ends.
     pub(super) async fn serve(self, proxy: Rc<Proxy>) {
-        let secure = self.secured.is_some();
+        let secure = self.tls_acceptor.is_some();
         let (http2, only_metrics) = (self.http2, self.only_metrics);
         let shared = Shared { proxy, http2, secure, only_metrics };
         loop {
             match self.tcp.accept().await {
                 Ok((stream, remote)) => {
-                    let (shared, secured) = (shared.clone(), self.secured.clone());
+                    let (shared, tls_acceptor) = (shared.clone(), self.tls_acceptor.clone());
                     tokio::task::spawn_local(async move {
-                        if let Err(error) = enter(shared, secured, stream, remote).await {
+                        if let Err(error) =
+                            handshake_and_serve(shared, tls_acceptor, stream, remote).await
+                        {
                             tracing::debug!(error, "connection ended");
                         }
                     });
@@ -130,44 +132,48 @@ impl Listener {
 /// None if there is no certificate.
 fn acceptor(info: &TlsInfo) -> Result<Option<TlsAcceptor>, etched_tls::Error> {
     etched_tls::check_cipher_suites(&info.cipher_suites)?;
-    warn_of_suites(&info.cipher_suites);
+    warn_unsupported_suites(&info.cipher_suites);
     let tls = (!info.is_empty()).then(|| etched_tls::Server::new(info.clone())).transpose()?;
     Ok(tls.map(|tls| TlsAcceptor::new(tls, "client")))
 }
 
 /// Goes through the handshake where there is one.
-async fn enter(
+async fn handshake_and_serve(
     shared: Shared,
-    secured: Option<TlsAcceptor>,
+    tls_acceptor: Option<TlsAcceptor>,
     stream: TcpStream,
     remote: SocketAddr,
-) -> Result<(), Failure> {
+) -> Result<(), ConnectionError> {
     // The socket also works without these options.
-    let _ = (stream.set_nodelay(true), probe(&stream));
-    match secured {
-        None => converse(shared, stream, remote).await,
-        Some(secured) => match secured.accept(stream, Some(remote)).await {
-            Some(known) => Box::pin(converse(shared, known.stream, remote)).await,
+    let _ = (stream.set_nodelay(true), set_keepalive(&stream));
+    match tls_acceptor {
+        None => serve_connection(shared, stream, remote).await,
+        Some(tls_acceptor) => match tls_acceptor.accept(stream, Some(remote)).await {
+            Some(known) => Box::pin(serve_connection(shared, known.stream, remote)).await,
             None => Ok(()),
         },
     }
 }
 
-async fn converse<S>(shared: Shared, stream: S, remote: SocketAddr) -> Result<(), Failure>
+async fn serve_connection<S>(
+    shared: Shared,
+    stream: S,
+    remote: SocketAddr,
+) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let socket = BufferedSocket::new(stream);
     if !socket.begins_with(PREFACE).await? {
-        return talk_http1(shared, socket).await;
+        return serve_http1(shared, socket).await;
     }
     let settings = shared.http2;
-    let answer = move |request| answer(shared.clone(), request, remote);
-    let mut connection = http2::Connection::new(socket.handle(), Some(remote), settings, answer);
+    let respond = move |request| respond(shared.clone(), request, remote);
+    let mut connection = http2::Connection::new(socket.handle(), Some(remote), settings, respond);
     run_buffered(&socket, Pin::new(&mut connection)).await
 }
 
-async fn answer(
+async fn respond(
     shared: Shared,
     request: Request<RequestBody>,
     client: SocketAddr,
@@ -182,11 +188,11 @@ async fn answer(
     service::serve(shared.proxy, request, client).await
 }
 
-async fn talk_http1<S>(shared: Shared, socket: BufferedSocket<S>) -> Result<(), Failure>
+async fn serve_http1<S>(shared: Shared, socket: BufferedSocket<S>) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let answer = service_fn(move |request: Request<Incoming>| {
+    let respond = service_fn(move |request: Request<Incoming>| {
         let shared = shared.clone();
         async move {
             let response = plain_http::serve(shared.proxy, request, !shared.only_metrics).await;
@@ -195,7 +201,7 @@ where
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).title_case_headers(true);
-    let connection = builder.serve_connection(TokioIo::new(socket.handle()), answer);
+    let connection = builder.serve_connection(TokioIo::new(socket.handle()), respond);
     let mut connection = Box::pin(async { connection.await.map_err(io::Error::other) });
     Ok(run_buffered::<_, _, io::Error>(&socket, connection.as_mut()).await?)
 }

@@ -4,9 +4,9 @@ use http::{HeaderMap, HeaderValue};
 use tonic::Status;
 
 /// A header with the ids of all proxies that a request went through.
-const VISITED: &str = "etched-proxy-id";
+const VISITED_HEADER: &str = "etched-proxy-id";
 /// What the client of such a request is told.
-pub(super) const LOOP: &str = "the endpoints of the proxy lead back to the proxy itself";
+pub(super) const LOOP_MESSAGE: &str = "the endpoints of the proxy lead back to the proxy itself";
 
 /// Different for each start of a proxy.
 pub(super) struct ProxyId(HeaderValue);
@@ -24,11 +24,11 @@ impl ProxyId {
     /// # Errors
     /// The request has been here before, or there is no capacity for another header.
     pub(super) fn mark(&self, headers: &mut HeaderMap) -> Result<(), Status> {
-        if headers.get_all(VISITED).iter().any(|id| *id == self.0) {
+        if headers.get_all(VISITED_HEADER).iter().any(|id| *id == self.0) {
             tracing::warn!("a request came back: the endpoints lead to this proxy");
-            return Err(Status::failed_precondition(LOOP));
+            return Err(Status::failed_precondition(LOOP_MESSAGE));
         }
-        match headers.try_append(VISITED, self.0.clone()) {
+        match headers.try_append(VISITED_HEADER, self.0.clone()) {
             Ok(_) => Ok(()),
             Err(_) => Err(Status::resource_exhausted("the request has too many headers")),
         }
@@ -37,13 +37,13 @@ impl ProxyId {
 
 /// The ids among these headers.
 pub(super) fn visited(headers: &HeaderMap) -> Vec<HeaderValue> {
-    headers.get_all(VISITED).iter().cloned().collect()
+    headers.get_all(VISITED_HEADER).iter().cloned().collect()
 }
 
 /// Adds the ids to the headers of a stream that is for several clients.
 pub(super) fn add_visited(ids: &[HeaderValue], headers: &mut HeaderMap) {
     for id in ids {
-        headers.append(VISITED, id.clone());
+        headers.append(VISITED_HEADER, id.clone());
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
         let [one, two] = [(); 2].map(|()| ProxyId::new().expect("an id"));
         let mut headers = HeaderMap::new();
         assert!(one.mark(&mut headers).is_ok() && two.mark(&mut headers).is_ok());
-        assert_eq!(one.mark(&mut headers).expect_err("a loop").message(), LOOP);
+        assert_eq!(one.mark(&mut headers).expect_err("a loop").message(), LOOP_MESSAGE);
         // A stream for several clients has the same ids.
         let mut shared = HeaderMap::new();
         add_visited(&visited(&headers), &mut shared);

@@ -21,19 +21,19 @@ use tonic::Status;
 
 use super::message::decode;
 use super::proxy::Proxy;
-use super::rights::Rights;
 use super::settings::Resolver;
-use super::upstream::own_headers;
+use super::stream_key::StreamKey;
+use super::upstream::default_headers;
 
 /// Pause before the next attempt to register; etcd's.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the members may take to list themselves; etcd's.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The value of a key.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Registered {
+struct EndpointRecord {
     op: u8,
     addr: String,
     /// JSON with the name of the proxy's host.
@@ -78,10 +78,10 @@ async fn registered(
         range_end: format!("{}0", resolver.prefix).into(),
         ..Default::default()
     };
-    let answer = proxy.ask(Method::Range, headers, &request.encode_to_vec().into()).await?;
-    let values = decode::<RangeResponse>(&answer)?.kvs.into_iter().map(|pair| pair.value);
+    let response = proxy.unary(Method::Range, headers, &request.encode_to_vec().into()).await?;
+    let values = decode::<RangeResponse>(&response)?.kvs.into_iter().map(|pair| pair.value);
     let members = values.filter_map(|value| {
-        let registered: Registered = serde_json::from_slice(&value).ok()?;
+        let registered: EndpointRecord = serde_json::from_slice(&value).ok()?;
         let metadata: Metadata = serde_json::from_str(&registered.metadata).ok()?;
         Some(member(metadata.name, registered.addr))
     });
@@ -103,13 +103,13 @@ pub(super) fn register(proxy: &Rc<Proxy>) {
                     tracing::warn!(error = status.message(), "failed to create a session");
                 }
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     });
 }
 
 /// Takes the client URLs of the members as the endpoints, again after each interval, if the settings say so.
-pub(super) fn follow(proxy: &Rc<Proxy>) {
+pub(super) fn spawn_auto_sync(proxy: &Rc<Proxy>) {
     let interval = proxy.settings.sync_interval;
     if interval.is_zero() {
         return;
@@ -149,34 +149,34 @@ fn use_endpoints(proxy: &Proxy, urls: &[String]) {
 /// The client URLs of the members that serve clients.
 async fn client_urls(proxy: &Proxy) -> Result<Vec<String>, Status> {
     let request = MemberListRequest { linearizable: true }.encode_to_vec().into();
-    let answer = proxy.ask(Method::MemberList, &own_headers(), &request).await?;
-    let members = decode::<MemberListResponse>(&answer)?.members.into_iter();
+    let response = proxy.unary(Method::MemberList, &default_headers(), &request).await?;
+    let members = decode::<MemberListResponse>(&response)?.members.into_iter();
     let members = members.filter(|member| !member.name.is_empty() && !member.is_learner);
     Ok(members.flat_map(|member| member.client_ur_ls).collect())
 }
 
 /// Registers this proxy, and renews its lease until that is gone.
 async fn register_once(proxy: &Proxy, resolver: &Resolver) -> Result<(), Status> {
-    let (url, headers) = (&proxy.settings.advertise_url, own_headers());
+    let (url, headers) = (&proxy.settings.advertise_url, default_headers());
     let grant = LeaseGrantRequest { ttl: resolver.ttl, ..Default::default() }.encode_to_vec();
-    let lease = proxy.ask(Method::LeaseGrant, &headers, &grant.into()).await?;
+    let lease = proxy.unary(Method::LeaseGrant, &headers, &grant.into()).await?;
     let lease = decode::<LeaseGrantResponse>(&lease)?;
     let metadata = Metadata { name: host_name() };
     let json = |error: serde_json::Error| Status::internal(error.to_string());
     let metadata = serde_json::to_string(&metadata).map_err(json)?;
-    let value = Registered { op: 0, addr: url.clone(), metadata };
+    let value = EndpointRecord { op: 0, addr: url.clone(), metadata };
     let put = PutRequest {
         key: format!("{}/{url}", resolver.prefix).into(),
         value: serde_json::to_vec(&value).map_err(json)?.into(),
         lease: lease.id,
         ..Default::default()
     };
-    proxy.ask(Method::Put, &headers, &put.encode_to_vec().into()).await?;
+    proxy.unary(Method::Put, &headers, &put.encode_to_vec().into()).await?;
     tracing::info!(addr = url, "lease-ttl" = resolver.ttl, "registered session with lease");
     loop {
         let third = lease.ttl.unsigned_abs().max(1) * 1000 / 3;
         sleep(Duration::from_millis(third)).await;
-        let renewed = proxy.renewals.renew(lease.id, &Rights::default()).await?;
+        let renewed = proxy.renewals.renew(lease.id, &StreamKey::default()).await?;
         if decode::<LeaseKeepAliveResponse>(&renewed)?.ttl <= 0 {
             return Ok(());
         }

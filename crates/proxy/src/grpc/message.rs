@@ -1,13 +1,13 @@
 //! Single messages: reads them from clients and servers, and frames them.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use etched_net::grpc::{PREFIX, too_large};
+use etched_net::grpc::{PREFIX_LEN, too_large};
 use prost::Message;
 use tonic::Status;
 
 /// A message with its prefix.
 pub(super) fn frame(message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(PREFIX + message.len());
+    let mut frame = BytesMut::with_capacity(PREFIX_LEN + message.len());
     frame.put_u8(0);
     frame.put_u32(u32::try_from(message.len()).expect("messages have limits below 4 GiB"));
     frame.extend_from_slice(message);
@@ -16,12 +16,12 @@ pub(super) fn frame(message: &[u8]) -> Bytes {
 
 /// Cuts the responses of a server into messages. The requests for them were not compressed, so they are not either.
 #[derive(Default)]
-pub(super) struct Cutter {
+pub(super) struct MessageDecoder {
     /// What has come and is not cut yet.
     buffer: BytesMut,
 }
 
-impl Cutter {
+impl MessageDecoder {
     /// Adds what has come.
     pub(super) fn push(&mut self, data: &[u8]) {
         self.buffer.extend_from_slice(data);
@@ -32,7 +32,8 @@ impl Cutter {
     /// # Errors
     /// It is longer than the limit, or compressed.
     pub(super) fn next(&mut self, limit: usize) -> Result<Option<Bytes>, Status> {
-        let Some((&[flag, ref length @ ..], _)) = self.buffer.split_first_chunk::<PREFIX>() else {
+        let Some((&[flag, ref length @ ..], _)) = self.buffer.split_first_chunk::<PREFIX_LEN>()
+        else {
             return Ok(None);
         };
         let length = u32::from_be_bytes(*length) as usize;
@@ -43,10 +44,10 @@ impl Cutter {
             let text = "grpc: compressed flag set with identity or empty encoding";
             return Err(Status::internal(text));
         }
-        if self.buffer.len() < PREFIX + length {
+        if self.buffer.len() < PREFIX_LEN + length {
             return Ok(None);
         }
-        self.buffer.advance(PREFIX);
+        self.buffer.advance(PREFIX_LEN);
         Ok(Some(self.buffer.split_to(length).freeze()))
     }
 }

@@ -8,19 +8,19 @@ use etched_net::grpc::MethodCounters;
 #[derive(Debug, Default)]
 pub(super) struct Metrics {
     /// Answers of shared watches that the servers did not have to send.
-    saved_answers: AtomicU64,
+    coalesced_events: AtomicU64,
 }
 
 impl Metrics {
     /// Records that one response of a server was delivered to this many clients.
-    pub(super) fn shared_events(&self, clients: usize) {
-        self.saved_answers.fetch_add(clients.saturating_sub(1) as u64, Ordering::Relaxed);
+    pub(super) fn record_coalesced(&self, clients: usize) {
+        self.coalesced_events.fetch_add(clients.saturating_sub(1) as u64, Ordering::Relaxed);
     }
 
-    /// All metrics in the text format of Prometheus. `saved_watchers` share the watch of another client.
-    pub(super) fn render(&self, saved_watchers: usize, methods: &MethodCounters) -> String {
+    /// All metrics in the text format of Prometheus. `coalesced_watchers` share the watch of another client.
+    pub(super) fn render(&self, coalesced_watchers: usize, methods: &MethodCounters) -> String {
         let mut text = String::new();
-        let saved = self.saved_answers.load(Ordering::Relaxed) as f64;
+        let saved = self.coalesced_events.load(Ordering::Relaxed) as f64;
         // There is no cache, so its counters stay 0.
         for (name, help, kind, value) in [
             ("cache_hits_total", "Total number of cache hits", "gauge", 0.0),
@@ -31,7 +31,7 @@ impl Metrics {
                 "watchers_coalescing_total",
                 "Total number of current watchers coalescing",
                 "gauge",
-                saved_watchers as f64,
+                coalesced_watchers as f64,
             ),
         ] {
             Family::new(&mut text, format!("etcd_grpc_proxy_{name}"), kind, help).sample("", value);

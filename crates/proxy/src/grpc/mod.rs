@@ -10,7 +10,7 @@
 //! One thread serves all clients. It does little for each request: it decodes a message only if the message has to change,
 //! for example for a namespace. There is no cache, so each response is as new as that of the server.
 
-mod answer;
+mod forward;
 mod listen;
 mod loops;
 mod members;
@@ -24,9 +24,9 @@ mod plain_http;
 mod proxy;
 mod renewals;
 mod requests;
-mod rights;
 mod service;
 mod settings;
+mod stream_key;
 mod upstream;
 mod watch;
 
@@ -52,7 +52,7 @@ pub fn run(settings: Settings) -> Result<(), StartError> {
         let metrics = listen::Listener::for_metrics(&settings, &listener)?;
         let proxy = Proxy::new(settings).await?;
         members::register(&proxy);
-        members::follow(&proxy);
+        members::spawn_auto_sync(&proxy);
         if let Some(metrics) = metrics {
             tokio::task::spawn_local(metrics.serve(Rc::clone(&proxy)));
         }

@@ -30,16 +30,16 @@ pub(super) struct Namespace {
 impl Namespace {
     pub(super) fn new(prefix: &str) -> Self {
         let prefix = Bytes::copy_from_slice(prefix.as_bytes());
-        Self { end: end_of(&prefix), prefix }
+        Self { end: prefix_end(&prefix), prefix }
     }
 
     /// Whether there is one.
-    pub(super) fn exists(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         !self.prefix.is_empty()
     }
 
     /// Whether requests or answers of this method have keys.
-    pub(super) fn concerns(&self, method: Method) -> bool {
+    pub(super) fn applies_to(&self, method: Method) -> bool {
         let has_keys = matches!(
             method,
             Method::Range
@@ -56,38 +56,40 @@ impl Namespace {
                 | Method::Observe
                 | Method::Resign
         );
-        self.exists() && has_keys
+        self.is_enabled() && has_keys
     }
 
     /// A request of a client as the server gets it.
     ///
     /// # Errors
     /// It cannot be decoded, or has no key.
-    pub(super) fn request(&self, method: Method, message: &Bytes) -> Result<Bytes, Status> {
+    pub(super) fn prefix_request(&self, method: Method, message: &Bytes) -> Result<Bytes, Status> {
         match method {
             Method::Range | Method::RangeStream => {
-                try_edit(message, |request: &mut RangeRequest| self.range(request))
+                try_edit(message, |request: &mut RangeRequest| self.prefix_range(request))
             }
-            Method::Put => try_edit(message, |request: &mut PutRequest| self.put(request)),
+            Method::Put => try_edit(message, |request: &mut PutRequest| self.prefix_put(request)),
             Method::DeleteRange => {
-                try_edit(message, |request: &mut DeleteRangeRequest| self.delete(request))
+                try_edit(message, |request: &mut DeleteRangeRequest| self.prefix_delete(request))
             }
-            Method::Txn => try_edit(message, |request: &mut TxnRequest| self.txn(request)),
-            Method::Lock => edit(message, |request: &mut LockRequest| self.add(&mut request.name)),
+            Method::Txn => try_edit(message, |request: &mut TxnRequest| self.prefix_txn(request)),
+            Method::Lock => {
+                edit(message, |request: &mut LockRequest| self.prefix_key(&mut request.name))
+            }
             Method::Unlock => {
-                edit(message, |request: &mut UnlockRequest| self.add(&mut request.key))
+                edit(message, |request: &mut UnlockRequest| self.prefix_key(&mut request.key))
             }
             Method::Campaign => {
-                edit(message, |request: &mut CampaignRequest| self.add(&mut request.name))
+                edit(message, |request: &mut CampaignRequest| self.prefix_key(&mut request.name))
             }
-            Method::Proclaim => {
-                edit(message, |request: &mut ProclaimRequest| self.leader(&mut request.leader))
-            }
+            Method::Proclaim => edit(message, |request: &mut ProclaimRequest| {
+                self.prefix_leader(&mut request.leader)
+            }),
             Method::Leader | Method::Observe => {
-                edit(message, |request: &mut LeaderRequest| self.add(&mut request.name))
+                edit(message, |request: &mut LeaderRequest| self.prefix_key(&mut request.name))
             }
             Method::Resign => {
-                edit(message, |request: &mut ResignRequest| self.leader(&mut request.leader))
+                edit(message, |request: &mut ResignRequest| self.prefix_leader(&mut request.leader))
             }
             _ => Ok(message.clone()),
         }
@@ -97,97 +99,101 @@ impl Namespace {
     ///
     /// # Errors
     /// It cannot be decoded.
-    pub(super) fn answer(&self, method: Method, message: &Bytes) -> Result<Bytes, Status> {
+    pub(super) fn strip_response(&self, method: Method, message: &Bytes) -> Result<Bytes, Status> {
         match method {
             Method::Range => {
-                edit(message, |answer: &mut RangeResponse| self.strip_all(&mut answer.kvs))
+                edit(message, |response: &mut RangeResponse| self.strip_all(&mut response.kvs))
             }
-            Method::RangeStream => edit(message, |answer: &mut RangeStreamResponse| {
-                answer.range_response.iter_mut().for_each(|part| self.strip_all(&mut part.kvs));
+            Method::RangeStream => edit(message, |response: &mut RangeStreamResponse| {
+                response.range_response.iter_mut().for_each(|part| self.strip_all(&mut part.kvs));
             }),
             Method::Put => {
-                edit(message, |answer: &mut PutResponse| self.strip_all(&mut answer.prev_kv))
+                edit(message, |response: &mut PutResponse| self.strip_all(&mut response.prev_kv))
             }
-            Method::DeleteRange => edit(message, |answer: &mut DeleteRangeResponse| {
-                self.strip_all(&mut answer.prev_kvs);
+            Method::DeleteRange => edit(message, |response: &mut DeleteRangeResponse| {
+                self.strip_all(&mut response.prev_kvs);
             }),
-            Method::Txn => edit(message, |answer: &mut TxnResponse| self.strip_txn(answer)),
-            Method::LeaseTimeToLive => edit(message, |answer: &mut LeaseTimeToLiveResponse| {
-                answer.keys.retain(|key| key.starts_with(&self.prefix));
-                answer.keys.iter_mut().for_each(|key| self.strip(key));
+            Method::Txn => edit(message, |response: &mut TxnResponse| self.strip_txn(response)),
+            Method::LeaseTimeToLive => edit(message, |response: &mut LeaseTimeToLiveResponse| {
+                response.keys.retain(|key| key.starts_with(&self.prefix));
+                response.keys.iter_mut().for_each(|key| self.strip(key));
             }),
-            Method::Lock => edit(message, |answer: &mut LockResponse| self.strip(&mut answer.key)),
-            Method::Campaign => edit(message, |answer: &mut CampaignResponse| {
-                if let Some(leader) = &mut answer.leader {
+            Method::Lock => {
+                edit(message, |response: &mut LockResponse| self.strip(&mut response.key))
+            }
+            Method::Campaign => edit(message, |response: &mut CampaignResponse| {
+                if let Some(leader) = &mut response.leader {
                     self.strip(&mut leader.name);
                     self.strip(&mut leader.key);
                 }
             }),
             Method::Leader | Method::Observe => {
-                edit(message, |answer: &mut LeaderResponse| self.strip_all(&mut answer.kv))
+                edit(message, |response: &mut LeaderResponse| self.strip_all(&mut response.kv))
             }
             _ => Ok(message.clone()),
         }
     }
 
     /// The range of a watch.
-    pub(super) fn watch(&self, request: &mut WatchCreateRequest) {
-        if self.exists() {
-            self.interval(&mut request.key, &mut request.range_end);
+    pub(super) fn prefix_watch(&self, request: &mut WatchCreateRequest) {
+        if self.is_enabled() {
+            self.prefix_interval(&mut request.key, &mut request.range_end);
         }
     }
 
     /// The keys of events.
-    pub(super) fn events(&self, events: &mut [Event]) {
+    pub(super) fn strip_events(&self, events: &mut [Event]) {
         for event in events {
             self.strip_all(&mut event.kv);
             self.strip_all(&mut event.prev_kv);
         }
     }
 
-    fn range(&self, request: &mut RangeRequest) -> Result<(), Status> {
-        has_key(&request.key)?;
-        self.interval(&mut request.key, &mut request.range_end);
+    fn prefix_range(&self, request: &mut RangeRequest) -> Result<(), Status> {
+        require_key(&request.key)?;
+        self.prefix_interval(&mut request.key, &mut request.range_end);
         Ok(())
     }
 
-    fn put(&self, request: &mut PutRequest) -> Result<(), Status> {
-        has_key(&request.key)?;
-        self.add(&mut request.key);
+    fn prefix_put(&self, request: &mut PutRequest) -> Result<(), Status> {
+        require_key(&request.key)?;
+        self.prefix_key(&mut request.key);
         Ok(())
     }
 
-    fn delete(&self, request: &mut DeleteRangeRequest) -> Result<(), Status> {
-        has_key(&request.key)?;
-        self.interval(&mut request.key, &mut request.range_end);
+    fn prefix_delete(&self, request: &mut DeleteRangeRequest) -> Result<(), Status> {
+        require_key(&request.key)?;
+        self.prefix_interval(&mut request.key, &mut request.range_end);
         Ok(())
     }
 
-    fn txn(&self, request: &mut TxnRequest) -> Result<(), Status> {
+    fn prefix_txn(&self, request: &mut TxnRequest) -> Result<(), Status> {
         for compare in &mut request.compare {
-            has_key(&compare.key)?;
-            self.interval(&mut compare.key, &mut compare.range_end);
+            require_key(&compare.key)?;
+            self.prefix_interval(&mut compare.key, &mut compare.range_end);
         }
         for RequestOp { request } in request.success.iter_mut().chain(&mut request.failure) {
             match request {
-                Some(request_op::Request::RequestRange(request)) => self.range(request)?,
-                Some(request_op::Request::RequestPut(request)) => self.put(request)?,
-                Some(request_op::Request::RequestDeleteRange(request)) => self.delete(request)?,
-                Some(request_op::Request::RequestTxn(request)) => self.txn(request)?,
+                Some(request_op::Request::RequestRange(request)) => self.prefix_range(request)?,
+                Some(request_op::Request::RequestPut(request)) => self.prefix_put(request)?,
+                Some(request_op::Request::RequestDeleteRange(request)) => {
+                    self.prefix_delete(request)?
+                }
+                Some(request_op::Request::RequestTxn(request)) => self.prefix_txn(request)?,
                 None => {}
             }
         }
         Ok(())
     }
 
-    fn leader(&self, leader: &mut Option<LeaderKey>) {
+    fn prefix_leader(&self, leader: &mut Option<LeaderKey>) {
         if let Some(leader) = leader {
-            self.add(&mut leader.name);
-            self.add(&mut leader.key);
+            self.prefix_key(&mut leader.name);
+            self.prefix_key(&mut leader.key);
         }
     }
 
-    fn add(&self, key: &mut Bytes) {
+    fn prefix_key(&self, key: &mut Bytes) {
         let mut whole = BytesMut::with_capacity(self.prefix.len() + key.len());
         whole.extend_from_slice(&self.prefix);
         whole.extend_from_slice(key);
@@ -195,12 +201,12 @@ impl Namespace {
     }
 
     /// An end of one zero byte means all keys from the first one on, so those of the namespace here.
-    fn interval(&self, key: &mut Bytes, end: &mut Bytes) {
-        self.add(key);
+    fn prefix_interval(&self, key: &mut Bytes, end: &mut Bytes) {
+        self.prefix_key(key);
         match &end[..] {
             b"" => {}
             b"\0" => *end = self.end.clone(),
-            _ => self.add(end),
+            _ => self.prefix_key(end),
         }
     }
 
@@ -234,7 +240,7 @@ impl Namespace {
 }
 
 /// The first key behind all keys with this prefix; a zero byte, which means the end of all keys, if there is none.
-fn end_of(prefix: &Bytes) -> Bytes {
+fn prefix_end(prefix: &Bytes) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff);
     let Some(last) = kept else { return Bytes::from_static(b"\0") };
     let mut end = prefix[..=last].to_vec();
@@ -242,7 +248,7 @@ fn end_of(prefix: &Bytes) -> Bytes {
     end.into()
 }
 
-fn has_key(key: &Bytes) -> Result<(), Status> {
+fn require_key(key: &Bytes) -> Result<(), Status> {
     let missing = || Status::invalid_argument("etcdserver: key is not provided");
     if key.is_empty() { Err(missing()) } else { Ok(()) }
 }
@@ -279,11 +285,11 @@ mod tests {
             ("n/", "\0", "\0", ("n/\0", "n0")),
         ] {
             let (mut key, mut end) = (Bytes::from(key), Bytes::from(end));
-            Namespace::new(prefix).interval(&mut key, &mut end);
+            Namespace::new(prefix).prefix_interval(&mut key, &mut end);
             assert_eq!((&key[..], &end[..]), (expected.0.as_bytes(), expected.1.as_bytes()));
         }
-        assert_eq!(end_of(&Bytes::from_static(b"a\xff\xff")), "b");
-        assert_eq!(end_of(&Bytes::from_static(b"\xff")), "\0");
+        assert_eq!(prefix_end(&Bytes::from_static(b"a\xff\xff")), "b");
+        assert_eq!(prefix_end(&Bytes::from_static(b"\xff")), "\0");
     }
 
     #[test]
@@ -298,7 +304,7 @@ mod tests {
             let inner = txn(response_op::Response::ResponseRange(range(key)));
             txn(response_op::Response::ResponseTxn(inner)).encode_to_vec()
         };
-        let answer = Namespace::new("n/").answer(Method::Txn, &nested("n/a").into());
-        assert_eq!(answer.expect("a message"), nested("a"));
+        let response = Namespace::new("n/").strip_response(Method::Txn, &nested("n/a").into());
+        assert_eq!(response.expect("a message"), nested("a"));
     }
 }

@@ -15,18 +15,18 @@ const ATTEMPTS: usize = 5;
 
 /// The newest revision that a client has seen.
 #[derive(Debug, Default)]
-pub(super) struct Ordering(Cell<i64>);
+pub(super) struct RevisionOrdering(Cell<i64>);
 
 /// The header, which is the first field of all these responses.
 #[derive(Clone, PartialEq, Message)]
-struct Answer {
+struct HeaderOnly {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
 }
 
-impl Ordering {
+impl RevisionOrdering {
     /// Whether the responses of this method have an order.
-    pub(super) fn concerns(method: Method) -> bool {
+    pub(super) fn applies_to(method: Method) -> bool {
         matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn)
     }
 
@@ -39,8 +39,8 @@ impl Ordering {
     ///
     /// # Errors
     /// It cannot be decoded.
-    pub(super) fn takes(&self, answer: &Bytes, newest: i64) -> Result<bool, Status> {
-        let revision = decode::<Answer>(answer)?.header.unwrap_or_default().revision;
+    pub(super) fn accept(&self, response: &Bytes, newest: i64) -> Result<bool, Status> {
+        let revision = decode::<HeaderOnly>(response)?.header.unwrap_or_default().revision;
         self.0.set(self.0.get().max(revision));
         Ok(revision >= newest)
     }

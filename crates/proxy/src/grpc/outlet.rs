@@ -1,7 +1,7 @@
 //! An outlet queues the framed messages for one stream of a client, in their order.
 //!
 //! ```text
-//! task of the stream ──push──> Outlet ──> Answer ──> HTTP/2
+//! task of the stream ──push──> ResponseSender ──> ResponseReceiver ──> HTTP/2
 //!        ^─────────────── capacity ──────────────┘
 //! ```
 //! The outlet takes every message, but its producers wait, or find another way, when more than [`FULL_BYTES`] wait. When many
@@ -15,18 +15,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etched_net::grpc::{ChunkSource, PREFIX};
+use etched_net::grpc::{ChunkSource, PREFIX_LEN};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-use super::answer::Counting;
+use super::forward::CallGuard;
 
 /// Bytes of messages that wait for a client. With more, nothing is read for it from the servers.
 pub(super) const FULL_BYTES: usize = 1 << 20;
 /// The limit for events of shared watches. It is higher, so that a burst does not detach the client from its group.
 const SHARED_BYTES_MAX: usize = 8 << 20;
 /// The same for all clients together. With more, each of them has capacity for [`CHUNK_BYTES`].
-const ALL_BYTES_MAX: usize = 1 << 30;
+const TOTAL_BYTES_MAX: usize = 1 << 30;
 /// Larger pieces that many clients get are not copied for each of them.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 /// Bytes that are sent at once.
@@ -39,17 +39,17 @@ pub(super) struct Backlog(Arc<AtomicUsize>);
 impl Backlog {
     /// The limit for one client: `usual`, or one chunk while the total backlog is too large.
     fn limit(&self, usual: usize) -> usize {
-        let is_large = self.0.load(Ordering::Relaxed) > ALL_BYTES_MAX;
+        let is_large = self.0.load(Ordering::Relaxed) > TOTAL_BYTES_MAX;
         if is_large { CHUNK_BYTES } else { usual }
     }
 }
 
 /// The sending half, for the producers.
 #[derive(Clone)]
-pub(super) struct Outlet(Arc<Mutex<Queue>>);
+pub(super) struct ResponseSender(Arc<Mutex<Queue>>);
 
 /// The receiving half, which is the body of the client's response.
-pub(super) struct Answer(Arc<Mutex<Queue>>);
+pub(super) struct ResponseReceiver(Arc<Mutex<Queue>>);
 
 struct Queue {
     /// Whole messages, or parts of large ones.
@@ -59,37 +59,41 @@ struct Queue {
     bytes: usize,
     all: Backlog,
     /// Each chunk must have whole messages, because it is compressed.
-    is_whole: bool,
+    whole_messages: bool,
     end: Option<Status>,
-    count: Counting,
+    count: CallGuard,
     is_closed: bool,
     client: Option<Waker>,
     /// Waits for capacity, or for the end of the client.
     producer: Option<Waker>,
     /// Whether the producer waits for capacity.
-    is_awaited: bool,
+    is_producer_blocked: bool,
 }
 
-impl Outlet {
-    pub(super) fn new(is_whole: bool, count: Counting, all: &Backlog) -> (Self, Answer) {
+impl ResponseSender {
+    pub(super) fn new(
+        whole_messages: bool,
+        count: CallGuard,
+        all: &Backlog,
+    ) -> (Self, ResponseReceiver) {
         let queue = Arc::new(Mutex::new(Queue {
             chunks: VecDeque::new(),
             small: BytesMut::new(),
             bytes: 0,
             all: all.clone(),
-            is_whole,
+            whole_messages,
             end: None,
             count,
             is_closed: false,
             client: None,
             producer: None,
-            is_awaited: false,
+            is_producer_blocked: false,
         }));
-        (Self(Arc::clone(&queue)), Answer(queue))
+        (Self(Arc::clone(&queue)), ResponseReceiver(queue))
     }
 
     /// Adds a message of a shared watch, unless the client is too far behind. Returns whether it did.
-    pub(super) fn offer(&self, first: &[u8], rest: &Bytes) -> bool {
+    pub(super) fn try_push(&self, first: &[u8], rest: &Bytes) -> bool {
         let mut queue = self.0.lock();
         let has_capacity = queue.bytes <= queue.all.limit(SHARED_BYTES_MAX);
         if has_capacity {
@@ -120,10 +124,10 @@ impl Outlet {
     }
 
     /// Waits until the client has read something, if the outlet is full. False if the client is gone.
-    pub(super) async fn capacity(&self) -> bool {
+    pub(super) async fn wait_for_capacity(&self) -> bool {
         self.wait(|queue| {
-            queue.is_awaited = queue.is_full() && !queue.is_closed;
-            !queue.is_awaited
+            queue.is_producer_blocked = queue.is_full() && !queue.is_closed;
+            !queue.is_producer_blocked
         })
         .await;
         !self.0.lock().is_closed
@@ -134,10 +138,10 @@ impl Outlet {
         self.wait(|queue| queue.is_closed).await;
     }
 
-    async fn wait(&self, holds: impl Fn(&mut Queue) -> bool) {
+    async fn wait(&self, condition: impl Fn(&mut Queue) -> bool) {
         poll_fn(|cx| {
             let mut queue = self.0.lock();
-            if holds(&mut queue) {
+            if condition(&mut queue) {
                 return Poll::Ready(());
             }
             queue.producer = Some(cx.waker().clone());
@@ -156,14 +160,14 @@ impl Queue {
         self.small.put_u8(0);
         self.small.put_u32(u32::try_from(length).expect("messages have limits below 4 GiB"));
         self.small.put_slice(first);
-        if rest.len() <= COPIED_BYTES_MAX || self.is_whole {
+        if rest.len() <= COPIED_BYTES_MAX || self.whole_messages {
             self.small.put_slice(rest);
         } else {
             let before = self.small.split().freeze();
             self.chunks.extend([before, rest.clone()]);
         }
-        self.bytes += PREFIX + length;
-        self.all.0.fetch_add(PREFIX + length, Ordering::Relaxed);
+        self.bytes += PREFIX_LEN + length;
+        self.all.0.fetch_add(PREFIX_LEN + length, Ordering::Relaxed);
         self.count.sent(&[first, rest]);
         self.wake_client();
     }
@@ -184,14 +188,14 @@ impl Queue {
         let chunk = match self.chunks.pop_front() {
             Some(chunk) => chunk,
             None if self.small.is_empty() => return None,
-            None if self.small.len() > CHUNK_BYTES && !self.is_whole => {
+            None if self.small.len() > CHUNK_BYTES && !self.whole_messages => {
                 self.small.split_to(CHUNK_BYTES).freeze()
             }
             None => self.small.split().freeze(),
         };
         self.release(chunk.len());
-        if self.is_awaited && !self.is_full() {
-            self.is_awaited = false;
+        if self.is_producer_blocked && !self.is_full() {
+            self.is_producer_blocked = false;
             self.wake_producer();
         }
         Some(chunk)
@@ -207,7 +211,7 @@ impl Queue {
     }
 }
 
-impl ChunkSource for Answer {
+impl ChunkSource for ResponseReceiver {
     fn poll_chunk(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -225,7 +229,7 @@ impl ChunkSource for Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for ResponseReceiver {
     fn drop(&mut self) {
         let mut queue = self.0.lock();
         queue.is_closed = true;
@@ -247,13 +251,13 @@ mod tests {
     #[test]
     fn a_client_has_less_capacity_while_much_waits_for_all() {
         let all = Backlog::default();
-        let count = Counting::start(&Arc::default(), Method::Watch, None);
-        let (outlet, answer) = Outlet::new(false, count, &all);
+        let count = CallGuard::start(&Arc::default(), Method::Watch, None);
+        let (outlet, response) = ResponseSender::new(false, count, &all);
         let message = Bytes::from(vec![0; CHUNK_BYTES]);
-        assert!(outlet.offer(&[], &message) && !outlet.is_full());
-        all.0.fetch_add(ALL_BYTES_MAX, Ordering::Relaxed);
-        assert!(!outlet.offer(&[], &message) && outlet.is_full());
-        drop(answer);
-        assert_eq!(all.0.load(Ordering::Relaxed), ALL_BYTES_MAX, "nothing waits for this client");
+        assert!(outlet.try_push(&[], &message) && !outlet.is_full());
+        all.0.fetch_add(TOTAL_BYTES_MAX, Ordering::Relaxed);
+        assert!(!outlet.try_push(&[], &message) && outlet.is_full());
+        drop(response);
+        assert_eq!(all.0.load(Ordering::Relaxed), TOTAL_BYTES_MAX, "nothing waits for this client");
     }
 }

@@ -19,9 +19,9 @@ use prost::Message as _;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::loops::{LOOP, add_visited, visited};
+use super::loops::{LOOP_MESSAGE, add_visited, visited};
 use super::proxy::Proxy;
-use super::upstream::own_headers;
+use super::upstream::default_headers;
 
 /// How long a server may take to read a key, and to create a watch; etcd's.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ pub(super) async fn serve<B>(
     let mut headers = HeaderMap::new();
     add_visited(&visited(request.headers()), &mut headers);
     if proxy.id.mark(&mut headers).is_err() {
-        return text(StatusCode::LOOP_DETECTED, LOOP);
+        return text(StatusCode::LOOP_DETECTED, LOOP_MESSAGE);
     }
     match path {
         "/health" | "/proxy/health" if request.method() != Method::GET => {
@@ -50,16 +50,18 @@ pub(super) async fn serve<B>(
             response.headers_mut().insert("allow", HeaderValue::from_static("GET"));
             response
         }
-        "/health" => health(read(&proxy).await),
+        "/health" => health(check_read(&proxy).await),
         "/proxy/health" => health(self_check(&proxy).await),
-        "/metrics" => match of_server(&proxy, headers).await {
-            Ok(metrics) => typed(metrics),
+        "/metrics" => match fetch_server_metrics(&proxy, headers).await {
+            Ok(metrics) => metrics_response(metrics),
             Err(error) => {
                 tracing::warn!(error, "cannot get the metrics of a server");
                 text(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n")
             }
         },
-        "/proxy/metrics" => typed(proxy.metrics.render(proxy.hub.saved(), &proxy.methods).into()),
+        "/proxy/metrics" => metrics_response(
+            proxy.metrics.render(proxy.hub.coalesced_watchers(), &proxy.methods).into(),
+        ),
         _ => match path.strip_prefix(pprof::PREFIX) {
             Some(name) if has_profiles && proxy.settings.pprof => {
                 pprof::serve(name, request.uri().query()).await
@@ -69,7 +71,7 @@ pub(super) async fn serve<B>(
     }
 }
 
-fn typed(body: Bytes) -> Response<Body> {
+fn metrics_response(body: Bytes) -> Response<Body> {
     let mut response = Response::new(Body::text(body));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(METRICS_TYPE));
     response
@@ -91,10 +93,10 @@ fn health(reason: Result<(), String>) -> Response<Body> {
 }
 
 /// Reads a key. A permission error also shows that the server is healthy.
-async fn read(proxy: &Proxy) -> Result<(), String> {
+async fn check_read(proxy: &Proxy) -> Result<(), String> {
     let request = RangeRequest { key: KEY.into(), ..Default::default() }.encode_to_vec().into();
-    let headers = own_headers();
-    match timeout(READ_TIMEOUT, proxy.ask(Call::Range, &headers, &request)).await {
+    let headers = default_headers();
+    match timeout(READ_TIMEOUT, proxy.unary(Call::Range, &headers, &request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) if status.code() == Code::PermissionDenied => Ok(()),
         Ok(Err(status)) => Err(format!("GET ERROR:{}", status.message())),
@@ -107,11 +109,11 @@ async fn self_check(proxy: &Proxy) -> Result<(), String> {
     if proxy.settings.advertise_url.is_empty() {
         return Err("no connection to proxy".to_owned());
     }
-    read(proxy).await?;
+    check_read(proxy).await?;
     let create = WatchCreateRequest { key: KEY.into(), ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let watch = async {
-        let mut stream = proxy.upstream.open("/etcdserverpb.Watch/Watch", &own_headers()).await;
+        let mut stream = proxy.upstream.open("/etcdserverpb.Watch/Watch", &default_headers()).await;
         stream.send(&request);
         // A response says that the server is there, whatever it is.
         let _ = stream.next(METRICS_BYTES_MAX).await;
@@ -120,9 +122,9 @@ async fn self_check(proxy: &Proxy) -> Result<(), String> {
 }
 
 /// The metrics of one of the servers.
-async fn of_server(proxy: &Proxy, headers: HeaderMap) -> Result<Bytes, String> {
+async fn fetch_server_metrics(proxy: &Proxy, headers: HeaderMap) -> Result<Bytes, String> {
     let address = proxy.upstream.next_endpoint().unwrap_or_default();
-    let endpoint = Endpoint::read(&address, proxy.upstream.dial().secure);
+    let endpoint = Endpoint::parse(&address, proxy.upstream.dial().secure);
     let getting = async {
         if endpoint.secure {
             return proxy.upstream.get("/metrics", headers, METRICS_BYTES_MAX).await;

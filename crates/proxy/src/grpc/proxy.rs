@@ -15,11 +15,11 @@ use super::loops::ProxyId;
 use super::message::frame;
 use super::metrics::Metrics;
 use super::namespace::Namespace;
-use super::ordering::{Ordering, linearizable};
+use super::ordering::{RevisionOrdering, linearizable};
 use super::outlet::Backlog;
 use super::renewals::Renewals;
 use super::settings::Settings;
-use super::upstream::{Dial, Upstream};
+use super::upstream::{DialOptions, Upstream};
 use super::watch::Hub;
 use crate::StartError;
 
@@ -33,7 +33,7 @@ pub(super) struct Proxy {
     pub(super) namespace: Arc<Namespace>,
     /// The responses that wait for all clients of streams.
     pub(super) backlog: Backlog,
-    pub(super) ordering: Option<Ordering>,
+    pub(super) ordering: Option<RevisionOrdering>,
     pub(super) id: ProxyId,
 }
 
@@ -46,7 +46,7 @@ impl Proxy {
         let found = settings.discovery.find().await?;
         let found: Vec<String> = found.into_iter().map(|found| found.url).collect();
         let endpoints = if found.is_empty() { &settings.endpoints } else { &found };
-        let dial = dial(&settings).map_err(StartError::line)?;
+        let dial = dial_options(&settings).map_err(StartError::line)?;
         if endpoints.is_empty() {
             return Err(StartError::line("etcdclient: no available endpoints"));
         }
@@ -63,7 +63,7 @@ impl Proxy {
             metrics,
             namespace,
             backlog: Backlog::default(),
-            ordering: settings.ordering.then(Ordering::default),
+            ordering: settings.ordering.then(RevisionOrdering::default),
             id,
             settings,
         }))
@@ -73,39 +73,42 @@ impl Proxy {
     ///
     /// # Errors
     /// The status of the server, or that of a lost connection.
-    pub(super) async fn ask(
+    pub(super) async fn unary(
         &self,
         method: Method,
         headers: &HeaderMap,
         message: &Bytes,
     ) -> Result<Bytes, Status> {
-        let is_edited = self.namespace.concerns(method);
-        let edited =
-            if is_edited { self.namespace.request(method, message)? } else { message.clone() };
-        let answer = self.ask_in_order(method, headers, &edited).await?;
-        if is_edited { self.namespace.answer(method, &answer) } else { Ok(answer) }
+        let is_edited = self.namespace.applies_to(method);
+        let edited = if is_edited {
+            self.namespace.prefix_request(method, message)?
+        } else {
+            message.clone()
+        };
+        let response = self.unary_ordered(method, headers, &edited).await?;
+        if is_edited { self.namespace.strip_response(method, &response) } else { Ok(response) }
     }
 
-    async fn ask_in_order(
+    async fn unary_ordered(
         &self,
         method: Method,
         headers: &HeaderMap,
         message: &Bytes,
     ) -> Result<Bytes, Status> {
         let (path, limit) = (format!("/{}", method.path()), self.settings.max_recv_bytes);
-        let ordering = self.ordering.as_ref().filter(|_| Ordering::concerns(method));
-        let newest = ordering.map_or(0, Ordering::newest);
+        let ordering = self.ordering.as_ref().filter(|_| RevisionOrdering::applies_to(method));
+        let newest = ordering.map_or(0, RevisionOrdering::newest);
         let is_first = ordering.is_some() && newest == 0 && method == Method::Range;
         let message = if is_first { &linearizable(message)? } else { message };
         for attempts in 1.. {
             let received = self.upstream.call(&path, headers, frame(message)).await?;
-            let answer = received.only_message(limit).await?;
+            let response = received.unary_message(limit).await?;
             // Writes are in the order of the cluster anyway, and must not be sent twice.
-            let Some(ordering) = ordering else { return Ok(answer) };
-            if ordering.takes(&answer, newest)? || method != Method::Range {
-                return Ok(answer);
+            let Some(ordering) = ordering else { return Ok(response) };
+            if ordering.accept(&response, newest)? || method != Method::Range {
+                return Ok(response);
             }
-            Ordering::check_attempts(attempts, self.upstream.endpoints().len())?;
+            RevisionOrdering::check_attempts(attempts, self.upstream.endpoints().len())?;
         }
         unreachable!("the loop ends by a return")
     }
@@ -115,7 +118,7 @@ impl Proxy {
 ///
 /// # Errors
 /// Files that cannot be used; the text is etcd's.
-fn dial(settings: &Settings) -> Result<Dial, String> {
+fn dial_options(settings: &Settings) -> Result<DialOptions, String> {
     if let Some(info) = &settings.server_tls {
         check_common_name(info)?;
     }
@@ -132,14 +135,14 @@ fn dial(settings: &Settings) -> Result<Dial, String> {
         tracing::info!("tls-info" = %info, "gRPC proxy client TLS");
     }
     let secure = settings.server_tls.is_some() || settings.skip_verify;
-    Ok(Dial { tls, secure, keep_alive: settings.keep_alive })
+    Ok(DialOptions { tls, secure, keep_alive: settings.keep_alive })
 }
 
 /// Refuses a certificate with a common name: with `--client-cert-auth`, the servers would take each client for that user.
 fn check_common_name(info: &TlsInfo) -> Result<(), String> {
     let Some(path) = &info.cert_file else { return Ok(()) };
     let Ok(certificate) = CertificateDer::from_pem_file(path) else { return Ok(()) };
-    let name = Identity::of(&certificate).map(|identity| identity.common_name);
+    let name = Identity::from_der(&certificate).map(|identity| identity.common_name);
     match name.unwrap_or_default() {
         name if name.is_empty() => Ok(()),
         name => Err(format!("cert has non empty Common Name ({name}): {}", path.display())),

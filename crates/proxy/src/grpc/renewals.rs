@@ -23,27 +23,27 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
-use super::answer::Counting;
+use super::forward::CallGuard;
 use super::message::decode;
-use super::outlet::{Backlog, Outlet};
-use super::rights::Rights;
-use super::upstream::{Duplex, Ended, Upstream};
-use crate::grpc::requests::Requests;
+use super::outlet::{Backlog, ResponseSender};
+use super::stream_key::StreamKey;
+use super::upstream::{BidiStream, StreamEnd, Upstream};
+use crate::grpc::requests::RequestReader;
 
 /// Requests of one client that wait for their responses. With more, the proxy reads no further ones.
-const WAITING_MAX: usize = 10_000;
+const IN_FLIGHT_MAX: usize = 10_000;
 const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// A response has a header and two numbers.
-const ANSWER_BYTES_MAX: usize = 1 << 10;
+const RESPONSE_BYTES_MAX: usize = 1 << 10;
 
 /// Streams for clients with the same rights.
 const STREAMS: i64 = 16;
 /// How long a stream without requests stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a server may be silent while clients wait. Leases end after a few seconds, and another server may answer.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Answered = Result<Bytes, Status>;
+type RenewalResult = Result<Bytes, Status>;
 
 /// The streams to the cluster.
 pub(super) struct Renewals {
@@ -52,11 +52,11 @@ pub(super) struct Renewals {
 }
 
 /// The streams, by the client's stream key and the lease id modulo `STREAMS`.
-type RenewalStreams = RefCell<HashMap<(Rights, i64), Rc<RenewalStream>>>;
+type RenewalStreams = RefCell<HashMap<(StreamKey, i64), Rc<RenewalStream>>>;
 
 struct RenewalStream {
     /// Who waits for the renewal of a lease.
-    waiting: RefCell<HashMap<i64, Vec<oneshot::Sender<Answered>>>>,
+    waiting: RefCell<HashMap<i64, Vec<oneshot::Sender<RenewalResult>>>>,
     /// Leases whose renewal has to be sent.
     requests: mpsc::UnboundedSender<i64>,
 }
@@ -66,16 +66,16 @@ impl Renewals {
         Self { upstream: Rc::clone(upstream), streams: Rc::default() }
     }
 
-    fn stream(&self, lease: i64, rights: &Rights) -> Rc<RenewalStream> {
+    fn stream(&self, lease: i64, rights: &StreamKey) -> Rc<RenewalStream> {
         let mut streams = self.streams.borrow_mut();
         let key = (rights.clone(), lease.rem_euclid(STREAMS));
         let stream = streams.entry(key.clone()).or_insert_with(|| {
-            let (requests, asked) = mpsc::unbounded_channel();
+            let (requests, request_rx) = mpsc::unbounded_channel();
             let stream = Rc::new(RenewalStream { waiting: RefCell::default(), requests });
             let (upstream, streams) = (Rc::clone(&self.upstream), Rc::clone(&self.streams));
             let (renewing, headers) = (Rc::clone(&stream), rights.headers());
             tokio::task::spawn_local(async move {
-                renewing.run(upstream, asked, headers).await;
+                renewing.run(upstream, request_rx, headers).await;
                 streams.borrow_mut().remove(&key);
             });
             stream
@@ -87,9 +87,9 @@ impl Renewals {
     ///
     /// # Errors
     /// The server ended the stream.
-    pub(super) async fn renew(&self, id: i64, rights: &Rights) -> Answered {
+    pub(super) async fn renew(&self, id: i64, rights: &StreamKey) -> RenewalResult {
         let stream = self.stream(id, rights);
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         let is_new = {
             let mut waiting = stream.waiting.borrow_mut();
             let clients = waiting.entry(id).or_default();
@@ -99,7 +99,7 @@ impl Renewals {
         if is_new {
             stream.requests.send(id).expect("a stream is in the table as long as it works");
         }
-        answer.await.expect("the stream answers all who wait")
+        response.await.expect("the stream answers all who wait")
     }
 }
 
@@ -107,19 +107,19 @@ impl RenewalStream {
     async fn run(
         self: Rc<Self>,
         upstream: Rc<Upstream>,
-        mut asked: mpsc::UnboundedReceiver<i64>,
+        mut request_rx: mpsc::UnboundedReceiver<i64>,
         headers: HeaderMap,
     ) {
-        while let Ok(Some(first)) = timeout(IDLE_TIMEOUT, asked.recv()).await {
+        while let Ok(Some(first)) = timeout(IDLE_TIMEOUT, request_rx.recv()).await {
             let mut stream = upstream.open(PATH, &headers).await;
             stream.send(&LeaseKeepAliveRequest { id: first });
-            let ended = self.serve(&upstream, &mut stream, &mut asked).await;
+            let ended = self.serve(&upstream, &mut stream, &mut request_rx).await;
             // Leases whose responses were lost with the connection are renewed again, which does no harm.
-            while asked.try_recv().is_ok() {}
+            while request_rx.try_recv().is_ok() {}
             match ended {
-                Ended::By(status) => self.fail(&status),
-                Ended::Lost => {
-                    self.forget_gone();
+                StreamEnd::Status(status) => self.fail(&status),
+                StreamEnd::Disconnected => {
+                    self.remove_closed_waiters();
                     for id in self.waiting.borrow().keys() {
                         self.requests.send(*id).expect("this function has the receiver");
                     }
@@ -132,26 +132,26 @@ impl RenewalStream {
     async fn serve(
         &self,
         upstream: &Upstream,
-        stream: &mut Duplex,
-        asked: &mut mpsc::UnboundedReceiver<i64>,
-    ) -> Ended {
-        let mut last_answer = Instant::now();
+        stream: &mut BidiStream,
+        request_rx: &mut mpsc::UnboundedReceiver<i64>,
+    ) -> StreamEnd {
+        let mut last_response = Instant::now();
         loop {
             let is_idle = self.waiting.borrow().is_empty();
             tokio::select! {
-                Some(id) = asked.recv() => {
-                    if is_idle { last_answer = Instant::now() }
+                Some(id) = request_rx.recv() => {
+                    if is_idle { last_response = Instant::now() }
                     stream.send(&LeaseKeepAliveRequest { id });
                 }
-                () = sleep(IDLE_TIMEOUT), if is_idle => return Ended::Lost,
-                () = sleep_until(last_answer + SILENCE_MAX), if !is_idle => {
-                    upstream.avoid(stream);
-                    return Ended::Lost;
+                () = sleep(IDLE_TIMEOUT), if is_idle => return StreamEnd::Disconnected,
+                () = sleep_until(last_response + RESPONSE_TIMEOUT), if !is_idle => {
+                    upstream.retire_connection(stream);
+                    return StreamEnd::Disconnected;
                 }
-                message = stream.next(ANSWER_BYTES_MAX) => match message {
+                message = stream.next(RESPONSE_BYTES_MAX) => match message {
                     Ok(message) => {
-                        last_answer = Instant::now();
-                        self.answer(&message);
+                        last_response = Instant::now();
+                        self.notify_waiters(&message);
                     }
                     Err(ended) => return ended,
                 },
@@ -160,16 +160,16 @@ impl RenewalStream {
     }
 
     /// Leases are not renewed for clients that are gone.
-    fn forget_gone(&self) {
+    fn remove_closed_waiters(&self) {
         self.waiting.borrow_mut().retain(|_, clients| {
             clients.retain(|client| !client.is_closed());
             !clients.is_empty()
         });
     }
 
-    fn answer(&self, message: &Bytes) {
-        let Ok(answer) = decode::<LeaseKeepAliveResponse>(message) else { return };
-        for client in self.waiting.borrow_mut().remove(&answer.id).into_iter().flatten() {
+    fn notify_waiters(&self, message: &Bytes) {
+        let Ok(response) = decode::<LeaseKeepAliveResponse>(message) else { return };
+        for client in self.waiting.borrow_mut().remove(&response.id).into_iter().flatten() {
             // A client that is gone needs no response.
             let _ = client.send(Ok(message.clone()));
         }
@@ -187,12 +187,12 @@ pub(super) fn serve(
     renewals: &Rc<Renewals>,
     backlog: &Backlog,
     headers: HeaderMap,
-    reader: Requests,
+    reader: RequestReader,
     encoding: Encoding,
-    count: Counting,
+    count: CallGuard,
 ) -> Response<Body> {
-    let (outlet, answer) = Outlet::new(encoding == Encoding::Gzip, count, backlog);
-    let rights = Rights::of(&headers);
+    let (outlet, response) = ResponseSender::new(encoding == Encoding::Gzip, count, backlog);
+    let rights = StreamKey::from_headers(&headers);
     let renewals = Rc::clone(renewals);
     tokio::task::spawn_local(async move {
         tokio::select! {
@@ -200,17 +200,22 @@ pub(super) fn serve(
             () = read(&renewals, reader, &outlet, rights) => {}
         }
     });
-    grpc::stream(answer, encoding, None)
+    grpc::stream(response, encoding, None)
 }
 
 /// Starts a renewal for each request. When the client has sent all, the stream ends behind the last response. When the client is
 /// gone, nothing more is renewed for it.
-async fn read(leases: &Rc<Renewals>, mut reader: Requests, outlet: &Outlet, rights: Rights) {
+async fn read(
+    leases: &Rc<Renewals>,
+    mut reader: RequestReader,
+    outlet: &ResponseSender,
+    rights: StreamKey,
+) {
     let rights = Rc::new(rights);
     let mut renewals = JoinSet::new();
     let end = loop {
         while renewals.try_join_next().is_some() {}
-        if renewals.len() == WAITING_MAX {
+        if renewals.len() == IN_FLIGHT_MAX {
             renewals.join_next().await;
         }
         let message = match reader.next().await {
@@ -226,7 +231,7 @@ async fn read(leases: &Rc<Renewals>, mut reader: Requests, outlet: &Outlet, righ
         let (leases, outlet, rights) = (Rc::clone(leases), outlet.clone(), Rc::clone(&rights));
         renewals.spawn_local(async move {
             match leases.renew(id, &rights).await {
-                Ok(answer) => outlet.push(&[], &answer),
+                Ok(response) => outlet.push(&[], &response),
                 Err(status) => outlet.end(status),
             }
         });

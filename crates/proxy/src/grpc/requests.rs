@@ -8,30 +8,32 @@ use etched_net::grpc::MessageReader;
 use tonic::Status;
 
 /// A call whose incomplete message would pass this sum fails with `too many requests`.
-const ARRIVING_BYTES_MAX: usize = 512 << 20;
+const PARTIAL_BYTES_MAX: usize = 512 << 20;
 /// This many bytes of each message are exempt from the limit, so that small requests always work.
-const FREE_BYTES: usize = 8 << 10;
+const EXEMPT_BYTES: usize = 8 << 10;
 
 /// The bytes of all partly received messages. It is a static because a process has only one proxy.
-static ARRIVING: AtomicUsize = AtomicUsize::new(0);
+static PARTIAL_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// The messages of one call.
-pub(super) struct Requests {
+pub(super) struct RequestReader {
     reader: MessageReader,
-    held: Held,
+    reservation: Reservation,
 }
 
-impl Requests {
+impl RequestReader {
     pub(super) const fn new(reader: MessageReader) -> Self {
-        Self { reader, held: Held(0) }
+        Self { reader, reservation: Reservation(0) }
     }
 
     /// See [`MessageReader::next`].
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let held = &mut self.held;
-        let message =
-            self.reader.next_within(|_, arrival| Poll::Ready(held.grow_to(arrival.received))).await;
-        self.held = Held(0);
+        let reservation = &mut self.reservation;
+        let message = self
+            .reader
+            .next_with_capacity(|_, arrival| Poll::Ready(reservation.grow_to(arrival.received)))
+            .await;
+        self.reservation = Reservation(0);
         message
     }
 
@@ -41,23 +43,23 @@ impl Requests {
     }
 }
 
-/// The part of [`ARRIVING`] that one message has.
-struct Held(usize);
+/// The part of [`PARTIAL_BYTES`] that one message has.
+struct Reservation(usize);
 
-impl Held {
+impl Reservation {
     fn grow_to(&mut self, received: usize) -> Result<(), Status> {
-        let more = received.saturating_sub(FREE_BYTES + self.0);
+        let more = received.saturating_sub(EXEMPT_BYTES + self.0);
         self.0 += more;
-        if more > 0 && ARRIVING.fetch_add(more, Ordering::Relaxed) + more > ARRIVING_BYTES_MAX {
+        if more > 0 && PARTIAL_BYTES.fetch_add(more, Ordering::Relaxed) + more > PARTIAL_BYTES_MAX {
             return Err(Status::resource_exhausted("etcdserver: too many requests"));
         }
         Ok(())
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        ARRIVING.fetch_sub(self.0, Ordering::Relaxed);
+        PARTIAL_BYTES.fetch_sub(self.0, Ordering::Relaxed);
     }
 }
 
@@ -67,10 +69,13 @@ mod tests {
 
     #[test]
     fn only_large_messages_are_refused_and_only_while_others_hold_the_memory() {
-        let mut first = Held(0);
-        first.grow_to(FREE_BYTES + ARRIVING_BYTES_MAX).unwrap();
-        assert!(Held(0).grow_to(FREE_BYTES).is_ok() && Held(0).grow_to(FREE_BYTES + 1).is_err());
+        let mut first = Reservation(0);
+        first.grow_to(EXEMPT_BYTES + PARTIAL_BYTES_MAX).unwrap();
+        assert!(
+            Reservation(0).grow_to(EXEMPT_BYTES).is_ok()
+                && Reservation(0).grow_to(EXEMPT_BYTES + 1).is_err()
+        );
         drop(first);
-        assert!(Held(0).grow_to(ARRIVING_BYTES_MAX).is_ok());
+        assert!(Reservation(0).grow_to(PARTIAL_BYTES_MAX).is_ok());
     }
 }

@@ -15,33 +15,36 @@ use etched_net::http2::RequestBody;
 use http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 
-use super::answer::{Counting, Passing};
-use super::message::{Cutter, frame};
+use super::forward::{CallGuard, ForwardedBody};
+use super::message::{MessageDecoder, frame};
 use super::message_log::MessageLog;
 use super::namespace::Namespace;
-use super::ordering::Ordering;
+use super::ordering::RevisionOrdering;
 use super::proxy::Proxy;
-use super::requests::Requests;
-use super::upstream::{Received, passed_headers};
+use super::requests::RequestReader;
+use super::upstream::{UpstreamResponse, forwarded_headers};
 use super::{members, renewals, watch};
 
 /// Longest message of a client, if the proxy may not send longer ones; gRPC's default.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 impl Proxy {
-    async fn answer(
+    async fn handle(
         self: &Rc<Self>,
         method: Method,
         encoding: Encoding,
         request: Request<RequestBody>,
-        count: &mut Option<Counting>,
+        count: &mut Option<CallGuard>,
     ) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let mut headers = passed_headers(&head.headers);
+        let mut headers = forwarded_headers(&head.headers);
         self.id.mark(&mut headers)?;
         let limit = REQUEST_BYTES_MAX.max(self.settings.max_send_bytes);
-        let mut reader =
-            Requests::new(MessageReader::new(GrpcRequestBody::Connection(body), encoding, limit));
+        let mut reader = RequestReader::new(MessageReader::new(
+            GrpcRequestBody::Connection(body),
+            encoding,
+            limit,
+        ));
         if method.kind() == MethodKind::BidiStream {
             let count = count.take().expect("the call has just begun");
             return Ok(match method {
@@ -60,19 +63,19 @@ impl Proxy {
             count.received(&message);
         }
         self.check_length(&message)?;
-        if method.kind() == MethodKind::Unary && self.needs_whole(method, encoding) {
-            let answer = self.whole_answer(method, &headers, &message).await?;
+        if method.kind() == MethodKind::Unary && self.needs_buffering(method, encoding) {
+            let response = self.buffered_response(method, &headers, &message).await?;
             if let Some(count) = count {
-                count.sent(&[&answer]);
+                count.sent(&[&response]);
             }
-            let framed = Framed::from(frame(&answer));
+            let framed = Framed::from(frame(&response));
             let framed = if encoding == Encoding::Gzip { framed.gzip()? } else { framed };
             return Ok(grpc::unary(framed, encoding, None));
         }
-        self.pass(method, &headers, message, count).await
+        self.forward(method, &headers, message, count).await
     }
 
-    async fn whole_answer(
+    async fn buffered_response(
         &self,
         method: Method,
         headers: &HeaderMap,
@@ -82,43 +85,44 @@ impl Proxy {
             Method::MemberList if !self.settings.advertise_url.is_empty() => {
                 Ok(members::list(self, headers).await)
             }
-            _ => self.ask(method, headers, message).await,
+            _ => self.unary(method, headers, message).await,
         }
     }
 
     /// Passes a response on as it comes.
-    async fn pass(
+    async fn forward(
         &self,
         method: Method,
         headers: &HeaderMap,
         message: Bytes,
-        count: &mut Option<Counting>,
+        count: &mut Option<CallGuard>,
     ) -> Result<Response<Body>, Status> {
-        let is_edited = self.namespace.concerns(method);
-        let message = if is_edited { self.namespace.request(method, &message)? } else { message };
+        let is_edited = self.namespace.applies_to(method);
+        let message =
+            if is_edited { self.namespace.prefix_request(method, &message)? } else { message };
         let path = format!("/{}", method.path());
         let received = self.upstream.call(&path, headers, frame(&message)).await?;
-        if let Some(status) = received.only_status() {
+        if let Some(status) = received.trailers_only_status() {
             return Err(status);
         }
         let count = count.take().expect("the call has just begun");
         let limit = self.settings.max_recv_bytes;
         Ok(if is_edited || self.settings.log_messages {
             let namespace = is_edited.then(|| Arc::clone(&self.namespace));
-            let cutter = Cutter::default();
-            let source = Whole { method, namespace, received, cutter, limit, count };
+            let decoder = MessageDecoder::default();
+            let source = DecodedBody { method, namespace, received, decoder, limit, count };
             grpc::stream(source, Encoding::Identity, None)
         } else {
-            grpc::stream(Passing::new(received, limit, count), Encoding::Identity, None)
+            grpc::stream(ForwardedBody::new(received, limit, count), Encoding::Identity, None)
         })
     }
 
     /// Whether the proxy has to see the whole response.
-    fn needs_whole(&self, method: Method, encoding: Encoding) -> bool {
+    fn needs_buffering(&self, method: Method, encoding: Encoding) -> bool {
         encoding == Encoding::Gzip
             || self.settings.log_messages
-            || self.namespace.concerns(method)
-            || (self.ordering.is_some() && Ordering::concerns(method))
+            || self.namespace.applies_to(method)
+            || (self.ordering.is_some() && RevisionOrdering::applies_to(method))
             || (method == Method::MemberList && !self.settings.advertise_url.is_empty())
     }
 
@@ -140,56 +144,56 @@ pub(super) async fn serve(
     client: SocketAddr,
 ) -> Response<Body> {
     let head = GrpcHeaders::new(&request);
-    if let Some(refused) = head.refusal(false) {
+    if let Some(refused) = head.rejection(false) {
         return refused;
     }
-    let method = match Method::at(request.uri().path()) {
+    let method = match Method::from_path(request.uri().path()) {
         Ok(method) => method,
         Err(status) => return grpc::error(&status),
     };
     let encoding = head.encoding();
     let log = proxy.settings.log_messages.then_some(MessageLog { method, client });
-    let mut count = Some(Counting::start(&proxy.methods, method, log));
-    let answer = match encoding {
-        Ok(encoding) => proxy.answer(method, encoding, request, &mut count).await,
+    let mut count = Some(CallGuard::start(&proxy.methods, method, log));
+    let response = match encoding {
+        Ok(encoding) => proxy.handle(method, encoding, request, &mut count).await,
         Err(status) => Err(status),
     };
     if let Some(mut count) = count {
-        match &answer {
+        match &response {
             Ok(_) => count.end(Code::Ok),
             Err(status) => count.failed(status),
         }
     }
-    answer.unwrap_or_else(|status| grpc::error(&status))
+    response.unwrap_or_else(|status| grpc::error(&status))
 }
 
 /// Passes a response on by whole messages, which are logged or lose their namespace.
-struct Whole {
+struct DecodedBody {
     method: Method,
     namespace: Option<Arc<Namespace>>,
-    received: Received,
-    cutter: Cutter,
+    received: UpstreamResponse,
+    decoder: MessageDecoder,
     limit: usize,
-    count: Counting,
+    count: CallGuard,
 }
 
-impl ChunkSource for Whole {
+impl ChunkSource for DecodedBody {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let this = &mut *self;
         loop {
-            if let Some(message) = this.cutter.next(this.limit)? {
+            if let Some(message) = this.decoder.next(this.limit)? {
                 let message = match &this.namespace {
-                    Some(namespace) => namespace.answer(this.method, &message)?,
+                    Some(namespace) => namespace.strip_response(this.method, &message)?,
                     None => message,
                 };
                 this.count.sent(&[&message]);
                 return Poll::Ready(Some(Ok(frame(&message))));
             }
             match ready!(this.received.poll_data(cx)) {
-                Some(Ok(data)) => this.cutter.push(&data),
+                Some(Ok(data)) => this.decoder.push(&data),
                 end => {
                     this.count.end(match &end {
                         Some(Err(status)) => status.code(),

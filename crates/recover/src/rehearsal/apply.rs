@@ -6,15 +6,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use etched_apply::applier::Applier;
-use etched_apply::entry::{clear_password, with_decoded};
+use etched_apply::entry::{plaintext_password, with_decoded};
 use etched_apply::fatal::Fatal;
-use etched_apply::raft_request::{Decoded, Request};
+use etched_apply::raft_request::{DecodedEntry, Request};
 use etched_consensus::{Entry, EntryKind};
 use etched_datadir::progress::Progress;
 use etched_storage::{Applied, Durability, Storage};
 use etched_wal::disk::RealDisk;
 
-use super::error::{BAD_COPY, BAD_WORK, Inconclusive, because};
+use super::error::{BAD_COPY, BAD_WORK, Inconclusive, context};
 
 /// A batch is written when its records have this many bytes, or after this many entries.
 const BATCH_BYTES: usize = 8 << 20;
@@ -30,7 +30,7 @@ pub(super) struct Log<'p> {
     /// The index that the database of the copy names.
     pub(super) database_index: u64,
     /// Whether etcd 3.4 wrote it.
-    pub(super) is_oldest: bool,
+    pub(super) is_3_4: bool,
 }
 
 /// Applies the entries from `first` to `last`, and returns their numbers by kind.
@@ -44,7 +44,7 @@ pub(super) fn run(
     let (mut kinds, mut result) = (BTreeMap::new(), Ok(()));
     let mut one = |entry: Entry| {
         let (Entry { index, term, .. }, before) = (&entry, applier.revision());
-        let kind = apply(&mut applier, &entry, log.is_oldest).map_err(because(CANNOT_APPLY))?;
+        let kind = apply(&mut applier, &entry, log.is_3_4).map_err(context(CANNOT_APPLY))?;
         *kinds.entry(kind).or_default() += 1;
         if *index > log.database_index && applier.revision() != before {
             let reason = "the database of the copy is behind its log: stop etcd 3.4 before you copy its directory";
@@ -62,7 +62,7 @@ pub(super) fn run(
         if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     result?;
-    match next.map_err(because(BAD_COPY))? {
+    match next.map_err(context(BAD_COPY))? {
         next if next > last => Ok(kinds),
         next => Err(Inconclusive(format!(
             "the log of the copy has a gap: it does not have all entries from {next} to {last}. etcd removes old entries, so \
@@ -76,10 +76,10 @@ fn write(applier: &mut Applier, storage: &Storage, at: Applied) -> Result<(), In
     // A compaction would wait for its hash.
     drop(applier.take_hash_jobs());
     loop {
-        let commit = applier.finish_batch(at).map_err(because(CANNOT_APPLY))?.commit;
-        storage.commit(&commit, Durability::Checkpoint).map_err(because(BAD_WORK))?;
+        let commit = applier.finish_batch(at).map_err(context(CANNOT_APPLY))?.commit;
+        storage.commit(&commit, Durability::Checkpoint).map_err(context(BAD_WORK))?;
         if let Some((newest, _)) = commit.records.last() {
-            drop(applier.flushed(*newest));
+            drop(applier.evict_flushed(*newest));
         }
         if !applier.is_sweeping() || applier.sweep(SWEEP_KEYS).is_none() {
             return Ok(());
@@ -93,11 +93,11 @@ fn apply(applier: &mut Applier, entry: &Entry, is_oldest: bool) -> Result<&'stat
         return crate::replay::apply(applier, entry).map(|()| "members");
     }
     with_decoded(entry, |decoded| {
-        let Some(Decoded { request: Some(mut request), caller, .. }) = decoded else {
+        let Some(DecodedEntry { request: Some(mut request), caller, .. }) = decoded else {
             return Ok("empty");
         };
         // etcd 3.4 hashes it with a random salt, so its passwords are not compared.
-        if is_oldest && let Some(password) = clear_password(&mut request) {
+        if is_oldest && let Some(password) = plaintext_password(&mut request) {
             password.clear();
         }
         let kind = match request {

@@ -51,12 +51,12 @@ pub(super) fn between(
 ) -> Result<Differences, Box<dyn Error>> {
     let meta = theirs.rows(Table::Meta)?;
     let floor = meta.iter().find(|(key, _)| key == etcd::meta::SCHEDULED_COMPACT_REV);
-    let floor = floor.and_then(|(_, value)| etcd::Revision::read(value)).map_or(0, |at| at.main);
+    let floor = floor.and_then(|(_, value)| etcd::Revision::parse(value)).map_or(0, |at| at.main);
     let mut found = records(theirs, ours, floor)?;
     for table in Table::ALL {
         let [theirs, ours] = [theirs.rows(table)?, ours.rows(table)?].map(|rows| {
             BTreeMap::from_iter(
-                rows.into_iter().filter_map(|row| compared(table, row, without_passwords)),
+                rows.into_iter().filter_map(|row| comparable_row(table, row, without_passwords)),
             )
         });
         for name in theirs.keys().chain(ours.keys()).collect::<BTreeSet<_>>() {
@@ -74,7 +74,7 @@ pub(super) fn between(
 }
 
 /// The name of a row, and the part of its value that all members have alike. None for a row that is not compared.
-fn compared(
+fn comparable_row(
     table: Table,
     (key, value): (Bytes, Bytes),
     without_passwords: bool,
@@ -118,7 +118,7 @@ fn records(
     let mut next = || -> Result<_, Box<dyn Error>> {
         let Some(entry) = entries.next()? else { return Ok(None) };
         let etcd::Revision { main, sub, tombstone } =
-            etcd::Revision::read(entry.key).ok_or("a record has no revision")?;
+            etcd::Revision::parse(entry.key).ok_or("a record has no revision")?;
         Ok(Some((
             Revision { main, sub },
             Record { tombstone, bytes: Bytes::copy_from_slice(entry.value) },
@@ -127,7 +127,7 @@ fn records(
     let mut theirs = std::iter::from_fn(|| next().map_err(|error| failure = Some(error)).ok()?)
         .fuse()
         .peekable();
-    let mut walk = Walk { floor, ..Walk::default() };
+    let mut walk = RecordComparer { floor, ..RecordComparer::default() };
     ours.records().scan(
         Revision::start_of(0),
         Revision::start_of(i64::MAX),
@@ -150,7 +150,7 @@ fn records(
 }
 
 #[derive(Default)]
-struct Walk {
+struct RecordComparer {
     /// The compact revision.
     floor: i64,
     /// The keys that exist at the floor, with the revision of their value on each side.
@@ -158,7 +158,7 @@ struct Walk {
     found: Differences,
 }
 
-impl Walk {
+impl RecordComparer {
     /// Takes the records of etcd and of etched at the next revision.
     fn revision(&mut self, at: Revision, records: [Option<Record>; 2]) {
         let key = |record: &Record| KeyValue::decode(record.bytes.clone()).unwrap_or_default().key;
@@ -203,7 +203,7 @@ mod tests {
         let record = |letter| {
             (letter != '-').then(|| Record { tombstone: letter == 'd', bytes: bytes.clone() })
         };
-        let mut walk = Walk { floor: 3, ..Walk::default() };
+        let mut walk = RecordComparer { floor: 3, ..RecordComparer::default() };
         for ((one, other), main) in theirs.chars().zip(ours.chars()).zip(1..) {
             walk.revision(Revision::start_of(main), [record(one), record(other)]);
         }

@@ -7,7 +7,7 @@ use std::fmt::Display;
 #[error("{0}")]
 pub struct Inconclusive(pub(super) String);
 
-pub(super) fn because<E: Display>(what: &'static str) -> impl Fn(E) -> Inconclusive {
+pub(super) fn context<E: Display>(what: &'static str) -> impl Fn(E) -> Inconclusive {
     move |error| Inconclusive(format!("{what}: {error}"))
 }
 

@@ -37,7 +37,7 @@ use crate::replay::{ELECTION_TIMEOUT, HEARTBEAT, applier};
 use crate::state_file::{EtcdDatabase, StateFile};
 pub use difference::Differences;
 pub use error::Inconclusive;
-use error::{BAD_COPY, BAD_SNAPSHOT, BAD_WORK, because};
+use error::{BAD_COPY, BAD_SNAPSHOT, BAD_WORK, context};
 
 /// The inputs of a rehearsal.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ pub struct Rehearsal {
 
 /// The result of a complete rehearsal.
 #[derive(Debug, Clone)]
-pub struct Rehearsed {
+pub struct RehearsalReport {
     /// The copy.
     pub directory: EtcdDirectory,
     /// The release for the way back.
@@ -72,7 +72,7 @@ pub struct Rehearsed {
     /// Between etcd's database and the store.
     pub applied: Differences,
     /// Between etcd's database and the one for the way back.
-    pub back: Differences,
+    pub rollback: Differences,
     /// The time to convert and to load the snapshot.
     pub conversion: Duration,
     /// The highest memory use of this process until then, if the system reports it.
@@ -80,7 +80,7 @@ pub struct Rehearsed {
     /// The used bytes of the store.
     pub store_bytes: u64,
     /// The bytes of the database for the way back.
-    pub back_bytes: u64,
+    pub rollback_bytes: u64,
 }
 
 /// Rehearses. Calls `step` at the beginning of each step; `progress` counts within a step.
@@ -91,13 +91,13 @@ pub fn rehearse(
     plan: &Rehearsal,
     progress: &Progress,
     step: &mut dyn FnMut(&str),
-) -> Result<Rehearsed, Inconclusive> {
+) -> Result<RehearsalReport, Inconclusive> {
     let mut step = |name| {
         progress.set(0, 0);
         step(name);
     };
     step("checking the snapshot and the copy");
-    let work = private_folder(plan)?;
+    let work = private_directory(plan)?;
     let inputs = Inputs::open(plan, progress)?;
     let indexes = inputs.indexes()?;
 
@@ -106,7 +106,7 @@ pub fn rehearse(
     let storage = convert(&inputs.snapshot, &work.path().join("store"), progress)?;
     let ours = StateFile::Etched(Arc::clone(&storage));
     let timing = plan.timing.unwrap_or((HEARTBEAT, ELECTION_TIMEOUT));
-    let (applier, _) = applier(&ours, timing).map_err(because(BAD_SNAPSHOT))?;
+    let (applier, _) = applier(&ours, timing).map_err(context(BAD_SNAPSHOT))?;
     let (conversion, memory_bytes) = (began.elapsed(), peak_memory());
 
     step("applying the log");
@@ -114,8 +114,7 @@ pub fn rehearse(
 
     step("comparing the result with etcd's");
     let compare = |ours| {
-        difference::between(&inputs.copy, ours, inputs.is_oldest())
-            .map_err(because("cannot compare"))
+        difference::between(&inputs.copy, ours, inputs.is_3_4()).map_err(context("cannot compare"))
     };
     let applied = compare(&ours)?;
 
@@ -124,7 +123,7 @@ pub fn rehearse(
         Release::parse(&format!("etcd-{}", inputs.cluster.version)).unwrap_or(Release::OWN);
     let database = convert_back(&storage, release, &work.path().join("database"), progress)?;
     let counts = *storage.view().counts();
-    Ok(Rehearsed {
+    Ok(RehearsalReport {
         directory: inputs.examined.found.clone(),
         release,
         members: inputs.cluster.members.len(),
@@ -132,31 +131,31 @@ pub fn rehearse(
         entries,
         counts: [
             counts.records,
-            counts.of(Table::Lease),
-            counts.of(Table::AuthUsers),
-            counts.of(Table::AuthRoles),
+            counts.rows_in(Table::Lease),
+            counts.rows_in(Table::AuthUsers),
+            counts.rows_in(Table::AuthRoles),
         ],
         applied,
-        back: compare(&database)?,
+        rollback: compare(&database)?,
         conversion,
         memory_bytes,
         store_bytes: storage
             .count_pages()
             .and_then(|_| storage.sizes())
-            .map_err(because(BAD_WORK))?
+            .map_err(context(BAD_WORK))?
             .live_bytes,
-        back_bytes: database.size(),
+        rollback_bytes: database.size(),
     })
 }
 
-fn private_folder(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive> {
-    let place = |dir| resolved(dir).map_err(because(BAD_WORK));
+fn private_directory(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive> {
+    let place = |dir| resolved(dir).map_err(context(BAD_WORK));
     if place(&plan.work_dir)?.starts_with(place(&plan.data_dir)?) {
-        return Err(because(BAD_WORK)("their folder must not be in the copy"));
+        return Err(context(BAD_WORK)("their folder must not be in the copy"));
     }
-    let mut folder = tempfile::Builder::new();
-    folder.prefix("etched-rehearsal-").permissions(Permissions::from_mode(0o700));
-    folder.tempdir_in(&plan.work_dir).map_err(because(BAD_WORK))
+    let mut directory = tempfile::Builder::new();
+    directory.prefix("etched-rehearsal-").permissions(Permissions::from_mode(0o700));
+    directory.tempdir_in(&plan.work_dir).map_err(context(BAD_WORK))
 }
 
 /// The checked and locked files.
@@ -171,9 +170,9 @@ struct Inputs {
 
 impl Inputs {
     fn open(plan: &Rehearsal, progress: &Progress) -> Result<Self, Inconclusive> {
-        let file = File::open(&plan.snapshot).map_err(because(BAD_SNAPSHOT))?;
-        snapshot::verify(&file).map_err(because(BAD_SNAPSHOT))?;
-        let snapshot = EtcdDatabase::open(&plan.snapshot).map_err(because(BAD_SNAPSHOT))?;
+        let file = File::open(&plan.snapshot).map_err(context(BAD_SNAPSHOT))?;
+        snapshot::verify(&file).map_err(context(BAD_SNAPSHOT))?;
+        let snapshot = EtcdDatabase::open(&plan.snapshot).map_err(context(BAD_SNAPSHOT))?;
         let paths = Paths::below(&plan.data_dir, plan.wal_dir.clone());
         let examined = match takeover::check_paths(&paths, progress) {
             Ok(Some(examined)) => examined,
@@ -188,16 +187,16 @@ impl Inputs {
                     "a server uses the directory: rehearse with a copy".to_owned(),
                 ));
             }
-            Err(error) => return Err(because(BAD_COPY)(error)),
+            Err(error) => return Err(context(BAD_COPY)(error)),
         };
-        let copy = EtcdDatabase::open(&paths.store).map_err(because(BAD_COPY))?;
-        copy.0.check().map_err(because(BAD_COPY))?;
+        let copy = EtcdDatabase::open(&paths.store).map_err(context(BAD_COPY))?;
+        copy.0.check().map_err(context(BAD_COPY))?;
         let members = |database: &Arc<EtcdDatabase>| {
             let file = StateFile::Etcd(Arc::clone(database));
             Cluster::restore(|table| file.rows(table))
         };
-        let before = members(&snapshot).map_err(because(BAD_SNAPSHOT))?;
-        let cluster = members(&copy).map_err(because(BAD_COPY))?;
+        let before = members(&snapshot).map_err(context(BAD_SNAPSHOT))?;
+        let cluster = members(&copy).map_err(context(BAD_COPY))?;
         if !before
             .members
             .keys()
@@ -211,21 +210,21 @@ impl Inputs {
         Ok(Self { snapshot, copy, paths, examined, cluster })
     }
 
-    fn is_oldest(&self) -> bool {
-        self.examined.found.version.as_deref() == Some(takeover::examine::OLDEST)
+    fn is_3_4(&self) -> bool {
+        self.examined.found.version.as_deref() == Some(takeover::examine::VERSION_3_4)
     }
 
     fn log(&self) -> apply::Log<'_> {
         apply::Log {
             dir: &self.paths.wal,
             database_index: self.examined.found.index,
-            is_oldest: self.is_oldest(),
+            is_3_4: self.is_3_4(),
         }
     }
 
     /// The first and the last entry that only the copy has applied.
     fn indexes(&self) -> Result<(u64, u64), Inconclusive> {
-        let rows = self.snapshot.rows(Table::Meta).map_err(because(BAD_SNAPSHOT))?;
+        let rows = self.snapshot.rows(Table::Meta).map_err(context(BAD_SNAPSHOT))?;
         let index = rows.iter().find(|(key, _)| key == etcd::meta::CONSISTENT_INDEX);
         let snapshot =
             index.and_then(|(_, value)| value[..].try_into().ok()).map_or(0, u64::from_be_bytes);
@@ -237,7 +236,7 @@ impl Inputs {
             )));
         }
         // The index of etcd 3.4 does not count the last changes of leases, alarms and compactions.
-        Ok((snapshot + 1, if self.is_oldest() { copy.max(self.examined.committed) } else { copy }))
+        Ok((snapshot + 1, if self.is_3_4() { copy.max(self.examined.committed) } else { copy }))
     }
 }
 
@@ -246,14 +245,14 @@ fn convert(
     path: &Path,
     progress: &Progress,
 ) -> Result<Arc<Storage>, Inconclusive> {
-    let (storage, _) = Storage::open(path, import::options()).map_err(because(BAD_WORK))?;
+    let (storage, _) = Storage::open(path, import::options()).map_err(context(BAD_WORK))?;
     let mut read = |bytes| progress.set(bytes, snapshot.0.size());
-    let filled = import::fill(Some(&storage), Members::Kept, &mut None, &mut read, |filling| {
-        filling.lowers_version = true;
-        snapshot.0.import_into(filling)?;
-        filling.commit(Durability::Checkpoint)
+    let filled = import::fill(Some(&storage), Members::Kept, &mut None, &mut read, |importer| {
+        importer.lowers_version = true;
+        snapshot.0.import_into(importer)?;
+        importer.commit(Durability::Checkpoint)
     });
-    filled.map_err(because("cannot convert the snapshot"))?;
+    filled.map_err(context("cannot convert the snapshot"))?;
     Ok(Arc::new(storage))
 }
 
@@ -263,7 +262,7 @@ fn convert_back(
     path: &Path,
     progress: &Progress,
 ) -> Result<StateFile, Inconclusive> {
-    let mut file = BufWriter::new(File::create_new(path).map_err(because(BAD_WORK))?);
+    let mut file = BufWriter::new(File::create_new(path).map_err(context(BAD_WORK))?);
     let out = &mut file;
     let written =
         etched_datadir::snapshot::database_for(release, &storage.view(), &|| true, |size| {
@@ -273,9 +272,9 @@ fn convert_back(
                 out.write_all(&part)
             }
         });
-    written.map_err(because("cannot convert back"))?;
-    file.flush().map_err(because(BAD_WORK))?;
-    EtcdDatabase::open(path).map(StateFile::Etcd).map_err(because("cannot convert back"))
+    written.map_err(context("cannot convert back"))?;
+    file.flush().map_err(context(BAD_WORK))?;
+    EtcdDatabase::open(path).map(StateFile::Etcd).map_err(context("cannot convert back"))
 }
 
 fn peak_memory() -> Option<u64> {

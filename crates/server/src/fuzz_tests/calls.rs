@@ -7,7 +7,7 @@ use etched_proto::etcdserverpb as pb;
 use etched_proto::schema::Schema;
 use prost::Message as _;
 
-use super::{FOLDER, transaction};
+use super::{DIRECTORY, transaction};
 use crate::work_tests::live::Live;
 
 /// Calls of one input at most.
@@ -79,7 +79,7 @@ fn split(input: &[u8]) -> Option<(u8, bool, &[u8], &[u8])> {
 #[test]
 fn fuzzed_calls_are_answered_by_a_member_that_goes_on() {
     let methods = methods();
-    let target = Target::new(FOLDER, "calls").inputs(100).seeds(seeds(&methods)).bytes_max(2048);
+    let target = Target::new(DIRECTORY, "calls").inputs(100).seeds(seeds(&methods)).bytes_max(2048);
     target.memory(256 << 20, 1024).run(|input| {
         let (mut live, mut outcome, mut rest) = (Live::start(), 0_u64, input);
         for _ in 0..CALLS_MAX {

@@ -7,7 +7,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use etched_apply::raft_request::{self, Field, Request};
+use etched_apply::raft_request::{self, Request, RequestKind};
 use etched_auth_store::Caller;
 use etched_cluster::state::{BadRow, Cluster};
 use etched_datadir::import::{self, Members};
@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 
 use etched_net::grpc::{self, ChunkSource, Encoding, GrpcRequestBody, MessageReader};
 
-const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
+const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 
 fn transaction() -> pb::TxnRequest {
     let put = pb::PutRequest { key: "key".into(), value: "value".into(), ..Default::default() };
@@ -46,7 +46,7 @@ fn theirs_to_apply(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
             (_, _) => drop(decode_varint(&mut fields)),
         }
     }
-    raft_request::ETCDS_ORDER.iter().find_map(|tag| Some((*tag, found.remove(tag)?.to_vec())))
+    raft_request::ETCD_PRECEDENCE.iter().find_map(|tag| Some((*tag, found.remove(tag)?.to_vec())))
 }
 
 /// An entry in the log must be applied. So if etcd can read it, etched must read the same, in every field.
@@ -55,20 +55,25 @@ fn fuzzed_entries_are_what_prost_decodes() {
     let root = Caller { username: "root".to_owned(), revision: 300 };
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 7 };
     let user = pb::AuthUserAddRequest { name: "u".to_owned(), ..Default::default() };
-    let txn = raft_request::encode_for(77, &root, Field::Txn, &transaction().encode_to_vec());
-    let grant = raft_request::encode_message(1, Field::LeaseGrant, &grant);
+    let txn = raft_request::encode_with_caller(
+        77,
+        &root,
+        RequestKind::Txn,
+        &transaction().encode_to_vec(),
+    );
+    let grant = raft_request::encode_message(1, RequestKind::LeaseGrant, &grant);
     let seeds = [
         [&txn[..], &txn].concat(),
         [&grant[..], &txn].concat(),
         txn.to_vec(),
         grant.to_vec(),
-        raft_request::encode_message(u64::MAX, Field::AuthUserAdd, &user).to_vec(),
-        raft_request::encode(1, Field::ClusterVersionSet, b"\x0a\x053.7.0").to_vec(),
+        raft_request::encode_message(u64::MAX, RequestKind::AuthUserAdd, &user).to_vec(),
+        raft_request::encode(1, RequestKind::ClusterVersionSet, b"\x0a\x053.7.0").to_vec(),
     ];
     let message = Schema::get().find("etcdserverpb.InternalRaftRequest").expect("it is there");
-    Target::new(FOLDER, "entries").seeds(seeds).memory(64 << 10, 400).run(|input| {
+    Target::new(DIRECTORY, "entries").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let usual = raft_request::decode(Bytes::copy_from_slice(input));
-        if usual.as_ref().is_ok_and(|ours| ours.unknown == Some(raft_request::OLD_REQUEST)) {
+        if usual.as_ref().is_ok_and(|ours| ours.unknown == Some(raft_request::V2_REQUEST)) {
             // This form does not come from etcd.
             return 3;
         }
@@ -102,7 +107,7 @@ fn fuzzed_entries_are_what_prost_decodes() {
 
 /// The same, without requests that change nothing.
 fn theirs_applied(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
-    theirs_to_apply(theirs).filter(|(tag, _)| !raft_request::WITHOUT_EFFECT.contains(tag))
+    theirs_to_apply(theirs).filter(|(tag, _)| !raft_request::NO_OP_REQUESTS.contains(tag))
 }
 
 /// Another member sends these rows. The result must not depend on their division into pieces.
@@ -119,7 +124,7 @@ fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
     let rows = [
         item(b"", b"alarm"),
         item(b"", b"key"),
-        item(key.bytes(&mut [0; 18]), &pair.encode_to_vec()),
+        item(key.encode(&mut [0; 18]), &pair.encode_to_vec()),
         item(b"", b"lease"),
         item(&7_u64.to_be_bytes(), b"a lease"),
         item(b"", b""),
@@ -131,13 +136,13 @@ fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
         let mut latest = 0;
         let read = import::fill(None, Members::Kept, &mut None, &mut |_| (), |filling| {
             let read = rows::read(&mut || Ok(pieces.next()), filling);
-            latest = filling.latest;
+            latest = filling.last_revision;
             read
         });
         (read.map_err(|error| error.to_string()), latest)
     };
     assert_eq!(read(&seeds[0], 5), (Ok(()), 2));
-    Target::new(FOLDER, "snapshot-rows").seeds(seeds).memory(64 << 10, 100).run(|input| {
+    Target::new(DIRECTORY, "snapshot-rows").seeds(seeds).memory(64 << 10, 100).run(|input| {
         let read_at_once = read(input, usize::MAX);
         assert_eq!(read_at_once, read(input, 1 + input.len() % 13));
         read_at_once.0.map_or_else(|error| outcome(&error), |()| 1)
@@ -163,7 +168,7 @@ fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
         row(2, "downgrade", r#"{"target-version":"3.6.0","enabled":true}"#),
         row(3, "\x08\x07\x10\x01", ""),
     ];
-    Target::new(FOLDER, "cluster-rows").seeds(seeds).run(|input| {
+    Target::new(DIRECTORY, "cluster-rows").seeds(seeds).run(|input| {
         let Some(([which, length], rest)) = input.split_first_chunk::<2>() else { return 0 };
         let (key, value) = rest.split_at(rest.len().min(usize::from(*length)));
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
@@ -205,7 +210,7 @@ fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
     /// Bytes of a message.
     const LIMIT: usize = 2000;
     let pieces = body.chunks(length.max(1)).map(Bytes::copy_from_slice).collect();
-    let body = GrpcRequestBody::Made(Box::pin(Pieces(pieces)));
+    let body = GrpcRequestBody::Gateway(Box::pin(Pieces(pieces)));
     let mut reader = MessageReader::new(body, encoding, LIMIT);
     let mut messages = Vec::new();
     loop {
@@ -235,7 +240,7 @@ fn fuzzed_bodies_are_the_same_messages_in_whatever_pieces() {
         [&[4][..], &plain[..plain.len() - 2]].concat(),
     ];
     // zlib's own tables.
-    Target::new(FOLDER, "bodies").seeds(seeds).memory(512 << 10, 64).run(|input| {
+    Target::new(DIRECTORY, "bodies").seeds(seeds).memory(512 << 10, 64).run(|input| {
         let Some((how, body)) = input.split_first() else { return 0 };
         let encoding = if how & 1 == 1 { Encoding::Gzip } else { Encoding::Identity };
         let whole = read(body, body.len(), encoding);
@@ -257,7 +262,7 @@ fn fuzzed_heads_are_judged() {
     ];
     let words =
         ["\ngrpc-timeout: ", "\nx-bin: ", "\ntoken: ", "n", "H", "=", ",", "\ncontent-type: "];
-    Target::new(FOLDER, "heads").seeds(seeds).words(&words).bytes_max(512).run(|input| {
+    Target::new(DIRECTORY, "heads").seeds(seeds).dictionary(&words).bytes_max(512).run(|input| {
         let mut request = http::Request::post("http://localhost/etcdserverpb.KV/Range");
         for line in input.split(|byte| *byte == b'\n') {
             let Some(at) = line.iter().position(|byte| *byte == b':') else { continue };
@@ -275,14 +280,13 @@ fn fuzzed_heads_are_judged() {
             Some("name"),
             head.through_gateway,
         );
-        match head.refusal(true) {
+        match head.rejection(true) {
             Some(response) => {
                 let text = response.headers().get("grpc-message").map(|text| text.as_bytes());
                 outcome(&String::from_utf8_lossy(text.unwrap_or_default()))
             }
             None => {
-                let timeout =
-                    head.timeout_of_call().map_or(0, |timeout| timeout.as_millis() as usize);
+                let timeout = head.call_timeout().map_or(0, |timeout| timeout.as_millis() as usize);
                 shape(&[1, timeout, usize::from(head.encoding().is_ok())])
             }
         }

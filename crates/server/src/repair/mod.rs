@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
-use etched_member::peers::state::ask::PeerClient;
-use etched_member::repair::standby::{Briefing, Machine, Pages, Start};
+use etched_member::peers::state::client::PeerClient;
+use etched_member::repair::standby::{StandbyEndpoints, StandbyHost, Start, StartContext};
 use etched_member::state::config::Config;
 use etched_storage::{Options, Storage};
 use etched_wal::disk::RealDisk;
@@ -27,23 +27,23 @@ pub(crate) fn prepare(
     config: &Config,
     ports: &Ports,
     gives_up: &dyn Fn() -> bool,
-) -> Result<Briefing, StartError> {
+) -> Result<StartContext, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|source| StartError::Io { action: "start a runtime".to_owned(), source })?;
     let prepared = {
         let _inside = runtime.enter();
         let tls = ports.tls(config)?;
-        let process = Process {
+        let process = ServerStandbyHost {
             config,
             ports,
-            gives_up,
-            client: PeerClient::new(tls.dialing(config)?),
+            should_stop: gives_up,
+            client: PeerClient::new(tls.peer_dialer(config)?),
             tls,
-            listens: Cell::new(false),
+            is_listening: Cell::new(false),
         };
         let prepared = LocalSet::new().block_on(&runtime, start.prepare(&process));
-        if process.listens.get() {
+        if process.is_listening.get() {
             ports.release();
         }
         prepared
@@ -53,29 +53,29 @@ pub(crate) fn prepare(
     prepared
 }
 
-struct Process<'p> {
+struct ServerStandbyHost<'p> {
     config: &'p Config,
     ports: &'p Ports,
-    gives_up: &'p dyn Fn() -> bool,
+    should_stop: &'p dyn Fn() -> bool,
     client: PeerClient,
     tls: TlsSettings,
-    listens: Cell<bool>,
+    is_listening: Cell<bool>,
 }
 
-impl Machine for Process<'_> {
+impl StandbyHost for ServerStandbyHost<'_> {
     fn client(&self) -> &PeerClient {
         &self.client
     }
 
-    fn listen(&self, pages: Arc<Pages>) -> Result<(), StartError> {
+    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError> {
         // Clients are refused from now on.
         self.ports.release();
-        self.listens.set(true);
+        self.is_listening.set(true);
         standby::listen(self.config, &self.tls, self.ports, &pages)
     }
 
-    fn gives_up(&self) -> bool {
-        (self.gives_up)()
+    fn should_stop(&self) -> bool {
+        (self.should_stop)()
     }
 
     fn open_store(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
-use etched_member::repair::standby::Pages;
+use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::repair::state::protocol::STATUS;
 use etched_member::state::config::Config;
 use etched_net::grpc::Body;
@@ -25,26 +25,28 @@ use crate::service::Service;
 use crate::tls_settings::TlsSettings;
 
 /// A connection has one request, and is closed after this time.
-const CONNECTION_TIME: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Listens as long as the present `LocalSet` runs.
 pub(super) fn listen(
     config: &Config,
     sides: &TlsSettings,
     ports: &Ports,
-    pages: &Arc<Pages>,
+    pages: &Arc<StandbyEndpoints>,
 ) -> Result<(), StartError> {
     let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
-    let limits = ConnectionLimits::of(etched_net::descriptors::descriptors());
+    let limits = ConnectionLimits::from_fd_limit(etched_net::descriptors::open_files_limit());
     for listener in listen::bind_all(&config, sides, &limits, ports)? {
         let pages = Arc::clone(pages);
         let hand_over = move |endpoint, stream, permit| {
-            let serving =
-                tokio::time::timeout(CONNECTION_TIME, serve(endpoint, stream, Arc::clone(&pages)));
+            let serving = tokio::time::timeout(
+                CONNECTION_TIMEOUT,
+                serve(endpoint, stream, Arc::clone(&pages)),
+            );
             spawn_local(async move { (serving.await, permit) });
         };
         spawn_local(async move {
-            let (_goes_on, stop) = watch::channel(false);
+            let (_stop_sender, stop) = watch::channel(false);
             listen::accept(listener, stop, hand_over).await
         });
     }
@@ -54,29 +56,29 @@ pub(super) fn listen(
 async fn serve(
     endpoint: Arc<ListenEndpoint>,
     stream: AcceptedStream,
-    pages: Arc<Pages>,
+    pages: Arc<StandbyEndpoints>,
 ) -> Option<()> {
     match stream {
         AcceptedStream::Unix(stream) => {
-            answer(UnixStream::from_std(stream).ok()?, &endpoint, &pages).await
+            serve_http(UnixStream::from_std(stream).ok()?, &endpoint, &pages).await
         }
         AcceptedStream::Tcp(stream) => {
             let stream = TcpStream::from_std(stream).ok()?;
             let remote = stream.peer_addr().ok().map(etched_net::tcp::canonical);
             match &endpoint.tls {
                 Some(tls) if !endpoint.plain || tls.begins_secure(&stream).await.ok()?? => {
-                    answer(tls.accept(stream, remote).await?.stream, &endpoint, &pages).await
+                    serve_http(tls.accept(stream, remote).await?.stream, &endpoint, &pages).await
                 }
-                _ => answer(stream, &endpoint, &pages).await,
+                _ => serve_http(stream, &endpoint, &pages).await,
             }
         }
     }
 }
 
-async fn answer(
+async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     endpoint: &ListenEndpoint,
-    pages: &Pages,
+    pages: &StandbyEndpoints,
 ) -> Option<()> {
     let is_peer = endpoint.service == Service::Http(PortKind::Peer);
     let service = service_fn(|request| {

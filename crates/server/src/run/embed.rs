@@ -11,10 +11,10 @@ use etched_member::state::config::{Config, Listen, ListenAddress};
 use tokio::sync::watch;
 
 use crate::error::MemberError;
-use crate::run::{self, Exit, Extras, Process, Progress};
+use crate::run::{self, Exit, ExtraConfig, Process, Progress};
 
 /// [`start`] waits for this long for other members that have to repair this one.
-const FIRST_START_WAIT: Duration = Duration::from_secs(30);
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running member. It stops when this value is dropped.
 pub struct Handle {
@@ -38,10 +38,10 @@ pub struct Handle {
 /// # Errors
 /// [`StartError`]: one line that says why the member cannot start.
 pub fn start(config: Config) -> Result<Handle, StartError> {
-    start_with(config, Extras::default())
+    start_with(config, ExtraConfig::default())
 }
 
-pub(crate) fn start_with(config: Config, extras: Extras) -> Result<Handle, StartError> {
+pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, StartError> {
     let io = |action: &str, source| StartError::Io { action: action.to_owned(), source };
     let (stop, stopped) = watch::channel(false);
     let (ready, is_ready) = watch::channel(false);
@@ -56,10 +56,10 @@ pub(crate) fn start_with(config: Config, extras: Extras) -> Result<Handle, Start
     });
     let process = process.map_err(|error| io("start a runtime", error))?;
     // The caller has no handle yet with which it could cancel the wait.
-    process.deadline.set(Some(Instant::now() + FIRST_START_WAIT));
+    process.deadline.set(Some(Instant::now() + FIRST_START_TIMEOUT));
     let config = process.config.clone();
     let live = move || {
-        ended.send_replace(match process.live() {
+        ended.send_replace(match process.run() {
             Exit::Stopped => None,
             Exit::Removed => Some(Ok(())),
             Exit::NotStarted(error) => {
@@ -86,8 +86,8 @@ fn url(listen: &Listen) -> String {
     let (place, scheme) = match &listen.place {
         ListenAddress::Unix(path) => (path.display().to_string(), "unix"),
         ListenAddress::Tcp(address) => {
-            let everywhere = ["0.0.0.0:", "[::]:", ":"];
-            let port = everywhere.iter().find_map(|start| address.strip_prefix(start));
+            let wildcards = ["0.0.0.0:", "[::]:", ":"];
+            let port = wildcards.iter().find_map(|start| address.strip_prefix(start));
             (port.map_or_else(|| address.clone(), |port| format!("127.0.0.1:{port}")), "http")
         }
     };

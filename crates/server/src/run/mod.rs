@@ -22,12 +22,12 @@ use etched_member::lifecycle::{
     Cause, Failure, Impairment, Lifecycle, Phase, StopReason, Transition,
 };
 use etched_member::network_thread;
-use etched_member::peers::Links;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::NetworkSetup;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::state::event::Event;
-use etched_member::repair::standby::{self, Briefing};
-use etched_member::repair::state::damage::{Damage, Finding};
+use etched_member::repair::standby::{self, StartContext};
+use etched_member::repair::state::damage::{Damage, DataFault};
 use etched_member::repair::state::files::RepairFiles;
 use etched_member::repair::state::ticket::JoinSecret;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
@@ -47,7 +47,7 @@ use tokio::task::LocalSet;
 
 use crate::bind::ListenSocket;
 use crate::listen::{
-    self, AcceptedStream, ConnectionLimits, Connections, ListenEndpoint, Listener, Ports,
+    self, AcceptedStream, ConnectionCounter, ConnectionLimits, ListenEndpoint, Listener, Ports,
 };
 use crate::service::Service;
 use crate::{join_cluster, limits, memory_limit};
@@ -77,14 +77,14 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The settings that [`Config`] does not have.
 #[derive(Clone, Default)]
-pub(crate) struct Extras {
+pub(crate) struct ExtraConfig {
     pub(crate) audit: Option<Audit>,
     pub(crate) join_secret: Option<JoinSecret>,
     pub(crate) memory_limit: Option<usize>,
 }
 
 /// A member's threads.
-pub(crate) struct Running {
+pub(crate) struct RunningMember {
     pub(crate) shared: Arc<MemberState>,
     stop: watch::Sender<bool>,
     network: JoinHandle<()>,
@@ -104,10 +104,10 @@ pub(crate) struct Running {
 /// # Errors
 /// Why the server could not start or had to stop, in one line.
 pub fn run(config: Config) -> Result<(), String> {
-    run_with(config, Extras::default())
+    run_with(config, ExtraConfig::default())
 }
 
-pub(crate) fn run_with(config: Config, extras: Extras) -> Result<(), String> {
+pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String> {
     let (exit_by_signal, runtime) =
         (config.exit_by_signal, runtime().map_err(|error| error.to_string())?);
     let signals = runtime.block_on(async { Signals::new() });
@@ -119,8 +119,8 @@ pub(crate) fn run_with(config: Config, extras: Extras) -> Result<(), String> {
         progress => _ = starts.send_replace(matches!(progress, Progress::Restarting)),
     });
     let mut process = process.map_err(|error| error.to_string())?;
-    process.own_program();
-    let (config, live) = (process.config.clone(), move || process.live());
+    process.enable_reexec();
+    let (config, live) = (process.config.clone(), move || process.run());
     let mut stopped_by = None;
     let interrupt = async {
         let signal = *stopped_by.insert(signals.next().await);
@@ -135,20 +135,22 @@ pub(crate) fn run_with(config: Config, extras: Extras) -> Result<(), String> {
     };
     let files = RepairFiles::new(RealDisk, &config);
     let advice = |damage| standby::advice(&config, &files, &damage);
-    match runtime.block_on(unless_ended(live, interrupt))? {
-        Err(signal) => end_by(signal, exit_by_signal),
+    match runtime.block_on(run_until_signal(live, interrupt))? {
+        Err(signal) => reraise_signal(signal, exit_by_signal),
         Ok(Exit::Stopped) => {
             tracing::info!("closed etcd server");
-            stopped_by.map_or(Ok(()), |signal| end_by(signal, exit_by_signal))
+            stopped_by.map_or(Ok(()), |signal| reraise_signal(signal, exit_by_signal))
         }
         Ok(Exit::Removed | Exit::NotStarted(StartError::Removed)) => {
             report_removal();
             Ok(())
         }
-        Ok(Exit::NotStarted(error)) => Err(Damage::of_start(&error, &RealDisk, &config.paths())
-            .map_or_else(|| error.to_string(), advice)),
+        Ok(Exit::NotStarted(error)) => {
+            Err(Damage::from_start_error(&error, &RealDisk, &config.paths())
+                .map_or_else(|| error.to_string(), advice))
+        }
         Ok(Exit::Failed(_, Failure { cause, message })) => match cause {
-            Cause::Data(Finding::Damage(damage)) => {
+            Cause::Data(DataFault::Damage(damage)) => {
                 Err(advice(Damage { reason: message, ..damage }))
             }
             _ => Err(message),
@@ -163,7 +165,7 @@ fn report_removal() {
 }
 
 /// Runs `work` on a thread of its own. If a signal comes first, returns the signal, and `work` continues alone.
-async fn unless_ended<T: Send + 'static>(
+async fn run_until_signal<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     signal: impl Future<Output = i32>,
 ) -> Result<Result<T, i32>, String> {
@@ -180,7 +182,7 @@ async fn unless_ended<T: Send + 'static>(
 }
 
 /// As in etcd, the process ends by the same signal, so that its parent can see it.
-fn end_by(signal: i32, exit_by_signal: bool) -> Result<(), String> {
+fn reraise_signal(signal: i32, exit_by_signal: bool) -> Result<(), String> {
     if exit_by_signal && std::process::id() != 1 {
         let _ = signal_hook::low_level::emulate_default_handler(signal);
     }
@@ -245,14 +247,14 @@ pub(crate) fn start_on<D: Disk>(
     disk: D,
     ports: &Ports,
     received: &ReceivedSnapshots,
-    briefing: Briefing,
-    Extras { audit, join_secret, memory_limit }: Extras,
-) -> Result<Running, StartError> {
+    briefing: StartContext,
+    ExtraConfig { audit, join_secret, memory_limit }: ExtraConfig,
+) -> Result<RunningMember, StartError> {
     let io = |action: &str| {
         let action = action.to_owned();
         move |source| StartError::Io { action, source }
     };
-    let (config, budgets) = memory_limit::adopt(config, memory_limit);
+    let (config, budgets) = memory_limit::apply_budgets(config, memory_limit);
     let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
     if !has_log {
         root_user::check(&config)?;
@@ -263,15 +265,16 @@ pub(crate) fn start_on<D: Disk>(
     limits::warn_of_limits(&config);
     limits::warn_of_permissions(&config);
     crate::system::lock_memory(&config)?;
-    let connection_limits = ConnectionLimits::of(etched_net::descriptors::descriptors());
+    let connection_limits =
+        ConnectionLimits::from_fd_limit(etched_net::descriptors::open_files_limit());
     let first = runtime().map_err(io("start a runtime"))?;
     let tls = ports.tls(&config)?;
-    let dialer = tls.dialing(&config)?;
+    let dialer = tls.peer_dialer(&config)?;
     let peer_client =
-        PeerClient::new(dialer.clone()).within(etched_net::descriptors::descriptors());
+        PeerClient::new(dialer.clone()).with_fd_limit(etched_net::descriptors::open_files_limit());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
     // which start together do not wait for each other's responses.
-    let Briefing { joined, survey } = briefing;
+    let StartContext { joined, survey } = briefing;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let asked = first.block_on(refuse_running_cluster(&config, &peer_client));
         asked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
@@ -301,13 +304,13 @@ pub(crate) fn start_on<D: Disk>(
     let tracer = spans.as_ref().map(SpanSender::tracer);
     let peers = runtime().map_err(io("start a runtime"))?;
     // There is one more mailbox than network threads, because other members have a thread of their own.
-    let process = bootstrap::Process {
-        links: Links::Sockets(dialer, peers.handle().clone()),
+    let process = bootstrap::Environment {
+        links: NetworkSetup::Sockets(dialer, peers.handle().clone()),
         audit,
         tracer,
         join_secret,
         budgets,
-        ..bootstrap::Process::new(peer_client, threads + 1)
+        ..bootstrap::Environment::new(peer_client, threads + 1)
     };
     let mut booted =
         bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
@@ -318,16 +321,16 @@ pub(crate) fn start_on<D: Disk>(
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
     etched_member::peers::connect(&shared, &remotes)?;
     let flusher = booted.flusher.take().expect("taken once");
-    let flusher = spawn_vital("flusher", &shared, move |_| flusher.run());
+    let flusher = spawn_critical("flusher", &shared, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {
         return Err(process::after_failed_replay(booted, flusher, failure));
     }
-    join_cluster::warn_of_other_peer_urls(&shared);
-    join_cluster::warn_of_separate_cluster(&shared);
+    join_cluster::warn_if_peer_urls_differ(&shared);
+    join_cluster::warn_if_separate_cluster(&shared);
     let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up =
-        spawn_vital("watch-catch-up", &shared, |shared| watch_catch_up::run(catch_up, shared));
-    let raft_thread = spawn_vital("raft", &shared, move |_| raft_thread.run());
+        spawn_critical("watch-catch-up", &shared, |shared| watch_catch_up::run(catch_up, shared));
+    let raft_thread = spawn_critical("raft", &shared, move |_| raft_thread.run());
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
     let addresses = bound.iter().map(address).collect();
@@ -338,7 +341,7 @@ pub(crate) fn start_on<D: Disk>(
     let peers = spawn_peers(&api, peers, for_peers, threads, peers_stopped);
     let network = spawn_network(&api, first, bound, threads, &stopped, (disk, initialized))
         .map_err(io("start the network threads"))?;
-    Ok(Running {
+    Ok(RunningMember {
         shared,
         stop,
         network,
@@ -352,7 +355,7 @@ pub(crate) fn start_on<D: Disk>(
     })
 }
 
-impl Running {
+impl RunningMember {
     /// The addresses of all listeners, with the ports that the system chose. Those for clients come first.
     pub(crate) fn addresses(&self) -> &[String] {
         &self.addresses
@@ -367,7 +370,7 @@ impl Running {
     /// Stops the member: it hands over its leadership, ends open streams, finishes requests, and writes everything to
     /// the disk.
     pub(crate) fn stop(self) {
-        self.hand_over();
+        self.transfer_leadership();
         let _ = self.stop.send(true);
         self.shared.hub.close();
         join(self.network);
@@ -404,7 +407,7 @@ impl Running {
     }
 
     /// If this member leads and there is another voter, hands over the leadership.
-    fn hand_over(&self) {
+    fn transfer_leadership(&self) {
         let shared = &self.shared;
         let reason = shared.lifecycle.phase().stop_reason();
         if !shared.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot))
@@ -435,8 +438,8 @@ fn join(thread: JoinHandle<()>) {
 
 /// Why a member that seems to have no data may have some. That is better advice than to replace the member.
 fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
-    let unfinished = etched_datadir::restore::refuse_unfinished(disk, &config.data_dir).err();
-    unfinished.or_else(|| etched_datadir::data_below::refuse(disk, &config.data_dir).err())
+    let unfinished = etched_datadir::restore::check_no_unfinished(disk, &config.data_dir).err();
+    unfinished.or_else(|| etched_datadir::data_below::check(disk, &config.data_dir).err())
 }
 
 fn runtime() -> std::io::Result<Runtime> {
@@ -448,7 +451,7 @@ fn runtime() -> std::io::Result<Runtime> {
 
 /// Starts a thread that the member cannot do without. A panic counts as a failure too, because a program that embeds the
 /// member may go on after a panic.
-fn spawn_vital<E: std::fmt::Display>(
+fn spawn_critical<E: std::fmt::Display>(
     name: &'static str,
     shared: &Arc<MemberState>,
     work: impl FnOnce(&MemberState) -> Result<(), E> + Send + 'static,
@@ -486,7 +489,7 @@ fn address(bound: &Listener) -> String {
     }
 }
 
-fn announce(shared: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
+fn log_serving(shared: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
     tracing::info!(
         "local-member-id" = %format!("{:x}", shared.member_id),
         "cluster-id" = %format!("{:x}", shared.cluster_id),
@@ -496,7 +499,7 @@ fn announce(shared: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
     tracing::info!("ready to serve client requests");
     for (address, endpoint) in served {
         let traffic = match endpoint.service {
-            Service::Everything => "grpc+http",
+            Service::GrpcAndHttp => "grpc+http",
             Service::Grpc => "grpc",
             Service::Http(PortKind::Client) => "http",
             Service::Http(_) => {
@@ -562,7 +565,7 @@ fn spawn_network<D: Disk>(
             accept_clients(&published, bound, &[sender], stopped_too, is_restart).await;
         });
         tasks::spawn(&local, shared, disk, &stopped);
-        local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
+        local.spawn_local(memory_limit::monitor_key_memory(Arc::clone(shared), stopped.clone()));
         let (first, receiver) = connection_queue(&runtime);
         let serving = serve_connections(Arc::clone(&api), receiver, stopped.clone());
         let distributing = local.spawn_local(async move {
@@ -634,7 +637,7 @@ async fn accept_clients(
     spawn_accept(&local, metrics, senders, &stopped);
     let open = async {
         let (lifecycle, may_serve_alone) =
-            (&shared.lifecycle, is_restart && publish::may_serve_alone(shared));
+            (&shared.lifecycle, is_restart && publish::may_serve_without_quorum(shared));
         lifecycle.wait_while_joining(QUORUM_WAIT).await;
         if may_serve_alone && lifecycle.advance(Transition::Set(Impairment::Unpublished, true)) {
             tracing::warn!(
@@ -644,7 +647,7 @@ async fn accept_clients(
         lifecycle.wait_for(Phase::accepts_clients).await;
         spawn_accept(&local, clients, senders, &stopped);
         lifecycle.published().await;
-        announce(shared, &served);
+        log_serving(shared, &served);
     };
     let mut stop = stopped.clone();
     tokio::select! {
@@ -681,7 +684,7 @@ async fn serve_connections<Permit: 'static>(
     mut connections: mpsc::UnboundedReceiver<AcceptedConnection<Permit>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (open, patience) = (Connections::default(), api.member.config.request_timeout());
+    let (open, drain_timeout) = (ConnectionCounter::default(), api.member.config.request_timeout());
     loop {
         let (endpoint, stream, slot) = tokio::select! {
             Some(handed) = connections.recv() => handed,
@@ -693,8 +696,8 @@ async fn serve_connections<Permit: 'static>(
             drop((guard, slot));
         });
     }
-    let deadline = Instant::now() + patience + THREADS_TIMEOUT;
-    while open.open() > 0 && Instant::now() < deadline {
+    let deadline = Instant::now() + drain_timeout + THREADS_TIMEOUT;
+    while open.count() > 0 && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -709,20 +712,20 @@ mod tests {
         let (release, wait) = std::sync::mpsc::channel::<()>();
         let signal = signal_hook::consts::SIGTERM;
         let endless = move || wait.recv();
-        let ended = runtime.block_on(unless_ended(endless, std::future::ready(signal)));
+        let ended = runtime.block_on(run_until_signal(endless, std::future::ready(signal)));
         assert_eq!(ended, Ok(Err(signal)));
         drop(release);
-        let ended = runtime.block_on(unless_ended(|| 7, std::future::pending()));
+        let ended = runtime.block_on(run_until_signal(|| 7, std::future::pending()));
         assert_eq!(ended, Ok(Ok(7)));
     }
 
     /// The peers thread reports each refusal. If it had to wait, it could not answer the call for the removal.
     #[test]
     fn a_removed_member_can_be_told_so_again_before_it_ends() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (member, client) = crate::stop_tests::with_a_slow_client(&folder);
+        let directory = tempfile::tempdir().expect("a folder");
+        let (member, client) = crate::stop_tests::with_a_slow_client(&directory);
         drop(client);
-        member.shared.leave();
+        member.shared.stop_as_removed();
         runtime().expect("a runtime").block_on(async {
             let mut end = std::pin::pin!(until_stopping(
                 &member.shared.lifecycle,
@@ -731,7 +734,7 @@ mod tests {
             ));
             let _ = tokio::time::timeout(Duration::ZERO, &mut end).await;
             let shared = Arc::clone(&member.shared);
-            let told = tokio::task::spawn_blocking(move || shared.leave());
+            let told = tokio::task::spawn_blocking(move || shared.stop_as_removed());
             assert!(tokio::time::timeout(Duration::from_secs(60), told).await.is_ok());
         });
         member.stop();
@@ -739,9 +742,9 @@ mod tests {
 
     #[test]
     fn a_panic_of_a_vital_thread_is_a_failure_of_the_member() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (member, _) = crate::stop_tests::with_a_slow_client(&folder);
-        join(spawn_vital::<String>("raft", &member.shared, |_| panic!("a broken invariant")));
+        let directory = tempfile::tempdir().expect("a folder");
+        let (member, _) = crate::stop_tests::with_a_slow_client(&directory);
+        join(spawn_critical::<String>("raft", &member.shared, |_| panic!("a broken invariant")));
         let failure =
             Failure { cause: Cause::Other, message: "the thread raft panicked".to_owned() };
         assert_eq!(member.shared.lifecycle.failure(), Some(&failure));

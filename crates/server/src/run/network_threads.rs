@@ -22,8 +22,9 @@ const DESCRIPTORS_PER_THREAD: u64 = 64;
 
 /// The most threads: half of the cores, because the raft thread, the flusher and the kernel need the rest.
 pub(super) fn limit(config: &Config, memory_limit: Option<usize>) -> usize {
-    let by_files = usize::try_from(etched_net::descriptors::descriptors() / DESCRIPTORS_PER_THREAD)
-        .unwrap_or(usize::MAX);
+    let by_files =
+        usize::try_from(etched_net::descriptors::open_files_limit() / DESCRIPTORS_PER_THREAD)
+            .unwrap_or(usize::MAX);
     let by_memory = memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD;
     config
         .network_threads
@@ -94,13 +95,13 @@ pub(super) async fn distribute<C>(
     mut stopped: watch::Receiver<bool>,
 ) -> Vec<JoinHandle<()>> {
     let (mut threads, mut started, mut round) =
-        (vec![first], Vec::new(), api.member.rounds().next());
+        (vec![first], Vec::new(), api.member.job_ticker().next_tick());
     loop {
         let connection = tokio::select! {
             Some(connection) = accepted.recv() => connection,
             () = tokio::time::sleep_until(round), if threads_max > 1 => {
                 threads.iter_mut().for_each(NetworkThread::take_sample);
-                round = api.member.rounds().next();
+                round = api.member.job_ticker().next_tick();
                 continue;
             }
             _ = stopped.wait_for(|stop| *stop) => return started,

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
 use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
-use etched_member::repair::standby::{self, Briefing, Start};
-use etched_member::repair::state::damage::{Damage, Finding, Kind};
+use etched_member::repair::standby::{self, Start, StartContext};
+use etched_member::repair::state::damage::{Damage, DamageKind, DataFault};
 use etched_member::repair::state::files::RepairFiles;
 use etched_member::start::bootstrap::MemberParts;
 use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
@@ -21,7 +21,7 @@ use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::{Extras, Running, join, start_on, until_stopping};
+use super::{ExtraConfig, RunningMember, join, start_on, until_stopping};
 use crate::listen::Ports;
 use crate::{chosen_ports, repair};
 
@@ -29,18 +29,18 @@ use crate::{chosen_ports, repair};
 const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
 
 /// How long a damaged leader keeps its ports closed, so that its peers consider it down and fail over at once.
-const CLOSED_FOR: Duration = Duration::from_millis(200);
+const FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// The number of ENOSPC on Linux and macOS.
-const NO_SPACE: i32 = 28;
+const ENOSPC: i32 = 28;
 
 /// The settings of the member that has this process to itself.
-static OWNER: OnceLock<Config> = OnceLock::new();
+static REEXEC_CONFIG: OnceLock<Config> = OnceLock::new();
 
 /// The events that are reported to the owner of a member.
 pub(super) enum Progress<'p> {
     Restarting,
-    Started(&'p Running),
+    Started(&'p RunningMember),
     Ready,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Process<F> {
     pub(super) config: Config,
     /// The first start waits for the other members only until then.
     pub(super) deadline: Cell<Option<Instant>>,
-    extras: Extras,
+    extras: ExtraConfig,
     runtime: Runtime,
     ports: Ports,
     stopped: watch::Receiver<bool>,
@@ -61,26 +61,26 @@ impl<F: Fn(Progress<'_>)> Process<F> {
     /// Chooses the ports that `config` leaves to the system.
     pub(super) fn new(
         config: Config,
-        extras: Extras,
+        extras: ExtraConfig,
         stopped: watch::Receiver<bool>,
         notify: F,
     ) -> std::io::Result<Self> {
         let (runtime, ports, deadline) = (super::runtime()?, Ports::default(), Cell::new(None));
         let config = {
             let _inside = runtime.enter();
-            chosen_ports::choose(config, &ports)
+            chosen_ports::assign_ports(config, &ports)
         };
         Ok(Self { config, deadline, extras, runtime, ports, stopped, has_panicked: false, notify })
     }
 
     /// Lets [`report_damage_on_panic`] start this program again, for a repair.
-    pub(super) fn own_program(&mut self) {
-        OWNER.get_or_init(|| self.config.clone());
+    pub(super) fn enable_reexec(&mut self) {
+        REEXEC_CONFIG.get_or_init(|| self.config.clone());
         self.has_panicked = std::env::var_os(AFTER_PANIC).is_some();
     }
 
     /// Blocks until the member exits.
-    pub(super) fn live(self) -> Exit<Running> {
+    pub(super) fn run(self) -> Exit<RunningMember> {
         let (config, secret) = (self.config.clone(), self.extras.join_secret.clone());
         let run = Supervisor::new(&self, RealDisk, config, secret, self.has_panicked).run();
         let Poll::Ready(exit) =
@@ -100,13 +100,13 @@ impl<F: Fn(Progress<'_>)> Process<F> {
 
 impl<F: Fn(Progress<'_>)> Host for Process<F> {
     type Disk = RealDisk;
-    type Member = Running;
+    type Member = RunningMember;
 
     async fn prepare(
         &self,
         start: &mut Start<'_, RealDisk>,
         config: &Config,
-    ) -> Result<Briefing, StartError> {
+    ) -> Result<StartContext, StartError> {
         let is_late = || self.deadline.get().is_some_and(|at| at < Instant::now());
         repair::prepare(start, config, &self.ports, &|| self.is_cancelled() || is_late())
     }
@@ -115,12 +115,12 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         &self,
         config: &Config,
         received: &ReceivedSnapshots,
-        briefing: Briefing,
-    ) -> Result<Running, StartError> {
+        briefing: StartContext,
+    ) -> Result<RunningMember, StartError> {
         start_on(config.clone(), RealDisk, &self.ports, received, briefing, self.extras.clone())
     }
 
-    async fn serve(&self, running: &mut Running) -> Arc<MemberState> {
+    async fn serve(&self, running: &mut RunningMember) -> Arc<MemberState> {
         self.deadline.set(None);
         (self.notify)(Progress::Started(running));
         let ready = || (self.notify)(Progress::Ready);
@@ -132,7 +132,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         Arc::clone(&running.shared)
     }
 
-    fn stop(&self, mut running: Running, mode: StopMode) {
+    fn stop(&self, mut running: RunningMember, mode: StopMode) {
         if mode != StopMode::Exit {
             (self.notify)(Progress::Restarting);
         }
@@ -147,7 +147,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
                 let _spans = running.spans.take();
                 running.stop();
             }
-            StopMode::Abort => stop_at_once(running, &self.ports),
+            StopMode::Abort => abort(running, &self.ports),
         }
     }
 
@@ -171,15 +171,15 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
 }
 
 /// Ends all responses at once. Then waits for the threads, so that none of them touches the files during the repair.
-fn stop_at_once(running: Running, ports: &Ports) {
+fn abort(running: RunningMember, ports: &Ports) {
     let has_led = running.shared.is_leader();
     ports.release();
     running.abandon();
-    let Running { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
+    let RunningMember { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
     [network, peers, catch_up, flusher, raft_thread].into_iter().for_each(join);
     shared.join_threads();
     if has_led {
-        std::thread::sleep(CLOSED_FOR);
+        std::thread::sleep(FAILOVER_DELAY);
     }
 }
 
@@ -199,7 +199,7 @@ pub(super) fn after_failed_replay<D: Disk>(
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
         None if shared.store.has_failed_for_space() => StartError::Io {
             action: "write the log or the store".to_owned(),
-            source: std::io::Error::from_raw_os_error(NO_SPACE),
+            source: std::io::Error::from_raw_os_error(ENOSPC),
         },
         None => failure.into(),
     }
@@ -212,21 +212,21 @@ pub(super) fn after_failed_replay<D: Disk>(
 pub fn report_damage_on_panic() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        let Some(reason) = etched_storage::panic_line(panic) else { return default(panic) };
-        let damage = Damage { kind: Kind::Store, reason };
-        let line = OWNER
+        let Some(reason) = etched_storage::describe_panic(panic) else { return default(panic) };
+        let damage = Damage { kind: DamageKind::Store, reason };
+        let line = REEXEC_CONFIG
             .get()
-            .map_or_else(|| damage.reason.clone(), |config| execute_again(config, &damage));
+            .map_or_else(|| damage.reason.clone(), |config| reexec_for_repair(config, &damage));
         tracing::error!(level = "fatal", error = line, "the server cannot go on");
         std::process::exit(1);
     }));
 }
 
 /// Returns only if there is no repair, with the line for the operator.
-fn execute_again(config: &Config, damage: &Damage) -> String {
+fn reexec_for_repair(config: &Config, damage: &Damage) -> String {
     let files = RepairFiles::new(RealDisk, config);
     let (mut arguments, program) = (std::env::args_os(), std::env::current_exe());
-    if standby::can_wait(config, &files, &Finding::Damage(damage.clone()))
+    if standby::can_enter_standby(config, &files, &DataFault::Damage(damage.clone()))
         && let (Some(name), Ok(program)) = (arguments.next(), program)
         && files.set_damage(damage).is_ok()
     {

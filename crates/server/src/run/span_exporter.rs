@@ -37,9 +37,9 @@ const QUEUE_SPANS_MAX: usize = 8192;
 /// Spans that are sent together.
 const BATCH_SPANS_MAX: usize = 512;
 /// How long a span waits for others to be sent with it.
-const GATHER_TIME: Duration = Duration::from_millis(200);
+const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// How often the thread checks during this time whether there are enough spans.
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the collector may take for a batch. It may restart within that time.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Tries after the first one. They take longer than [`EXPORT_TIMEOUT`].
@@ -78,8 +78,8 @@ impl SpanSender {
         let lost = Arc::<AtomicU64>::default();
         let queue = Queue { spans: sender, lost: Arc::clone(&lost) };
         let (running, stopped) = watch::channel(());
-        let losses = Losses { unqueued: lost, address: config.address.clone(), last: None };
-        let batches = Batches { exporter, spans, losses };
+        let losses = DropReporter { unqueued: lost, address: config.address.clone(), last: None };
+        let batches = BatchExporter { exporter, spans, losses };
         let thread = spawn("spans", move || {
             runtime.block_on(batches.run(stopped));
             // Only a connection or a DNS look-up may be left.
@@ -181,13 +181,13 @@ impl SpanProcessor for Queue {
 }
 
 /// The work of the thread.
-struct Batches<E> {
+struct BatchExporter<E> {
     exporter: E,
     spans: mpsc::Receiver<SpanData>,
-    losses: Losses,
+    losses: DropReporter,
 }
 
-impl<E: SpanExporter> Batches<E> {
+impl<E: SpanExporter> BatchExporter<E> {
     /// Sends spans until the sender of `stopped` is dropped, and then what is left, for no longer than
     /// [`STOP_TIMEOUT`].
     async fn run(mut self, stopped: watch::Receiver<()>) {
@@ -199,7 +199,7 @@ impl<E: SpanExporter> Batches<E> {
         };
         tokio::select! {
             () = self.send(stopped) => {}
-            () = late => self.losses.note(1, "the member stops"),
+            () = late => self.losses.record(1, "the member stops"),
         }
     }
 
@@ -217,7 +217,7 @@ impl<E: SpanExporter> Batches<E> {
                     continue;
                 }
             }
-            gather(batch.len(), &self.spans, &stopped).await;
+            wait_for_batch(batch.len(), &self.spans, &stopped).await;
             while batch.len() < BATCH_SPANS_MAX
                 && let Ok(span) = self.spans.try_recv()
             {
@@ -230,26 +230,26 @@ impl<E: SpanExporter> Batches<E> {
     async fn export(&mut self, batch: Vec<SpanData>) {
         let count = batch.len() as u64;
         match tokio::time::timeout(EXPORT_TIMEOUT, self.exporter.export(batch)).await {
-            Ok(Ok(())) => self.losses.note(0, "it is too slow"),
-            Ok(Err(error)) => self.losses.note(count, &error.to_string()),
-            Err(_) => self.losses.note(count, "it does not answer"),
+            Ok(Ok(())) => self.losses.record(0, "it is too slow"),
+            Ok(Err(error)) => self.losses.record(count, &error.to_string()),
+            Err(_) => self.losses.record(count, "it does not answer"),
         }
     }
 }
 
-/// Waits until there is a whole batch together with the `taken` spans, or for [`GATHER_TIME`].
-async fn gather<T>(taken: usize, spans: &mpsc::Receiver<T>, stopped: &watch::Receiver<()>) {
-    let end = tokio::time::Instant::now() + GATHER_TIME;
+/// Waits until there is a whole batch together with the `taken` spans, or for [`BATCH_DELAY`].
+async fn wait_for_batch<T>(taken: usize, spans: &mpsc::Receiver<T>, stopped: &watch::Receiver<()>) {
+    let end = tokio::time::Instant::now() + BATCH_DELAY;
     while taken + spans.len() < BATCH_SPANS_MAX
         && tokio::time::Instant::now() < end
         && stopped.has_changed().is_ok()
     {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Logs dropped spans.
-struct Losses {
+struct DropReporter {
     /// Spans that found the queue full.
     unqueued: Arc<AtomicU64>,
     address: String,
@@ -257,9 +257,9 @@ struct Losses {
     last: Option<Instant>,
 }
 
-impl Losses {
+impl DropReporter {
     /// Called when `unsent` spans of a batch were lost for this reason.
-    fn note(&mut self, unsent: u64, reason: &str) {
+    fn record(&mut self, unsent: u64, reason: &str) {
         let lost = unsent + self.unqueued.swap(0, Ordering::Relaxed);
         if lost > 0 {
             if self.last.replace(Instant::now()).is_none() {
@@ -306,11 +306,11 @@ mod tests {
             let (sender, spans) = mpsc::channel(QUEUE_SPANS_MAX);
             let began = tokio::time::Instant::now();
             let arrive = async {
-                tokio::time::sleep(GATHER_TIME / 4).await;
+                tokio::time::sleep(BATCH_DELAY / 4).await;
                 (0..more).for_each(|_| sender.try_send(()).unwrap());
             };
-            tokio::join!(gather(1, &spans, &stopped), arrive);
-            assert_eq!(began.elapsed() >= GATHER_TIME, waits, "with {more} more spans");
+            tokio::join!(wait_for_batch(1, &spans, &stopped), arrive);
+            assert_eq!(began.elapsed() >= BATCH_DELAY, waits, "with {more} more spans");
         }
     }
 

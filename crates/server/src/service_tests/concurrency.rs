@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_member::raft::state::event::Event;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::v3lockpb::{LockRequest, LockResponse};
@@ -34,11 +34,11 @@ fn keys(member: &Member) -> Vec<String> {
 fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
     with_member(async |member, client| {
         let grants = [1, 2].map(|id| pb::LeaseGrantRequest { id, ttl: 600 });
-        member.load(Field::LeaseGrant, grants);
+        member.load(RequestKind::LeaseGrant, grants);
         member.add_root();
         let holder = lock(client, 1).await;
         member.replicate(1).await;
-        holder.answer::<LockResponse>().await;
+        holder.read_response::<LockResponse>().await;
         let waiter = lock(client, 2).await;
         member.replicate(1).await;
         rest().await;
@@ -48,7 +48,7 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
         let mut withdrawal = member.proposed(1).await;
         // No client has asked for this deletion, and before it in the log comes a change that takes all permissions
         // away.
-        member.load(Field::AuthEnable, [pb::AuthEnableRequest {}]);
+        member.load(RequestKind::AuthEnable, [pb::AuthEnableRequest {}]);
         member.round(&mut withdrawal);
         assert_eq!(keys(member), ["n/1", "n/2"], "refused");
         // Another call with that lease comes in between, and must not take what is about to be deleted.
@@ -61,8 +61,8 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
         member.replicate(1).await;
         until_waiting(member, 1).await;
         assert_eq!(keys(member), ["n/1", "n/2"], "put anew");
-        member.load(Field::DeleteRange, [delete("n/1")]);
-        assert_eq!(second.answer::<LockResponse>().await.key, "n/2");
+        member.load(RequestKind::DeleteRange, [delete("n/1")]);
+        assert_eq!(second.read_response::<LockResponse>().await.key, "n/2");
         assert_eq!(keys(member), ["n/2"]);
     });
 }
@@ -70,8 +70,8 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
 /// Disables authentication by a request of the server itself, because no user could do it.
 fn disable_auth(member: &mut Member) {
     let id = member.shared.raft.next_id();
-    let caller = member.shared.auth.own_caller();
-    let data = raft_request::encode_for(id, &caller, Field::AuthDisable, &[]);
+    let caller = member.shared.auth.internal_caller();
+    let data = raft_request::encode_with_caller(id, &caller, RequestKind::AuthDisable, &[]);
     member.round(&mut vec![Event::Propose { id, data, waiter: None }]);
     assert!(!member.shared.auth.is_enabled());
 }
@@ -90,10 +90,10 @@ fn delete(key: &'static str) -> pb::DeleteRangeRequest {
 /// Lease 1 has the lock, and two calls with lease 2 wait for it.
 async fn two_waiting_calls(member: &mut Member, client: &mut Client) -> (Call, Call) {
     let grants = [1, 2].map(|id| pb::LeaseGrantRequest { id, ttl: 600 });
-    member.load(Field::LeaseGrant, grants);
+    member.load(RequestKind::LeaseGrant, grants);
     let holder = lock(client, 1).await;
     member.replicate(1).await;
-    holder.answer::<LockResponse>().await;
+    holder.read_response::<LockResponse>().await;
     let first = lock(client, 2).await;
     member.replicate(1).await;
     let second = lock(client, 2).await;
@@ -109,8 +109,8 @@ fn a_key_stays_as_long_as_another_call_with_its_lease_waits_for_it() {
 
         drop(first);
         rest().await;
-        member.load(Field::DeleteRange, [delete("n/1")]);
-        assert_eq!(second.answer::<LockResponse>().await.key, "n/2");
+        member.load(RequestKind::DeleteRange, [delete("n/1")]);
+        assert_eq!(second.read_response::<LockResponse>().await.key, "n/2");
         assert_eq!(keys(member), ["n/2"]);
     });
 }

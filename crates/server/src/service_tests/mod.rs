@@ -4,7 +4,7 @@ mod concurrency;
 mod renewals;
 mod turns;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;
 
 use crate::work_tests::member::with_member;
@@ -16,10 +16,10 @@ fn a_lease_whose_id_the_server_chooses_is_a_new_one_also_when_the_clock_was_set_
         // Each of these requests takes an id as well.
         let first = member.shared.raft.next_lease_id() + BEFORE + 1;
         let grant = |id| pb::LeaseGrantRequest { id, ttl: 60 };
-        member.load(Field::LeaseGrant, (first..first + BEFORE).map(grant));
+        member.load(RequestKind::LeaseGrant, (first..first + BEFORE).map(grant));
         let asked = client.ask("/etcdserverpb.Lease/LeaseGrant", &grant(0)).await;
         member.replicate(1).await;
-        let granted: pb::LeaseGrantResponse = asked.answer().await;
+        let granted: pb::LeaseGrantResponse = asked.read_response().await;
         assert_eq!(granted.id, first + BEFORE);
     });
 }
@@ -29,7 +29,7 @@ fn no_password_is_hashed_for_those_who_may_not_change_users() {
     const INVALID_ARGUMENT: &str = "3";
     with_member(async |member, client| {
         member.add_root();
-        member.load(Field::AuthEnable, [pb::AuthEnableRequest {}]);
+        member.load(RequestKind::AuthEnable, [pb::AuthEnableRequest {}]);
         let (name, password) = ("root".to_owned(), "secret".to_owned());
         let add = pb::AuthUserAddRequest {
             name: name.clone(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::task::yield_now;
@@ -28,7 +28,7 @@ const MANY: usize = 40_000;
 async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     let hour = 3600;
     let leases = [(ENDING, hour), (LIVING, DAY)];
-    member.load(Field::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
+    member.load(RequestKind::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
     let shared = &member.shared;
     let later = shared.now() + Duration::from_secs(2 * hour as u64);
     assert_eq!(shared.internals().lessor.lock().expired(later, 2), [ENDING]);
@@ -54,7 +54,7 @@ async fn expect_responses(stream: &mut Call, count: usize, id: i64, ttl: i64) {
 }
 
 fn revoke(member: &mut Member, id: i64) {
-    member.load(Field::LeaseRevoke, [pb::LeaseRevokeRequest { id }]);
+    member.load(RequestKind::LeaseRevoke, [pb::LeaseRevokeRequest { id }]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests of a quiet client while another one floods the member. Revisions show in which order writes were served.
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::v3lockpb::{LockRequest, LockResponse};
 use pb::compare::{CompareResult, CompareTarget};
@@ -33,7 +33,7 @@ fn long_txn() -> pb::TxnRequest {
 }
 
 fn load_values(member: &mut Member) {
-    member.load(Field::Put, (0..40).map(|key| put(key, 100_000)));
+    member.load(RequestKind::Put, (0..40).map(|key| put(key, 100_000)));
 }
 
 /// Sends a request so many times, and waits until the server has read them.
@@ -56,8 +56,8 @@ async fn send(
     calls
 }
 
-/// Lets the raft thread work until `answers` is done.
-async fn serving<T>(member: &mut Member, answers: impl Future<Output = T>) -> T {
+/// Lets the raft thread work until `responses` is done.
+async fn serving<T>(member: &mut Member, responses: impl Future<Output = T>) -> T {
     let serve = async {
         loop {
             member.turn();
@@ -65,13 +65,13 @@ async fn serving<T>(member: &mut Member, answers: impl Future<Output = T>) -> T 
         }
     };
     tokio::select! {
-        answers = answers => answers,
+        responses = responses => responses,
         never = serve => never,
     }
 }
 
 async fn revision_of(put: Call) -> i64 {
-    put.answer::<pb::PutResponse>().await.header.expect("a header").revision
+    put.read_response::<pb::PutResponse>().await.header.expect("a header").revision
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
             serving(member, async {
                 assert_eq!(revision_of(small).await, before + 2);
                 for call in flood {
-                    assert!(call.answer::<pb::TxnResponse>().await.succeeded);
+                    assert!(call.read_response::<pb::TxnResponse>().await.succeeded);
                 }
             })
             .await;
@@ -123,7 +123,7 @@ fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
 fn a_lock_passes_the_queued_locks_of_another_connection() {
     const LOCK: &str = "/v3lockpb.Lock/Lock";
     with_member(async |member, busy| {
-        member.load(Field::LeaseGrant, [pb::LeaseGrantRequest { id: 1, ttl: 600 }]);
+        member.load(RequestKind::LeaseGrant, [pb::LeaseGrantRequest { id: 1, ttl: 600 }]);
         let mut quiet = member.connect().await;
         let lock = |name: String| LockRequest { name: name.into(), lease: 1 };
         let mut flood = Vec::new();
@@ -132,10 +132,11 @@ fn a_lock_passes_the_queued_locks_of_another_connection() {
         }
         let call = send(member, &mut quiet, LOCK, &lock("quiet".into()), 1).await.remove(0);
         serving(member, async {
-            let revision = call.answer::<LockResponse>().await.header.expect("a header").revision;
+            let revision =
+                call.read_response::<LockResponse>().await.header.expect("a header").revision;
             assert!(revision < 300, "it came at {revision}");
             for call in flood {
-                call.answer::<LockResponse>().await;
+                call.read_response::<LockResponse>().await;
             }
         })
         .await;

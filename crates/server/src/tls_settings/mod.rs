@@ -15,27 +15,27 @@ use etched_member::state::config::Config;
 use etched_transport::{ClientTls, Dialer};
 
 use crate::service::Service;
-use etched_net::tls_accept::{TlsAcceptor, warn_of_suites};
-use side::Side;
+use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
+use side::PortTls;
 
-/// As [`TlsSettings::dialing`], but generates no certificate. Members with generated certificates ask for none.
+/// As [`TlsSettings::peer_dialer`], but generates no certificate. Members with generated certificates ask for none.
 pub(crate) fn read_only_dialer(config: &Config) -> Result<Dialer, etched_tls::Error> {
     let tls = &config.peer_tls;
     let client = match tls.auto_years {
-        Some(_) if tls.info.is_empty() => side::dialing(config, &Default::default(), true),
-        _ => side::dialing(config, &tls.info, false),
+        Some(_) if tls.info.is_empty() => side::peer_tls_client(config, &Default::default(), true),
+        _ => side::peer_tls_client(config, &tls.info, false),
     };
     Ok(dialer(config, Arc::new(client?)))
 }
 
 fn dialer(config: &Config, client: Arc<etched_tls::Client>) -> Dialer {
     let config_now = Arc::new(move || client.config().map_err(io::Error::other));
-    let tls = ClientTls { config: config_now, reason: etched_tls::reason };
+    let tls = ClientTls { config: config_now, reason: etched_tls::describe_error };
     let timeout = config.election_timeout + Duration::from_secs(1);
     Dialer::new(timeout, Some(tls)).with_local_address(local_address(config))
 }
 
-fn warn_of_shared_ca(client: &Side, peer: &Side) {
+fn warn_of_shared_ca(client: &PortTls, peer: &PortTls) {
     if let Some(ca) =
         etched_tls::shared_ca(client.acceptor.tls().info(), peer.acceptor.tls().info())
     {
@@ -52,8 +52,8 @@ fn warn_of_shared_ca(client: &Side, peer: &Side) {
 /// The settings for clients and for members, if they have certificates.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
-    client: Option<Side>,
-    peer: Option<Side>,
+    client: Option<PortTls>,
+    peer: Option<PortTls>,
     /// The thread of [`monitor`] exits when the last clone of this is dropped.
     _monitor: Option<mpsc::Sender<()>>,
 }
@@ -64,8 +64,8 @@ impl TlsSettings {
     /// # Errors
     /// [`StartError::Tls`].
     pub(crate) fn new(config: &Config) -> Result<Self, StartError> {
-        let (peer, client) = (Side::for_members(config)?, Side::for_clients(config)?);
-        warn_of_suites(
+        let (peer, client) = (PortTls::for_peers(config)?, PortTls::for_clients(config)?);
+        warn_unsupported_suites(
             &[&config.client_tls, &config.peer_tls].map(|tls| &tls.info.cipher_suites[..]).concat(),
         );
         if let (Some(client), Some(peer)) = (&client, &peer) {
@@ -79,10 +79,10 @@ impl TlsSettings {
     ///
     /// # Errors
     /// [`StartError::Tls`].
-    pub(crate) fn dialing(&self, config: &Config) -> Result<Dialer, StartError> {
-        let client = match self.peer.as_ref().and_then(|side| side.dialing.clone()) {
+    pub(crate) fn peer_dialer(&self, config: &Config) -> Result<Dialer, StartError> {
+        let client = match self.peer.as_ref().and_then(|side| side.client.clone()) {
             Some(client) => client,
-            None => Arc::new(side::dialing(config, &config.peer_tls.info, false)?),
+            None => Arc::new(side::peer_tls_client(config, &config.peer_tls.info, false)?),
         };
         Ok(dialer(config, client))
     }
@@ -92,7 +92,7 @@ impl TlsSettings {
         let named = |kind, all: Vec<etched_tls::Expiry>| {
             all.into_iter().map(move |expiry| (kind, expiry.name, expiry.time))
         };
-        let state = |side: &Side| {
+        let state = |side: &PortTls| {
             let report = side.report();
             let others = named("ca", report.authorities).chain(named("caller", report.callers));
             Certificates {
@@ -110,7 +110,7 @@ impl TlsSettings {
         Some(match service {
             Service::Http(PortKind::Peer) => self.peer.as_ref()?.acceptor.comparing_names(),
             Service::Http(PortKind::Metrics) => self.client.as_ref()?.acceptor.comparing_names(),
-            Service::Http(PortKind::Client) | Service::Everything | Service::Grpc => {
+            Service::Http(PortKind::Client) | Service::GrpcAndHttp | Service::Grpc => {
                 self.client.as_ref()?.acceptor.clone()
             }
         })

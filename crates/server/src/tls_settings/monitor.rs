@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use etched_tls::Expiry;
 
-use super::side::Side;
+use super::side::PortTls;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after an attempt to renew a generated certificate.
-const RENEW_AGAIN_AFTER: Duration = Duration::from_secs(600);
-const WARN_AGAIN_AFTER: Duration = Duration::from_secs(24 * 3600);
+const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(600);
+const WARN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of warnings per port and day. Beyond it, expiring certificates of callers appear only in the
 /// metrics.
 const WARNINGS_MAX: usize = 256;
 
 /// Starts the thread, if there are certificates. It exits when the sender is dropped.
-pub(super) fn start(sides: Vec<Side>) -> Option<mpsc::Sender<()>> {
+pub(super) fn start(sides: Vec<PortTls>) -> Option<mpsc::Sender<()>> {
     if sides.is_empty() {
         return None;
     }
@@ -29,7 +29,7 @@ pub(super) fn start(sides: Vec<Side>) -> Option<mpsc::Sender<()>> {
     let (sender, dropped) = mpsc::channel();
     let run = move || {
         while dropped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            monitors.iter_mut().for_each(Monitor::look);
+            monitors.iter_mut().for_each(Monitor::check);
         }
     };
     if let Err(error) = std::thread::Builder::new().name("certificates".to_owned()).spawn(run) {
@@ -39,26 +39,26 @@ pub(super) fn start(sides: Vec<Side>) -> Option<mpsc::Sender<()>> {
 }
 
 struct Monitor {
-    side: Side,
+    side: PortTls,
     renewed: Option<Instant>,
     /// When each warning was logged, by its message, the kind of certificate, and the certificate.
     warned: BTreeMap<(&'static str, &'static str, Expiry), Instant>,
 }
 
 impl Monitor {
-    fn look(&mut self) {
+    fn check(&mut self) {
         let report = self.side.report();
         if let Some(generated) = &self.side.generated
             && report.own.as_ref().is_some_and(Expiry::is_near)
-            && self.renewed.is_none_or(|at| at.elapsed() >= RENEW_AGAIN_AFTER)
+            && self.renewed.is_none_or(|at| at.elapsed() >= RENEW_RETRY_INTERVAL)
         {
             self.renewed = Some(Instant::now());
-            if let Err(error) = generated.make() {
+            if let Err(error) = generated.ensure() {
                 tracing::error!(%error, "failed to renew the generated certificate");
             }
             return;
         }
-        self.warned.retain(|_, at| at.elapsed() < WARN_AGAIN_AFTER);
+        self.warned.retain(|_, at| at.elapsed() < WARN_INTERVAL);
         self.warn("own", report.own.as_slice());
         self.warn("ca", &report.authorities);
         if self.warned.len() < WARNINGS_MAX {

@@ -8,31 +8,31 @@ use etched_net::tls_accept::TlsAcceptor;
 use etched_tls::{Client, Error, Expected, Report, Server, TlsInfo};
 
 #[derive(Clone)]
-pub(super) struct Side {
+pub(super) struct PortTls {
     /// `client` or `peer`.
     pub(super) port: &'static str,
     pub(super) acceptor: TlsAcceptor,
     /// For connections to other members.
-    pub(super) dialing: Option<Arc<Client>>,
-    pub(super) generated: Option<Generated>,
+    pub(super) client: Option<Arc<Client>>,
+    pub(super) generated: Option<AutoCert>,
 }
 
 /// How this server makes its own certificate.
 #[derive(Clone)]
-pub(super) struct Generated {
-    folder: PathBuf,
+pub(super) struct AutoCert {
+    directory: PathBuf,
     hosts: Vec<String>,
     years: u64,
 }
 
-impl Generated {
+impl AutoCert {
     /// Makes the certificate, unless there is one whose expiry is not near.
-    pub(super) fn make(&self) -> Result<TlsInfo, Error> {
-        etched_tls::self_signed(&self.folder, &self.hosts, self.years)
+    pub(super) fn ensure(&self) -> Result<TlsInfo, Error> {
+        etched_tls::self_signed(&self.directory, &self.hosts, self.years)
     }
 }
 
-impl Side {
+impl PortTls {
     /// None if there is no certificate.
     pub(super) fn for_clients(config: &Config) -> Result<Option<Self>, Error> {
         let hosts = config.client.iter().chain(&config.client_http).filter_map(Listen::host);
@@ -41,13 +41,13 @@ impl Side {
     }
 
     /// None if there is no certificate.
-    pub(super) fn for_members(config: &Config) -> Result<Option<Self>, Error> {
+    pub(super) fn for_peers(config: &Config) -> Result<Option<Self>, Error> {
         let hosts = config.peer.iter().filter_map(Listen::host).collect();
         let expected = expected(&config.advertise_peer_urls, true);
         let side = Self::new(config, &config.peer_tls, "peer", hosts, expected)?;
         let Some(side) = side else { return Ok(None) };
-        let client = dialing(config, side.acceptor.tls().info(), side.generated.is_some())?;
-        Ok(Some(Self { dialing: Some(Arc::new(client)), ..side }))
+        let client = peer_tls_client(config, side.acceptor.tls().info(), side.generated.is_some())?;
+        Ok(Some(Self { client: Some(Arc::new(client)), ..side }))
     }
 
     fn new(
@@ -59,13 +59,13 @@ impl Side {
     ) -> Result<Option<Self>, Error> {
         etched_tls::check_cipher_suites(&tls.info.cipher_suites)?;
         let mut info = tls.info.clone();
-        let folder = config.data_dir.join("fixtures").join(port);
+        let directory = config.data_dir.join("fixtures").join(port);
         let years = tls.auto_years.filter(|_| info.is_empty());
-        let generated = years.map(|years| Generated { folder, hosts, years });
+        let generated = years.map(|years| AutoCert { directory, hosts, years });
         if let Some(generated) = &generated {
             // As in etcd, other settings for certificates are ignored then.
             let TlsInfo { cipher_suites, min_version, max_version, .. } = info;
-            info = TlsInfo { cipher_suites, min_version, max_version, ..generated.make()? };
+            info = TlsInfo { cipher_suites, min_version, max_version, ..generated.ensure()? };
             expected = Expected::default();
         } else if tls.auto_years.is_some() {
             tracing::warn!("ignoring {port} auto TLS since certs given");
@@ -79,13 +79,13 @@ impl Side {
             "starting with {port} TLS"
         );
         let acceptor = TlsAcceptor::new(Server::new(info)?.renewing_for(expected), port);
-        Ok(Some(Self { port, acceptor, dialing: None, generated }))
+        Ok(Some(Self { port, acceptor, client: None, generated }))
     }
 
     /// Reads changed files, and returns the state of the certificates in both directions.
     pub(super) fn report(&self) -> Report {
         let mut report = self.acceptor.tls().report();
-        if let Some(dialing) = self.dialing.as_ref().map(|client| client.report()) {
+        if let Some(dialing) = self.client.as_ref().map(|client| client.report()) {
             report.own = report.own.into_iter().chain(dialing.own).min();
             report.has_refused_files |= dialing.has_refused_files;
         }
@@ -94,7 +94,7 @@ impl Side {
 }
 
 /// The TLS of connections to other members.
-pub(super) fn dialing(
+pub(super) fn peer_tls_client(
     config: &Config,
     info: &TlsInfo,
     is_generated: bool,
@@ -103,7 +103,7 @@ pub(super) fn dialing(
     let urls = if info.client_cert_file.is_none() { &config.advertise_peer_urls[..] } else { &[] };
     let client = Client::new(info, is_generated)?.renewing_for(expected(urls, true));
     match &config.peer_server_name {
-        Some(name) => client.expecting(name),
+        Some(name) => client.with_server_name(name),
         None => Ok(client),
     }
 }

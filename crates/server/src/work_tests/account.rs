@@ -26,9 +26,9 @@ pub(super) struct Logged {
 thread_local! {
     static CHARGED: Cell<Account> = const { Cell::new(Account::Uncharged) };
     /// The thread's allocations at the last change of the account.
-    static SETTLED: Cell<Allocated> = const { Cell::new(Allocated { times: 0, bytes: 0 }) };
-    static NETWORK: Cell<Allocated> = const { Cell::new(Allocated { times: 0, bytes: 0 }) };
-    static RAFT: Cell<Allocated> = const { Cell::new(Allocated { times: 0, bytes: 0 }) };
+    static SETTLED: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
+    static NETWORK: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
+    static RAFT: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
     static LOG: Cell<Logged> = const { Cell::new(Logged { bytes: 0, syncs: 0 }) };
 }
 
@@ -65,7 +65,7 @@ pub(super) fn log(bytes: u64, syncs: u64) {
 
 /// Charges the allocations since the last call to the current account.
 fn settle() {
-    let now = heap::so_far();
+    let now = heap::allocated();
     let before = SETTLED.replace(now);
     let account = match CHARGED.get() {
         Account::Uncharged => return,
@@ -74,7 +74,7 @@ fn settle() {
     };
     let sum = account.get();
     account.set(Allocated {
-        times: sum.times + now.times - before.times,
+        calls: sum.calls + now.calls - before.calls,
         bytes: sum.bytes + now.bytes - before.bytes,
     });
 }

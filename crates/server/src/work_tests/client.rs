@@ -13,7 +13,7 @@ pub(crate) struct Client(pub(crate) SendRequest<Bytes>);
 pub(crate) struct Call {
     requests: SendStream<Bytes>,
     response: Option<ResponseFuture>,
-    answers: Option<RecvStream>,
+    responses: Option<RecvStream>,
     received: BytesMut,
 }
 
@@ -42,7 +42,7 @@ impl Client {
             .body(())
             .expect("a request");
         let (response, requests) = sender.send_request(request, false).expect("a stream");
-        Call { requests, response: Some(response), answers: None, received: BytesMut::new() }
+        Call { requests, response: Some(response), responses: None, received: BytesMut::new() }
     }
 }
 
@@ -60,11 +60,11 @@ impl Call {
     }
 
     /// Returns the only answer of a successful call.
-    pub(crate) async fn answer<M: Message + Default>(mut self) -> M {
+    pub(crate) async fn read_response<M: Message + Default>(mut self) -> M {
         let message = self.next_message().await.expect("an answer");
         assert!(self.next_message().await.is_none(), "one answer");
-        let answers = self.answers.as_mut().expect("it has begun");
-        let trailers = answers.trailers().await.expect("an open stream").expect("trailers");
+        let responses = self.responses.as_mut().expect("it has begun");
+        let trailers = responses.trailers().await.expect("an open stream").expect("trailers");
         assert_eq!(trailers["grpc-status"], "0");
         M::decode(message).expect("a message")
     }
@@ -98,11 +98,11 @@ impl Call {
                 }
             }
             if let Some(response) = self.response.take() {
-                self.answers = Some(response.await.expect("a response").into_body());
+                self.responses = Some(response.await.expect("a response").into_body());
             }
-            let answers = self.answers.as_mut().expect("set above");
-            let data = answers.data().await?.expect("an open stream");
-            answers.flow_control().release_capacity(data.len()).expect("what has been received");
+            let responses = self.responses.as_mut().expect("set above");
+            let data = responses.data().await?.expect("an open stream");
+            responses.flow_control().release_capacity(data.len()).expect("what has been received");
             self.received.extend_from_slice(&data);
         }
     }

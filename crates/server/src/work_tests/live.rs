@@ -80,15 +80,15 @@ impl Live {
         let (client, member) = (&mut self.client, &self.member);
         let status = self.local.block_on(&self.runtime, async {
             let call = client.send(path, body).await;
-            let answer = tokio::task::spawn_local(call.status());
+            let response = tokio::task::spawn_local(call.status());
             for _ in 0..TURNS {
                 yield_now().await;
                 member.borrow_mut().turn();
-                if answer.is_finished() {
-                    return answer.await.expect("a client's task does not panic");
+                if response.is_finished() {
+                    return response.await.expect("a client's task does not panic");
                 }
             }
-            answer.abort();
+            response.abort();
             None
         });
         assert!(!HAS_PANICKED.get(), "a task has panicked");

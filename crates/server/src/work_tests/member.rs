@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_api::state::Api;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_authentication::TokenProvider;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::raft::RaftThread;
 use etched_member::raft::state::event::Event;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::OpenedStorage;
-use etched_member::start::bootstrap::{MemberParts, Process, boot};
+use etched_member::start::bootstrap::{Environment, MemberParts, boot};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::store::flush::Flusher;
@@ -69,7 +69,7 @@ impl Member {
         let found = OpenedStorage { storage, boot: found, indexing: None };
         let tokens = TokenProvider::new(&config().auth).expect("no keys");
         let begins = InitialCluster::for_restart(&config());
-        let process = Process::new(PeerClient::default(), 1);
+        let process = Environment::new(PeerClient::default(), 1);
         let booted = boot(config(), begins.as_ref(), process, CountedDisk(disk), found, tokens);
         let booted = booted.expect("a fresh member");
         let MemberParts { shared, mut raft_thread, flusher, .. } = booted;
@@ -97,7 +97,11 @@ impl Member {
     }
 
     /// Replicates requests for which nobody waits.
-    pub(crate) fn load(&mut self, field: Field, requests: impl IntoIterator<Item = impl Message>) {
+    pub(crate) fn load(
+        &mut self,
+        field: RequestKind,
+        requests: impl IntoIterator<Item = impl Message>,
+    ) {
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() {
             let batch = requests.by_ref().take(LOAD_BATCH).map(|request| {
@@ -115,9 +119,9 @@ impl Member {
         let name = || etched_auth_store::ROOT.to_owned();
         let hashed_password = "aGFzaA==".to_owned();
         let user = pb::AuthUserAddRequest { name: name(), hashed_password, ..Default::default() };
-        self.load(Field::AuthUserAdd, [user]);
+        self.load(RequestKind::AuthUserAdd, [user]);
         let grant = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
-        self.load(Field::AuthUserGrantRole, [grant]);
+        self.load(RequestKind::AuthUserGrantRole, [grant]);
     }
 
     /// Opens a further connection.

@@ -28,7 +28,7 @@ use std::time::Duration;
 use client::{Call, Client};
 use etched_proto::etcdserverpb as pb;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 
 use account::{Account, allocated, logged};
 use member::{Member, rest, with_member};
@@ -88,7 +88,7 @@ async fn puts(member: &mut Member, client: &mut Client, count: usize) {
     }
     member.replicate(count).await;
     for call in calls {
-        call.answer::<pb::PutResponse>().await;
+        call.read_response::<pb::PutResponse>().await;
     }
 }
 
@@ -99,7 +99,7 @@ async fn transactions(member: &mut Member, client: &mut Client, count: usize) {
     }
     member.replicate(count).await;
     for call in calls {
-        assert!(call.answer::<pb::TxnResponse>().await.succeeded);
+        assert!(call.read_response::<pb::TxnResponse>().await.succeeded);
     }
 }
 
@@ -177,10 +177,10 @@ fn load_keys(member: &mut Member) {
             value: vec![b'v'; 64].into(),
             ..pb::PutRequest::default()
         });
-        member.load(Field::Put, keys);
+        member.load(RequestKind::Put, keys);
         member.flush();
     }
-    assert_eq!(member.shared.reader.keys(), 100_000);
+    assert_eq!(member.shared.reader.key_count(), 100_000);
 }
 
 #[test]
@@ -199,8 +199,9 @@ fn reads_of_a_key_a_page_and_a_count_of_100_000_keys_cost_what_is_recorded() {
         ];
         for (name, request, found) in reads {
             let work = measure(member, client, 100, 1, async |_, client| {
-                let answer: pb::RangeResponse = client.ask(RANGE, &request).await.answer().await;
-                assert_eq!(answer.count, found);
+                let response: pb::RangeResponse =
+                    client.ask(RANGE, &request).await.read_response().await;
+                assert_eq!(response.count, found);
             });
             check(name, &work.await);
         }
@@ -224,7 +225,7 @@ fn an_event_for_100_watchers_on_10_streams_costs_what_is_recorded() {
         }
         let streams = tokio::sync::Mutex::new(streams);
         let work = measure(member, client, 50, 1, async |member, _| {
-            member.load(Field::Put, [put(0)]);
+            member.load(RequestKind::Put, [put(0)]);
             for stream in &mut *streams.lock().await {
                 stream.skip(10).await;
             }
@@ -238,7 +239,7 @@ fn a_lease_keepalive_costs_what_is_recorded() {
     with_member(async |member, client| {
         warm_up(member, client).await;
         let ttl = Duration::from_secs(3600 * 24).as_secs() as i64;
-        member.load(Field::LeaseGrant, [pb::LeaseGrantRequest { id: 7, ttl }]);
+        member.load(RequestKind::LeaseGrant, [pb::LeaseGrantRequest { id: 7, ttl }]);
         let stream = tokio::sync::Mutex::new(client.open(KEEP_ALIVE).await);
         let work = measure(member, client, 200, 1, async |_, _| {
             let mut stream = stream.lock().await;

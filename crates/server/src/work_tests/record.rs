@@ -32,7 +32,7 @@ impl Work {
     /// The average work of one operation.
     pub(super) fn between(before: Counts, after: Counts, operations: usize) -> Self {
         let counts = |(network, raft, log): Counts| {
-            [network.times, network.bytes, raft.times, raft.bytes, log.bytes, log.syncs]
+            [network.calls, network.bytes, raft.calls, raft.bytes, log.bytes, log.syncs]
         };
         let (before, after) = (counts(before), counts(after));
         Self(std::array::from_fn(|i| (after[i] - before[i]) as f64 / operations as f64))

@@ -21,8 +21,8 @@ async fn each_member_of_a_process_has_its_own_memory_limit()
     for (member, expected) in [(&small, "memory limit of 1048576 bytes"), (&other, "200 OK")] {
         member.ready().await?;
         post(member, "put", &format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(600_000)))?;
-        let answer = post(member, "txn", r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#)?;
-        assert!(answer.contains(expected), "{answer:.500}");
+        let response = post(member, "txn", r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#)?;
+        assert!(response.contains(expected), "{response:.500}");
     }
     Ok(())
 }

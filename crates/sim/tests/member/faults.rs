@@ -49,7 +49,7 @@ async fn there_is_space(shared: &MemberState) {
         alarm: alarm as i32,
     };
     // The disk may crash first.
-    let _ = shared.propose(NoCredentials, Field::Alarm, &request.encode_to_vec()).await;
+    let _ = shared.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
 }
 
 fn fault_case(seed: u64) {

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_apply::answer::{Answer, AuthAnswer};
-use etched_apply::raft_request::{AuthRequest, Field};
+use etched_apply::raft_request::{AuthRequest, RequestKind};
+use etched_apply::response::{ApplyResponse, AuthResponse};
 use etched_authentication::{Credentials, NoCredentials};
 use etched_cluster::member::Member;
 use etched_consensus::{ConfChange, ConfChangeKind};
@@ -108,7 +108,7 @@ async fn write_concurrently(
         if number % 25 == 24 && revision > done.compacted + 10 {
             let target = revision - 5;
             let request = pb::CompactionRequest { revision: target, physical: number % 2 == 0 };
-            let compact = propose(shared, Field::Compaction, &request);
+            let compact = propose(shared, RequestKind::Compaction, &request);
             let outcome = tokio::select! {
                 outcome = compact => outcome,
                 _ = end.wait_for(|ended| *ended) => return,
@@ -122,7 +122,7 @@ async fn write_concurrently(
             done.role_names += 1;
             let name = format!("role{}", done.role_names);
             let request = pb::AuthRoleAddRequest { name: name.clone() };
-            let added = propose(shared, Field::AuthRoleAdd, &request);
+            let added = propose(shared, RequestKind::AuthRoleAdd, &request);
             let outcome = tokio::select! {
                 outcome = added => outcome,
                 _ = end.wait_for(|ended| *ended) => return,
@@ -137,7 +137,7 @@ async fn write_concurrently(
             value: value.clone().into(),
             ..Default::default()
         };
-        let put = propose(shared, Field::Put, &put);
+        let put = propose(shared, RequestKind::Put, &put);
         let outcome = tokio::select! {
             outcome = put => outcome,
             _ = end.wait_for(|ended| *ended) => return,
@@ -151,9 +151,9 @@ async fn write_concurrently(
 async fn change_member(shared: &MemberState, kind: ConfChangeKind, node_id: u64) {
     let member = Member { id: node_id, is_learner: true, ..Member::default() };
     let change = ConfChange { id: shared.raft.next_id(), kind, node_id, context: member.json() };
-    let (sender, answer) = oneshot::channel();
+    let (sender, response) = oneshot::channel();
     shared.raft.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
-    answer.await.expect("a working disk").result.expect("a change that can be");
+    response.await.expect("a working disk").result.expect("a change that can be");
 }
 
 /// Everything acknowledged is there, under its revision, unless compacted.
@@ -191,7 +191,7 @@ fn check(shared: &MemberState, done: &Acknowledged, case: &str) {
 fn roles(shared: &MemberState) -> Vec<String> {
     let list = AuthRequest::AuthRoleList(pb::AuthRoleListRequest::default());
     match shared.auth.users().read(&list) {
-        Ok(AuthAnswer::Names(names)) => names,
+        Ok(AuthResponse::Names(names)) => names,
         other => panic!("{other:?}"),
     }
 }
@@ -229,7 +229,7 @@ fn crash_case(seed: u64) {
 fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
     let state = |shared: &MemberState| {
         let (hash, revision) = shared.reader.hash_kv(0).expect("the current revision");
-        (hash.hash, revision, shared.reader.keys())
+        (hash.hash, revision, shared.reader.key_count())
     };
     let before = with_member(booted, async |shared, _| state(&shared));
     disk.restart(Loss::Unsynced);
@@ -255,7 +255,7 @@ fn a_file_whose_defragmentation_was_killed_before_its_name_was_durable_is_not_lo
         for number in 0..200 {
             let (key, value) = (format!("key{number}").into(), vec![b'v'; 200].into());
             let put = pb::PutRequest { key, value, ..Default::default() };
-            propose(&shared, Field::Put, &put).await.expect("a working disk");
+            propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
         }
     };
     with_member(start(&disk).expect("a fresh member"), puts);
@@ -314,7 +314,7 @@ fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
     let booted = start(&disk).expect("a fresh member");
     with_member(booted, async |shared, _| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        propose(&shared, Field::Put, &put).await.expect("the disk works");
+        propose(&shared, RequestKind::Put, &put).await.expect("the disk works");
         shared.internals().flush.commit_now().await.expect("the flusher writes all");
         etched_member::store::flush::defragment::run(Arc::clone(&shared))
             .await
@@ -343,19 +343,21 @@ fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
         let name = || etched_auth_store::ROOT.to_owned();
         let hashed_password = "aGFzaA==".to_owned();
         let user = pb::AuthUserAddRequest { name: name(), hashed_password, ..Default::default() };
-        propose(&shared, Field::AuthUserAdd, &user).await.expect("a working disk");
+        propose(&shared, RequestKind::AuthUserAdd, &user).await.expect("a working disk");
         let role = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
-        propose(&shared, Field::AuthUserGrantRole, &role).await.expect("a working disk");
+        propose(&shared, RequestKind::AuthUserGrantRole, &role).await.expect("a working disk");
         let enable = pb::AuthEnableRequest {};
-        propose(&shared, Field::AuthEnable, &enable).await.expect("a working disk");
-        let simple_token = shared.auth.draw_letters();
+        propose(&shared, RequestKind::AuthEnable, &enable).await.expect("a working disk");
+        let simple_token = shared.auth.generate_token_prefix();
         let login =
             pb::InternalAuthenticateRequest { name: name(), simple_token, ..Default::default() };
         let body = login.encode_to_vec();
-        let outcome =
-            shared.propose(NoCredentials, Field::Authenticate, &body).await.expect("an answer");
-        let Ok(Answer::Auth(answer)) = outcome.result else { panic!("{outcome:?}") };
-        let AuthAnswer::Token { assigned, .. } = *answer else { panic!("{answer:?}") };
+        let outcome = shared
+            .propose(NoCredentials, RequestKind::Authenticate, &body)
+            .await
+            .expect("an answer");
+        let Ok(ApplyResponse::Auth(response)) = outcome.result else { panic!("{outcome:?}") };
+        let AuthResponse::Token { assigned, .. } = *response else { panic!("{response:?}") };
         assert!(caller(&shared, &assigned).is_ok());
         // No later batch says that this one is committed.
         disk.crash_after(0);
@@ -370,7 +372,7 @@ fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
 async fn set_alarm(shared: &MemberState, action: pb::alarm_request::AlarmAction) {
     let alarm = pb::AlarmType::Nospace as i32;
     let request = pb::AlarmRequest { action: action as i32, member_id: 7, alarm };
-    let outcome = shared.propose(NoCredentials, Field::Alarm, &request.encode_to_vec()).await;
+    let outcome = shared.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
     assert!(outcome.is_ok_and(|outcome| outcome.result.is_ok()), "{action:?}");
 }
 
@@ -382,7 +384,7 @@ fn a_clean_end_gives_back_the_space_reserved_for_the_log() {
         let booted = start(&disk).expect("a member");
         with_member(booted, async |shared, _| {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-            assert!(propose(&shared, Field::Put, &put).await.is_some());
+            assert!(propose(&shared, RequestKind::Put, &put).await.is_some());
         });
         let names = names();
         assert!(names.iter().all(|name| name.ends_with(".wal")), "{names:?}");
@@ -407,16 +409,16 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         while shared.reader.memory_bytes()
             < etched_member::store::state::flush_queue::MEMORY_TABLE_BYTES_MAX
         {
-            shared.propose(NoCredentials, Field::Put, &large).await.expect("there is memory");
+            shared.propose(NoCredentials, RequestKind::Put, &large).await.expect("there is memory");
         }
         let last = shared.reader.current_revision();
         tokio::select! {
             biased;
-            _ = shared.propose(NoCredentials, Field::Put, &large) => panic!("a put found memory"),
+            _ = shared.propose(NoCredentials, RequestKind::Put, &large) => panic!("a put found memory"),
             () = set_alarm(&shared, AlarmAction::Activate) => {}
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let deleted = propose(&shared, Field::DeleteRange, &delete).await;
+        let deleted = propose(&shared, RequestKind::DeleteRange, &delete).await;
         assert_eq!(deleted, Some(last + 1), "what makes room passes");
         // The put has been given up; with the next event that is found out.
         set_alarm(&shared, AlarmAction::Deactivate).await;
@@ -424,7 +426,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         let flusher = std::thread::spawn(move || flusher.run());
         shared.internals().flush.commit_now().await.expect("the flusher writes all");
         let outcome = shared
-            .propose(NoCredentials, Field::Put, &put(1))
+            .propose(NoCredentials, RequestKind::Put, &put(1))
             .await
             .expect("there is memory again");
         assert_eq!(outcome.revision, last + 2, "the abandoned put is not carried out");
@@ -447,10 +449,10 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
         let put =
             pb::PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() };
         let (mut puts, body) = (0, put.encode_to_vec());
-        while shared.admit(1).is_ok() {
+        while shared.check_quota(1).is_ok() {
             // The alarm may come between the question and the put.
             shared
-                .propose(NoCredentials, Field::Put, &body)
+                .propose(NoCredentials, RequestKind::Put, &body)
                 .await
                 .expect("the log takes what was let in");
             puts += 1;
@@ -458,7 +460,7 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let deleted =
-            shared.propose(NoCredentials, Field::DeleteRange, &delete.encode_to_vec()).await;
+            shared.propose(NoCredentials, RequestKind::DeleteRange, &delete.encode_to_vec()).await;
         assert!(deleted.is_ok_and(|deleted| deleted.result.is_ok()), "a delete is still taken");
         assert!(shared.cluster().has_alarm(pb::AlarmType::Nospace));
         disk.set_capacity(None);
@@ -469,15 +471,15 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
 fn above_the_quota_what_adds_nothing_is_let_in() {
     let config = Config { quota_bytes: Some(1), ..config() };
     let booted = start_as(&SimDisk::new(), config).expect("a fresh member");
-    assert!(booted.shared.admit(0).is_ok());
-    assert!(booted.shared.admit(1).is_err());
+    assert!(booted.shared.check_quota(0).is_ok());
+    assert!(booted.shared.check_quota(1).is_err());
 }
 
 #[test]
 fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
     let put = async |shared: &MemberState| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        propose(shared, Field::Put, &put).await.expect("a working disk");
+        propose(shared, RequestKind::Put, &put).await.expect("a working disk");
     };
     let disk = SimDisk::new();
     // Killed before anything but the log was written.

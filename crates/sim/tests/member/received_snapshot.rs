@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_cluster::state::Cluster;
 use etched_consensus::{Append, ConfChangeKind, Writer};
@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 
 use crate::{change_member, roles, set_alarm, start_after, start_as};
 
-const FOLDER: &str = "/data/member/snap";
+const DIRECTORY: &str = "/data/member/snap";
 const LOG: &str = "/data/member/wal";
 
 /// What a member holds.
@@ -59,20 +59,20 @@ fn state(shared: &MemberState) -> State {
 async fn put(shared: &MemberState, number: u32) {
     let (key, value) = (format!("key{}", number % 17).into(), vec![b'v'; 150].into());
     let put = pb::PutRequest { key, value, ..Default::default() };
-    propose(shared, Field::Put, &put).await.expect("a working disk");
+    propose(shared, RequestKind::Put, &put).await.expect("a working disk");
 }
 
 /// Something in each table of a store.
 async fn fill(shared: &MemberState) {
     for (id, ttl) in [(7, 600), (8, 700)] {
         let grant = pb::LeaseGrantRequest { id, ttl }.encode_to_vec();
-        let granted = shared.propose(NoCredentials, Field::LeaseGrant, &grant).await;
+        let granted = shared.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await;
         assert!(granted.is_ok_and(|outcome| outcome.result.is_ok()));
     }
     let put = pb::PutRequest { key: "leased".into(), lease: 7, ..Default::default() };
-    propose(shared, Field::Put, &put).await.expect("a working disk");
+    propose(shared, RequestKind::Put, &put).await.expect("a working disk");
     let role = pb::AuthRoleAddRequest { name: "role".to_owned() };
-    propose(shared, Field::AuthRoleAdd, &role).await.expect("a working disk");
+    propose(shared, RequestKind::AuthRoleAdd, &role).await.expect("a working disk");
     for kind in [ConfChangeKind::AddLearnerNode, ConfChangeKind::RemoveNode] {
         change_member(shared, kind, 9).await;
     }
@@ -158,7 +158,7 @@ fn incoming(Body { are_rows, bytes }: &Body) -> IncomingSnapshot {
     for part in [Some(bytes.slice(..middle)), Some(bytes.slice(middle..)), None] {
         sender.try_send(part).expect("there is room");
     }
-    IncomingSnapshot { are_rows: *are_rows, pieces }
+    IncomingSnapshot { are_rows: *are_rows, chunks: pieces }
 }
 
 /// Makes the store of what comes in.
@@ -169,8 +169,8 @@ pub(crate) fn take(
     body: &Body,
 ) -> io::Result<()> {
     let open = |path: &Path, options| disk.open_store(path, options);
-    let builder = StoreBuilder { disk, open: &open, goes_on: &|| true };
-    builder.build(announced, Path::new(FOLDER), mark, incoming(body))
+    let builder = StoreBuilder { disk, open: &open, should_continue: &|| true };
+    builder.build(announced, Path::new(DIRECTORY), mark, incoming(body))
 }
 
 /// Takes a snapshot in as a member does, up to its end in the log.
@@ -194,10 +194,10 @@ fn receive(disk: &SimDisk, sent: &Sent) -> Result<ReceivedSnapshots, String> {
 /// The same directory on a disk of its own.
 pub(crate) fn copy(disk: &SimDisk) -> SimDisk {
     let copy = SimDisk::new();
-    for folder in [FOLDER, LOG].map(Path::new) {
-        copy.create_dir(folder).expect("a working disk");
-        for name in disk.list(folder).expect("a folder") {
-            let path = folder.join(name);
+    for directory in [DIRECTORY, LOG].map(Path::new) {
+        copy.create_dir(directory).expect("a working disk");
+        for name in disk.list(directory).expect("a folder") {
+            let path = directory.join(name);
             copy.put(&path, &disk.read(&path).expect("there")).expect("a working disk");
         }
     }
@@ -225,7 +225,7 @@ fn said_at(database: &Body, mark: &SnapshotMark) -> Body {
 
 /// What of snapshots lies beside the store.
 fn left(disk: &SimDisk) -> Vec<String> {
-    let names = disk.list(Path::new(FOLDER)).expect("a folder").into_iter();
+    let names = disk.list(Path::new(DIRECTORY)).expect("a folder").into_iter();
     names.filter(|name| name.ends_with(".snap.db") || name.starts_with("tmp")).collect()
 }
 
@@ -307,7 +307,7 @@ fn fails_sync(behind: &SimDisk, old: &State, sent: &Sent, syncs: u64) -> bool {
 fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
     let (disk, _, [_, sent]) = laggard();
     let announced = receive(&disk, &sent).expect("a working disk");
-    let path = Path::new(FOLDER).join(format!("{:016x}.snap.db", sent.mark.index));
+    let path = Path::new(DIRECTORY).join(format!("{:016x}.snap.db", sent.mark.index));
     let (storage, found) = disk.open_store(&path, Options::default()).expect("a whole store");
     let main = sent.state.revision + 1;
     let pair = KeyValue {
@@ -330,7 +330,7 @@ fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
 #[test]
 fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() {
     let disk = SimDisk::new();
-    disk.create_dir(Path::new(FOLDER)).expect("a working disk");
+    disk.create_dir(Path::new(DIRECTORY)).expect("a working disk");
     let (_, (_, [database, rows])) = live(&SimDisk::new(), 0..30, snapshot);
     let half = |body: &Body| Body { bytes: body.bytes.slice(..body.bytes.len() / 2), ..*body };
     let changed = |body: &Body, from: &[u8], to: &[u8]| {
@@ -390,8 +390,8 @@ fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_o
 
 #[test]
 fn a_received_database_stays_while_one_message_for_it_may_be_taken() {
-    let (disk, folder) = (SimDisk::new(), Path::new(FOLDER));
-    disk.create_dir(folder).expect("a working disk");
+    let (disk, directory) = (SimDisk::new(), Path::new(DIRECTORY));
+    disk.create_dir(directory).expect("a working disk");
     let announced = ReceivedSnapshots::default();
     let (_, (_, [database, _])) = live(&SimDisk::new(), 0..1, snapshot);
     let whole = |index| {
@@ -401,11 +401,11 @@ fn a_received_database_stays_while_one_message_for_it_may_be_taken() {
     whole(7);
     whole(7);
     whole(8);
-    announced.discard(&disk, 7, folder);
+    announced.discard(&disk, 7, directory);
     assert_eq!(left(&disk), ["0000000000000007.snap.db", "0000000000000008.snap.db"]);
-    announced.discard(&disk, 7, folder);
+    announced.discard(&disk, 7, directory);
     assert_eq!(left(&disk), ["0000000000000008.snap.db"]);
-    announced.discard(&disk, 7, folder);
+    announced.discard(&disk, 7, directory);
     whole(7);
     assert_eq!(left(&disk), ["0000000000000007.snap.db", "0000000000000008.snap.db"]);
 }
@@ -413,15 +413,15 @@ fn a_received_database_stays_while_one_message_for_it_may_be_taken() {
 #[test]
 fn a_member_that_ends_does_not_wait_for_the_store_of_a_received_database() {
     let disk = SimDisk::new();
-    disk.create_dir(Path::new(FOLDER)).expect("a working disk");
+    disk.create_dir(Path::new(DIRECTORY)).expect("a working disk");
     let (_, (_, [database, rows])) = live(&SimDisk::new(), 0..30, snapshot);
     let open = |path: &Path, options| disk.open_store(path, options);
     for (body, looks) in [(database, 5), (rows, 1)] {
         let looked = AtomicU64::new(0);
         let goes_on = || looked.fetch_add(1, Ordering::Relaxed) < looks;
-        let builder = StoreBuilder { disk: &disk, open: &open, goes_on: &goes_on };
+        let builder = StoreBuilder { disk: &disk, open: &open, should_continue: &goes_on };
         let announced = ReceivedSnapshots::default();
-        let taken = builder.build(&announced, Path::new(FOLDER), &stands(7), incoming(&body));
+        let taken = builder.build(&announced, Path::new(DIRECTORY), &stands(7), incoming(&body));
         let error = taken.expect_err("it ends").to_string();
         assert!(error.contains("the server is stopping"), "{error}");
         assert_eq!(left(&disk), [""; 0]);

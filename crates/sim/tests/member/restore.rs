@@ -218,7 +218,7 @@ fn filled<W: io::Write>(mut builder: Builder<W>, rows: &[(&str, &[u8], &[u8])]) 
 }
 
 fn revision(main: i64, sub: i64) -> Vec<u8> {
-    Revision { main, sub, tombstone: false }.bytes(&mut [0; Revision::BYTES_MAX]).to_vec()
+    Revision { main, sub, tombstone: false }.encode(&mut [0; Revision::BYTES_MAX]).to_vec()
 }
 
 fn put(main: i64, version: i64) -> Vec<u8> {

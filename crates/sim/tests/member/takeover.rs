@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_datadir::takeover::*;
@@ -40,13 +40,13 @@ type State = (u32, i64, usize);
 
 fn state(shared: &MemberState) -> State {
     let (hash, revision) = shared.reader.hash_kv(0).expect("the current revision");
-    (hash.hash, revision, shared.reader.keys())
+    (hash.hash, revision, shared.reader.key_count())
 }
 
 async fn put(shared: &MemberState, number: u32) {
     let (key, value) = (format!("key{}", number % 17).into(), vec![b'v'; 150].into());
     let put = pb::PutRequest { key, value, ..Default::default() };
-    propose(shared, Field::Put, &put).await.expect("a working disk");
+    propose(shared, RequestKind::Put, &put).await.expect("a working disk");
 }
 
 /// The bytes of etcd's database that the store makes of itself.
@@ -69,7 +69,7 @@ impl Etcds {
                 put(&shared, number).await;
             }
             let request = pb::CompactionRequest { revision: 60, physical: true };
-            propose(&shared, Field::Compaction, &request).await.expect("a working disk");
+            propose(&shared, RequestKind::Compaction, &request).await.expect("a working disk");
         });
         disk.restart(Loss::Process);
         let config = Config { checkpoint_log_bytes: u64::MAX, ..config() };
@@ -79,11 +79,12 @@ impl Etcds {
                 put(&shared, number).await;
             }
             let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-            let granted =
-                shared.propose(NoCredentials, Field::LeaseGrant, &grant.encode_to_vec()).await;
+            let granted = shared
+                .propose(NoCredentials, RequestKind::LeaseGrant, &grant.encode_to_vec())
+                .await;
             granted.expect("a working disk").result.expect("it is granted");
             let role = pb::AuthRoleAddRequest { name: "role".to_owned() };
-            propose(&shared, Field::AuthRoleAdd, &role).await.expect("a working disk");
+            propose(&shared, RequestKind::AuthRoleAdd, &role).await.expect("a working disk");
             shared.internals().flush.commit_now().await.expect("the flusher writes all");
             let database = database_of(&shared);
             for number in 0..10 {
@@ -99,8 +100,8 @@ impl Etcds {
 
     fn lay(&self) -> SimDisk {
         let disk = SimDisk::new();
-        for folder in [Path::new(MAIN).parent().expect("a folder"), Path::new(LOG)] {
-            disk.create_dir(folder).expect("a working disk");
+        for directory in [Path::new(MAIN).parent().expect("a folder"), Path::new(LOG)] {
+            disk.create_dir(directory).expect("a working disk");
         }
         disk.put(Path::new(MAIN), &self.database).expect("a working disk");
         for (name, bytes) in &self.segments {
@@ -574,7 +575,7 @@ fn the_commit_of_a_log_may_be_behind_its_database() {
 /// An entry that sets the cluster's version.
 fn set_version(ver: &str) -> Bytes {
     let request = ClusterVersionSetRequest { ver: ver.to_owned() };
-    etched_apply::raft_request::encode_message(1, Field::ClusterVersionSet, &request)
+    etched_apply::raft_request::encode_message(1, RequestKind::ClusterVersionSet, &request)
 }
 
 #[test]
@@ -634,7 +635,8 @@ fn what_a_lease_has_left_is_heeded_where_only_the_end_of_the_log_says_it() {
     let disk = Etcds::new().lay();
     let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 5 }];
     let request = pb::LeaseCheckpointRequest { checkpoints };
-    let entry = etched_apply::raft_request::encode_message(1, Field::LeaseCheckpoint, &request);
+    let entry =
+        etched_apply::raft_request::encode_message(1, RequestKind::LeaseCheckpoint, &request);
     rewrite(&disk, |hard_state, entries| {
         hard_state.commit = entries.last().expect("an entry").index;
         push(entries, EntryKind::Normal, entry);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_member::testing::{propose, with_member};
 use etched_proto::etcdserverpb as pb;
 use etched_sim::{Loss, SimDisk};
@@ -20,7 +20,7 @@ fn live(disk: &SimDisk, wal_dir: Option<&str>, puts: i64) -> Result<i64, String>
         for number in 0..puts {
             let key = format!("key{number}").into();
             let put = pb::PutRequest { key, ..Default::default() };
-            propose(&shared, Field::Put, &put).await.expect("a working disk");
+            propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
         }
         shared.reader.current_revision()
     });

@@ -19,7 +19,7 @@ fn config() -> Config {
 /// A write is answered when the member leads, and all that its log had is applied.
 async fn settle(shared: &MemberState, done: &mut Acknowledged) {
     let put = pb::PutRequest { key: "settled".into(), ..Default::default() };
-    let revision = propose(shared, Field::Put, &put).await.expect("a working disk");
+    let revision = propose(shared, RequestKind::Put, &put).await.expect("a working disk");
     done.puts.insert(revision, ("settled".to_owned(), String::new()));
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct Outcome {
     /// Revisions of the store.
     pub(crate) revisions: u64,
     /// Requests whose clients got a response.
-    pub(crate) answers: u64,
+    pub(crate) responses: u64,
     pub(crate) reads: u64,
     pub(crate) renewals: u64,
     /// Leases that were revoked because they expired.
@@ -70,7 +70,7 @@ impl Outcome {
     pub(crate) fn add(&mut self, other: &Self) {
         self.entries += other.entries;
         self.revisions += other.revisions;
-        self.answers += other.answers;
+        self.responses += other.responses;
         self.reads += other.reads;
         self.renewals += other.renewals;
         self.expired += other.expired;
@@ -258,7 +258,7 @@ impl Checks {
     pub(crate) fn answered(&mut self, index: u64, revision: i64) {
         self.acknowledged = self.acknowledged.max(index);
         self.seen = self.seen.max(revision);
-        self.outcome.answers += 1;
+        self.outcome.responses += 1;
     }
 
     /// A read that began when a client had seen `must_see` is answered at `revision`.

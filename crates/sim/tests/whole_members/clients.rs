@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_apply::answer::Outcome;
+use etched_apply::response::Outcome;
 use etched_consensus::ConfChange;
 use etched_member::leases::stream::Renewals;
 use etched_member::raft::state::event::{Event, Waiter};
@@ -55,11 +55,14 @@ impl Running {
         let sent: Vec<_> =
             ids.iter().map(|id| world.checks().send_renewal(*id, world.now())).collect();
         self.tasks.spawn_local(async move {
-            let (mut renewals, mut answers) = (Renewals::new(shared), Vec::new());
+            let (mut renewals, mut responses) = (Renewals::new(shared), Vec::new());
             renewals.add(&ids);
-            while !renewals.is_empty() && renewals.next(&mut answers).await.is_ok() {
-                for answer in answers.drain(..) {
-                    observer.checks.borrow_mut().renewed(sent[answer.id as usize - 1], answer.ttl);
+            while !renewals.is_empty() && renewals.next(&mut responses).await.is_ok() {
+                for response in responses.drain(..) {
+                    observer
+                        .checks
+                        .borrow_mut()
+                        .renewed(sent[response.id as usize - 1], response.ttl);
                 }
             }
         });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_cluster::conf_change::promotion;
+use etched_cluster::conf_change::promotion_context;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::raft::state::event::Event;
@@ -92,7 +92,7 @@ impl<'r> Cluster<'r> {
             let period = u64::from(4 * HEARTBEAT_STEPS);
             self.hosts[*id as usize - 1].sleeps_until = self.world.step.next_multiple_of(period);
         }
-        self.answer_probes();
+        self.respond_to_probes();
         self.deliver(self.world.step);
         self.report_down();
         loop {
@@ -109,13 +109,13 @@ impl<'r> Cluster<'r> {
         self.drop_watches();
     }
 
-    fn answer_probes(&mut self) {
+    fn respond_to_probes(&mut self) {
         let (step, hosts) = (self.world.step, &self.hosts);
         let awake = |id: u64| hosts.get(id as usize - 1)?.awake(step);
         for (due, from, to) in std::mem::take(&mut self.world.probes) {
             let world = &mut self.world;
             let late = world.step_time() * step.saturating_sub(due) as u32;
-            let is_lost = world.is_narrow(from, to) || !world.network.connects(from, to);
+            let is_lost = world.is_narrow(from, to) || !world.network.is_connected(from, to);
             match awake(from).filter(|_| due <= step && awake(to).is_some()) {
                 _ if is_lost || late > world.config.election_timeout => {}
                 Some(up) => {
@@ -131,7 +131,7 @@ impl<'r> Cluster<'r> {
         let World { step, distance, network, .. } = &self.world;
         let is_known = |host: &&Host| host.up.is_none() && host.refuses_from + 2 * distance < *step;
         for down in self.hosts.iter().filter(is_known) {
-            for host in self.hosts.iter().filter(|host| network.connects(host.id, down.id)) {
+            for host in self.hosts.iter().filter(|host| network.is_connected(host.id, down.id)) {
                 if let Some(up) = host.awake(*step) {
                     up.member.shared.raft.send(Event::Down(down.id));
                 }
@@ -146,7 +146,7 @@ impl<'r> Cluster<'r> {
             let (to, from) = (packet.message.to(), packet.message.from());
             let Some(host) = self.hosts.iter_mut().find(|host| host.id == to) else { continue };
             if host.up.is_some() && host.sleeps_until > step {
-                self.world.network.put_off(packet, host.sleeps_until);
+                self.world.network.defer(packet, host.sleeps_until);
             } else if host.up.as_ref().is_some_and(|up| !has_left(up, from)) {
                 host.receive(packet, &mut self.world);
                 any = true;
@@ -154,7 +154,7 @@ impl<'r> Cluster<'r> {
         }
         let network = &self.world.network;
         let arrives =
-            |(at, call): &mut (u64, Call)| *at <= step && network.connects(call.from, call.to);
+            |(at, call): &mut (u64, Call)| *at <= step && network.is_connected(call.from, call.to);
         for (_, call) in self.calls.extract_if(.., arrives) {
             if let Some(up) = self.hosts.get(call.to as usize - 1).and_then(|host| host.up.as_ref())
             {
@@ -188,7 +188,7 @@ impl<'r> Cluster<'r> {
                 let knows = |up: &Running| has_left(up, id) && is_voter(up, other.id);
                 other.id != id
                     && other.awake(step).is_some_and(knows)
-                    && self.world.network.connects(id, other.id)
+                    && self.world.network.is_connected(id, other.id)
             };
             if self.hosts[at].leaves_at == u64::MAX && self.hosts.iter().any(refuses) {
                 self.hosts[at].leaves_at = step + self.world.rng(id).below_u64(LIVES_ON);
@@ -229,7 +229,7 @@ impl<'r> Cluster<'r> {
             }
             Kind::Part => {
                 let ids: Vec<u64> = self.hosts.iter().map(|host| host.id).collect();
-                self.world.network.part(&ids, &mut rng);
+                self.world.network.partition(&ids, &mut rng);
                 self.world.checks().outcome.partitions += 1;
             }
             Kind::KillLeader | Kind::Refuse => self.disturb_leader(action.kind, &mut rng),
@@ -307,7 +307,7 @@ impl<'r> Cluster<'r> {
         let (kind, node_id, context) = match rng.below_u64(4) {
             0 | 1 if adds => (ConfChangeKind::AddLearnerNode, new, member(new, true)),
             _ if adds => (ConfChangeKind::AddNode, new, member(new, false)),
-            0 | 1 => (ConfChangeKind::AddNode, about, promotion(about)),
+            0 | 1 => (ConfChangeKind::AddNode, about, promotion_context(about)),
             2 => (ConfChangeKind::RemoveNode, about, Bytes::new()),
             _ => (ConfChangeKind::UpdateNode, about, member(about, false)),
         };
@@ -330,7 +330,7 @@ impl<'r> Cluster<'r> {
     /// Repairs everything. Then the cluster must work again, and all members must be equal.
     pub(crate) fn calm(&mut self) {
         self.world.network.heal();
-        self.world.network.weather = FaultRates::default();
+        self.world.network.faults = FaultRates::default();
         self.world.narrow.clear();
         self.world.starved.clear();
         for host in &mut self.hosts {
@@ -437,7 +437,7 @@ impl<'r> Cluster<'r> {
     pub(crate) fn propose_as_root(&mut self, request: pb::InternalRaftRequest) {
         let id = self.world.next_request(1);
         let Some(up) = self.leader() else { return };
-        let caller = up.member.shared.auth.own_caller();
+        let caller = up.member.shared.auth.internal_caller();
         let header =
             pb::RequestHeader { id, username: caller.username, auth_revision: caller.revision };
         let entry = pb::InternalRaftRequest { header: Some(header), ..request };
@@ -460,7 +460,7 @@ fn disk_fault(host: &mut Host, rng: &mut Rng, world: &World) {
         0 | 1 => host.delays.log = delay,
         2 => host.delays.store_write = delay,
         3 | 4 => (host.delays.store_write, host.delays.store_read) = (delay, delay),
-        5 => host.disk.set_left_for_store(Some(rng.pick(&[0, 6 << 20, 20 << 20]))),
+        5 => host.disk.set_store_free_bytes(Some(rng.pick(&[0, 6 << 20, 20 << 20]))),
         _ => {
             host.disk.set_log_capacity(Some(host.disk.reserved_bytes()));
             host.log_is_full = true;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_fuzz::Rng;
 use etched_member::state::member::MemberState;
@@ -54,7 +54,7 @@ async fn write_and_read(
     while Instant::now() < until {
         let began = Instant::now();
         let (written, read) = tokio::join!(
-            shared.propose(NoCredentials, Field::Put, &put),
+            shared.propose(NoCredentials, RequestKind::Put, &put),
             shared.wait_for_linearizable_read()
         );
         let (error, took) = (written.err().or(read.err()), began.elapsed());

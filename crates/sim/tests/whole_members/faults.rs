@@ -81,7 +81,8 @@ fn a_renewal_does_not_wait_for_entries_that_the_leader_cannot_apply_yet() {
         let second = Duration::from_secs(1);
         let lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 10 });
         cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
-        cluster.run_until(second, "no lease", |cluster| cluster.world.checks().outcome.answers > 0);
+        cluster
+            .run_until(second, "no lease", |cluster| cluster.world.checks().outcome.responses > 0);
         let at = cluster.leader().unwrap().member.shared.member_id as usize - 1;
         cluster.hosts[at].delays.log = 3 * second;
         membership::put(cluster);

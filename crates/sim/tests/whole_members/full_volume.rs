@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_fuzz::Rng;
 use etched_member::state::member::MemberState;
@@ -43,11 +43,15 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
     cluster.run_until(TTL, "a full volume stays full", |cluster| {
         let alarms = shared.cluster().alarms.clone();
         alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
-        alarms.is_empty() && shared.admit(1).is_ok()
+        alarms.is_empty() && shared.check_quota(1).is_ok()
     });
 }
 
-async fn propose(shared: &MemberState, field: Field, request: impl Message) -> Result<(), Error> {
+async fn propose(
+    shared: &MemberState,
+    field: RequestKind,
+    request: impl Message,
+) -> Result<(), Error> {
     shared.propose(NoCredentials, field, &request.encode_to_vec()).await?.result.map(drop)
 }
 
@@ -55,7 +59,7 @@ async fn propose(shared: &MemberState, field: Field, request: impl Message) -> R
 async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
     let (grant, mut rng) =
         (pb::LeaseGrantRequest { id: LEASE, ttl: TTL.as_secs() as i64 }, Rng::new(seed));
-    let mut result = propose(&shared, Field::LeaseGrant, grant).await;
+    let mut result = propose(&shared, RequestKind::LeaseGrant, grant).await;
     while result.is_ok() {
         let mut put = || pb::PutRequest {
             key: rng.bytes(KEY_BYTES).into(),
@@ -66,8 +70,8 @@ async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
         let op = |_| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put())) };
         let txn =
             pb::TxnRequest { success: (0..KEYS_PER_TXN).map(op).collect(), ..Default::default() };
-        result = match shared.admit(1) {
-            Ok(()) => propose(&shared, Field::Txn, txn).await,
+        result = match shared.check_quota(1) {
+            Ok(()) => propose(&shared, RequestKind::Txn, txn).await,
             refused => refused,
         };
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -86,7 +90,7 @@ async fn compact(shared: Arc<MemberState>) -> Result<(), String> {
         return Ok(());
     }
     let compaction = pb::CompactionRequest { revision, physical: true };
-    let compacted = propose(&shared, Field::Compaction, compaction).await;
+    let compacted = propose(&shared, RequestKind::Compaction, compaction).await;
     compacted.map_err(|error| format!("a compaction fails on a full volume: {error:?}"))
 }
 
@@ -97,16 +101,16 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     for lease in LEASE..LEASE + 3 {
         let (at, fault, seed) = (rng.below(cluster.hosts.len()), rng.below(3), rng.next_u64());
         if fault == 0 {
-            cluster.hosts[at].disk.take_unseen(2 * VOLUME_BYTES);
+            cluster.hosts[at].disk.set_hidden_usage(2 * VOLUME_BYTES);
         } else if fault == 1 && cluster.hosts.len() > 1 {
             cluster.hosts[at].crash(seed, &cluster.world);
         }
         finish(cluster, "a volume does not get full", |shared| fill_at_random(shared, lease, seed));
-        let keys = cluster.leader().expect("it has answered").member.shared.reader.keys();
+        let keys = cluster.leader().expect("it has answered").member.shared.reader.key_count();
         if fault == 2 {
             cluster.hosts[at].crash(seed, &cluster.world);
         }
-        cluster.hosts[at].disk.take_unseen(0);
+        cluster.hosts[at].disk.set_hidden_usage(0);
         if cluster.hosts[at].up.is_none() {
             cluster.hosts[at].start(&mut cluster.world);
         }
@@ -122,8 +126,9 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
             let mut members = cluster.hosts.iter().flat_map(|host| &host.up).map(|up| &up.member);
             let alarms = leader.shared.cluster().alarms.clone();
             let is_free = alarms.is_empty()
-                && members
-                    .all(|one| one.applied() == leader.applied() && one.shared.admit(1).is_ok());
+                && members.all(|one| {
+                    one.applied() == leader.applied() && one.shared.check_quota(1).is_ok()
+                });
             alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
             is_free
         });
@@ -154,7 +159,7 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
     let mut rng = Rng::new(seed);
     let mut groups = [0, 1, 2, 1, 2].into_iter().cycle();
     let mut result =
-        propose(&shared, Field::LeaseGrant, pb::LeaseGrantRequest { id, ttl: 3600 }).await;
+        propose(&shared, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl: 3600 }).await;
     let sizes = [rng.pick(&[100, 1400, 2100, 3900]), rng.pick(&[3900, 20_000, 100_000, 1 << 20])];
     while result.is_ok() {
         let (key_bytes, value_bytes) = (rng.pick(&[16, 16, KEY_BYTES]), rng.pick(&sizes));
@@ -166,9 +171,10 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
         };
         let success =
             groups.by_ref().take((400_000 / value_bytes).clamp(1, 100)).map(put).collect();
-        result = match shared.admit(1) {
+        result = match shared.check_quota(1) {
             Ok(()) => {
-                propose(&shared, Field::Txn, pb::TxnRequest { success, ..Default::default() }).await
+                propose(&shared, RequestKind::Txn, pb::TxnRequest { success, ..Default::default() })
+                    .await
             }
             refused => refused,
         };
@@ -184,7 +190,7 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
 async fn free(shared: Arc<MemberState>, keys: usize) -> Result<(), String> {
     let failed = |error| format!("a request fails on a full volume: {error:?}");
     shared.wait_for_raft_thread().await.map_err(failed)?;
-    assert_eq!(shared.reader.keys(), keys, "acknowledged keys are lost");
+    assert_eq!(shared.reader.key_count(), keys, "acknowledged keys are lost");
     for part in 1..=4 {
         while shared.admit_tombstones().is_err() {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -192,7 +198,7 @@ async fn free(shared: Arc<MemberState>, keys: usize) -> Result<(), String> {
         let range_end = if part < 4 { vec![2, part * 64] } else { vec![3] }.into();
         let deletion =
             pb::DeleteRangeRequest { key: vec![2].into(), range_end, ..Default::default() };
-        propose(&shared, Field::DeleteRange, deletion).await.map_err(failed)?;
+        propose(&shared, RequestKind::DeleteRange, deletion).await.map_err(failed)?;
         compact(Arc::clone(&shared)).await?;
     }
     Ok(())

@@ -17,10 +17,10 @@ use etched_member::leases;
 use etched_member::network_thread;
 use etched_member::peers;
 use etched_member::peers::send_snapshot::announced_mark;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::stepped::{SteppedMember, Thread};
-use etched_member::start::bootstrap::Process;
+use etched_member::start::bootstrap::Environment;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::testing;
 use etched_sim::network::Packet;
@@ -37,7 +37,7 @@ use crate::world::World;
 pub(crate) type Failed = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Member = SteppedMember<SimDisk>;
 
-pub(crate) const FOLDER: &str = "/data/member/snap";
+pub(crate) const DIRECTORY: &str = "/data/member/snap";
 const URL_PREFIX: &str = "http://m";
 
 /// A member refuses a snapshot with these words if it has more than its message says.
@@ -120,7 +120,7 @@ impl Host {
     /// A machine with an empty disk. The log of a founder begins with all founders.
     pub(crate) fn new(id: u64, founders: u64) -> Self {
         let disk = SimDisk::new();
-        disk.create_dir(Path::new(FOLDER)).expect("an empty disk");
+        disk.create_dir(Path::new(DIRECTORY)).expect("an empty disk");
         let first = (1..=founders).filter(|_| id <= founders).map(|id| cluster_member(id, false));
         let (first, remotes) = (first.collect(), Vec::new());
         Self {
@@ -128,7 +128,12 @@ impl Host {
             disk,
             delays: Delays::default(),
             log_is_full: false,
-            begins: InitialCluster { member_id: id, cluster_id: 7, first, remotes },
+            begins: InitialCluster {
+                member_id: id,
+                cluster_id: 7,
+                initial_members: first,
+                remotes,
+            },
             up: None,
             lives: 0,
             sleeps_until: 0,
@@ -156,12 +161,15 @@ impl Host {
 
     fn open(&self, received: &ReceivedSnapshots, world: &World) -> Result<Running, Failed> {
         let outbox = Outbox::default();
-        let process = Process {
-            links: peers::Links::Other(Box::new(Link { id: self.id, outbox: outbox.clone() })),
+        let process = Environment {
+            links: peers::NetworkSetup::Other(Box::new(Link {
+                id: self.id,
+                outbox: outbox.clone(),
+            })),
             flow: world.flow,
             unix_time: world.now() + Duration::from_hours(self.lives),
             seed: Some(world.seed),
-            ..Process::new(PeerClient::new(Link { id: self.id, outbox: outbox.clone() }), 1)
+            ..Environment::new(PeerClient::new(Link { id: self.id, outbox: outbox.clone() }), 1)
         };
         let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
         let (config, begins) = (world.config.clone(), Some(&self.begins));
@@ -216,7 +224,7 @@ impl Host {
     pub(crate) fn repair_disks(&mut self) {
         (self.delays, self.log_is_full) = (Delays::default(), false);
         self.disk.set_log_capacity(None);
-        self.disk.set_left_for_store(None);
+        self.disk.set_store_free_bytes(None);
     }
 
     pub(crate) fn receive(&mut self, packet: Packet<Body>, world: &mut World) {
@@ -257,9 +265,9 @@ impl Host {
     /// The member restarts on a received snapshot, in the same process.
     fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
         let Running { tasks, member, .. } = self.up.take().expect("it runs");
-        let received = member.shared.peers.take_received();
+        let received = member.shared.peers.take_received_snapshots();
         drop(tasks);
-        member.end()?;
+        member.stop()?;
         self.disk.restart(Loss::Process);
         world.checks().outcome.snapshots += 1;
         self.start_with(&received, world);
@@ -314,7 +322,7 @@ impl Running {
             return Ok(false);
         }
         let (store, all) = (disk.store_operations(), disk.operations());
-        let result = self.member.turn(thread);
+        let result = self.member.run_once(thread);
         if before_turn.is_none() && disk.store_operations() > store {
             self.waits[number] = Some((|delays| delays.store_read, now));
         } else if thread == Thread::Raft && disk.operations() > all {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etched_member::leases::forward;
 use etched_member::peers::send_snapshot::announced_mark;
-use etched_member::peers::state::calls::{Calls, Pending, Pieces};
+use etched_member::peers::state::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
 use etched_member::peers::state::network::Network;
 use etched_member::raft::state::event::Event;
 use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
@@ -70,14 +70,14 @@ impl Network for Link {
     }
 }
 
-impl Calls for Link {
-    fn ask<'a>(
+impl PeerHttp for Link {
+    fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
         _: bool,
         wait: Duration,
-    ) -> Pending<'a, Bytes> {
+    ) -> ResponseFuture<'a, Bytes> {
         let (caller, response) = oneshot::channel();
         let call = Call { from: self.id, to: member_id(url), content: Err(request), caller };
         self.outbox.0.lock().push(Sent::Call(Box::new(call)));
@@ -87,7 +87,12 @@ impl Calls for Link {
         })
     }
 
-    fn download<'a>(&'a self, _: &'a str, _: Request<Bytes>, _: Duration) -> Pending<'a, Pieces> {
+    fn download<'a>(
+        &'a self,
+        _: &'a str,
+        _: Request<Bytes>,
+        _: Duration,
+    ) -> ResponseFuture<'a, ChunkReceiver> {
         unreachable!("only a member in standby downloads")
     }
 }
@@ -142,7 +147,7 @@ impl Running {
         let (to, mut rng) = (message.to(), world.rng(message.from()));
         let index = announced_mark(&message).expect("the message of a snapshot").index;
         // After a kill, an etcd leader may announce less than its database has.
-        let is_ahead = world.network.weather.loss > 0 && index > 1 && rng.chance(25);
+        let is_ahead = world.network.faults.loss > 0 && index > 1 && rng.chance(25);
         if is_ahead && let Some(at) = message.snapshot.as_mut().and_then(|of| of.metadata.as_mut())
         {
             at.index = Some(index - 1);
@@ -168,8 +173,8 @@ impl Running {
         }
         let (shared, outbox) = (Arc::clone(&self.member.shared), self.outbox.clone());
         self.tasks.spawn_local(async move {
-            let (status, body) = match forward::answer(&shared, body).await {
-                Ok(answer) => (StatusCode::OK, answer.into()),
+            let (status, body) = match forward::handle(&shared, body).await {
+                Ok(response) => (StatusCode::OK, response.into()),
                 Err((status, reason)) => (status, reason.into()),
             };
             let content = Ok(Response::builder().status(status).body(body).expect("a status"));

@@ -113,7 +113,7 @@ fn check_enough_happens(all: &Outcome) {
     for (count, least) in [
         (all.entries, 500),
         (all.revisions, 100),
-        (all.answers, 500),
+        (all.responses, 500),
         (all.reads, 100),
         (all.renewals, 20),
         (all.expired, 5),

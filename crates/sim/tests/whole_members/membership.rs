@@ -88,7 +88,7 @@ fn settle(cluster: &mut Cluster<'_>) {
 
 /// Each member asks to remove voters that it knows. It may not know yet that the others have left.
 fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
-    let weather = &mut cluster.world.network.weather;
+    let weather = &mut cluster.world.network.faults;
     (weather.loss, weather.delay) = (rng.pick(&[0, 20, 40]), rng.pick(&[0, 6]));
     let (removal_chance, crash_chance) = (rng.pick(&[0, 5, 30, 100]), rng.pick(&[0, 60, 100]));
     let leaving = |cluster: &Cluster<'_>| {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_consensus::DISK_STALL_MAX;
 use etched_fuzz::Rng;
@@ -312,7 +312,7 @@ fn watch(up: &Running) -> Stream {
 
 fn drop_events(stream: &Stream) {
     let (header, context) = (pb::ResponseHeader::default(), Context::from_waker(Waker::noop()));
-    let _ = stream.poll_replies(&context, &header, usize::MAX, &mut Vec::new());
+    let _ = stream.poll_responses(&context, &header, usize::MAX, &mut Vec::new());
 }
 
 async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> Result<(), String> {
@@ -322,7 +322,7 @@ async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
             (format!("load/{}", rng.below(20)).into(), rng.bytes(VALUE_BYTES).into());
         let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
         let write = async {
-            let outcome = shared.propose(NoCredentials, Field::Put, &put).await?;
+            let outcome = shared.propose(NoCredentials, RequestKind::Put, &put).await?;
             outcome.result.map(|_| outcome.revision)
         };
         if let Some(revision) = bounds.check("write", write).await? {
@@ -347,7 +347,7 @@ async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
     // When each lease was last renewed.
     let mut renewed: BTreeMap<i64, Duration> = KEPT.map(|id| (id, began)).collect();
     let mut expire_at = Some(began + Duration::from_secs(observer.checks.borrow().min_ttl as u64));
-    let (mut renewals, mut answers) = (Renewals::new(Arc::clone(&shared)), Vec::new());
+    let (mut renewals, mut responses) = (Renewals::new(Arc::clone(&shared)), Vec::new());
     while bounds.goes_on() {
         let now = observer.now();
         if let Some((id, at)) = renewed.iter().find(|(_, at)| gives_up && now > **at + ttl) {
@@ -361,15 +361,15 @@ async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
         ids.extend(renewed.iter().filter(|(_, at)| now >= **at + ttl / 3).map(|(id, _)| *id));
         renewals.add(&ids);
         let receive = async {
-            while renewals.next(&mut answers).await.is_ok() {
-                for answer in answers.drain(..).filter(|answer| KEPT.contains(&answer.id)) {
-                    if answer.ttl == 0 {
+            while renewals.next(&mut responses).await.is_ok() {
+                for response in responses.drain(..).filter(|response| KEPT.contains(&response.id)) {
+                    if response.ttl == 0 {
                         return Err(format!(
                             "a renewed lease has ended: {:?}, {}",
-                            bounds.fault, answer.id
+                            bounds.fault, response.id
                         ));
                     }
-                    renewed.insert(answer.id, observer.now());
+                    renewed.insert(response.id, observer.now());
                 }
             }
             Ok(())

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use etched_fuzz::Rng;
 use etched_member::peers::send_snapshot;
-use etched_member::repair::running::store::{OwnLog, Replacement};
-use etched_member::repair::state::damage::{Damage, Kind};
+use etched_member::repair::running::store::{LocalLog, Replacement};
+use etched_member::repair::state::damage::{Damage, DamageKind};
 use etched_member::repair::state::files::RepairFiles;
 use etched_sim::Loss;
 
@@ -38,13 +38,13 @@ pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng)
     bytes.truncate(rng.below(bytes.len()));
     disk.put(&store, &bytes).expect("a working disk");
     let (files, mark) = (RepairFiles::new(disk.clone(), config), send_snapshot::mark(view));
-    let damage = Damage { kind: Kind::Store, reason: "it is cut".to_owned() };
+    let damage = Damage { kind: DamageKind::Store, reason: "it is cut".to_owned() };
     let open = |path: &Path, options| snapshots::open_store(disk, path, options);
     loop {
         if rng.chance(50) {
             disk.crash_after(rng.below_u64(150));
         }
-        let replaced = OwnLog::read(&files).and_then(|log| {
+        let replaced = LocalLog::read(&files).and_then(|log| {
             Replacement { files: &files, config, log: &log, damage: &damage, open: &open }
                 .run(&mark, body.incoming())
         });

@@ -10,7 +10,7 @@ use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::SnapshotMark;
 use tokio::sync::mpsc;
 
-use crate::host::{FOLDER, Failed};
+use crate::host::{DIRECTORY, Failed};
 
 /// The contents of a snapshot: rows, or a database of etcd.
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ impl Body {
         for piece in [Some(self.bytes.clone()), None] {
             sender.try_send(piece).expect("space for two");
         }
-        IncomingSnapshot { are_rows: self.are_rows, pieces }
+        IncomingSnapshot { are_rows: self.are_rows, chunks: pieces }
     }
 }
 
@@ -65,6 +65,6 @@ pub(crate) fn take(
     body: &Body,
 ) -> Result<(), Failed> {
     let open = |path: &Path, options| open_store(disk, path, options);
-    let builder = StoreBuilder { disk, open: &open, goes_on: &|| true };
-    Ok(builder.build(received, Path::new(FOLDER), mark, body.incoming())?)
+    let builder = StoreBuilder { disk, open: &open, should_continue: &|| true };
+    Ok(builder.build(received, Path::new(DIRECTORY), mark, body.incoming())?)
 }

@@ -75,7 +75,8 @@ impl Watch {
     pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks) -> bool {
         let Some((_, _, stream)) = &self.at else { return false };
         let (mut replies, context) = (Vec::new(), Context::from_waker(Waker::noop()));
-        let polled = stream.poll_replies(&context, &ResponseHeader::default(), bytes, &mut replies);
+        let polled =
+            stream.poll_responses(&context, &ResponseHeader::default(), bytes, &mut replies);
         for reply in replies {
             let decode = |event: &Bytes| Event::decode(event.clone()).expect("an event");
             let events: Vec<Event> = reply.events.iter().map(decode).collect();

@@ -71,7 +71,7 @@ impl World {
     pub(crate) fn new(seed: u64, rng: &mut Rng) -> Self {
         let weather = FaultRates {
             loss: rng.pick(&[0, 0, 5, 20]),
-            twice: rng.pick(&[0, 5]),
+            duplicate: rng.pick(&[0, 5]),
             delay: rng.pick(&[0, 0, 6]),
             late: rng.pick(&[0, 0, 5]),
         };

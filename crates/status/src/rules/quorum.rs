@@ -11,7 +11,7 @@ use crate::text::printable;
 
 pub(super) fn outages(facts: &Facts<'_>) -> Vec<Finding> {
     let outage = if !facts.cluster.probes.iter().any(Probe::responds) {
-        Some(no_answer(facts))
+        Some(no_response(facts))
     } else if facts.commits() == Some(false) && facts.lacks_quorum() {
         Some(no_quorum(facts))
     } else {
@@ -27,7 +27,7 @@ fn describe(probe: &Probe) -> String {
     format!("{} has given only metrics, with the state \"{}\".", probe.url, state.trim())
 }
 
-fn no_answer(facts: &Facts<'_>) -> Finding {
+fn no_response(facts: &Facts<'_>) -> Finding {
     let probes = &facts.cluster.probes;
     let finding = Finding::new("no-answer", Critical, "No member answers.")
         .evidence(sentences(probes.iter().map(describe)));

@@ -33,7 +33,7 @@ pub(crate) use crate::trees::BLOCK;
 use crate::{
     error::is_bad_sector,
     locks::locks_of,
-    types::{CheckedPart, Options},
+    types::{CheckProgress, Options},
 };
 
 /// redb's header: written in pieces and checked by redb itself.
@@ -45,14 +45,14 @@ const ATTEMPTS: usize = 2;
 
 /// The bytes between two syncs, in eighths of the usual number.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Syncs {
+pub(crate) enum SyncInterval {
     /// This takes longer, but a sync of the log waits less.
     Short = 1,
     Usual = 8,
     Long = 32,
 }
 
-impl Syncs {
+impl SyncInterval {
     pub(crate) const fn bytes(self, usual: usize) -> usize {
         (usual / Self::Usual as usize).saturating_mul(self as usize)
     }
@@ -60,42 +60,42 @@ impl Syncs {
 
 thread_local! {
     /// Whether this thread is inside [`as_writer`].
-    static WRITES: Cell<bool> = const { Cell::new(false) };
-    static SYNCS: Cell<Syncs> = const { Cell::new(Syncs::Usual) };
+    static IS_WRITER: Cell<bool> = const { Cell::new(false) };
+    static SYNC_INTERVAL: Cell<SyncInterval> = const { Cell::new(SyncInterval::Usual) };
 }
 
 /// Runs a write transaction, whose writes are synced in small pieces.
 pub(crate) fn as_writer<T>(write: impl FnOnce() -> T) -> T {
-    WRITES.set(true);
+    IS_WRITER.set(true);
     let written = write();
-    WRITES.set(false);
+    IS_WRITER.set(false);
     written
 }
 
 /// Syncs the write transactions of `write` in pieces of another size.
-pub(crate) fn with_syncs<T>(syncs: Syncs, write: impl FnOnce() -> T) -> T {
-    SYNCS.set(syncs);
+pub(crate) fn with_sync_interval<T>(syncs: SyncInterval, write: impl FnOnce() -> T) -> T {
+    SYNC_INTERVAL.set(syncs);
     let written = write();
-    SYNCS.set(Syncs::Usual);
+    SYNC_INTERVAL.set(SyncInterval::Usual);
     written
 }
 
 /// The backend that redb gets. It adds the checksums to that of a medium.
 #[derive(Debug)]
-pub(crate) struct CheckedPages {
+pub(crate) struct ChecksummedBackend {
     inner: Arc<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
     writes_stopped: Arc<AtomicBool>,
     /// A sync has failed. After that, the system treats the unwritten pages as clean, and the next sync would succeed.
     /// redb forgets errors of writes that make space for a read. So this field remembers them.
-    lost: Arc<AtomicBool>,
+    sync_failed: Arc<AtomicBool>,
     unsynced: Arc<AtomicUsize>,
     /// [`Options::unsynced_bytes`](crate::Options::unsynced_bytes), unless `inner` syncs by itself.
     unsynced_max: usize,
 }
 
-impl CheckedPages {
+impl ChecksummedBackend {
     /// After `writes_stopped` is set, nothing is written any more. redb makes buffered commits durable when it is
     /// dropped, but only a checkpoint may do that, because the log must have its HardState first.
     pub(crate) fn new(
@@ -109,11 +109,11 @@ impl CheckedPages {
             false => (inner.into(), options.unsynced_bytes),
         };
         Self {
-            inner: Arc::new(VolumeFile::new(inner, options.outlasts_full_disk)),
-            sums: options.sums.clone().unwrap_or_default().0,
+            inner: Arc::new(VolumeFile::new(inner, options.survives_full_disk)),
+            sums: options.checksums.clone().unwrap_or_default().0,
             unchanged: Arc::new(unchanged),
             writes_stopped,
-            lost: Arc::default(),
+            sync_failed: Arc::default(),
             unsynced: Arc::default(),
             unsynced_max,
         }
@@ -121,15 +121,15 @@ impl CheckedPages {
 
     pub(crate) fn checker(&self) -> PageChecker {
         let (sums, unchanged) = (Arc::clone(&self.sums), Arc::clone(&self.unchanged));
-        let (lost, unsynced) = (Arc::clone(&self.lost), Arc::clone(&self.unsynced));
-        PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged, lost, unsynced }
+        let (sync_failed, unsynced) = (Arc::clone(&self.sync_failed), Arc::clone(&self.unsynced));
+        PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged, sync_failed, unsynced }
     }
 
     fn check_open(&self) -> io::Result<()> {
         if self.writes_stopped.load(Ordering::Acquire) {
             return Err(io::Error::other("closed without a checkpoint"));
         }
-        if self.lost.load(Ordering::Acquire) {
+        if self.sync_failed.load(Ordering::Acquire) {
             return Err(io::Error::other("a sync has failed before"));
         }
         Ok(())
@@ -147,33 +147,33 @@ impl CheckedPages {
     }
 
     /// The first block of `bytes`, which were read at `offset`, that does not match its sum.
-    fn first_bad(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
+    fn first_mismatch(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         whole_blocks(offset, bytes).find_map(|(block, bytes)| {
             let known = usize::try_from(block).ok().and_then(|block| sums.get(block))?;
-            let sum = sum_of(bytes);
+            let sum = block_checksum(bytes);
             let before = known.compare_exchange(UNKNOWN, sum, Ordering::AcqRel, Ordering::Acquire);
             matches!(before, Err(before) if before != sum).then_some(block)
         })
     }
 
     /// Stores the sums of written blocks. The sum of a partly written block stays unknown.
-    fn note(&self, offset: u64, bytes: &[u8]) {
+    fn record_checksums(&self, offset: u64, bytes: &[u8]) {
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         for (block, bytes) in whole_blocks(offset, bytes) {
-            set(&sums, block, sum_of(bytes));
+            set(&sums, block, block_checksum(bytes));
         }
     }
 
-    fn forget(&self, offset: u64, length: usize) {
+    fn invalidate(&self, offset: u64, length: usize) {
         let end = (offset + length as u64).div_ceil(BLOCK as u64);
-        self.unchanged.forget(offset / BLOCK as u64..end);
-        self.cover(end);
+        self.unchanged.invalidate(offset / BLOCK as u64..end);
+        self.grow_to(end);
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         (offset / BLOCK as u64..end).for_each(|block| set(&sums, block, UNKNOWN));
     }
 
-    fn cover(&self, blocks: u64) {
+    fn grow_to(&self, blocks: u64) {
         let Ok(blocks) = usize::try_from(blocks) else { return };
         if self.sums.read().unwrap_or_else(PoisonError::into_inner).len() < blocks {
             let mut sums = self.sums.write().unwrap_or_else(PoisonError::into_inner);
@@ -190,7 +190,7 @@ pub(crate) struct PageChecker {
     medium: Weak<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
-    lost: Arc<AtomicBool>,
+    sync_failed: Arc<AtomicBool>,
     unsynced: Arc<AtomicUsize>,
 }
 
@@ -201,7 +201,7 @@ impl PageChecker {
             return Ok(());
         }
         self.unsynced.store(0, Ordering::Relaxed);
-        self.medium()?.sync_data().inspect_err(|_| self.lost.store(true, Ordering::Release))
+        self.medium()?.sync_data().inspect_err(|_| self.sync_failed.store(true, Ordering::Release))
     }
 
     /// Reads from the first known block at or after `offset`, and verifies nothing. Returns the range that it has read.
@@ -228,7 +228,7 @@ impl PageChecker {
 
     /// Checks about `bytes` from the first known block at or after `offset`. The length of the file must not change
     /// during the call. Its blocks may change, because redb writes to make space for a read.
-    pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckedPart> {
+    pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckProgress> {
         let medium = self.medium()?;
         let (first, blocks) = self.next_known(&medium, offset)?;
         let end = blocks.min(first + bytes.div_ceil(BLOCK) as u64);
@@ -243,27 +243,27 @@ impl PageChecker {
             // A write changes the sum before it changes the block. So a block is damaged if it differs from a sum that
             // is the same before and after the read.
             let mut sum = self.sum(block);
-            while sum != UNKNOWN && sum != sum_of(bytes) {
+            while sum != UNKNOWN && sum != block_checksum(bytes) {
                 medium.read(block * BLOCK as u64, bytes)?;
                 let before = std::mem::replace(&mut sum, self.sum(block));
-                if before == sum && sum != sum_of(bytes) {
+                if before == sum && sum != block_checksum(bytes) {
                     return Err(damaged(block));
                 }
             }
         }
-        Ok(CheckedPart { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
+        Ok(CheckProgress { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
     }
 
     /// Forgets the sums of blocks that become holes.
-    pub(crate) fn forget(&self, bytes: &std::ops::Range<u64>) {
+    pub(crate) fn invalidate(&self, bytes: &std::ops::Range<u64>) {
         let blocks = bytes.start / BLOCK as u64..bytes.end / BLOCK as u64;
-        self.unchanged.forget(blocks.clone());
+        self.unchanged.invalidate(blocks.clone());
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         blocks.for_each(|block| set(&sums, block, UNKNOWN));
     }
 
     /// Whether the pages that were there at the open have checksums.
-    pub(crate) fn knows_old_pages(&self) -> bool {
+    pub(crate) fn has_initial_checksums(&self) -> bool {
         self.unchanged.end() > 0
     }
 
@@ -296,7 +296,7 @@ fn set(sums: &[AtomicU32], block: u64, sum: u32) {
     }
 }
 
-fn sum_of(block: &[u8]) -> u32 {
+fn block_checksum(block: &[u8]) -> u32 {
     crc32c::crc32c(block).max(1)
 }
 
@@ -308,7 +308,7 @@ fn whole_blocks(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])>
     (first..).zip(blocks).filter(|(block, _)| *block >= HEADER_BLOCKS)
 }
 
-impl StorageBackend for CheckedPages {
+impl StorageBackend for ChecksummedBackend {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }
@@ -320,11 +320,11 @@ impl StorageBackend for CheckedPages {
             self.read_medium(offset, out)?;
             return if page.matches(out) { Ok(()) } else { Err(damaged(block)) };
         }
-        self.cover((offset + out.len() as u64).div_ceil(BLOCK as u64));
+        self.grow_to((offset + out.len() as u64).div_ceil(BLOCK as u64));
         let mut bad = None;
         for _ in 0..ATTEMPTS {
             self.read_medium(offset, out)?;
-            bad = self.first_bad(offset, out);
+            bad = self.first_mismatch(offset, out);
             if bad.is_none() {
                 return Ok(());
             }
@@ -334,7 +334,7 @@ impl StorageBackend for CheckedPages {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_open()?;
-        self.unchanged.forget(len / BLOCK as u64..u64::MAX);
+        self.unchanged.invalidate(len / BLOCK as u64..u64::MAX);
         let mut sums = self.sums.write().unwrap_or_else(PoisonError::into_inner);
         sums.truncate(usize::try_from(len / BLOCK as u64).unwrap_or(usize::MAX));
         self.inner.set_len(len)
@@ -344,18 +344,18 @@ impl StorageBackend for CheckedPages {
         self.check_open()?;
         self.unsynced.store(0, Ordering::Relaxed);
         let synced = self.inner.sync_data();
-        synced.inspect_err(|_| self.lost.store(true, Ordering::Release))
+        synced.inspect_err(|_| self.sync_failed.store(true, Ordering::Release))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.check_open()?;
         // First, so that the old sum is gone if the write fails, and for a read at the same time.
-        self.forget(offset, data.len());
+        self.invalidate(offset, data.len());
         self.inner.write(offset, data)?;
-        self.note(offset, data);
+        self.record_checksums(offset, data);
         let before = self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
-        let most = SYNCS.get().bytes(self.unsynced_max);
-        let due = before.saturating_add(data.len()) >= most && WRITES.get();
+        let limit = SYNC_INTERVAL.get().bytes(self.unsynced_max);
+        let due = before.saturating_add(data.len()) >= limit && IS_WRITER.get();
         if due { self.sync_data() } else { Ok(()) }
     }
 
@@ -406,22 +406,26 @@ mod tests {
     }
 
     /// Pages that are synced at every piece, of which sync number `fails` fails, and how often that was tried.
-    fn counting(fails: usize) -> (CheckedPages, Arc<AtomicUsize>) {
+    fn counting(fails: usize) -> (ChecksummedBackend, Arc<AtomicUsize>) {
         let syncs = Arc::<AtomicUsize>::default();
         let medium = Counting(InMemoryBackend::new(), Arc::clone(&syncs), fails);
-        let pages =
-            CheckedPages::new(Box::new(medium), Default::default(), &options(), Default::default());
+        let pages = ChecksummedBackend::new(
+            Box::new(medium),
+            Default::default(),
+            &options(),
+            Default::default(),
+        );
         pages.set_len(4 * PIECE as u64).unwrap();
         (pages, syncs)
     }
 
-    fn write_pieces(pages: &CheckedPages, pieces: usize) -> io::Result<()> {
+    fn write_pieces(pages: &ChecksummedBackend, pieces: usize) -> io::Result<()> {
         let mut blocks = 0..(pieces * PIECE / BLOCK) as u64;
         blocks.try_for_each(|block| pages.write(block * BLOCK as u64, &[1; BLOCK]))
     }
 
-    fn pages() -> CheckedPages {
-        let pages = CheckedPages::new(
+    fn pages() -> ChecksummedBackend {
+        let pages = ChecksummedBackend::new(
             Box::new(InMemoryBackend::new()),
             Default::default(),
             &options(),
@@ -480,7 +484,7 @@ mod tests {
     #[test]
     fn short_syncs_are_more_frequent_only_while_they_are_asked_for() {
         let (pages, syncs) = counting(usize::MAX);
-        with_syncs(Syncs::Short, || as_writer(|| write_pieces(&pages, 1))).unwrap();
+        with_sync_interval(SyncInterval::Short, || as_writer(|| write_pieces(&pages, 1))).unwrap();
         assert_eq!(syncs.load(Ordering::Relaxed), 8);
         as_writer(|| write_pieces(&pages, 1)).unwrap();
         assert_eq!(syncs.load(Ordering::Relaxed), 9);

@@ -8,19 +8,19 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::BLOCK;
-use crate::trees::PageSum;
+use crate::trees::PageChecksum;
 
 /// The value of a block that is in no such page.
 const NONE: u64 = 0;
 
-/// For the first block of a page: its packed [`PageSum`], which has the highest bit set. For another block of the page:
+/// For the first block of a page: its packed [`PageChecksum`], which has the highest bit set. For another block of the page:
 /// its distance from the first one.
 #[derive(Debug, Default)]
 pub(crate) struct UnchangedPages(Vec<AtomicU64>);
 
 impl UnchangedPages {
     /// Adds the page that begins at `block`.
-    pub(crate) fn add(&mut self, block: u64, sum: PageSum) {
+    pub(crate) fn add(&mut self, block: u64, sum: PageChecksum) {
         let (first, blocks) = (block as usize, sum.bytes() / BLOCK);
         if self.0.len() < first + blocks {
             self.0.resize_with(first + blocks, AtomicU64::default);
@@ -36,15 +36,15 @@ impl UnchangedPages {
     }
 
     /// The page that begins at `block`.
-    pub(super) fn at(&self, block: u64) -> Option<PageSum> {
-        PageSum::unpack(self.0.get(usize::try_from(block).ok()?)?.load(Ordering::Acquire))
+    pub(super) fn at(&self, block: u64) -> Option<PageChecksum> {
+        PageChecksum::unpack(self.0.get(usize::try_from(block).ok()?)?.load(Ordering::Acquire))
     }
 
     /// Forgets the pages that have a part of these blocks. Called before the blocks are written or cut off.
-    pub(super) fn forget(&self, blocks: std::ops::Range<u64>) {
+    pub(super) fn invalidate(&self, blocks: std::ops::Range<u64>) {
         for block in blocks.start as usize..blocks.end.min(self.end()) as usize {
             let value = self.0[block].swap(NONE, Ordering::AcqRel);
-            if value != NONE && PageSum::unpack(value).is_none() {
+            if value != NONE && PageChecksum::unpack(value).is_none() {
                 self.0[block - value as usize].store(NONE, Ordering::Release);
             }
         }

@@ -1,7 +1,7 @@
 //! The lowest layer above the file. It keeps writes that find no space in memory, and gives free blocks back.
 //!
 //! ```text
-//! write ── no space, or others wait ──> backlog ── catch_up, in the same order ──> file
+//! write ── no space, or others wait ──> backlog ── drain_backlog, in the same order ──> file
 //! read <── the file, with the backlog over it
 //! ```
 //! redb refuses all reads and writes after one failed write, so it must never see a full disk.
@@ -34,7 +34,7 @@ enum Operation {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Block {
+enum BlockState {
     Unknown,
     Old,
     /// It was written after the checkpoint in the file.
@@ -47,7 +47,7 @@ enum Block {
 #[derive(Debug, Default)]
 struct State {
     backlog: VecDeque<Operation>,
-    blocks: Vec<Block>,
+    blocks: Vec<BlockState>,
     /// Which of its two commits the header in the file names. Each checkpoint changes that.
     slot: Option<bool>,
     /// Whether the free blocks of that checkpoint were looked for.
@@ -75,7 +75,7 @@ impl VolumeFile {
     }
 
     /// Without this, a write that finds no space fails.
-    pub(crate) fn keep_backlog(&self) {
+    pub(crate) fn enable_backlog(&self) {
         self.keeps_backlog.store(true, Ordering::Release);
     }
 
@@ -88,7 +88,7 @@ impl VolumeFile {
     }
 
     /// Writes as much of the backlog as fits. Returns whether that was all. It must not be called again after an error.
-    pub(crate) fn catch_up(&self) -> io::Result<bool> {
+    pub(crate) fn drain_backlog(&self) -> io::Result<bool> {
         while self.has_backlog() {
             let mut state = self.state();
             let operation = state.backlog.pop_front().expect("one caller at a time takes from it");
@@ -110,21 +110,21 @@ impl VolumeFile {
 
     fn write_now(&self, state: &mut State, offset: u64, data: &[u8]) -> io::Result<()> {
         let blocks = offset as usize / BLOCK..(offset as usize + data.len()).div_ceil(BLOCK);
-        state.blocks(blocks).fill(Block::New);
+        state.blocks(blocks).fill(BlockState::New);
         self.file.write(offset, data)?;
         if offset == 0
-            && let Some(slot) = trees::slot(data)
+            && let Some(slot) = trees::commit_slot(data)
             && state.slot.replace(slot) == Some(!slot)
         {
-            for block in state.blocks.iter_mut().filter(|block| **block == Block::New) {
-                *block = Block::Old;
+            for block in state.blocks.iter_mut().filter(|block| **block == BlockState::New) {
+                *block = BlockState::Old;
             }
             state.is_searched = false;
         }
         Ok(())
     }
 
-    fn now_or_later(
+    fn run_or_queue(
         &self,
         now: impl FnOnce(&mut State) -> io::Result<()>,
         later: impl FnOnce() -> Operation,
@@ -143,19 +143,19 @@ impl VolumeFile {
 
     /// Finds the free blocks, unless that was done since the last checkpoint. This reads a hundredth of the file. Returns
     /// the length of the file if it has searched. No commit may run in that time.
-    pub(crate) fn search(&self) -> io::Result<Option<u64>> {
+    pub(crate) fn find_free_blocks(&self) -> io::Result<Option<u64>> {
         if std::mem::replace(&mut self.state().is_searched, true) {
             return Ok(None);
         }
         let Some(used) = trees::used_blocks(&*self.file)? else { return Ok(None) };
         let mut state = self.state();
-        state.blocks.resize(used.len(), Block::Unknown);
+        state.blocks.resize(used.len(), BlockState::Unknown);
         for (block, is_used) in state.blocks.iter_mut().zip(used) {
             *block = match *block {
-                Block::New => Block::New,
-                _ if is_used => Block::Old,
-                Block::Hole => Block::Hole,
-                _ => Block::Free,
+                BlockState::New => BlockState::New,
+                _ if is_used => BlockState::Old,
+                BlockState::Hole => BlockState::Hole,
+                _ => BlockState::Free,
             };
         }
         self.file.len().map(Some)
@@ -165,9 +165,9 @@ impl VolumeFile {
     pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
         let (mut used, mut free) = (0, 0);
         for blocks in self.state().blocks.get(1..).unwrap_or_default().chunks(run) {
-            if blocks.iter().any(|block| matches!(block, Block::Old | Block::New)) {
+            if blocks.iter().any(|block| matches!(block, BlockState::Old | BlockState::New)) {
                 used += run;
-            } else if blocks[0] == Block::Free {
+            } else if blocks[0] == BlockState::Free {
                 free += run;
             }
         }
@@ -176,7 +176,7 @@ impl VolumeFile {
 
     /// Passes runs of free blocks to `punch`, until it returns that about `bytes` were freed, or None for a failure. The
     /// last blocks go first, because redb prefers the first ones. No commit may run in that time.
-    pub(crate) fn give_back(
+    pub(crate) fn release_free_blocks(
         &self,
         bytes: u64,
         mut punch: impl FnMut(&[Range<u64>]) -> Option<u64>,
@@ -190,7 +190,9 @@ impl VolumeFile {
             let mut state = self.state();
             let mut runs: Vec<Range<u64>> = Vec::new();
             let blocks = state.blocks(first..end);
-            for (number, _) in (first..).zip(&*blocks).filter(|(_, block)| **block == Block::Free) {
+            for (number, _) in
+                (first..).zip(&*blocks).filter(|(_, block)| **block == BlockState::Free)
+            {
                 let bytes = (number * BLOCK) as u64..((number + 1) * BLOCK) as u64;
                 match runs.last_mut() {
                     Some(last) if last.end == bytes.start => last.end = bytes.end,
@@ -200,8 +202,8 @@ impl VolumeFile {
             if !runs.is_empty() {
                 let Some(so_far) = punch(&runs) else { break };
                 freed = so_far;
-                for block in blocks.iter_mut().filter(|block| **block == Block::Free) {
-                    *block = Block::Hole;
+                for block in blocks.iter_mut().filter(|block| **block == BlockState::Free) {
+                    *block = BlockState::Hole;
                 }
             }
             end = first;
@@ -222,8 +224,8 @@ impl VolumeFile {
 }
 
 impl State {
-    fn blocks(&mut self, blocks: Range<usize>) -> &mut [Block] {
-        self.blocks.resize(self.blocks.len().max(blocks.end), Block::Unknown);
+    fn blocks(&mut self, blocks: Range<usize>) -> &mut [BlockState] {
+        self.blocks.resize(self.blocks.len().max(blocks.end), BlockState::Unknown);
         &mut self.blocks[blocks]
     }
 }
@@ -265,7 +267,7 @@ impl StorageBackend for VolumeFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.now_or_later(|_| self.file.set_len(len), || Operation::SetLen(len))
+        self.run_or_queue(|_| self.file.set_len(len), || Operation::SetLen(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -278,7 +280,7 @@ impl StorageBackend for VolumeFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let later = || Operation::Write(offset, data.to_vec());
-        self.now_or_later(|state| self.write_now(state, offset, data), later)
+        self.run_or_queue(|state| self.write_now(state, offset, data), later)
     }
 
     fn close(&self) -> io::Result<()> {

@@ -26,20 +26,20 @@ const RUN_BYTES: usize = 1 << 20;
 
 /// Blocks that wait to be written.
 #[derive(Debug, Default)]
-struct Piece {
+struct Batch {
     bytes: Vec<u8>,
     /// Where in `bytes` each block of the file begins.
-    places: BTreeMap<u64, usize>,
+    offsets: BTreeMap<u64, usize>,
 }
 
-impl Piece {
+impl Batch {
     fn clear(&mut self) {
         self.bytes.clear();
-        self.places.clear();
+        self.offsets.clear();
     }
 
     fn put(&mut self, block: u64, bytes: &[u8]) {
-        let place = *self.places.entry(block).or_insert(self.bytes.len());
+        let place = *self.offsets.entry(block).or_insert(self.bytes.len());
         if place == self.bytes.len() {
             self.bytes.extend_from_slice(bytes);
         } else {
@@ -49,11 +49,11 @@ impl Piece {
 
     fn write_to(&self, file: &dyn StorageBackend) -> io::Result<()> {
         let mut run = Vec::with_capacity(RUN_BYTES.min(self.bytes.len()));
-        let mut blocks = self.places.iter().peekable();
+        let mut blocks = self.offsets.iter().peekable();
         while let Some((block, &place)) = blocks.next() {
             run.extend_from_slice(&self.bytes[place..][..BLOCK]);
-            let goes_on = blocks.peek().is_some_and(|(next, _)| **next == block + 1);
-            if !goes_on || run.len() == RUN_BYTES {
+            let is_contiguous = blocks.peek().is_some_and(|(next, _)| **next == block + 1);
+            if !is_contiguous || run.len() == RUN_BYTES {
                 let end = (block + 1) * BLOCK as u64;
                 file.write(end - run.len() as u64, &run)?;
                 run.clear();
@@ -78,13 +78,15 @@ impl Piece {
     }
 
     /// Overwrites `out`, which was read at `offset`, with the newer blocks that it has.
-    fn cover(&self, offset: u64, out: &mut [u8]) {
+    fn overlay(&self, offset: u64, out: &mut [u8]) {
         let end = offset + out.len() as u64;
-        for (&block, &place) in self.places.range(offset / BLOCK as u64..end.div_ceil(BLOCK as u64))
+        for (&block, &place) in
+            self.offsets.range(offset / BLOCK as u64..end.div_ceil(BLOCK as u64))
         {
             let start = block * BLOCK as u64;
             let (from, to) = (start.max(offset), (start + BLOCK as u64).min(end));
-            let within = |at: u64, of: u64| usize::try_from(at - of).expect("within the buffer");
+            let within =
+                |at: u64, base: u64| usize::try_from(at - base).expect("within the buffer");
             let bytes = &self.bytes[place..][within(from, start)..within(to, start)];
             out[within(from, offset)..within(to, offset)].copy_from_slice(bytes);
         }
@@ -93,12 +95,12 @@ impl Piece {
 
 #[derive(Debug, Default)]
 struct State {
-    collected: Piece,
+    collected: Batch,
     /// The last piece that was written. Its memory is used again, because new memory costs more than filling it.
-    spare: Piece,
-    under_way: Option<(Arc<Piece>, JoinHandle<io::Result<()>>)>,
+    spare: Batch,
+    in_flight: Option<(Arc<Batch>, JoinHandle<io::Result<()>>)>,
     /// The error of a write that was reported as successful before it happened.
-    lost: Option<(io::ErrorKind, String)>,
+    failure: Option<(io::ErrorKind, String)>,
 }
 
 /// A backend that writes later. [`sync_data`](StorageBackend::sync_data) makes all earlier writes durable.
@@ -106,42 +108,42 @@ struct State {
 pub(crate) struct WriteBehind {
     file: Arc<dyn StorageBackend>,
     /// Bytes of a piece. Two of them at most are in memory.
-    piece_bytes: usize,
+    batch_bytes: usize,
     state: RwLock<State>,
 }
 
 impl WriteBehind {
-    pub(crate) fn new(file: Box<dyn StorageBackend>, piece_bytes: usize) -> Self {
-        Self { file: file.into(), piece_bytes, state: RwLock::default() }
+    pub(crate) fn new(file: Box<dyn StorageBackend>, batch_bytes: usize) -> Self {
+        Self { file: file.into(), batch_bytes, state: RwLock::default() }
     }
 
     /// Runs `work`, unless a write was lost before. Remembers an error, because no piece has the lost blocks any more.
-    fn unless_lost(&self, work: impl FnOnce(&mut State) -> io::Result<()>) -> io::Result<()> {
+    fn unless_failed(&self, work: impl FnOnce(&mut State) -> io::Result<()>) -> io::Result<()> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         check(&state)?;
         let done = work(&mut state);
-        state.lost = done.as_ref().err().map(|error| (error.kind(), error.to_string()));
+        state.failure = done.as_ref().err().map(|error| (error.kind(), error.to_string()));
         done
     }
 
     /// Starts to write the collected blocks, after the piece before them is written.
-    fn begin(&self, state: &mut State) -> io::Result<()> {
-        settle(state)?;
+    fn start_write(&self, state: &mut State) -> io::Result<()> {
+        wait_for_in_flight(state)?;
         let spare = std::mem::take(&mut state.spare);
-        let piece = Arc::new(std::mem::replace(&mut state.collected, spare));
-        let (of_thread, file) = (Arc::clone(&piece), Arc::clone(&self.file));
-        let work = move || of_thread.write_while_syncing(&*file);
+        let batch = Arc::new(std::mem::replace(&mut state.collected, spare));
+        let (thread_batch, file) = (Arc::clone(&batch), Arc::clone(&self.file));
+        let work = move || thread_batch.write_while_syncing(&*file);
         match thread::Builder::new().name("behind".to_owned()).spawn(work) {
-            Ok(thread) => state.under_way = Some((piece, thread)),
+            Ok(thread) => state.in_flight = Some((batch, thread)),
             // The system may not be able to start a thread.
-            Err(_) => piece.write_to(&*self.file)?,
+            Err(_) => batch.write_to(&*self.file)?,
         }
         Ok(())
     }
 
     /// Writes all collected blocks.
-    fn catch_up(&self, state: &mut State) -> io::Result<()> {
-        settle(state)?;
+    fn write_all_pending(&self, state: &mut State) -> io::Result<()> {
+        wait_for_in_flight(state)?;
         state.collected.write_to(&*self.file)?;
         state.collected.clear();
         Ok(())
@@ -150,19 +152,19 @@ impl WriteBehind {
 
 /// Fails if a write was lost: a read would return old data, and the next sync would succeed.
 fn check(state: &State) -> io::Result<()> {
-    match &state.lost {
+    match &state.failure {
         Some((kind, why)) => Err(io::Error::new(*kind, why.clone())),
         None => Ok(()),
     }
 }
 
 /// Waits for the piece that is being written.
-fn settle(state: &mut State) -> io::Result<()> {
-    let Some((piece, thread)) = state.under_way.take() else { return Ok(()) };
+fn wait_for_in_flight(state: &mut State) -> io::Result<()> {
+    let Some((batch, thread)) = state.in_flight.take() else { return Ok(()) };
     thread.join().unwrap_or_else(|_| Err(io::Error::other("a write has panicked")))?;
-    if let Some(mut piece) = Arc::into_inner(piece) {
-        piece.clear();
-        state.spare = piece;
+    if let Some(mut batch) = Arc::into_inner(batch) {
+        batch.clear();
+        state.spare = batch;
     }
     Ok(())
 }
@@ -176,23 +178,23 @@ impl StorageBackend for WriteBehind {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         check(&state)?;
         self.file.read(offset, out)?;
-        if let Some((piece, _)) = &state.under_way {
-            piece.cover(offset, out);
+        if let Some((batch, _)) = &state.in_flight {
+            batch.overlay(offset, out);
         }
-        state.collected.cover(offset, out);
+        state.collected.overlay(offset, out);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.unless_lost(|state| {
-            self.catch_up(state)?;
+        self.unless_failed(|state| {
+            self.write_all_pending(state)?;
             self.file.set_len(len)
         })
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.unless_lost(|state| {
-            self.catch_up(state)?;
+        self.unless_failed(|state| {
+            self.write_all_pending(state)?;
             // Frees the memory: the file is full, and its readers need the memory more.
             (state.collected, state.spare) = Default::default();
             self.file.sync_data()
@@ -200,22 +202,26 @@ impl StorageBackend for WriteBehind {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.unless_lost(|state| {
+        self.unless_failed(|state| {
             let first = offset / BLOCK as u64;
             if first * BLOCK as u64 != offset || !data.len().is_multiple_of(BLOCK) {
-                self.catch_up(state)?;
+                self.write_all_pending(state)?;
                 return self.file.write(offset, data);
             }
             for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK)) {
                 state.collected.put(block, bytes);
             }
-            if state.collected.bytes.len() < self.piece_bytes { Ok(()) } else { self.begin(state) }
+            if state.collected.bytes.len() < self.batch_bytes {
+                Ok(())
+            } else {
+                self.start_write(state)
+            }
         })
     }
 
     fn close(&self) -> io::Result<()> {
         // The file may be removed after this, so no thread may write to it any more.
-        let settled = self.unless_lost(settle);
+        let settled = self.unless_failed(wait_for_in_flight);
         settled.and(self.file.close())
     }
 

@@ -25,17 +25,17 @@ use etched_mvcc::Revision;
 
 use super::{Storage, Writer, space};
 use crate::{
-    codec::State,
+    codec::FileState,
     encoded::NewRecord,
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_state},
-    guard::Guard,
+    guard::ErrorGuard,
     page_count::PageCount,
-    pages::{Syncs, with_syncs},
+    pages::{SyncInterval, with_sync_interval},
     removal::remove_records,
-    retired::Retired,
+    retired::RetiredFile,
     types::{Durability, Table},
-    view::{Misses, View},
+    view::{GapCheck, View},
 };
 
 /// The number and the size of the batches that [`Defragmentation::step_quickly`] copies.
@@ -58,21 +58,21 @@ pub(crate) struct Journal {
 pub struct Defragmentation<'s> {
     storage: &'s Storage,
     file: Arc<OpenFile>,
-    state: State,
+    state: FileState,
     /// All records below this revision are copied.
     from: Revision,
     /// Whether the rows of the other tables are copied.
-    rows: bool,
+    rows_copied: bool,
     /// The copy has replaced the file, so it must not be removed.
     installed: bool,
-    _turn: MutexGuard<'s, ()>,
+    _copy_lock: MutexGuard<'s, ()>,
 }
 
 /// Records that are being copied.
 #[derive(Default)]
-struct Slice {
+struct RecordBatch {
     bytes: Vec<u8>,
-    places: Vec<(Revision, bool, Range<usize>)>,
+    spans: Vec<(Revision, bool, Range<usize>)>,
 }
 
 /// Most syncs of the copy before commits have to wait.
@@ -97,12 +97,12 @@ impl Storage {
     /// Begins a copy. If there is one already, waits for its end.
     ///
     /// # Errors
-    /// [`Error::NoSpace`] with `usable`, [`Error::Io`], [`Error::Stopped`].
+    /// [`Error::NoSpace`] with `mark_usable`, [`Error::Io`], [`Error::Stopped`].
     pub fn begin_defragment(&self) -> Result<Defragmentation<'_>> {
-        let turn = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
+        let copy_lock = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_space_for_copy()?;
         // The copy has its own guard, so that an error in it does not stop the file.
-        let guard = Arc::new(Guard::new(&self.medium.name()));
+        let guard = Arc::new(ErrorGuard::new(&self.medium.name()));
         let file = OpenFile::create(self.medium.as_ref(), &guard, &self.options);
         if file.as_ref().is_err_and(|error| !matches!(error, Error::InUse { .. })) {
             // If this fails, the next defragmentation or open removes the copy.
@@ -110,12 +110,12 @@ impl Storage {
         }
         let copy = Defragmentation {
             storage: self,
-            file: file.map_err(usable)?,
-            state: State::default(),
+            file: file.map_err(mark_usable)?,
+            state: FileState::default(),
             from: Revision::default(),
-            rows: false,
+            rows_copied: false,
             installed: false,
-            _turn: turn,
+            _copy_lock: copy_lock,
         };
         let other = self.writer().journal.replace(Journal::default());
         assert!(other.is_none(), "there is one copy at a time");
@@ -132,7 +132,7 @@ impl Storage {
             self.count_pages()?;
         }
         let (needed, available) = self.needed_and_available(0)?;
-        space::Owner { storage: self, writer: &mut self.writer() }
+        space::SpaceManager { storage: self, writer: &mut self.writer() }
             .release_for_copy(needed, needed.saturating_sub(available))?;
         self.check_space(0)
     }
@@ -159,21 +159,21 @@ impl Storage {
         let space = self
             .medium
             .space()
-            .map_err(|error| view.guard().harmless("ask for the free space", error))?;
+            .map_err(|error| view.guard().nonfatal_io("ask for the free space", error))?;
         let (rows, pages) = view.rows_and_pages();
-        let whole = pages.in_a_copy(rows) + EMPTY_COPY_BYTES;
-        let lacks =
+        let whole = pages.after_defragment(rows) + EMPTY_COPY_BYTES;
+        let remaining =
             whole.saturating_sub((whole as f64 * copied as f64 / rows.max(1) as f64) as u64);
         let left = space::free_after_copy(&space, whole);
         // Pages that wait in the buffer of the copy, and the error of the count.
-        let more = lacks / 8 + whole.min(self.options.cache_bytes as u64 / 2);
+        let more = remaining / 8 + whole.min(self.options.cache_bytes as u64 / 2);
         // The margin's file stays.
-        Ok((lacks + more + left.max(self.medium.reserved()), space.available))
+        Ok((remaining + more + left.max(self.medium.reserved()), space.available))
     }
 }
 
 /// If the disk is too full for the copy, the file itself stays usable.
-fn usable(error: Error) -> Error {
+fn mark_usable(error: Error) -> Error {
     match error {
         Error::NoSpace { file, .. } => Error::NoSpace { file, usable: true },
         other => other,
@@ -189,7 +189,7 @@ impl Defragmentation<'_> {
     /// still works. A failed read of the file returns the errors of [`View::get`].
     pub fn step(&mut self, budget: usize) -> Result<bool> {
         let (view, journal) = self.begin_step()?;
-        let slice = Slice::read(&view, self.from, budget)?;
+        let slice = RecordBatch::read(&view, self.from, budget)?;
         self.copy(&view, &journal, &slice, Durability::Buffered)?;
         Ok(slice.bytes.len() > budget / 2)
     }
@@ -208,7 +208,7 @@ impl Defragmentation<'_> {
     /// # Errors
     /// As [`step`](Self::step).
     pub fn step_during_writes(&mut self, budget: usize) -> Result<bool> {
-        with_syncs(Syncs::Short, || self.step(budget))
+        with_sync_interval(SyncInterval::Short, || self.step(budget))
     }
 
     /// As [`step`](Self::step) with a large budget, when somebody waits for the copy. Another thread reads the next
@@ -218,17 +218,17 @@ impl Defragmentation<'_> {
     /// As [`step`](Self::step).
     pub fn step_quickly(&mut self) -> Result<bool> {
         let (view, mut journal) = self.begin_step()?;
-        let mut slice = Slice::read(&view, self.from, SLICE_BYTES)?;
+        let mut slice = RecordBatch::read(&view, self.from, SLICE_BYTES)?;
         for left in (0..QUICK_SLICES).rev() {
             let is_full = slice.bytes.len() >= SLICE_BYTES;
             let from = slice.end().filter(|_| is_full && left > 0);
             let (view, journal) = (&*view, std::mem::take(&mut journal));
             let next = thread::scope(|scope| {
-                let read = |from| move || Slice::read(view, from, SLICE_BYTES);
+                let read = |from| move || RecordBatch::read(view, from, SLICE_BYTES);
                 // Without a thread, the step ends early.
                 let next = from
                     .and_then(|from| thread::Builder::new().spawn_scoped(scope, read(from)).ok());
-                with_syncs(Syncs::Long, || {
+                with_sync_interval(SyncInterval::Long, || {
                     self.copy(view, &journal, &slice, Durability::Buffered)
                 })?;
                 next.map(|next| next.join().expect("a damaged file is an error")).transpose()
@@ -252,8 +252,8 @@ impl Defragmentation<'_> {
     ///
     /// # Errors
     /// As [`step`](Self::step). An error after the rename stops the handle.
-    pub fn finish(mut self, sync_log: impl FnOnce() -> bool) -> Result<Retired> {
-        self.settle()?;
+    pub fn finish(mut self, sync_log: impl FnOnce() -> bool) -> Result<RetiredFile> {
+        self.converge()?;
         let storage = self.storage;
         let mut writer = storage.writer();
         let guard = Arc::clone(&writer.file.guard);
@@ -263,34 +263,34 @@ impl Defragmentation<'_> {
             let first = "the log has ended".to_owned();
             return Err(Error::Stopped { file: guard.file(), first });
         }
-        let rest = Slice::read(&view, self.from, usize::MAX)?;
+        let rest = RecordBatch::read(&view, self.from, usize::MAX)?;
         self.copy(&view, &journal, &rest, Durability::Checkpoint)?;
         if self.state.counts != *view.counts() {
             return Err(guard.damaged("a copy does not hold as many rows as the file"));
         }
         assert_eq!(self.state.applied, writer.state.applied, "the copy has the last commit");
-        if self.state.pages.overdue(self.state.all_row_bytes()) > 0 {
+        if self.state.pages.overdue_bytes(self.state.all_row_bytes()) > 0 {
             self.state.pages = PageCount::new(self.file.count_pages()?, self.state.all_row_bytes());
         }
         // After an error here, the system frees the old file all at once.
         let replaced = storage.medium.keep_main_open().unwrap_or_default();
-        let readers = writer.file.in_use();
+        let readers = writer.file.liveness_handle();
         hit(Failpoint::DefragBeforeRename);
         let old = self.install(&mut writer, &guard)?;
         drop(writer);
         drop(old);
-        Ok(Retired::new(replaced, readers))
+        Ok(RetiredFile::new(replaced, readers))
     }
 
     /// Syncs the copy and then copies the commits that came during the sync, until they are few. Commits have to wait
     /// for the rest.
-    fn settle(&mut self) -> Result<()> {
+    fn converge(&mut self) -> Result<()> {
         for _ in 0..SYNCS_MAX {
             let state = self.state.clone();
             let written = self.file.guard.run(|| {
                 self.file.write(Durability::Checkpoint, |writing| put_state(writing, &state))
             });
-            written.map_err(usable)?;
+            written.map_err(mark_usable)?;
             let mut steps = 0;
             while self.step(SETTLE_BYTES)? && steps < SETTLE_STEPS_MAX {
                 steps += 1;
@@ -302,16 +302,17 @@ impl Defragmentation<'_> {
         Ok(())
     }
 
-    fn install(&mut self, writer: &mut Writer, guard: &Guard) -> Result<Arc<View>> {
+    fn install(&mut self, writer: &mut Writer, guard: &ErrorGuard) -> Result<Arc<View>> {
         let installed = self.storage.medium.install_copy();
-        self.installed = installed.is_ok() || !self.storage.medium.is_unreplaced();
-        let failed = if self.installed { Guard::io } else { Guard::harmless };
+        self.installed = installed.is_ok() || !self.storage.medium.is_old_file_in_place();
+        let failed = if self.installed { ErrorGuard::io } else { ErrorGuard::nonfatal_io };
         installed.map_err(|error| failed(guard, "put the copy in its place", error))?;
-        self.file.installed(&self.storage.options);
+        self.file.on_installed(&self.storage.options);
         // The old file has no name any more, so nothing has to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
-        writer.state = State { received_bytes: writer.state.received_bytes, ..self.state.clone() };
+        writer.state =
+            FileState { received_bytes: writer.state.received_bytes, ..self.state.clone() };
         writer.buffered_bytes = 0;
         writer.journal = None;
         self.storage.publish(writer)
@@ -322,13 +323,13 @@ impl Defragmentation<'_> {
         &mut self,
         view: &View,
         journal: &Journal,
-        slice: &Slice,
+        slice: &RecordBatch,
         durability: Durability,
     ) -> Result<()> {
-        let rows = if self.rows { journal.rows.clone() } else { all_rows(view)? };
+        let rows = if self.rows_copied { journal.rows.clone() } else { all_rows(view)? };
         let from = self.from;
         assert!(
-            slice.places.first().is_none_or(|(first, ..)| *first >= from),
+            slice.spans.first().is_none_or(|(first, ..)| *first >= from),
             "a record is copied once"
         );
         // The other removed records are not copied yet, or not in the view.
@@ -347,9 +348,9 @@ impl Defragmentation<'_> {
                 put_state(writing, &state)
             })
         });
-        written.map_err(usable)?;
+        written.map_err(mark_usable)?;
         self.state = state;
-        self.rows = true;
+        self.rows_copied = true;
         self.from = slice.end().unwrap_or(from);
         Ok(())
     }
@@ -366,16 +367,16 @@ impl Drop for Defragmentation<'_> {
     }
 }
 
-impl Slice {
+impl RecordBatch {
     /// Records from `from` on, in one piece of memory.
     fn read(view: &View, from: Revision, limit: usize) -> Result<Self> {
         let mut slice = Self::default();
         let end = Revision { main: i64::MAX, sub: i64::MAX };
         // `finish` compares the number of records.
-        view.scan_with(Misses::Counted, from, end, &mut |revision, record| {
+        view.scan_with(GapCheck::ByCount, from, end, &mut |revision, record| {
             let start = slice.bytes.len();
             slice.bytes.extend_from_slice(record.bytes);
-            slice.places.push((revision, record.tombstone, start..slice.bytes.len()));
+            slice.spans.push((revision, record.tombstone, start..slice.bytes.len()));
             if slice.bytes.len() < limit {
                 ControlFlow::Continue(())
             } else {
@@ -387,12 +388,12 @@ impl Slice {
 
     /// The revision after the last record.
     fn end(&self) -> Option<Revision> {
-        self.places.last().map(|(last, ..)| Revision { sub: last.sub + 1, ..*last })
+        self.spans.last().map(|(last, ..)| Revision { sub: last.sub + 1, ..*last })
     }
 
     fn records(&self) -> impl Iterator<Item = (Revision, NewRecord<'_>)> {
-        self.places.iter().map(|(at, dead, place)| {
-            (*at, NewRecord::Plain { tombstone: *dead, bytes: &self.bytes[place.clone()] })
+        self.spans.iter().map(|(at, is_tombstone, place)| {
+            (*at, NewRecord::Plain { tombstone: *is_tombstone, bytes: &self.bytes[place.clone()] })
         })
     }
 }

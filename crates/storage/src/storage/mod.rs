@@ -15,18 +15,18 @@ use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 
 use crate::{
-    codec::State,
+    codec::FileState,
     encoded::{EncodedCommit, NewRecord},
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_format, put_state},
-    guard::Guard,
+    guard::ErrorGuard,
     medium::{DiskSpace, FileMedium, Medium},
-    page_count::{PageCount, well_filled},
-    pages::{Syncs, with_syncs},
+    page_count::{PageCount, dense_bytes},
+    pages::{SyncInterval, with_sync_interval},
     read_only::ReadOnlyMedium,
     removal::remove_records,
     types::{
-        Applied, CheckedPart, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options,
+        Applied, CheckProgress, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options,
         Sizes, Table,
     },
     view::View,
@@ -60,7 +60,7 @@ pub struct Storage {
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) file: Arc<OpenFile>,
-    pub(crate) state: State,
+    pub(crate) state: FileState,
     /// The format version in the file.
     format: u32,
     /// The highest revision that this handle has written or found.
@@ -70,7 +70,7 @@ pub(crate) struct Writer {
     pub(crate) buffered_bytes: u64,
     /// The changes that a copy in progress still needs. None without such a copy.
     pub(crate) journal: Option<Journal>,
-    space: space::Space,
+    space: space::SpaceState,
 }
 
 impl Storage {
@@ -100,7 +100,7 @@ impl Storage {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_on(medium: Arc<dyn Medium>, options: Options) -> Result<(Self, OpenedState)> {
-        let guard = Arc::new(Guard::new(&medium.name()));
+        let guard = Arc::new(ErrorGuard::new(&medium.name()));
         let opened = OpenFile::open(medium.as_ref(), &guard, &options)?;
         let created = opened.is_none();
         let (file, format, state) = match opened {
@@ -110,8 +110,8 @@ impl Storage {
                 let file = OpenFile::create(medium.as_ref(), &guard, &options)?;
                 let installed = medium.install_copy();
                 installed.map_err(|error| guard.io("put it in its place", error))?;
-                file.installed(&options);
-                (file, FORMAT_VERSION, State::default())
+                file.on_installed(&options);
+                (file, FORMAT_VERSION, FileState::default())
             }
         };
         if !created {
@@ -128,12 +128,12 @@ impl Storage {
             format,
         };
         let last = view.last()?;
-        let (buffered_bytes, journal, space) = (0, None, space::Space::default());
+        let (buffered_bytes, journal, space) = (0, None, space::SpaceState::default());
         let writer = Writer { file, format, last, state, buffered_bytes, journal, space };
         let (view, writer) = (RwLock::new(Arc::new(view)), Mutex::new(writer));
         // The sums are those of this file. A copy gets its own.
-        let options = Options { sums: None, ..options };
-        let space = Mutex::new(DiskSpace { available: u64::MAX, taken: 0, total: u64::MAX });
+        let options = Options { checksums: None, ..options };
+        let space = Mutex::new(DiskSpace { available: u64::MAX, used: 0, total: u64::MAX });
         Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, boot))
     }
 
@@ -188,12 +188,18 @@ impl Storage {
                 if !commit.records.is_empty() {
                     append_records(writing, &mut state, records)?;
                 }
-                let most = state.record_bytes;
+                let peak_bytes = state.record_bytes;
                 if !commit.removed.is_empty() {
                     remove_records(writing, &mut state, &commit.removed)?;
                 }
-                let changed = (most - writer.state.record_bytes) + (most - state.record_bytes);
-                state.index.note(writing, commit.records.len(), &commit.removed, changed)?;
+                let changed =
+                    (peak_bytes - writer.state.record_bytes) + (peak_bytes - state.record_bytes);
+                state.index.record_commit(
+                    writing,
+                    commit.records.len(),
+                    &commit.removed,
+                    changed,
+                )?;
                 let rows = commit.rows.iter();
                 let rows = rows.map(|(table, key, value)| (*table, &**key, value.as_deref()));
                 change_rows(writing, &mut state, rows)?;
@@ -207,7 +213,7 @@ impl Storage {
                 Ok(())
             })
         };
-        with_syncs(self.syncs_for(commit), || file.guard.run(write))?;
+        with_sync_interval(self.sync_interval_for(commit), || file.guard.run(write))?;
         writer.committed(state, bytes, durability);
         writer.last = commit.records.last().map(|(revision, _)| *revision).or(writer.last);
         if let Some(journal) = &mut writer.journal {
@@ -217,14 +223,14 @@ impl Storage {
         hit(Failpoint::BeforeWritebackBuf);
         self.publish(&writer)?;
         hit(Failpoint::AfterWritebackBuf);
-        space::Owner { storage: self, writer: &mut writer }.catch_up().map(drop)
+        space::SpaceManager { storage: self, writer: &mut writer }.drain_backlog().map(drop)
     }
 
     /// A commit is large when the file lags behind the log. Then writes wait for the file, and fewer syncs let it catch up.
-    fn syncs_for(&self, commit: &Commit) -> Syncs {
+    fn sync_interval_for(&self, commit: &Commit) -> SyncInterval {
         let bytes: usize = commit.records.iter().map(|(_, record)| record.bytes.len()).sum();
-        let is_large = bytes >= Syncs::Long.bytes(self.options.unsynced_bytes);
-        if is_large { Syncs::Long } else { Syncs::Usual }
+        let is_large = bytes >= SyncInterval::Long.bytes(self.options.unsynced_bytes);
+        if is_large { SyncInterval::Long } else { SyncInterval::Usual }
     }
 
     /// Removes compacted records in a separate buffered commit at the same index. The revisions are in ascending order.
@@ -250,8 +256,8 @@ impl Storage {
     }
 
     /// Whether a full volume has stopped this handle. The file can then be opened again at its last checkpoint.
-    pub fn has_failed_for_space(&self) -> bool {
-        self.view().guard().lacked_space.get().is_some()
+    pub fn has_run_out_of_space(&self) -> bool {
+        self.view().guard().out_of_space.get().is_some()
     }
 
     /// The first damage that any read or write has found in the file.
@@ -263,7 +269,7 @@ impl Storage {
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
-    pub fn check_pages(&self, offset: u64, bytes: usize) -> Result<CheckedPart> {
+    pub fn check_pages(&self, offset: u64, bytes: usize) -> Result<CheckProgress> {
         let file = &self.writer().file;
         file.pages
             .check(offset, bytes)
@@ -314,7 +320,7 @@ impl Storage {
     /// Bytes that have changed since the last count of the pages, or 0 if that count is still good.
     pub fn uncounted_bytes(&self) -> u64 {
         let (rows, pages) = self.view().rows_and_pages();
-        pages.overdue(rows)
+        pages.overdue_bytes(rows)
     }
 
     /// Whether writes wait in memory for space. Then the last checkpoint may not be durable yet.
@@ -346,24 +352,24 @@ impl Storage {
     /// [`Error::Stopped`].
     pub fn sizes(&self) -> Result<Sizes> {
         self.check()?;
-        let (taken, view) = (self.space().taken, self.view());
+        let (taken, view) = (self.space().used, self.view());
         let (rows, pages) = view.rows_and_pages();
         let live_bytes = pages.in_use(rows) + EMPTY_BYTES;
         Ok(Sizes {
             // What was just committed may not be in the file yet.
             file_bytes: taken.max(live_bytes),
             live_bytes,
-            copy_bytes: pages.in_a_copy(rows) + EMPTY_BYTES,
-            row_bytes: live_bytes.min(well_filled(rows) + EMPTY_BYTES),
+            copy_bytes: pages.after_defragment(rows) + EMPTY_BYTES,
+            row_bytes: live_bytes.min(dense_bytes(rows) + EMPTY_BYTES),
             received_bytes: view.received_bytes(),
         })
     }
 
     /// The disk space of the medium. If the query fails, returns the last known value.
     fn space(&self) -> DiskSpace {
-        let answer = self.medium.space();
+        let queried = self.medium.space();
         let mut last = self.space.lock().unwrap_or_else(PoisonError::into_inner);
-        *last = answer.unwrap_or(*last);
+        *last = queried.unwrap_or(*last);
         *last
     }
 
@@ -398,7 +404,7 @@ impl Storage {
     pub fn release_for_log(&self) -> Result<bool> {
         let mut writer = self.writer();
         writer.file.guard.check()?;
-        space::Owner { storage: self, writer: &mut writer }.release_for_log()
+        space::SpaceManager { storage: self, writer: &mut writer }.release_for_log()
     }
 
     pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {
@@ -408,9 +414,9 @@ impl Storage {
     /// Gives readers a view of the last commit. Returns the view that they had before.
     pub(crate) fn publish(&self, writer: &Writer) -> Result<Arc<View>> {
         let view = Arc::new(writer.file.view(writer.state.clone())?);
-        let mut shown = self.view.write().unwrap_or_else(PoisonError::into_inner);
-        assert!(view.applied() >= shown.applied(), "readers never see an older commit");
-        Ok(std::mem::replace(&mut *shown, view))
+        let mut published = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        assert!(view.applied() >= published.applied(), "readers never see an older commit");
+        Ok(std::mem::replace(&mut *published, view))
     }
 }
 
@@ -425,7 +431,7 @@ impl Drop for Storage {
 
 impl Writer {
     /// Called after a commit that added at most `bytes`.
-    fn committed(&mut self, state: State, bytes: u64, durability: Durability) {
+    fn committed(&mut self, state: FileState, bytes: u64, durability: Durability) {
         assert!(state.applied >= self.state.applied, "the file never goes back in the log");
         self.format = FORMAT_VERSION;
         self.state = state;
@@ -440,7 +446,7 @@ impl Writer {
         self.journal.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    fn check_order(&self, guard: &Guard, commit: &Commit) -> Result<()> {
+    fn check_order(&self, guard: &ErrorGuard, commit: &Commit) -> Result<()> {
         let refuse =
             |what, next, last| Err(Error::OutOfOrder { file: guard.file(), what, next, last });
         let place = |applied: Applied| Revision {
@@ -491,8 +497,8 @@ impl Records for Storage {
         Records::get_many(&*self.view(), revisions, found)
     }
 
-    fn near(&self) -> i64 {
-        Records::near(&*self.view())
+    fn scan_gap_max(&self) -> i64 {
+        Records::scan_gap_max(&*self.view())
     }
 
     fn get(&self, revision: Revision) -> std::result::Result<Option<Record>, RecordsError> {

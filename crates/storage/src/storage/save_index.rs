@@ -16,9 +16,9 @@ use redb::WriteTransaction;
 use super::{COMMIT_BYTES, Storage, Writer, space};
 use crate::error::{Error, Result};
 use crate::file::{put_format, put_state};
-use crate::index_state::{Index, IndexState};
+use crate::index_state::{IndexExtent, IndexState};
 use crate::index_view::{IndexTable, IndexView};
-use crate::saved_index::Kind;
+use crate::saved_index::RowKind;
 use crate::types::{Durability, FORMAT_VERSION, Margin};
 
 /// Stale rows of each kind that one commit removes.
@@ -37,7 +37,7 @@ pub struct IndexStatus {
 #[derive(Debug)]
 pub struct IndexWriter<'s> {
     storage: &'s Storage,
-    _turn: MutexGuard<'s, ()>,
+    _copy_lock: MutexGuard<'s, ()>,
 }
 
 impl Storage {
@@ -49,7 +49,7 @@ impl Storage {
         // No commit comes between the view and the table.
         let (writer, view) = (self.writer(), self.view());
         let saved = view.index_state().saved.clone().filter(|saved| !saved.blocks.is_empty());
-        let Some(index) = saved.filter(|_| writer.file.pages.knows_old_pages()) else {
+        let Some(index) = saved.filter(|_| writer.file.pages.has_initial_checksums()) else {
             return Ok(None);
         };
         Ok(Some(IndexView { table: IndexTable::open(&writer.file)?, view, index }))
@@ -66,7 +66,7 @@ impl Storage {
             return Ok(());
         }
         let table = IndexTable::open(file)?;
-        [Kind::Block, Kind::Removals].into_iter().try_for_each(|kind| {
+        [RowKind::Block, RowKind::Removals].into_iter().try_for_each(|kind| {
             let mut numbers = state.index.rows[kind as usize].clone();
             numbers.try_for_each(|number| table.row(&file.guard, kind, number).map(drop))
         })
@@ -82,8 +82,8 @@ impl Storage {
 
     /// Waits for the end of a defragmentation, and for another such writer.
     pub fn index_writer(&self) -> IndexWriter<'_> {
-        let turn = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
-        IndexWriter { storage: self, _turn: turn }
+        let copy_lock = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
+        IndexWriter { storage: self, _copy_lock: copy_lock }
     }
 }
 
@@ -94,7 +94,8 @@ impl IndexWriter<'_> {
         let through = writer.last.unwrap_or_default();
         let IndexState { rows: [blocks, removals], changed, saving, .. } = &mut writer.state.index;
         let blocks = blocks.end..blocks.end;
-        *saving = Some(Index { through, blocks, first_removals: removals.end, changed: *changed });
+        *saving =
+            Some(IndexExtent { through, blocks, first_removals: removals.end, changed: *changed });
         through
     }
 
@@ -104,8 +105,8 @@ impl IndexWriter<'_> {
     /// As [`Storage::commit`].
     pub fn add(&mut self, blocks: &[Vec<u8>]) -> Result<()> {
         let bytes = blocks.iter().map(|block| 2 * block.len() as u64).sum();
-        self.commit(&mut self.storage.writer(), bytes, Durability::Buffered, |writing, index| {
-            blocks.iter().try_for_each(|block| index.append(writing, Kind::Block, block))?;
+        self.commit(&mut self.storage.writer(), bytes, Durability::Buffered, |write_txn, index| {
+            blocks.iter().try_for_each(|block| index.append(write_txn, RowKind::Block, block))?;
             let saving = index.saving.as_mut().expect("an index was begun");
             saving.blocks.end += blocks.len() as u64;
             Ok(())
@@ -142,8 +143,8 @@ impl IndexWriter<'_> {
         let writer = &mut self.storage.writer();
         let has_stale = writer.state.index.has_stale_rows();
         if has_stale {
-            self.commit(writer, 0, Durability::Buffered, |writing, index| {
-                index.remove_stale(writing, STALE_ROWS)
+            self.commit(writer, 0, Durability::Buffered, |write_txn, index| {
+                index.remove_stale(write_txn, STALE_ROWS)
             })?;
         }
         Ok(has_stale)
@@ -179,12 +180,12 @@ impl IndexWriter<'_> {
         }
         let mut state = writer.state.clone();
         file.guard.run(|| {
-            file.write(durability, |writing| {
-                change(writing, &mut state.index)?;
+            file.write(durability, |write_txn| {
+                change(write_txn, &mut state.index)?;
                 if writer.format < FORMAT_VERSION {
-                    put_format(writing)?;
+                    put_format(write_txn)?;
                 }
-                put_state(writing, &state)
+                put_state(write_txn, &state)
             })
         })?;
         assert_eq!(state.counts, writer.state.counts, "an index changes no other table");

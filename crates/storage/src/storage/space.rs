@@ -28,18 +28,18 @@ const MARGIN_BYTES: u64 = 32 << 20;
 /// A copy of the file leaves this many bytes free, for two more WAL segments and for further commits.
 const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
 /// On a small medium, the margin is only its size divided by this. The next WAL segment needs as much there.
-const MARGIN_PART: u64 = 8;
+const MARGIN_DIVISOR: u64 = 8;
 /// The same for a copy of the file.
-const FREE_AFTER_COPY_PART: u64 = 16;
+const FREE_AFTER_COPY_DIVISOR: u64 = 16;
 /// The space that each commit needs in addition to its changes: branch pages, the state row and redb's own tables.
 pub const COMMIT_BYTES: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
 const PAGE_HEAD_BYTES: u64 = 8;
 
 /// A large record is charged an extra 1/n of its size, because its pages must be contiguous.
-const SPREAD_PART: u64 = 4;
+const FRAGMENTATION_DIVISOR: u64 = 4;
 /// Small records are charged an extra 1/n of their size for branch pages.
-const BRANCH_PART: u64 = 32;
+const BRANCH_DIVISOR: u64 = 32;
 /// Bytes of the checksum and the flags of a record.
 const STORED_HEAD_BYTES: usize = 5;
 
@@ -47,14 +47,14 @@ const STORED_HEAD_BYTES: usize = 5;
 const RUN_PAGES: usize = 16;
 
 /// A volume counts as full if less than 1/n of the margin is free.
-const FILLED_PART: u64 = 8;
+const FULL_VOLUME_DIVISOR: u64 = 8;
 /// The most consecutive times that blocks are freed for a queued write without progress. After that, the write waits
 /// for the next call.
-const VAIN_ATTEMPTS_MAX: u64 = 16;
+const RETRIES_MAX: u64 = 16;
 
 /// What the writer knows about the space.
 #[derive(Debug, Default)]
-pub(crate) struct Space {
+pub(crate) struct SpaceState {
     /// Another program has filled the volume, and there has not been plenty of space since.
     is_contested: bool,
     has_holes: bool,
@@ -64,11 +64,11 @@ pub(crate) struct Space {
 
 impl Margin {
     fn bytes(self, space: &DiskSpace) -> u64 {
-        let whole = MARGIN_BYTES.min(space.total / MARGIN_PART);
+        let full_margin = MARGIN_BYTES.min(space.total / MARGIN_DIVISOR);
         match self {
-            Self::Data => whole,
-            Self::Deletions => whole / 4,
-            Self::LastDeletions => whole / 8,
+            Self::Data => full_margin,
+            Self::Deletions => full_margin / 4,
+            Self::LastDeletions => full_margin / 8,
             Self::None => 0,
         }
     }
@@ -90,24 +90,23 @@ pub(crate) fn check(
         + commit.rows.iter().map(|(_, key, value)| row_bytes(key, value.as_deref())).sum::<u64>();
     let margin = if adds == 0 { Margin::None } else { commit.margin };
     let removes = (commit.removed.len() as u64 * PAGE_BYTES).min(writer.state.record_bytes);
-    let spends = COMMIT_BYTES + adds + removes;
+    let cost = COMMIT_BYTES + adds + removes;
     let reserved = if margin == Margin::Data { commit.reserved_bytes } else { 0 };
-    if !fits(storage, writer, spends + reserved, margin, durability)? {
+    if !fits(storage, writer, cost + reserved, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
     }
-    Ok(spends - COMMIT_BYTES)
+    Ok(cost - COMMIT_BYTES)
 }
 
 /// Whether there is space for a commit of this many bytes.
 pub(crate) fn fits(
     storage: &Storage,
     writer: &mut Writer,
-    spends: u64,
+    cost: u64,
     margin: Margin,
     durability: Durability,
 ) -> Result<bool> {
-    Ok(spare_bytes(storage, writer, spends, margin, durability)?
-        .is_some_and(|spare| spare >= spends))
+    Ok(spare_bytes(storage, writer, cost, margin, durability)?.is_some_and(|spare| spare >= cost))
 }
 
 /// The most bytes that a commit may take, after an attempt to make space for `wanted`. None if even the margin is not free.
@@ -120,20 +119,20 @@ pub(crate) fn spare_bytes(
 ) -> Result<Option<u64>> {
     // redb's buffer has at most half of its memory.
     let unwritten = writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
-        + written_later(storage, writer);
-    let mut owner = Owner { storage, writer };
-    let is_short = owner.make_space(wanted + unwritten, margin)?;
-    if !owner.catch_up()? {
+        + write_behind_bytes(storage, writer);
+    let mut manager = SpaceManager { storage, writer };
+    let is_short = manager.make_space(wanted + unwritten, margin)?;
+    if !manager.drain_backlog()? {
         return Ok(None);
     }
     let space = storage.space();
     // A checkpoint writes some bits for every page.
-    let allocator = if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
+    let allocator = if durability == Durability::Checkpoint { space.used / 4096 } else { 0 };
     let need = margin.bytes(&space) + unwritten + allocator;
-    let mut pages = if is_short { owner.free_pages(1)? } else { 0 };
-    if pages > 0 && margin != Margin::None && !owner.writer.space.has_holes {
+    let mut pages = if is_short { manager.free_pages(1)? } else { 0 };
+    if pages > 0 && margin != Margin::None && !manager.writer.space.has_holes {
         // Large records would take the margin in place of scattered pages. So these count only while half of it is left.
-        let runs = owner.free_pages(RUN_PAGES)?;
+        let runs = manager.free_pages(RUN_PAGES)?;
         if space.available.saturating_add(runs) < Margin::Data.bytes(&space) / 2 + unwritten {
             pages = runs;
         }
@@ -142,51 +141,54 @@ pub(crate) fn spare_bytes(
 }
 
 /// Moves blocks between the store and its volume.
-pub(super) struct Owner<'s> {
+pub(super) struct SpaceManager<'s> {
     pub(super) storage: &'s Storage,
     pub(super) writer: &'s mut Writer,
 }
 
-impl Owner<'_> {
+impl SpaceManager<'_> {
     /// Does what the table of this module says. Returns whether `wanted` bytes would leave little space.
     fn make_space(&mut self, wanted: u64, margin: Margin) -> Result<bool> {
         self.writer.file.guard.check()?;
         let (space, reserved) = (self.storage.space(), self.storage.medium.reserved());
-        let whole = Margin::Data.bytes(&space);
-        let is_filled = self.storage.options.outlasts_full_disk
-            && space.available < reserved + whole / FILLED_PART;
+        let full_margin = Margin::Data.bytes(&space);
+        let is_filled = self.storage.options.survives_full_disk
+            && space.available < reserved + full_margin / FULL_VOLUME_DIVISOR;
         // A store that fills the volume by itself has released half of the margin before.
-        let Space { is_contested, .. } = &mut self.writer.space;
-        *is_contested |= is_filled && reserved > whole / 4 * 3;
-        *is_contested &= space.available < 2 * whole;
-        let holds = is_filled || *is_contested;
-        let wanted = wanted + COMMIT_BYTES + space.taken / 4096;
-        let is_short = space.available < whole + whole.max(wanted);
+        let SpaceState { is_contested, .. } = &mut self.writer.space;
+        *is_contested |= is_filled && reserved > full_margin / 4 * 3;
+        *is_contested &= space.available < 2 * full_margin;
+        let keeps_blocks = is_filled || *is_contested;
+        let wanted = wanted + COMMIT_BYTES + space.used / 4096;
+        let is_short = space.available < full_margin + full_margin.max(wanted);
         if is_short {
             let (state, known) = (&self.writer.state, self.free_pages(1)?);
-            let unused = space.taken.saturating_sub(state.pages.in_use(state.all_row_bytes()));
+            let unused = space.used.saturating_sub(state.pages.in_use(state.all_row_bytes()));
             let credit =
                 if self.writer.space.has_holes { known } else { self.free_pages(RUN_PAGES)? };
             // The log needs space too, so many free pages go back before a commit lacks them.
-            if space.available + credit < wanted + margin.bytes(&space) || unused > whole + known {
-                self.search()?;
+            if space.available + credit < wanted + margin.bytes(&space)
+                || unused > full_margin + known
+            {
+                self.find_free_pages()?;
             }
-            if !holds {
-                self.punch(u64::MAX, self.pages_for_margin())?;
+            if !keeps_blocks {
+                self.punch_holes(u64::MAX, self.pages_for_margin())?;
             }
         }
-        if !holds && space.total < u64::MAX && self.writer.journal.is_none() {
+        if !keeps_blocks && space.total < u64::MAX && self.writer.journal.is_none() {
             let available = if is_short { self.storage.space().available } else { space.available };
-            self.resize_margin(available, reserved, whole);
+            self.resize_margin(available, reserved, full_margin);
         }
         Ok(is_short)
     }
 
-    fn resize_margin(&mut self, available: u64, reserved: u64, whole: u64) {
+    fn resize_margin(&mut self, available: u64, reserved: u64, full_margin: u64) {
         let (medium, refused) = (&self.storage.medium, &mut self.writer.space.refused_bytes);
-        let wanted = if available < 2 * whole { whole / 2 } else { whole };
-        let is_off = |bytes: u64| bytes.abs_diff(wanted) > whole / 16;
-        if is_off(reserved) && (wanted < reserved || available >= whole && wanted != *refused) {
+        let wanted = if available < 2 * full_margin { full_margin / 2 } else { full_margin };
+        let is_off = |bytes: u64| bytes.abs_diff(wanted) > full_margin / 16;
+        if is_off(reserved) && (wanted < reserved || available >= full_margin && wanted != *refused)
+        {
             medium.reserve(wanted);
             *refused = if is_off(medium.reserved()) { wanted } else { 0 };
         }
@@ -196,26 +198,26 @@ impl Owner<'_> {
     fn pages_for_margin(&self) -> u64 {
         let Storage { options, medium, .. } = self.storage;
         let half = Margin::Data.bytes(&self.storage.space()) / 2;
-        if options.outlasts_full_disk { half.saturating_sub(medium.reserved()) } else { 0 }
+        if options.survives_full_disk { half.saturating_sub(medium.reserved()) } else { 0 }
     }
 
     /// Writes the backlog, and frees own blocks for it. Returns whether all of it is in the file.
-    pub(super) fn catch_up(&mut self) -> Result<bool> {
+    pub(super) fn drain_backlog(&mut self) -> Result<bool> {
         let (file, medium) = (self.file()?, &self.storage.medium);
-        let (mut before, mut vain, mut gained) = (usize::MAX, 0, 0);
-        while !file.catch_up().map_err(|error| self.writer.file.guard.io("write", error))? {
+        let (mut before, mut retries, mut gained) = (usize::MAX, 0, 0);
+        while !file.drain_backlog().map_err(|error| self.writer.file.guard.io("write", error))? {
             let (waiting, first) = file.backlog();
             // The amount that is freed in each step grows only while no other program takes the freed space.
-            (vain, gained) = if waiting < before { (0, gained) } else { (vain + 1, 0) };
-            let bytes = first.max(gained / 4).next_multiple_of(PAGE_BYTES) + vain * PAGE_BYTES;
+            (retries, gained) = if waiting < before { (0, gained) } else { (retries + 1, 0) };
+            let bytes = first.max(gained / 4).next_multiple_of(PAGE_BYTES) + retries * PAGE_BYTES;
             (before, gained) = (waiting, gained + bytes);
-            if vain == VAIN_ATTEMPTS_MAX {
+            if retries == RETRIES_MAX {
                 return Ok(false);
             }
             // Free pages stay as long as possible, because redb can use them without the volume.
             match medium.reserved() {
                 reserved if reserved > PAGE_BYTES => medium.reserve(reserved.saturating_sub(bytes)),
-                _ if self.search().and_then(|()| self.punch(bytes, 0))? => {}
+                _ if self.find_free_pages().and_then(|()| self.punch_holes(bytes, 0))? => {}
                 _ => return Ok(false),
             }
         }
@@ -225,30 +227,32 @@ impl Owner<'_> {
     /// Frees blocks for the log's next file, but keeps half of the margin. Returns whether it has freed any.
     pub(super) fn release_for_log(&mut self) -> Result<bool> {
         let (space, reserved) = (self.storage.space(), self.storage.medium.reserved());
-        let whole = Margin::Data.bytes(&space);
+        let full_margin = Margin::Data.bytes(&space);
         if space.available > reserved + LOG_FILE_BYTES {
             // The log has its space, or is on another volume.
             return Ok(false);
         }
-        self.search()?;
-        let pages = self.free_pages(1)?.saturating_sub(whole / 2);
-        if pages >= LOG_FILE_BYTES && self.punch(whole + LOG_FILE_BYTES, whole / 2)? {
+        self.find_free_pages()?;
+        let pages = self.free_pages(1)?.saturating_sub(full_margin / 2);
+        if pages >= LOG_FILE_BYTES
+            && self.punch_holes(full_margin + LOG_FILE_BYTES, full_margin / 2)?
+        {
             return Ok(true);
         }
-        let has_enough = space.available >= whole / 2 + LOG_FILE_BYTES;
+        let has_enough = space.available >= full_margin / 2 + LOG_FILE_BYTES;
         if has_enough {
             self.storage.medium.reserve(space.available - LOG_FILE_BYTES);
         }
         Ok(has_enough)
     }
 
-    /// Frees pages for a copy that needs `needed` bytes, of which `lacks` are missing. On a full volume, pages are
+    /// Frees pages for a copy that needs `needed` bytes, of which `shortfall` are missing. On a full volume, pages are
     /// freed only if the copy then fits.
-    pub(super) fn release_for_copy(&mut self, needed: u64, lacks: u64) -> Result<()> {
+    pub(super) fn release_for_copy(&mut self, needed: u64, shortfall: u64) -> Result<()> {
         self.make_space(needed, Margin::Data)?;
         let kept = self.pages_for_margin();
-        if lacks > 0 && self.free_pages(1)? >= lacks + kept {
-            self.punch(u64::MAX, kept)?;
+        if shortfall > 0 && self.free_pages(1)? >= shortfall + kept {
+            self.punch_holes(u64::MAX, kept)?;
         }
         Ok(())
     }
@@ -263,35 +267,35 @@ impl Owner<'_> {
 
     /// Bytes of the known free pages that are no holes, in runs of this length.
     fn free_pages(&self, run: usize) -> Result<u64> {
-        Ok(self.file()?.free_bytes(self.storage.space().taken, run))
+        Ok(self.file()?.free_bytes(self.storage.space().used, run))
     }
 
-    fn search(&mut self) -> Result<()> {
-        if let Some(end) = self.file()?.search().map_err(|error| self.failed(error))? {
+    fn find_free_pages(&mut self) -> Result<()> {
+        if let Some(end) = self.file()?.find_free_blocks().map_err(|error| self.failed(error))? {
             let beyond = end..end + PAGE_BYTES;
-            self.writer.space.has_holes = self.storage.medium.punch(&[beyond]).is_ok();
+            self.writer.space.has_holes = self.storage.medium.punch_holes(&[beyond]).is_ok();
         }
         Ok(())
     }
 
     /// Turns at most `bytes` of free pages into holes, and leaves `kept`. Returns whether it has made any.
-    fn punch(&mut self, bytes: u64, kept: u64) -> Result<bool> {
+    fn punch_holes(&mut self, bytes: u64, kept: u64) -> Result<bool> {
         let bytes = bytes.min(self.free_pages(1)?.saturating_sub(kept));
         if bytes == 0 || !self.writer.space.has_holes {
             return Ok(false);
         }
-        let (storage, before) = (self.storage, self.storage.space().taken);
-        let given = self.file()?.give_back(bytes, |runs| {
-            runs.iter().for_each(|run| self.writer.file.pages.forget(run));
-            self.writer.space.has_holes = storage.medium.punch(runs).is_ok();
-            self.writer.space.has_holes.then(|| before.saturating_sub(storage.space().taken))
+        let (storage, before) = (self.storage, self.storage.space().used);
+        let given = self.file()?.release_free_blocks(bytes, |runs| {
+            runs.iter().for_each(|run| self.writer.file.pages.invalidate(run));
+            self.writer.space.has_holes = storage.medium.punch_holes(runs).is_ok();
+            self.writer.space.has_holes.then(|| before.saturating_sub(storage.space().used))
         });
         given.map(|()| self.writer.space.has_holes).map_err(|error| self.failed(error))
     }
 }
 
 /// Bytes that redb has written, but that are not in the file yet because of [`Options::write_behind`].
-fn written_later(storage: &Storage, writer: &Writer) -> u64 {
+fn write_behind_bytes(storage: &Storage, writer: &Writer) -> u64 {
     let Options { write_behind, unsynced_bytes, .. } = storage.options;
     let all = writer.state.record_bytes + writer.state.row_bytes;
     if write_behind { all.min(2 * unsynced_bytes as u64) } else { 0 }
@@ -300,7 +304,7 @@ fn written_later(storage: &Storage, writer: &Writer) -> u64 {
 /// Space that a copy of `bytes` leaves free. If the disk got full, even for a moment, writes would fail. A small copy
 /// ends before much is written, so it may use most of the margin: it is what gives a full volume its space back.
 pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
-    let most = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_PART);
+    let most = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_DIVISOR);
     most.min(bytes + Margin::Deletions.bytes(space))
 }
 
@@ -319,7 +323,7 @@ pub fn record_bytes(length: usize) -> u64 {
     }
     let in_a_page = ((PAGE_BYTES - PAGE_HEAD_BYTES) / bytes).max(1);
     let shared = PAGE_BYTES.div_ceil(in_a_page);
-    pages + pages / SPREAD_PART + shared + shared.div_ceil(BRANCH_PART)
+    pages + pages / FRAGMENTATION_DIVISOR + shared + shared.div_ceil(BRANCH_DIVISOR)
 }
 
 fn row_bytes(key: &[u8], value: Option<&[u8]>) -> u64 {

@@ -12,7 +12,7 @@ use crate::{Commit, Durability, Margin, Options};
 
 /// A full file that waits for a write, a sync, a new length and another write.
 fn waiting() -> (File, VolumeFile) {
-    let file = File::of(vec![1; 6]);
+    let file = File::from_bytes(vec![1; 6]);
     let volume = VolumeFile::new(Arc::new(file.clone()), true);
     file.get().fails = Some(("w", StorageFull));
     volume.write(2, &[2, 3, 4]).and_then(|()| volume.sync_data()).unwrap();
@@ -29,9 +29,9 @@ fn waiting_writes_are_read_and_later_reach_the_file_in_their_order() {
         volume.read(offset, &mut read).unwrap();
         assert_eq!(read, wanted);
     }
-    assert!(!volume.catch_up().unwrap());
+    assert!(!volume.drain_backlog().unwrap());
     file.get().fails = None;
-    assert!(volume.catch_up().unwrap() && !volume.has_backlog());
+    assert!(volume.drain_backlog().unwrap() && !volume.has_backlog());
     assert_eq!(file.take_steps(), "wslw");
     assert_eq!(file.get().bytes, wanted);
 }
@@ -41,15 +41,17 @@ fn only_a_write_that_lacks_space_is_repeated() {
     for fails in [("s", StorageFull), ("w", Other)] {
         let (file, volume) = waiting();
         file.get().fails = Some(fails);
-        assert!(volume.catch_up().is_err());
+        assert!(volume.drain_backlog().is_err());
     }
     for (outlasts_full_disk, error) in [(true, Other), (true, FileTooLarge), (false, StorageFull)] {
         let disk = Disk::default();
-        let storage = disk.open_with(Options { outlasts_full_disk, ..Options::default() }).unwrap();
+        let storage = disk
+            .open_with(Options { survives_full_disk: outlasts_full_disk, ..Options::default() })
+            .unwrap();
         disk.file().get().fails = Some(("w", error));
         assert!(storage.commit(&adding(0..1, 1), Durability::Checkpoint).is_err());
         assert_eq!(
-            (storage.has_failed_for_space(), storage.damage()),
+            (storage.has_run_out_of_space(), storage.damage()),
             (error == StorageFull, None)
         );
     }
@@ -59,7 +61,7 @@ fn only_a_write_that_lacks_space_is_repeated() {
 fn a_checkpoint_that_waits_is_reported_and_no_commit_follows_it() {
     let disk = Disk::default();
     let storage =
-        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+        disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
     disk.file().get().fails = Some(("w", StorageFull));
     checkpoint(&storage, adding(0..1, 1));
     assert!(storage.has_backlog());
@@ -83,10 +85,10 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
             blocks.extend(runs.iter().flat_map(|run| run.start / PAGE..run.end / PAGE));
             Some(blocks.len() as u64 * PAGE)
         };
-        volume.give_back(bytes, punch).unwrap();
+        volume.release_free_blocks(bytes, punch).unwrap();
         blocks
     };
-    volume.search().unwrap();
+    volume.find_free_blocks().unwrap();
     for commit in [removing(0..76), Commit::default(), Commit::default(), Commit::default()] {
         checkpoint(&storage, commit);
     }
@@ -98,7 +100,10 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
     let header = file.get().bytes[..320].to_vec();
     volume.write(0, &header).unwrap();
     let length = file.len().unwrap();
-    assert_eq!([volume.search().unwrap(), volume.search().unwrap()], [Some(length), None]);
+    assert_eq!(
+        [volume.find_free_blocks().unwrap(), volume.find_free_blocks().unwrap()],
+        [Some(length), None]
+    );
     let bytes = free.len() as u64 * PAGE;
     assert_eq!(
         [u64::MAX, length - PAGE].map(|taken| volume.free_bytes(taken, 1)),
@@ -110,7 +115,7 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
     given.sort_unstable();
     assert_eq!(given, free);
     checkpoint(&storage, Commit::default());
-    volume.search().unwrap();
+    volume.find_free_blocks().unwrap();
     assert!(give_back(u64::MAX).iter().all(|block| !free.contains(block)));
 }
 
@@ -119,8 +124,8 @@ fn neighbouring_blocks_go_back_in_one_call_and_no_more_than_are_wanted() {
     let file = filled(1, 1).0.file();
     let (end, mut calls) = (file.len().unwrap() + 64 * PAGE, Vec::new());
     let volume = VolumeFile::new(Arc::new(file), true);
-    volume.set_len(end).and_then(|()| volume.search()).unwrap();
-    let given = volume.give_back(16 * PAGE, |runs| {
+    volume.set_len(end).and_then(|()| volume.find_free_blocks()).unwrap();
+    let given = volume.release_free_blocks(16 * PAGE, |runs| {
         calls.extend(runs.iter().map(|run| (run.start, run.end)));
         Some(16 * PAGE)
     });

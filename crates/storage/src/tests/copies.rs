@@ -19,9 +19,9 @@ fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
     file.take_steps();
     // Most of the copy is synced before commits have to wait.
     let old = copy.finish(|| file.take_steps().contains('s')).unwrap();
-    assert!(old.is_read() && reader.get(at(1)).unwrap().is_some());
+    assert!(old.has_readers() && reader.get(at(1)).unwrap().is_some());
     drop(reader);
-    assert!(!old.is_read());
+    assert!(!old.has_readers());
     assert_eq!(storage.sizes().unwrap().received_bytes, 11 * 125);
     let storage = disk.killed().open().unwrap();
     assert_eq!(mains(&storage.view()).unwrap(), [0, 2, 3, 6, 7, 8, 9, 10]);
@@ -30,7 +30,8 @@ fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
 
 #[test]
 fn a_copy_has_checksums_of_its_own() {
-    let options = Options { cache_bytes: 0, sums: Some(Default::default()), ..Options::default() };
+    let options =
+        Options { cache_bytes: 0, checksums: Some(Default::default()), ..Options::default() };
     let storage = Disk::default().open_with(options).unwrap();
     checkpoint(&storage, adding(0..40, 990));
     checkpoint(&storage, removing(0..9));
@@ -42,7 +43,7 @@ fn a_copy_has_checksums_of_its_own() {
 fn a_copy_without_space_is_removed_and_never_waits_in_memory() {
     let disk = Disk::default();
     let storage =
-        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+        disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
     disk.get().new_files_are_full = true;
     assert!(matches!(storage.defragment(), Err(Error::NoSpace { usable: true, .. })));
     assert!(disk.get().copy.is_none() && storage.check().is_ok());

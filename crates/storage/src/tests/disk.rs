@@ -33,7 +33,7 @@ pub(super) struct Contents {
 }
 
 impl File {
-    pub(super) fn of(bytes: Vec<u8>) -> Self {
+    pub(super) fn from_bytes(bytes: Vec<u8>) -> Self {
         Self(Arc::new(Mutex::new(Contents { bytes, ..Contents::default() })))
     }
 
@@ -104,10 +104,10 @@ impl StorageBackend for File {
 
 /// A volume of 64 MiB.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Disk(Arc<Mutex<Folder>>);
+pub(super) struct Disk(Arc<Mutex<Directory>>);
 
 #[derive(Debug, Default)]
-pub(super) struct Folder {
+pub(super) struct Directory {
     main: Option<File>,
     pub(super) copy: Option<File>,
     /// Writes do not change it. None is all of the volume.
@@ -126,7 +126,7 @@ pub(super) struct Folder {
 }
 
 impl Disk {
-    pub(super) fn get(&self) -> MutexGuard<'_, Folder> {
+    pub(super) fn get(&self) -> MutexGuard<'_, Directory> {
         self.0.lock().unwrap()
     }
 
@@ -137,7 +137,7 @@ impl Disk {
     /// What a kill would leave.
     pub(super) fn killed(&self) -> Self {
         let disk = Self::default();
-        disk.get().main = Some(File::of(self.file().get().bytes.clone()));
+        disk.get().main = Some(File::from_bytes(self.file().get().bytes.clone()));
         disk
     }
 
@@ -161,9 +161,10 @@ impl Medium for Disk {
     }
 
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
-        let (file, mut folder) = (File::default(), self.get());
-        file.get().fails = folder.new_files_are_full.then_some(("w", io::ErrorKind::StorageFull));
-        folder.copy = Some(file.clone());
+        let (file, mut directory) = (File::default(), self.get());
+        file.get().fails =
+            directory.new_files_are_full.then_some(("w", io::ErrorKind::StorageFull));
+        directory.copy = Some(file.clone());
         Ok(Box::new(file))
     }
 
@@ -173,12 +174,12 @@ impl Medium for Disk {
     }
 
     fn install_copy(&self) -> io::Result<()> {
-        let mut folder = self.get();
-        folder.main = folder.copy.take();
-        if folder.install_fails { Err(io::Error::other("a bad disk")) } else { Ok(()) }
+        let mut directory = self.get();
+        directory.main = directory.copy.take();
+        if directory.install_fails { Err(io::Error::other("a bad disk")) } else { Ok(()) }
     }
 
-    fn punch(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+    fn punch_holes(&self, ranges: &[Range<u64>]) -> io::Result<()> {
         if self.get().holes != Some(true) || ranges.iter().any(Range::is_empty) {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -192,12 +193,12 @@ impl Medium for Disk {
     }
 
     fn reserve(&self, bytes: u64) {
-        let (file, mut folder) = (self.file(), self.get());
+        let (file, mut directory) = (self.file(), self.get());
         if let Some(left) = &mut file.get().writable {
-            *left += folder.reserved.saturating_sub(bytes);
+            *left += directory.reserved.saturating_sub(bytes);
         }
-        folder.asked.push(bytes);
-        folder.reserved = if folder.reserves_nothing { 0 } else { bytes };
+        directory.asked.push(bytes);
+        directory.reserved = if directory.reserves_nothing { 0 } else { bytes };
     }
 
     fn reserved(&self) -> u64 {
@@ -208,7 +209,7 @@ impl Medium for Disk {
         let blocks = self.file().get().taken.len() as u64;
         let taken = self.get().holes.map_or(0, |_| blocks * PAGE);
         let total = self.get().total.unwrap_or(64 * MIB);
-        Ok(DiskSpace { available: self.get().available.unwrap_or(total), taken, total })
+        Ok(DiskSpace { available: self.get().available.unwrap_or(total), used: taken, total })
     }
 }
 

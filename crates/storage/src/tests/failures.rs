@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::panic;
 
 use super::disk::filled;
-use crate::guard::Guard;
-use crate::{Error, panic_line};
+use crate::guard::ErrorGuard;
+use crate::{Error, describe_panic};
 
 #[test]
 fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
@@ -16,10 +16,10 @@ fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
     // The hook belongs to the process, so it passes on the panics of other tests.
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        LINES.with_borrow_mut(|lines| lines.push(panic_line(panic)));
+        LINES.with_borrow_mut(|lines| lines.push(describe_panic(panic)));
         before(panic);
     }));
-    Guard::new("db").run::<()>(|| panic!("inside")).unwrap_err();
+    ErrorGuard::new("db").run::<()>(|| panic!("inside")).unwrap_err();
     panic::catch_unwind(|| panic!("outside")).unwrap_err();
     let line = "database file db is damaged: redb gave up: inside".to_owned();
     assert_eq!(LINES.take(), [Some(line), None]);
@@ -38,7 +38,7 @@ fn a_file_that_is_no_store_is_named_for_what_it_is() {
 
 #[test]
 fn a_failure_that_shows_no_wrong_bytes_is_no_damage() {
-    let guard = Guard::new("db");
+    let guard = ErrorGuard::new("db");
     assert!(matches!(guard.redb("open", redb::Error::UpgradeRequired(2)), Error::Foreign { .. }));
     assert!(matches!(guard.redb("read", redb::Error::PreviousIo), Error::Stopped { .. }));
     assert!(guard.damage.get().is_none());

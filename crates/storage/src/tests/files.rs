@@ -25,29 +25,31 @@ fn only_a_failed_read_of_a_sector_is_damage() {
 
 #[test]
 fn a_file_that_cannot_be_opened_does_not_count_as_missing() {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(FileMedium::new(folder.path()).open_main().is_err());
-    assert!(ReadOnlyMedium::new(folder.path()).open_main().is_err());
-    assert!(FileMedium::new(&folder.path().join("missing/db")).space().is_err());
+    let directory = tempfile::tempdir().unwrap();
+    assert!(FileMedium::new(directory.path()).open_main().is_err());
+    assert!(ReadOnlyMedium::new(directory.path()).open_main().is_err());
+    assert!(FileMedium::new(&directory.path().join("missing/db")).space().is_err());
     FileMedium::new("a name without a folder".as_ref()).space().unwrap();
 }
 
 #[test]
 fn a_file_that_has_taken_the_name_of_the_store_gets_no_holes() {
-    let folder = tempfile::tempdir().unwrap();
-    let [path, other] = ["db", "other"].map(|name| folder.path().join(name));
+    let directory = tempfile::tempdir().unwrap();
+    let [path, other] = ["db", "other"].map(|name| directory.path().join(name));
     let (mut bytes, hole) = (vec![1; 8 * BLOCK], 2 * PAGE..3 * PAGE);
     fs::write(&path, &bytes).and_then(|()| fs::write(&other, &bytes)).unwrap();
     let (medium, reader) = (FileMedium::new(&path), ReadOnlyMedium::new(&path));
     let _open = (medium.open_main().unwrap(), reader.open_main().unwrap());
-    match medium.punch(std::slice::from_ref(&hole)) {
+    match medium.punch_holes(std::slice::from_ref(&hole)) {
         Ok(()) => bytes[2 * BLOCK..3 * BLOCK].fill(0),
         Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::Unsupported),
     }
-    assert!(fs::read(&path).unwrap() == bytes && medium.is_unreplaced());
+    assert!(fs::read(&path).unwrap() == bytes && medium.is_old_file_in_place());
     fs::rename(&other, &path).unwrap();
     assert!(
-        medium.punch(&[hole]).is_err() && !medium.is_unreplaced() && !reader.is_main().unwrap()
+        medium.punch_holes(&[hole]).is_err()
+            && !medium.is_old_file_in_place()
+            && !reader.is_main().unwrap()
     );
     assert!(!fs::read(&path).unwrap().contains(&0));
 }
@@ -75,7 +77,7 @@ fn a_start_gets_the_margin_in_steps() {
     let _ = rustix::fs::fallocate(&probe, rustix::fs::FallocateFlags::KEEP_SIZE, 0, PAGE);
     if std::os::unix::fs::MetadataExt::blocks(&probe.metadata().unwrap()) > 0 {
         assert_eq!(
-            [medium.reserved(), medium.space().unwrap().taken].map(|bytes| bytes >> 20),
+            [medium.reserved(), medium.space().unwrap().used].map(|bytes| bytes >> 20),
             [6; 2]
         );
         assert_eq!([(); 3].map(|()| crate::release_margin(file.path())), [true, true, false]);
@@ -88,17 +90,17 @@ fn a_start_gets_the_margin_in_steps() {
 fn a_file_is_opened_only_after_its_name_is_synced() {
     use std::os::fd::AsRawFd;
 
-    let (file, folder) = (tempfile::NamedTempFile::new().unwrap(), "/proc/self/fd");
-    let medium = FileMedium::new(format!("{folder}/{}", file.as_raw_fd()).as_ref());
-    let results = [medium.open_main().map(drop), fs::File::open(folder).unwrap().sync_all()];
+    let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), "/proc/self/fd");
+    let medium = FileMedium::new(format!("{directory}/{}", file.as_raw_fd()).as_ref());
+    let results = [medium.open_main().map(drop), fs::File::open(directory).unwrap().sync_all()];
     let [opened, synced] = results.map(|result| result.map_err(|error| error.kind()));
     assert_eq!(opened, synced);
 }
 
 #[test]
 fn an_open_removes_an_unfinished_copy_unless_another_process_makes_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let [path, copy] = ["db", "db.new"].map(|name| folder.path().join(name));
+    let directory = tempfile::tempdir().unwrap();
+    let [path, copy] = ["db", "db.new"].map(|name| directory.path().join(name));
     let other = fs::File::create(&copy).unwrap();
     other.lock().unwrap();
     assert!(matches!(Storage::open(&path, Options::default()), Err(Error::InUse { .. })));
@@ -112,7 +114,9 @@ fn an_open_removes_an_unfinished_copy_unless_another_process_makes_it() {
 fn a_file_that_is_only_read_gets_no_holes_and_no_margin() {
     let (medium, hole) = (ReadOnlyMedium::new("db".as_ref()), 0..PAGE);
     medium.reserve(PAGE);
-    assert!(medium.is_read_only() && medium.punch(&[hole]).is_err() && medium.reserved() == 0);
+    assert!(
+        medium.is_read_only() && medium.punch_holes(&[hole]).is_err() && medium.reserved() == 0
+    );
 }
 
 #[test]
@@ -127,8 +131,8 @@ fn a_growing_margin_adds_no_bytes_to_a_copy_of_its_folder() {
 
 #[test]
 fn a_file_without_leases_does_not_seem_to_have_other_readers() {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(fs::File::open(folder.path()).unwrap().is_only_handle().is_err());
+    let directory = tempfile::tempdir().unwrap();
+    assert!(fs::File::open(directory.path()).unwrap().is_only_handle().is_err());
 }
 
 /// Root may write to any file, so there it tests the usual way to open one.

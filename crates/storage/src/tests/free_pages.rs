@@ -10,7 +10,7 @@ pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     let (disk, count) = (Disk::default(), 64 * mib + 8);
     disk.get().holes = Some(holes);
     let storage =
-        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+        disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
     // The last records keep the file from getting shorter.
     for commit in
         [adding(0..count, 16_400), removing(1..count - 1), Commit::default(), Commit::default()]
@@ -27,7 +27,7 @@ fn owned_after<T>(
     work: impl FnOnce() -> crate::Result<T>,
 ) -> (T, [u64; 2]) {
     disk.get().available = Some(available * MIB);
-    (work().unwrap(), [disk.space().unwrap().taken / MIB, disk.reserved() / MIB])
+    (work().unwrap(), [disk.space().unwrap().used / MIB, disk.reserved() / MIB])
 }
 
 #[test]

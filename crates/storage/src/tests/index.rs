@@ -106,8 +106,8 @@ fn an_index_or_a_commit_gives_an_older_file_the_present_format() {
 
 fn assert_format_rises(before_checkpoint: fn(&Storage)) {
     let (disk, storage) = filled(1, 1);
-    let row = codec::row_value(codec::OWN_TABLE, codec::FORMAT_KEY, &2_u32.to_le_bytes());
-    let table = redb::TableDefinition::<&[u8], &[u8]>::new(codec::OWN_TABLE);
+    let row = codec::encode_row(codec::INTERNAL_TABLE, codec::FORMAT_KEY, &2_u32.to_le_bytes());
+    let table = redb::TableDefinition::<&[u8], &[u8]>::new(codec::INTERNAL_TABLE);
     let written = storage.writer().file.write(Durability::Checkpoint, |writing| {
         writing.open_table(table)?.insert(codec::FORMAT_KEY, &row[..])?;
         Ok(())

@@ -13,7 +13,7 @@ fn spare(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> u64 {
 }
 
 fn taken(disk: &Disk) -> u64 {
-    disk.space().unwrap().taken
+    disk.space().unwrap().used
 }
 
 /// A checkpoint writes a byte for each page.

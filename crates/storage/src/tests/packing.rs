@@ -95,7 +95,7 @@ fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
             Ok(())
         });
         written.unwrap();
-        assert_eq!(crate::trees::count(&disk.file()).unwrap().loose, 127 * saved, "{leaves}");
+        assert_eq!(crate::trees::count(&disk.file()).unwrap().reclaimable, 127 * saved, "{leaves}");
     }
 }
 

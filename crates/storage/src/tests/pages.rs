@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use redb::StorageBackend;
 
 use super::disk::{Disk, File, PAGE, adding, checkpoint, filled, mains, removing};
-use crate::pages::{CheckedPages, UnchangedPages};
-use crate::trees::{self, BLOCK, PageSum};
+use crate::pages::{ChecksummedBackend, UnchangedPages};
+use crate::trees::{self, BLOCK, PageChecksum};
 use crate::{Commit, Options, Storage};
 
 /// A store with branches, and with a page of several blocks.
@@ -17,21 +17,21 @@ fn store() -> (Disk, Storage) {
 }
 
 /// The pages by their first blocks.
-pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageSum> {
+pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageChecksum> {
     let mut pages = BTreeMap::new();
     trees::verify(file, with_redbs, &mut |block, sum| _ = pages.insert(block, sum)).unwrap();
     pages
 }
 
-fn checked(file: &File) -> CheckedPages {
+fn checked(file: &File) -> ChecksummedBackend {
     checked_through(file, Box::new(file.clone()))
 }
 
 /// The pages of `file`, as `backend` reads and writes them.
-pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> CheckedPages {
+pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> ChecksummedBackend {
     let mut unchanged = UnchangedPages::default();
     pages_of(file, true).into_iter().for_each(|(block, sum)| unchanged.add(block, sum));
-    CheckedPages::new(backend, Default::default(), &Options::default(), unchanged)
+    ChecksummedBackend::new(backend, Default::default(), &Options::default(), unchanged)
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
         let (pages, length) = (checked(&file), file.len().unwrap());
         match way {
             "write" => pages.write(inside, &[1; BLOCK]).unwrap(),
-            "hole" => pages.checker().forget(&(inside..inside + PAGE)),
+            "hole" => pages.checker().invalidate(&(inside..inside + PAGE)),
             _ => pages.set_len(inside).and_then(|()| pages.set_len(length)).unwrap(),
         }
         for (&block, sum) in &all {
@@ -95,7 +95,7 @@ fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
 
 #[test]
 fn the_check_reads_written_blocks_once_and_finds_each_change() {
-    let file = File::of(vec![0; 8 * BLOCK]);
+    let file = File::from_bytes(vec![0; 8 * BLOCK]);
     let pages = checked(&file);
     pages.write(3 * PAGE, &[7; 2 * BLOCK]).unwrap();
     file.get().reads = 0;
@@ -131,17 +131,21 @@ fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
         trees::used_blocks(&file).unwrap().unwrap().iter().filter(|is_used| **is_used).count() + 10
             < old
     );
-    assert_eq!(trees::used_blocks(&File::of(vec![0; BLOCK])).unwrap(), None);
+    assert_eq!(trees::used_blocks(&File::from_bytes(vec![0; BLOCK])).unwrap(), None);
 }
 
 #[test]
 fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close() {
     let (file, options) = (
-        File::of(vec![0; 4 * BLOCK]),
+        File::from_bytes(vec![0; 4 * BLOCK]),
         Options { write_behind: true, unsynced_bytes: BLOCK, ..Options::default() },
     );
-    let pages =
-        CheckedPages::new(Box::new(file.clone()), Default::default(), &options, Default::default());
+    let pages = ChecksummedBackend::new(
+        Box::new(file.clone()),
+        Default::default(),
+        &options,
+        Default::default(),
+    );
     pages.write(0, &[1; 10]).and_then(|()| pages.write(10, &[2; BLOCK])).unwrap();
     pages.write(2 * PAGE, &[3; BLOCK]).unwrap();
     assert_eq!(pages.len().unwrap(), 4 * PAGE);
@@ -155,13 +159,13 @@ fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close(
 #[test]
 fn a_page_in_a_later_region_is_found() {
     let mut bytes = store().0.file().get().bytes.clone();
-    let count = pages_of(&File::of(bytes.clone()), false).len();
-    let root = [72, 200][usize::from(trees::slot(&bytes).unwrap())];
+    let count = pages_of(&File::from_bytes(bytes.clone()), false).len();
+    let root = [72, 200][usize::from(trees::commit_slot(&bytes).unwrap())];
     let old = (1 + usize::from(u16::from_le_bytes([bytes[root], bytes[root + 1]]))) * BLOCK;
     let (head, data, region, page) = (2_u32, 300_u32, 3, 5);
     bytes[16..24].copy_from_slice([head, data].map(u32::to_le_bytes).as_flattened());
     bytes[root..root + 4].copy_from_slice(&u32::to_le_bytes(region << 20 | page));
-    let file = File::of(vec![0; 1000 * BLOCK]);
+    let file = File::from_bytes(vec![0; 1000 * BLOCK]);
     file.write(0, &bytes[..BLOCK]).and_then(|()| file.write(3 * PAGE, &bytes[BLOCK..])).unwrap();
     file.write((1 + 3 * 302 + 2 + 5) * PAGE, &bytes[old..old + BLOCK]).unwrap();
     assert_eq!(pages_of(&file, false).len(), count);
@@ -169,9 +173,10 @@ fn a_page_in_a_later_region_is_found() {
 
 #[test]
 fn the_checksums_take_little_more_memory_than_their_blocks_need() {
-    let (file, sums) = (File::of(vec![0; 200 * BLOCK]), crate::BlockChecksums::default());
-    let options = Options { sums: Some(sums.clone()), ..Options::default() };
-    let pages = CheckedPages::new(Box::new(file), Default::default(), &options, Default::default());
+    let (file, sums) = (File::from_bytes(vec![0; 200 * BLOCK]), crate::BlockChecksums::default());
+    let options = Options { checksums: Some(sums.clone()), ..Options::default() };
+    let pages =
+        ChecksummedBackend::new(Box::new(file), Default::default(), &options, Default::default());
     for blocks in 1..=200 {
         pages.read((blocks - 1) * PAGE, &mut [0; BLOCK]).unwrap();
         assert!(sums.0.read().unwrap().len() as u64 <= blocks + blocks / 8);
@@ -202,10 +207,10 @@ fn a_table_whose_keys_and_values_have_fixed_widths_is_verified() {
 #[test]
 fn no_block_is_free_in_a_file_with_an_unknown_header() {
     let bytes = store().0.file().get().bytes.clone();
-    assert!(trees::used_blocks(&File::of(bytes.clone())).unwrap().is_some());
-    let commit = [64, 192][usize::from(trees::slot(&bytes).unwrap())];
+    assert!(trees::used_blocks(&File::from_bytes(bytes.clone())).unwrap().is_some());
+    let commit = [64, 192][usize::from(trees::commit_slot(&bytes).unwrap())];
     for (what, at) in [("flag", 9), ("page size", 13), ("region header", 16), ("format", commit)] {
-        let file = File::of(bytes.clone());
+        let file = File::from_bytes(bytes.clone());
         file.get().bytes[at] += 16;
         assert_eq!(trees::used_blocks(&file).unwrap(), None, "{what}");
     }

@@ -7,7 +7,7 @@ use redb::StorageBackend;
 
 use super::disk::{File, PAGE, filled};
 use super::pages::{checked_through, pages_of};
-use crate::pages::CheckedPages;
+use crate::pages::ChecksummedBackend;
 use crate::trees::BLOCK;
 
 type Action = Box<dyn FnOnce() + Send>;
@@ -43,7 +43,7 @@ impl StorageBackend for Racing {
 }
 
 /// Pages in which `block` changes after each read: `w` writes it, `p` writes a part, `f` flips a bit, `-` does nothing.
-fn racing(file: &File, block: u64, changes: &str) -> Arc<CheckedPages> {
+fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
     let (actions, waiting) = mpsc::channel::<Action>();
     let pages = Arc::new(checked_through(file, Box::new(Racing(file.clone(), waiting.into()))));
     for (byte, change) in (1..).zip(changes.chars()) {
@@ -68,7 +68,7 @@ fn the_check_reads_a_block_again_until_its_checksum_stays_the_same() {
         (true, "f", true, 2),
         (true, "", false, 2),
     ] {
-        let file = File::of(vec![0; 8 * BLOCK]);
+        let file = File::from_bytes(vec![0; 8 * BLOCK]);
         let pages = racing(&file, 3, changes);
         pages.write(3 * PAGE, &[9; BLOCK]).unwrap();
         if is_flipped {
@@ -95,6 +95,6 @@ fn an_old_page_that_is_written_during_its_check_is_not_damaged() {
 #[test]
 fn a_read_that_a_write_overtakes_returns_the_new_block() {
     let mut read = [0; BLOCK];
-    racing(&File::of(vec![0; 8 * BLOCK]), 3, "w").read(3 * PAGE, &mut read).unwrap();
+    racing(&File::from_bytes(vec![0; 8 * BLOCK]), 3, "w").read(3 * PAGE, &mut read).unwrap();
     assert_eq!(read, [1; BLOCK]);
 }

@@ -56,12 +56,12 @@ fn a_scan_without_checksums_of_pages_notices_a_leaf_in_the_place_of_another() {
         let storage = disk
             .open_with(Options {
                 cache_bytes: 0,
-                sums: Some(Default::default()),
+                checksums: Some(Default::default()),
                 ..Options::default()
             })
             .unwrap();
         disk.file().get().bytes.copy_within(leaf(from)..leaf(from) + BLOCK, leaf(8));
-        storage.writer().file.pages.forget(&(leaf(8) as u64..leaf(8) as u64 + PAGE));
+        storage.writer().file.pages.invalidate(&(leaf(8) as u64..leaf(8) as u64 + PAGE));
         assert!(
             storage.view().scan(at(0), at(11), &mut |_, _| ControlFlow::Continue(())).is_err(),
             "{from}"
@@ -84,7 +84,7 @@ fn near_records_are_read_by_one_walk_and_far_ones_by_look_ups() {
             .unwrap();
         disk.file().get().reads
     };
-    assert_eq!(storage.near(), 5, "a page and a half");
+    assert_eq!(storage.scan_gap_max(), 5, "a page and a half");
     assert_eq!(reads(&[12, 13, 14]), reads(&[12, 14]));
     assert_eq!(reads(&[12, 13, 14, 25]), reads(&[12, 14]) + reads(&[25]));
     assert!(reads(&[40, 41]) < 11, "the ten leaves of one revision are not all read");
@@ -114,7 +114,9 @@ fn a_removal_packs_rows_only_if_that_writes_at_most_a_page_for_each_record() {
 fn a_record_with_flags_of_a_later_format_is_refused() {
     let stored = [&codec::record_crc(at(1), &[8]).to_le_bytes()[..], &[8]].concat();
     assert!(
-        codec::record_of(at(1), &stored, &mut Vec::new()).unwrap_err().contains("unknown flags")
+        codec::decode_record(at(1), &stored, &mut Vec::new())
+            .unwrap_err()
+            .contains("unknown flags")
     );
 }
 
@@ -123,7 +125,7 @@ fn a_record_with_flags_of_a_later_format_is_refused() {
 fn a_row_of_several_pages_stays_between_removed_records() {
     let (_, storage) = filled(9, 20);
     let mut row = Vec::new();
-    codec::put_record(&mut row, at(4), false, &record(6000).bytes);
+    codec::encode_record(&mut row, at(4), false, &record(6000).bytes);
     let written = storage.writer().file.write(Durability::Buffered, |writing| {
         writing.open_table(crate::file::RECORDS)?.insert(at(4), &row[..])?;
         Ok(())
@@ -198,7 +200,7 @@ fn a_thread_takes_over_the_records_of_a_slow_one() {
 fn a_record_is_packed_only_if_that_saves_an_eighth() {
     let is_packed = |noise| {
         let bytes = [&record(noise).bytes[..], &vec![0; 800 - noise]].concat();
-        crate::packed::pack(&mut Vec::new(), &bytes)
+        crate::packed::compress(&mut Vec::new(), &bytes)
     };
     assert_eq!([640, 700].map(is_packed), [true, false]);
 }

@@ -3,7 +3,7 @@
 use redb::{ReadableDatabase, ReadableTableMetadata};
 
 use super::disk::{Disk, MIB, PAGE, adding, checkpoint, filled, removing};
-use crate::page_count::{PageCount, Pages};
+use crate::page_count::{PageCount, PageUsage};
 use crate::parts::{self, PARTS, ROW_BYTES_MAX};
 use crate::{COMMIT_BYTES, Commit, Durability, Margin, Options, Table, record_bytes};
 
@@ -56,10 +56,10 @@ fn a_count_finds_the_pages_in_use_and_those_that_a_copy_would_save() {
 
 #[test]
 fn a_count_is_due_when_a_sixteenth_has_changed() {
-    let mut count = PageCount::new(Pages { bytes: 16 * MIB, loose: 0 }, 10 * MIB);
+    let mut count = PageCount::new(PageUsage { bytes: 16 * MIB, reclaimable: 0 }, 10 * MIB);
     for (changed, overdue) in [(MIB, 0), (MIB + 1, MIB + 1)] {
         count.changed = changed;
-        assert_eq!(count.overdue(10 * MIB), overdue);
+        assert_eq!(count.overdue_bytes(10 * MIB), overdue);
     }
     assert_eq!(count.in_use(MIB), 4 * MIB, "emptied leaves are merged");
 }
@@ -103,7 +103,7 @@ fn bytes_that_wait_in_memory_count_as_taken() {
 fn half_of_the_margin_is_released_unless_another_program_has_filled_the_volume() {
     let disk = Disk::default();
     let storage =
-        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+        disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();
     for (available, reserved) in
         [(64, 8), (15, 4), (4, 4), (16, 8), (8, 8), (15, 8), (16, 8), (9, 4)]
     {

@@ -27,7 +27,7 @@ pub enum Step {
     Sync(usize),
     CreateCopy(usize),
     Install,
-    SyncFolder,
+    SyncDirectory,
     Discard,
 }
 
@@ -132,7 +132,7 @@ impl Medium for MemMedium {
     fn install_copy(&self) -> io::Result<()> {
         let mut disk = self.disk();
         disk.main = Some(disk.copy.take().expect("a copy was made"));
-        disk.steps.extend([Step::Install, Step::SyncFolder]);
+        disk.steps.extend([Step::Install, Step::SyncDirectory]);
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl Medium for MemMedium {
         let disk = self.disk();
         let taken = disk.main.map_or(0, |id| disk.files[id].len() as u64);
         let available = disk.available.filter(|_| !disk.space_lies).unwrap_or(1 << 40);
-        Ok(DiskSpace { available, taken, total: 1 << 20 })
+        Ok(DiskSpace { available, used: taken, total: 1 << 20 })
     }
 }
 
@@ -149,7 +149,7 @@ impl ReplacedFile for MemFile {
         Ok(!self.disk.disk().locked[self.id])
     }
 
-    fn has_a_name(&self) -> io::Result<bool> {
+    fn is_linked(&self) -> io::Result<bool> {
         let disk = self.disk.disk();
         Ok([disk.main, disk.copy].contains(&Some(self.id)))
     }
@@ -158,7 +158,7 @@ impl ReplacedFile for MemFile {
         Ok(self.disk.disk().files[self.id].len() as u64)
     }
 
-    fn cut(&self, length: u64) -> io::Result<()> {
+    fn truncate(&self, length: u64) -> io::Result<()> {
         StorageBackend::set_len(self, length)
     }
 }

@@ -12,7 +12,7 @@ const VOLUME_BYTES: u64 = 8 << 20;
 
 fn open_on(disk: &SimDisk) -> Storage {
     let options =
-        Options { cache_bytes: 256 << 10, outlasts_full_disk: true, ..Options::default() };
+        Options { cache_bytes: 256 << 10, survives_full_disk: true, ..Options::default() };
     disk.open_store(Path::new("/db"), options).expect("a store opens on a full volume too").0
 }
 
@@ -58,7 +58,7 @@ fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
     // The length of the new records, the runs in which old ones are removed, and how many new ones must fit.
     for (length, run, least) in [(3900, 1, 500), (20_000, 650, 100), (20_000, 1, 0)] {
         let (disk, storage) = on_volume();
-        disk.refuse_holes();
+        disk.disable_hole_punching();
         let records = noise([3900; 1300].into_iter().chain(vec![length; 5_000_000 / length]));
         let (old, new) = records.split_at(1300);
         add(&storage, old).unwrap();
@@ -106,7 +106,7 @@ fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row(
             let (before, commit) = (workload.model.clone(), workload.commit(rng.below(80)));
             let durability = rng.pick(&[Durability::Buffered, Durability::Checkpoint]);
             let left = storage.available_bytes().saturating_sub(rng.below_u64(40_000));
-            disk.take_unseen(if rng.chance(30) { left } else { 0 });
+            disk.set_hidden_usage(if rng.chance(30) { left } else { 0 });
             match storage.commit(&commit, durability) {
                 Ok(()) if durability == Durability::Checkpoint => {
                     checkpoints.push(workload.model.clone())
@@ -185,8 +185,8 @@ fn the_size_of_a_copy_is_known_before_it_is_made() {
 
 #[test]
 fn a_failed_rename_or_question_for_space_costs_only_the_copy() {
-    let folder = tempfile::tempdir().unwrap();
-    let [here, away] = ["here", "away"].map(|name| folder.path().join(name));
+    let directory = tempfile::tempdir().unwrap();
+    let [here, away] = ["here", "away"].map(|name| directory.path().join(name));
     std::fs::create_dir(&here).unwrap();
     let ((storage, _), mut workload) = (open(&here.join("db")), Workload::new(1));
     let copy = storage.begin_defragment().unwrap();

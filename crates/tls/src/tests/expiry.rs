@@ -2,11 +2,11 @@
 
 use time::{Duration, OffsetDateTime};
 
-use super::{CertificateFolder, authority, root, with};
+use super::{CertificateDirectory, authority, root, with};
 
 #[test]
 fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let now = OffsetDateTime::now_utc();
     let lasting = |days, mut params: rcgen::CertificateParams| {
         params.not_after = now + Duration::days(days);
@@ -32,24 +32,28 @@ fn during(from: i64, to: i64, mut params: rcgen::CertificateParams) -> rcgen::Ce
 
 #[test]
 fn an_expired_ca_is_named_as_the_cause_and_one_that_was_extended_is_not_reported() {
-    let (folder, ca) = (CertificateFolder::new(), root(during(-900, -1, authority("old"))));
-    folder.write("ca.pem", &ca.pem);
-    let (server, client) = (folder.server(), ca.signs(with("a", |_| {})));
-    let refusal = folder.connect(&server, &[&client]).unwrap_err();
+    let (directory, ca) = (CertificateDirectory::new(), root(during(-900, -1, authority("old"))));
+    directory.write("ca.pem", &ca.pem);
+    let (server, client) = (directory.server(), ca.signs(with("a", |_| {})));
+    let refusal = directory.connect(&server, &[&client]).unwrap_err();
     assert!(refusal.contains("certificate has expired"), "{refusal}");
     assert!(server.report().authorities[0].is_near());
     let extended = authority("old").self_signed(&ca.key).unwrap().pem();
-    folder.write("ca.pem", ca.pem + &extended + &root(during(-900, -800, authority("older"))).pem);
-    assert!(folder.takes(&server, &[&client]));
+    directory
+        .write("ca.pem", ca.pem + &extended + &root(during(-900, -800, authority("older"))).pem);
+    assert!(directory.takes(&server, &[&client]));
     assert!(!server.report().authorities.iter().any(crate::Expiry::is_near));
 }
 
 #[test]
 fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
-    let folder = CertificateFolder::new();
-    let server = folder.server();
+    let directory = CertificateDirectory::new();
+    let server = directory.server();
     let named_after = |name: &str, from, to| {
-        server.note_caller(&folder.client_ca.signs(during(from, to, with(name, |_| {}))).der, None);
+        server.note_caller(
+            &directory.client_ca.signs(during(from, to, with(name, |_| {}))).der,
+            None,
+        );
         server.report().callers.into_iter().map(|expiry| expiry.name).collect::<Vec<_>>()
     };
     assert!(named_after("for a day", -1, 23).is_empty());
@@ -63,10 +67,10 @@ fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
 
 #[test]
 fn a_renewal_at_one_address_does_not_hide_a_connected_caller_of_the_same_name() {
-    let folder = CertificateFolder::new();
-    let server = folder.server();
+    let directory = CertificateDirectory::new();
+    let server = directory.server();
     let connect = |host: u8, hours| {
-        let own = folder.client_ca.signs(during(-900, hours, with("api", |_| {})));
+        let own = directory.client_ca.signs(during(-900, hours, with("api", |_| {})));
         server.note_caller(&own.der, Some([192, 0, 2, host].into()))
     };
     let (forgotten, _renewed) = (connect(1, 48), [connect(2, 48), connect(2, 2400)]);
@@ -81,5 +85,5 @@ fn a_certificate_without_a_common_name_is_named_by_its_unit() {
         params.subject_alt_names.clear();
         params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "web");
     }));
-    assert_eq!(crate::Expiry::of(&nameless.der).unwrap().name, "web");
+    assert_eq!(crate::Expiry::from_der(&nameless.der).unwrap().name, "web");
 }

@@ -3,15 +3,15 @@
 use rcgen::{CertificateParams, CustomExtension, ExtendedKeyUsagePurpose as Eku};
 use rustls::{ClientConnection, ServerConnection};
 
-use super::{CertificateFolder, Issued, authority, params, root, talk, with};
+use super::{CertificateDirectory, Issued, authority, params, root, talk, with};
 use crate::Client;
 
 /// Whether two members with this certificate connect, if the URL has this host.
-fn connects(folder: &CertificateFolder, own: &Issued, host: &'static str) -> bool {
-    folder.serve(own);
-    let Ok(client) = Client::new(&folder.info(), false) else { return false };
+fn connects(directory: &CertificateDirectory, own: &Issued, host: &'static str) -> bool {
+    directory.serve(own);
+    let Ok(client) = Client::new(&directory.info(), false) else { return false };
     let client = ClientConnection::new(client.config().unwrap(), host.try_into().unwrap()).unwrap();
-    talk(client, ServerConnection::new(folder.server().config()).unwrap()).is_ok()
+    talk(client, ServerConnection::new(directory.server().config()).unwrap()).is_ok()
 }
 
 fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> CertificateParams {
@@ -24,8 +24,8 @@ fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> Cert
 #[test]
 fn critical_policies_are_accepted_with_the_right_signature_if_their_constraints_hold() {
     let policies = |params| with_critical(32, &[0x30, 7, 0x30, 5, 6, 3, 42, 3, 4], params);
-    let (folder, ca) = (CertificateFolder::new(), root(policies(authority("ca"))));
-    folder.write("ca.pem", &ca.pem);
+    let (directory, ca) = (CertificateDirectory::new(), root(policies(authority("ca"))));
+    directory.write("ca.pem", &ca.pem);
     let constrained = with_critical(36, &[0x30, 3, 0x80, 1, 0], authority("middle"));
     for (middle, is_accepted) in [
         (ca.signs(policies(authority("middle"))), true),
@@ -35,39 +35,40 @@ fn critical_policies_are_accepted_with_the_right_signature_if_their_constraints_
     ] {
         let mut leaf = middle.signs(policies(params("a")));
         leaf.pem += &middle.pem;
-        assert_eq!(connects(&folder, &leaf, "localhost"), is_accepted);
+        assert_eq!(connects(&directory, &leaf, "localhost"), is_accepted);
     }
 }
 
 #[test]
 fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
-    let folder = CertificateFolder::new();
-    let wildcard = folder.client_ca.signs(CertificateParams::new(["*.etcd".to_owned()]).unwrap());
+    let directory = CertificateDirectory::new();
+    let wildcard =
+        directory.client_ca.signs(CertificateParams::new(["*.etcd".to_owned()]).unwrap());
     let hosts = ["m.etcd", "etcd", "a.m.etcd", "m.other", "127.0.0.1"];
     assert_eq!(
-        hosts.map(|host| connects(&folder, &wildcard, host)),
+        hosts.map(|host| connects(&directory, &wildcard, host)),
         [true, false, false, false, false]
     );
     for (usage, is_accepted) in [(Eku::Any, true), (Eku::ClientAuth, false)] {
         let leaf =
-            folder.client_ca.signs(with("a", |params| params.extended_key_usages = vec![usage]));
-        assert_eq!(connects(&folder, &leaf, "localhost"), is_accepted);
+            directory.client_ca.signs(with("a", |params| params.extended_key_usages = vec![usage]));
+        assert_eq!(connects(&directory, &leaf, "localhost"), is_accepted);
     }
 }
 
 #[test]
 fn a_server_is_refused_if_its_root_has_an_unknown_critical_extension() {
-    let (folder, odd) =
-        (CertificateFolder::new(), root(with_critical(99, &[5, 0], authority("odd"))));
-    folder.write("ca.pem", format!("{}{}", folder.client_ca.pem, odd.pem));
-    folder.serve(&folder.client_ca.signs(params("client")));
-    let config = Client::new(&folder.info(), false).unwrap().config().unwrap();
-    for (ca, is_accepted) in [(&folder.client_ca, true), (&odd, false)] {
-        folder.serve(&ca.signs(params("server")));
+    let (directory, odd) =
+        (CertificateDirectory::new(), root(with_critical(99, &[5, 0], authority("odd"))));
+    directory.write("ca.pem", format!("{}{}", directory.client_ca.pem, odd.pem));
+    directory.serve(&directory.client_ca.signs(params("client")));
+    let config = Client::new(&directory.info(), false).unwrap().config().unwrap();
+    for (ca, is_accepted) in [(&directory.client_ca, true), (&odd, false)] {
+        directory.serve(&ca.signs(params("server")));
         let client =
             ClientConnection::new(std::sync::Arc::clone(&config), "localhost".try_into().unwrap())
                 .unwrap();
-        let server = ServerConnection::new(folder.server().config()).unwrap();
+        let server = ServerConnection::new(directory.server().config()).unwrap();
         assert_eq!(talk(client, server).is_ok(), is_accepted);
     }
 }

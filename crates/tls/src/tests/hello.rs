@@ -8,7 +8,7 @@ use crate::Hello;
 
 #[test]
 fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let (server, alice) = (certificates.server(), certificates.client_ca.signs(params("alice")));
     for version in [&TLS12, &TLS13] {
         let mut roots = RootCertStore::empty();

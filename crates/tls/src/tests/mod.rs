@@ -89,17 +89,17 @@ pub(crate) fn revocation_list(issuer: &Issuer<'_, &KeyPair>, serials: &[u64]) ->
 }
 
 /// Files of a server, its CA, and the CA of its clients.
-struct CertificateFolder {
-    folder: tempfile::TempDir,
+struct CertificateDirectory {
+    directory: tempfile::TempDir,
     server_ca: Issued,
     client_ca: Issued,
 }
 
-impl CertificateFolder {
+impl CertificateDirectory {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let certificates = Self {
-            folder,
+            directory,
             server_ca: root(authority("server ca")),
             client_ca: root(authority("ca")),
         };
@@ -109,7 +109,7 @@ impl CertificateFolder {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn write(&self, name: &str, content: impl AsRef<[u8]>) {
@@ -187,7 +187,7 @@ fn talk(
         let mut wire = Vec::new();
         client.write_tls(&mut wire).unwrap();
         server.read_tls(&mut wire.as_slice()).unwrap();
-        server.process_new_packets().map_err(|error| crate::reason(&error))?;
+        server.process_new_packets().map_err(|error| crate::describe_error(&error))?;
         let mut wire = Vec::new();
         server.write_tls(&mut wire).unwrap();
         client.read_tls(&mut wire.as_slice()).unwrap();
@@ -206,19 +206,19 @@ fn with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateP
 
 #[test]
 fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let known = certificates.client_ca.signs(params("alice"));
     let connection = certificates.connect(&server, &[&known]).unwrap();
     let leaf = &connection.peer_certificates().unwrap()[0];
-    assert_eq!(crate::Identity::of(leaf).unwrap().common_name, "alice");
+    assert_eq!(crate::Identity::from_der(leaf).unwrap().common_name, "alice");
     assert!(certificates.connect(&server, &[]).is_err());
     assert!(!certificates.takes(&server, &[&root(authority("ca")).signs(params("mallory"))]));
 }
 
 #[test]
 fn without_a_ca_nobody_is_asked() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
     let connection = certificates.connect(&Server::new(info).unwrap(), &[]).unwrap();
     assert!(connection.peer_certificates().is_none());
@@ -226,7 +226,7 @@ fn without_a_ca_nobody_is_asked() {
 
 #[test]
 fn certificates_asked_for_without_a_ca_are_all_refused() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, ..certificates.info() };
     let known = certificates.client_ca.signs(params("alice"));
     assert!(!certificates.takes(&Server::new(info).unwrap(), &[&known]));
@@ -234,7 +234,7 @@ fn certificates_asked_for_without_a_ca_are_all_refused() {
 
 #[test]
 fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let takes = |usages: &[Eku]| {
         certificates.takes_leaf(with("a", |params| params.extended_key_usages = usages.to_vec()))
     };
@@ -248,7 +248,7 @@ fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
 
 #[test]
 fn a_certificate_counts_within_its_time_only() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let now = OffsetDateTime::now_utc();
     let takes = |from, to| {
         certificates.takes_leaf(with("a", |params| {
@@ -262,7 +262,7 @@ fn a_certificate_counts_within_its_time_only() {
 
 #[test]
 fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let middle = certificates.client_ca.signs(authority("middle"));
     let leaf = middle.signs(params("a"));
@@ -282,7 +282,7 @@ fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
 
 #[test]
 fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let takes_under = |change: fn(&mut CertificateParams)| {
         let mut params = authority("root");
         change(&mut params);
@@ -302,7 +302,7 @@ fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
 
 #[test]
 fn a_root_says_how_many_issuers_may_stand_below_it() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let server = |roots: &[&Issued]| {
         certificates
             .write("ca.pem", roots.iter().map(|root| root.pem.as_str()).collect::<String>());
@@ -338,7 +338,7 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
 
 #[test]
 fn a_certificate_in_the_ca_file_itself_is_trusted() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let takes = |params: CertificateParams| {
         let own = root(params);
         certificates.write("ca.pem", &own.pem);
@@ -355,7 +355,7 @@ fn a_certificate_in_the_ca_file_itself_is_trusted() {
 
 #[test]
 fn only_allowed_names_come_in() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let (alice, bob) = (
         certificates.client_ca.signs(params("alice")),
         certificates.client_ca.signs(params("bob")),
@@ -373,7 +373,7 @@ fn only_allowed_names_come_in() {
 
 #[test]
 fn a_server_is_held_to_the_allowed_names_too() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
     let server = Server::new(info).unwrap();
     certificates.write("servers.pem", &certificates.server_ca.pem);
@@ -389,12 +389,12 @@ fn a_server_is_held_to_the_allowed_names_too() {
 
 #[test]
 fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() {
-    let folder = CertificateFolder::new();
-    let server = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..folder.info() };
+    let directory = CertificateDirectory::new();
+    let server = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..directory.info() };
     let server = Server::new(server).unwrap();
-    folder.write("servers.pem", &folder.server_ca.pem);
+    directory.write("servers.pem", &directory.server_ca.pem);
     let exchange = |max_version| {
-        let trusted_ca_file = Some(folder.path("servers.pem"));
+        let trusted_ca_file = Some(directory.path("servers.pem"));
         let info = TlsInfo { trusted_ca_file, max_version, ..TlsInfo::default() };
         let client = Client::new(&info, false).unwrap();
         let connection = shake_hands(client.config().unwrap(), &server).unwrap();
@@ -407,7 +407,7 @@ fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() 
 
 #[test]
 fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let numbered = |serial: u64| {
         let number = SerialNumber::from(serial);
         certificates.client_ca.signs(with("a", |params| params.serial_number = Some(number)))
@@ -433,7 +433,7 @@ fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
 
 #[test]
 fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let server = certificates.server();
     let client = certificates.client_ca.signs(params("a"));
     let other = root(authority("other"));
@@ -451,7 +451,7 @@ fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
 
 #[test]
 fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let refused = |info: TlsInfo| Server::new(info).unwrap_err().to_string();
     let cert = certificates.path("cert.pem");
     assert_eq!(
@@ -478,7 +478,7 @@ fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
 
 #[test]
 fn no_error_tells_what_is_in_a_key() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let secret = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
     certificates.write("key.pem", secret);
     let told = Server::new(certificates.info()).unwrap_err();
@@ -487,16 +487,16 @@ fn no_error_tells_what_is_in_a_key() {
 
 #[test]
 fn a_generated_certificate_serves_and_is_used_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let place = folder.path().join("fixtures").join("client");
+    let directory = tempfile::tempdir().unwrap();
+    let place = directory.path().join("fixtures").join("client");
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned(), String::new()];
     let info = self_signed(&place, &hosts, 1).unwrap();
     let server = Server::new(info.clone()).unwrap();
     let read = |name: &str| std::fs::read(place.join(name)).unwrap();
-    let made = crate::files::certificates(&place.join("cert.pem")).unwrap().remove(0);
-    let identity = crate::Identity::of(&made).unwrap();
+    let made = crate::files::load_certificates(&place.join("cert.pem")).unwrap().remove(0);
+    let identity = crate::Identity::from_der(&made).unwrap();
     assert_eq!(identity.dns_names, ["localhost"]);
-    assert!(identity.is_for("127.0.0.1"));
+    assert!(identity.matches_host("127.0.0.1"));
     assert!(server.config().alpn_protocols.contains(&b"h2".to_vec()));
     assert_eq!(mode(&place.join("key.pem")), 0o600);
     let before = (read("cert.pem"), read("key.pem"));
@@ -507,15 +507,15 @@ fn a_generated_certificate_serves_and_is_used_again() {
 
 #[test]
 fn an_expired_generated_certificate_is_made_again() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let old = root(with("old", |params| {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(9);
         params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     }));
-    std::fs::write(folder.path().join("cert.pem"), &old.pem).unwrap();
-    std::fs::write(folder.path().join("key.pem"), old.key.serialize_pem()).unwrap();
-    let info = self_signed(folder.path(), &["localhost".to_owned()], 1).unwrap();
-    let made = crate::files::certificates(&info.cert_file.unwrap()).unwrap();
+    std::fs::write(directory.path().join("cert.pem"), &old.pem).unwrap();
+    std::fs::write(directory.path().join("key.pem"), old.key.serialize_pem()).unwrap();
+    let info = self_signed(directory.path(), &["localhost".to_owned()], 1).unwrap();
+    let made = crate::files::load_certificates(&info.cert_file.unwrap()).unwrap();
     assert_ne!(made[0], old.der);
 }
 

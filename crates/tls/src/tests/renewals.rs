@@ -3,16 +3,16 @@
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku};
 use time::{Duration, OffsetDateTime};
 
-use super::{CertificateFolder, authority, params, root, shake_hands, with};
+use super::{CertificateDirectory, authority, params, root, shake_hands, with};
 use crate::{Client, Expected, Server, TlsInfo};
 
 /// Both directions of a member whose certificate is that of "m".
 struct Member(Client, Server);
 
 impl Member {
-    fn new(folder: &CertificateFolder, own: CertificateParams) -> Self {
-        folder.serve(&folder.client_ca.signs(own));
-        let info = TlsInfo { allowed_cn: vec!["m".to_owned()], ..folder.info() };
+    fn new(directory: &CertificateDirectory, own: CertificateParams) -> Self {
+        directory.serve(&directory.client_ca.signs(own));
+        let info = TlsInfo { allowed_cn: vec!["m".to_owned()], ..directory.info() };
         let expected = Expected { hosts: vec!["localhost".to_owned()], is_mutual: true };
         let client = Client::new(&info, false).unwrap().renewing_for(expected.clone());
         Self(client, Server::new(info).unwrap().renewing_for(expected))
@@ -34,8 +34,8 @@ fn expired(mut params: CertificateParams) -> CertificateParams {
 
 #[test]
 fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
-    let folder = CertificateFolder::new();
-    let (member, ca) = (Member::new(&folder, params("m")), &folder.client_ca);
+    let directory = CertificateDirectory::new();
+    let (member, ca) = (Member::new(&directory, params("m")), &directory.client_ca);
     let tomorrow = OffsetDateTime::now_utc() + Duration::days(1);
     let mut cut = ca.signs(params("m"));
     cut.pem += &ca.pem[..100];
@@ -49,10 +49,10 @@ fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
         ("without its issuer", ca.signs(authority("middle")).signs(params("m"))),
         ("half written", cut),
     ] {
-        folder.serve(&renewed);
+        directory.serve(&renewed);
         assert!(member.works() && member.refuses_files(), "{fault}");
     }
-    folder.serve(&ca.signs(params("m")));
+    directory.serve(&ca.signs(params("m")));
     assert!(member.works() && !member.refuses_files());
 }
 
@@ -60,19 +60,19 @@ fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
 fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() {
     let nameless = || with("m", |params| params.subject_alt_names.clear());
     for old in [nameless(), expired(params("m"))] {
-        let folder = CertificateFolder::new();
-        let member = Member::new(&folder, old);
-        folder.serve(&folder.client_ca.signs(nameless()));
+        let directory = CertificateDirectory::new();
+        let member = Member::new(&directory, old);
+        directory.serve(&directory.client_ca.signs(nameless()));
         assert!(!member.refuses_files());
     }
 }
 
 #[test]
 fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
-    let folder = CertificateFolder::new();
-    let member = Member::new(&folder, params("m"));
-    let (own, other) = (&folder.client_ca.pem, root(authority("other")).pem);
-    folder.write("ca.pem", other.clone() + own);
+    let directory = CertificateDirectory::new();
+    let member = Member::new(&directory, params("m"));
+    let (own, other) = (&directory.client_ca.pem, root(authority("other")).pem);
+    directory.write("ca.pem", other.clone() + own);
     assert!(!member.refuses_files());
     for text in [
         String::new(),
@@ -82,24 +82,24 @@ fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
         root(expired(authority("ca"))).pem,
         root(authority("of another cluster")).pem,
     ] {
-        folder.write("ca.pem", &text);
+        directory.write("ca.pem", &text);
         assert!(member.works() && member.refuses_files(), "{text}");
     }
-    folder.write("ca.pem", other);
+    directory.write("ca.pem", other);
     assert!(!member.works() && !member.refuses_files());
 }
 
 #[test]
 fn a_ca_and_its_certificate_may_arrive_in_any_order() {
     for order in [[true, false], [false, true]] {
-        let (folder, ca) = (CertificateFolder::new(), root(authority("new")));
-        let member = Member::new(&folder, params("m"));
+        let (directory, ca) = (CertificateDirectory::new(), root(authority("new")));
+        let member = Member::new(&directory, params("m"));
         for is_ca in order {
             assert!(member.works());
             if is_ca {
-                folder.write("ca.pem", &ca.pem)
+                directory.write("ca.pem", &ca.pem)
             } else {
-                folder.serve(&ca.signs(params("m")))
+                directory.serve(&ca.signs(params("m")))
             }
         }
         assert!(member.works() && !member.refuses_files());
@@ -109,31 +109,31 @@ fn a_ca_and_its_certificate_may_arrive_in_any_order() {
 
 #[test]
 fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
-    let folder = CertificateFolder::new();
-    let (member, kept) = (Member::new(&folder, params("m")), root(authority("kept")).pem);
-    folder.write("ca.pem", kept.clone() + &folder.client_ca.pem);
+    let directory = CertificateDirectory::new();
+    let (member, kept) = (Member::new(&directory, params("m")), root(authority("kept")).pem);
+    directory.write("ca.pem", kept.clone() + &directory.client_ca.pem);
     assert!(member.works());
-    folder.write("ca.pem", kept + &root(authority("added")).pem);
+    directory.write("ca.pem", kept + &root(authority("added")).pem);
     assert!(!member.works() && !member.refuses_files());
 }
 
 #[test]
 fn a_new_ca_waits_until_its_certificate_can_be_used() {
-    let (folder, ca) = (CertificateFolder::new(), root(authority("new")));
-    let member = Member::new(&folder, params("m"));
-    folder.write("ca.pem", &ca.pem);
+    let (directory, ca) = (CertificateDirectory::new(), root(authority("new")));
+    let member = Member::new(&directory, params("m"));
+    directory.write("ca.pem", &ca.pem);
     let mut with_another_key = ca.signs(params("m"));
     with_another_key.pem = ca.signs(params("m")).pem;
     for renewed in [with_another_key, ca.signs(params("not allowed"))] {
-        folder.serve(&renewed);
+        directory.serve(&renewed);
         assert!(member.works() && member.refuses_files());
     }
 }
 
 #[test]
 fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
-    let folder = CertificateFolder::new();
-    let (server, ca) = (folder.server(), &folder.server_ca);
+    let directory = CertificateDirectory::new();
+    let (server, ca) = (directory.server(), &directory.server_ca);
     let (middle, old) = (ca.signs(authority("middle")), ca.signs(expired(authority("middle"))));
     for (issuer, rest, is_refused) in [
         (&middle, &*middle.pem, false),
@@ -144,7 +144,7 @@ fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
     ] {
         let mut renewed = issuer.signs(params("server"));
         renewed.pem += rest;
-        folder.serve(&renewed);
+        directory.serve(&renewed);
         assert_eq!(server.report().has_refused_files, is_refused);
     }
 }

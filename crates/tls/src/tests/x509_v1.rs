@@ -41,7 +41,7 @@ fn version1(of: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
 
 /// Connects with this chain, of whatever versions.
 fn show(
-    certificates: &CertificateFolder,
+    certificates: &CertificateDirectory,
     chain: &[CertificateDer<'static>],
     key: &Issued,
     version: &'static SupportedProtocolVersion,
@@ -61,7 +61,7 @@ fn show(
 
 #[test]
 fn a_certificate_of_version_1_is_taken_from_its_holder() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let alice = certificates.client_ca.signs(params("alice"));
     let older = version1(&alice, &certificates.client_ca.key);
     let other = certificates.client_ca.signs(params("mallory"));
@@ -69,7 +69,7 @@ fn a_certificate_of_version_1_is_taken_from_its_holder() {
         let connection =
             show(&certificates, std::slice::from_ref(&older), &alice, version).unwrap();
         let leaf = &connection.peer_certificates().unwrap()[0];
-        assert_eq!(crate::Identity::of(leaf).unwrap().common_name, "alice");
+        assert_eq!(crate::Identity::from_der(leaf).unwrap().common_name, "alice");
         assert!(
             show(&certificates, std::slice::from_ref(&older), &other, version).is_err(),
             "another key"
@@ -79,7 +79,7 @@ fn a_certificate_of_version_1_is_taken_from_its_holder() {
 
 #[test]
 fn a_certificate_of_version_1_is_judged_as_any_other() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let takes = |chain: &[CertificateDer<'static>], key: &Issued| {
         show(&certificates, chain, key, &TLS13).is_ok()
     };
@@ -100,7 +100,7 @@ fn a_certificate_of_version_1_is_judged_as_any_other() {
 
 #[test]
 fn nobody_signs_with_a_certificate_of_version_1_but_a_root() {
-    let certificates = CertificateFolder::new();
+    let certificates = CertificateDirectory::new();
     let takes = |chain: &[CertificateDer<'static>], key: &Issued| {
         show(&certificates, chain, key, &TLS13).is_ok()
     };

@@ -157,7 +157,7 @@ impl Decoder {
 /// Decodes length-prefixed messages.
 #[derive(Debug)]
 pub(crate) struct MessageDecoder {
-    pending: Pending,
+    pending: InputBuffer,
     limit: u64,
     /// The length of the partly received message.
     length: Option<usize>,
@@ -166,7 +166,7 @@ pub(crate) struct MessageDecoder {
 impl MessageDecoder {
     /// Takes messages up to `limit` bytes.
     pub(crate) fn new(limit: u64) -> Self {
-        Self { pending: Pending::default(), limit, length: None }
+        Self { pending: InputBuffer::default(), limit, length: None }
     }
 
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
@@ -175,7 +175,7 @@ impl MessageDecoder {
 
     pub(crate) fn decode(&mut self) -> Result<Option<Message>, DecodeError> {
         if self.length.is_none() {
-            self.length = self.pending.length(self.limit)?;
+            self.length = self.pending.read_length(self.limit)?;
         }
         let Some(bytes) = self.length.and_then(|length| self.pending.take(length)) else {
             return Ok(None);
@@ -185,31 +185,31 @@ impl MessageDecoder {
     }
 
     /// The buffered bytes after the last decoded message.
-    pub(crate) fn rest(self) -> Bytes {
+    pub(crate) fn into_remainder(self) -> Bytes {
         self.pending.0.freeze()
     }
 }
 
 /// Received bytes that are not decoded yet.
 #[derive(Debug, Default)]
-struct Pending(BytesMut);
+struct InputBuffer(BytesMut);
 
-impl Pending {
+impl InputBuffer {
     fn take(&mut self, count: usize) -> Option<Bytes> {
         (self.0.len() >= count).then(|| self.0.split_to(count).freeze())
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    fn read_u8(&mut self) -> Option<u8> {
         self.0.has_remaining().then(|| self.0.get_u8())
     }
 
-    fn number(&mut self) -> Option<u64> {
+    fn read_u64(&mut self) -> Option<u64> {
         (self.0.len() >= LENGTH_BYTES).then(|| self.0.get_u64())
     }
 
     /// A number of bytes, at most `limit`.
-    fn length(&mut self, limit: u64) -> Result<Option<usize>, DecodeError> {
-        let Some(length) = self.number() else { return Ok(None) };
+    fn read_length(&mut self, limit: u64) -> Result<Option<usize>, DecodeError> {
+        let Some(length) = self.read_u64() else { return Ok(None) };
         match usize::try_from(length) {
             Ok(bytes) if length <= limit => Ok(Some(bytes)),
             _ => Err(DecodeError::TooLarge),
@@ -219,10 +219,10 @@ impl Pending {
 
 /// Writes a length-prefixed message.
 pub(crate) fn put_message(message: &Message, out: &mut BytesMut) {
-    put_sized(message, out);
+    put_length_prefixed(message, out);
 }
 
-fn put_sized(message: &impl prost::Message, out: &mut BytesMut) {
+fn put_length_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(LENGTH_BYTES + length);
     out.put_u64(length as u64);

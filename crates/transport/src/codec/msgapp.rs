@@ -8,8 +8,8 @@ use etched_proto::raftpb::{Entry, Message, MessageType};
 use prost::Message as _;
 
 use super::{
-    DecodeError, ENTRIES_MAX, LENGTH_BYTES, MESSAGE_BYTES_MAX, Pending, is_link_heartbeat,
-    link_heartbeat, parse_message, put_message, put_sized,
+    DecodeError, ENTRIES_MAX, InputBuffer, LENGTH_BYTES, MESSAGE_BYTES_MAX, is_link_heartbeat,
+    link_heartbeat, parse_message, put_length_prefixed, put_message,
 };
 
 const LINK_HEARTBEAT: u8 = 0;
@@ -54,7 +54,7 @@ impl MsgAppEncoder {
             out.put_u8(APP_ENTRIES);
             out.put_u64(message.entries.len() as u64);
             for entry in &message.entries {
-                put_sized(entry, out);
+                put_length_prefixed(entry, out);
                 self.position.index += 1;
             }
             out.put_u64(message.commit.unwrap_or_default());
@@ -72,7 +72,7 @@ pub(crate) struct MsgAppDecoder {
     local: u64,
     remote: u64,
     position: Position,
-    pending: Pending,
+    pending: InputBuffer,
     state: State,
 }
 
@@ -100,7 +100,7 @@ struct Entries {
 
 impl MsgAppDecoder {
     pub(crate) fn new(local: u64, remote: u64) -> Self {
-        let (position, pending) = (Position::default(), Pending::default());
+        let (position, pending) = (Position::default(), InputBuffer::default());
         Self { local, remote, position, pending, state: State::Type }
     }
 
@@ -112,7 +112,7 @@ impl MsgAppDecoder {
         loop {
             match &mut self.state {
                 State::Type => {
-                    let Some(kind) = self.pending.byte() else { return Ok(None) };
+                    let Some(kind) = self.pending.read_u8() else { return Ok(None) };
                     self.state = match kind {
                         LINK_HEARTBEAT => return Ok(Some(link_heartbeat())),
                         APP_ENTRIES => State::Count,
@@ -121,8 +121,8 @@ impl MsgAppDecoder {
                     };
                 }
                 State::Count => {
-                    let Some(left) = self.pending.number() else { return Ok(None) };
-                    self.state = State::Entries(Entries::expect(left)?);
+                    let Some(left) = self.pending.read_u64() else { return Ok(None) };
+                    self.state = State::Entries(Entries::with_count(left)?);
                 }
                 State::Entries(entries) => {
                     let Some(commit) = entries.read_all(&mut self.pending)? else {
@@ -134,7 +134,7 @@ impl MsgAppDecoder {
                 }
                 State::Message(length) => {
                     if length.is_none() {
-                        *length = self.pending.length(MESSAGE_BYTES_MAX)?;
+                        *length = self.pending.read_length(MESSAGE_BYTES_MAX)?;
                     }
                     let Some(bytes) = length.and_then(|length| self.pending.take(length)) else {
                         return Ok(None);
@@ -167,7 +167,7 @@ impl MsgAppDecoder {
 }
 
 impl Entries {
-    fn expect(left: u64) -> Result<Self, DecodeError> {
+    fn with_count(left: u64) -> Result<Self, DecodeError> {
         if left > ENTRIES_MAX {
             return Err(DecodeError::TooManyEntries);
         }
@@ -175,10 +175,10 @@ impl Entries {
     }
 
     /// Reads the received entries. Returns the commit index after the last one.
-    fn read_all(&mut self, pending: &mut Pending) -> Result<Option<u64>, DecodeError> {
+    fn read_all(&mut self, pending: &mut InputBuffer) -> Result<Option<u64>, DecodeError> {
         while self.left > 0 {
             if self.length.is_none() {
-                self.length = pending.length(self.bytes_left)?;
+                self.length = pending.read_length(self.bytes_left)?;
             }
             let Some(bytes) = self.length.and_then(|length| pending.take(length)) else {
                 return Ok(None);
@@ -189,6 +189,6 @@ impl Entries {
             self.left -= 1;
             self.read.push(Entry::decode(bytes)?);
         }
-        Ok(pending.number())
+        Ok(pending.read_u64())
     }
 }

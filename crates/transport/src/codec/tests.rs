@@ -116,9 +116,9 @@ fn an_append_beyond_the_last_index_is_refused() {
 
 /// Streams between three members of etcd 3.7.1, as they went over the wire.
 fn recorded() -> Vec<(String, Vec<u8>)> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fixtures");
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fixtures");
     let mut streams = Vec::new();
-    for file in std::fs::read_dir(folder).unwrap() {
+    for file in std::fs::read_dir(directory).unwrap() {
         let path = file.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap().to_owned();
         streams.push((name, std::fs::read(path).unwrap()));

@@ -43,9 +43,9 @@ async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait()
         stream.write_all(b"!").await.unwrap();
     };
     let dialer = Dialer::new(PATIENCE, None);
-    let ((), answer) =
-        tokio::join!(serve, dialer.ask_again(&url, Request::new(Bytes::new()), timeout));
-    assert_eq!(answer.unwrap().body().len(), piece.len() + 1);
+    let ((), response) =
+        tokio::join!(serve, dialer.request_idempotent(&url, Request::new(Bytes::new()), timeout));
+    assert_eq!(response.unwrap().body().len(), piece.len() + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

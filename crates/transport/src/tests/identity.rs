@@ -13,7 +13,7 @@ fn recipient(member_id: u64) -> Recipient {
 
 async fn ask(from: &Member, url: &str, to: Recipient) -> Result<Response<Bytes>, Error> {
     let request = Request::get("/leases").extension(to).body(Bytes::new()).unwrap();
-    from.transport.local.config.dialer.ask_again(url, request, PATIENCE).await
+    from.transport.local.config.dialer.request_idempotent(url, request, PATIENCE).await
 }
 
 #[tokio::test]

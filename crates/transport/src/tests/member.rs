@@ -17,7 +17,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::{Config, Dialer, Idle, MessageRefused, Raft, SnapshotBody, SnapshotRefused, Transport};
+use crate::{
+    Config, Dialer, IdleTimeout, MessageRefused, Raft, SnapshotBody, SnapshotRefused, Transport,
+};
 
 pub(crate) const CLUSTER: u64 = 0xc1;
 /// No test waits for as long as this, unless it fails.
@@ -81,7 +83,7 @@ impl Raft for Fake {
         self.tell(Event::Sent(id, sent));
     }
 
-    fn removed(&self, _: u64) {
+    fn report_removed(&self, _: u64) {
         self.tell(Event::Removed);
     }
 
@@ -233,11 +235,11 @@ async fn accept(
         connections.lock().spawn(async move {
             let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
                 let path = request.uri().path().to_owned();
-                let answer = transport.serve(&remote.to_string(), request).await;
-                raft.tell(Event::Answered(path, answer.status().as_u16()));
-                Ok::<_, Infallible>(answer)
+                let response = transport.serve(&remote.to_string(), request).await;
+                raft.tell(Event::Answered(path, response.status().as_u16()));
+                Ok::<_, Infallible>(response)
             });
-            let io = TokioIo::new(Idle::for_writes(stream, Duration::from_secs(5)));
+            let io = TokioIo::new(IdleTimeout::for_writes(stream, Duration::from_secs(5)));
             let http = hyper::server::conn::http1::Builder::new();
             // How it ends shows at the other side.
             let _ = http.serve_connection(io, service).await;
@@ -297,7 +299,7 @@ pub(crate) fn snapshot(from: u64, to: u64, index: u64) -> Message {
 pub(crate) async fn raw(address: SocketAddr, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    String::from_utf8(answer).unwrap()
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    String::from_utf8(response).unwrap()
 }

@@ -34,8 +34,8 @@ async fn ask(
         request.push_str(&format!("{name}: {value}\r\n"));
     }
     request.push_str(&format!("Content-Length: {}\r\n\r\n", body.len()));
-    let answer = raw(member.address, &[request.as_bytes(), body].concat()).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = raw(member.address, &[request.as_bytes(), body].concat()).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head[9..12].parse().unwrap(), head.to_lowercase(), body.to_owned())
 }
 
@@ -138,8 +138,8 @@ async fn what_is_no_snapshot_is_refused() {
             "failed to process raft message (cannot process message to mismatch member)\n",
         ),
     ] {
-        let (got, _, answer) = ask(&one, "POST", "/raft/snapshot", &headers(), body).await;
-        assert_eq!((got, answer.as_str()), (status, text));
+        let (got, _, response) = ask(&one, "POST", "/raft/snapshot", &headers(), body).await;
+        assert_eq!((got, response.as_str()), (status, text));
     }
 }
 
@@ -150,12 +150,15 @@ async fn a_member_is_asked_for_other_things_by_one_request() {
     let ask = |url: String, path: &'static str, timeout| {
         let request = http::Request::get(path).body(Bytes::new()).unwrap();
         let dialer = dialer.clone();
-        async move { dialer.ask(&url, request, timeout).await }
+        async move { dialer.request(&url, request, timeout).await }
     };
-    let answer = ask(one.url(), "/members", Duration::from_secs(10)).await.unwrap();
-    assert_eq!((answer.status().as_u16(), &answer.body()[..]), (404, &b"404 page not found\n"[..]));
-    let answer = ask(one.url(), "/raft/probing", Duration::from_secs(10)).await.unwrap();
-    assert_eq!(answer.status().as_u16(), 200);
+    let response = ask(one.url(), "/members", Duration::from_secs(10)).await.unwrap();
+    assert_eq!(
+        (response.status().as_u16(), &response.body()[..]),
+        (404, &b"404 page not found\n"[..])
+    );
+    let response = ask(one.url(), "/raft/probing", Duration::from_secs(10)).await.unwrap();
+    assert_eq!(response.status().as_u16(), 200);
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let late = ask(url, "/members", Duration::from_millis(10)).await;
@@ -170,7 +173,7 @@ async fn connections_come_from_the_address_that_was_chosen() {
         let dialer = Dialer::new(Duration::from_secs(10), None);
         let dialer = dialer.with_local_address(Some(local.parse().unwrap()));
         let request = http::Request::get("/version").body(Bytes::new()).unwrap();
-        dialer.ask(&url, request, Duration::from_secs(10)).await
+        dialer.request(&url, request, Duration::from_secs(10)).await
     };
     let accepted = async { listener.accept().await.unwrap().1 };
     let (_, from) = tokio::join!(ask("127.0.0.2"), accepted);
@@ -186,8 +189,8 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
     let dialer = Dialer::new(Duration::from_secs(10), None);
     let ask = async || {
         let request = http::Request::post("/leases").body(Bytes::from_static(b"?")).unwrap();
-        let answer = dialer.ask_again(&url, request, Duration::from_secs(10)).await;
-        answer.unwrap().into_body()
+        let response = dialer.request_idempotent(&url, request, Duration::from_secs(10)).await;
+        response.unwrap().into_body()
     };
     // Two responses on each connection, which the response names; then it ends.
     let serve = async {
@@ -201,8 +204,8 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
                     assert_ne!(socket.read_line(&mut line).await.unwrap(), 0);
                 }
                 assert_eq!(socket.read_u8().await.unwrap(), b'?');
-                let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{connection}");
-                socket.write_all(answer.as_bytes()).await.unwrap();
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{connection}");
+                socket.write_all(response.as_bytes()).await.unwrap();
             }
         }
     };

@@ -47,16 +47,16 @@ async fn a_database_of_fifty_megabytes_arrives_whole() {
     let received = two.transport.metrics().peer(1);
     assert_eq!((sent.snapshot_send.success.value(), sent.snapshot_send.failures.value()), (1, 0));
     assert_eq!(sent.snapshot_send.inflight.value(), Some(0));
-    assert_eq!(sent.snapshot_send.seconds.observed().count, 1);
+    assert_eq!(sent.snapshot_send.seconds.snapshot().count, 1);
     assert!(received.received_bytes.value() > bytes);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
     let [mut one, mut two] = cluster().await;
-    assert!(!one.transport.takes_rows(7), "nobody");
+    assert!(!one.transport.accepts_rows(7), "nobody");
     // It says so with its streams, over which messages go.
-    while !one.transport.takes_rows(2) {
+    while !one.transport.accepts_rows(2) {
         one.transport.send([message(MessageType::MsgHeartbeat, 1, 2)]);
         two.wait_for(&Event::Message(Box::new(message(MessageType::MsgHeartbeat, 1, 2)))).await;
     }
@@ -86,10 +86,10 @@ async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
     let (mut leader, new) = (Member::start(1).await, Member::start(2).await);
     leader.add(&new);
     new.transport.add_remote(1, &[leader.url()]).unwrap();
-    let answer = message(MessageType::MsgHeartbeatResp, 2, 1);
-    new.transport.send([answer.clone()]);
-    leader.wait_for(&Event::Message(Box::new(answer))).await;
-    assert!(leader.transport.takes_rows(2));
+    let response = message(MessageType::MsgHeartbeatResp, 2, 1);
+    new.transport.send([response.clone()]);
+    leader.wait_for(&Event::Message(Box::new(response))).await;
+    assert!(leader.transport.accepts_rows(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

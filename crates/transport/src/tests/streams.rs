@@ -82,9 +82,9 @@ async fn a_member_that_is_not_known_yet_is_answered() {
     let (mut one, mut two) = (Member::start(1).await, Member::start(2).await);
     two.add(&one);
     one.wait_for(&Event::Answered("/raft/stream/message/2".to_owned(), 404)).await;
-    let answer = message(MessageType::MsgAppResp, 1, 2);
-    one.transport.send([answer.clone()]);
-    assert_eq!(two.message().await, answer);
+    let response = message(MessageType::MsgAppResp, 1, 2);
+    one.transport.send([response.clone()]);
+    assert_eq!(two.message().await, response);
     // When it becomes a peer it gets its streams.
     one.add(&two);
     one.asked_by([2]).await;
@@ -298,7 +298,7 @@ async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
 }
 
 /// What a member's raft is told first when a message gets this response. `head` is the status and the headers.
-async fn result_of_answer(head: &str) -> Event {
+async fn result_of_response(head: &str) -> Event {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -308,8 +308,8 @@ async fn result_of_answer(head: &str) -> Event {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut method = [0; 4];
         if stream.read_exact(&mut method).await.is_ok() && &method == b"POST" {
-            let answer = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n");
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n");
+            stream.write_all(response.as_bytes()).await.unwrap();
             return one.wait(Some).await;
         }
     }
@@ -318,12 +318,12 @@ async fn result_of_answer(head: &str) -> Event {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_forbids_messages_knows_this_member_as_removed() {
     let head = format!("403 Forbidden\r\nX-Etcd-Cluster-ID: {CLUSTER:x}");
-    assert_eq!(result_of_answer(&head).await, Event::Removed);
+    assert_eq!(result_of_response(&head).await, Event::Removed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_by_a_proxy_is_no_removal() {
     for head in ["403 Forbidden", "410 Gone", "403 Forbidden\r\nX-Etcd-Cluster-ID: 1"] {
-        assert_eq!(result_of_answer(head).await, Event::Unreachable(2), "{head}");
+        assert_eq!(result_of_response(head).await, Event::Unreachable(2), "{head}");
     }
 }

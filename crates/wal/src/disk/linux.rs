@@ -31,18 +31,18 @@ pub(super) fn next_data(file: &File, offset: u64) -> io::Result<u64> {
     }
 }
 
-pub(super) fn try_lock(file: &File, writes: bool) -> io::Result<bool> {
-    let kind = if writes { libc::F_WRLCK } else { libc::F_RDLCK };
-    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(kind))) {
+pub(super) fn try_lock(file: &File, exclusive: bool) -> io::Result<bool> {
+    let kind = if exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file_lock(kind))) {
         Ok(_) => Ok(true),
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
-        Err(Errno::EINVAL) => portable::try_lock(file, writes),
+        Err(Errno::EINVAL) => portable::try_lock(file, exclusive),
         Err(errno) => Err(errno.into()),
     }
 }
 
 pub(super) fn lock(file: &File) -> io::Result<()> {
-    match fcntl(file, FcntlArg::F_OFD_SETLKW(&whole_file(libc::F_WRLCK))) {
+    match fcntl(file, FcntlArg::F_OFD_SETLKW(&whole_file_lock(libc::F_WRLCK))) {
         Ok(_) => Ok(()),
         Err(Errno::EINVAL) => portable::lock(file),
         Err(errno) => Err(errno.into()),
@@ -56,7 +56,7 @@ pub(super) fn lock(file: &File) -> io::Result<()> {
     clippy::cast_possible_truncation,
     reason = "the constants fit into the fields they are for"
 )]
-const fn whole_file(kind: i32) -> libc::flock {
+const fn whole_file_lock(kind: i32) -> libc::flock {
     let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
     libc::flock { l_type, l_whence, l_start: 0, l_len: 0, l_pid: 0 }
 }

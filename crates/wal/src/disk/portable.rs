@@ -47,8 +47,8 @@ pub(super) fn next_data(_: &File, offset: u64) -> io::Result<u64> {
 }
 
 /// A reader takes a shared lock, which keeps writers out.
-pub(super) fn try_lock(file: &File, writes: bool) -> io::Result<bool> {
-    match if writes { file.try_lock() } else { file.try_lock_shared() } {
+pub(super) fn try_lock(file: &File, exclusive: bool) -> io::Result<bool> {
+    match if exclusive { file.try_lock() } else { file.try_lock_shared() } {
         Ok(()) => Ok(true),
         Err(TryLockError::WouldBlock) => Ok(false),
         Err(TryLockError::Error(error)) => Err(error),

@@ -27,7 +27,7 @@ impl Disk for RealDisk {
             OpenMode::Create => options.write(true).create(true).truncate(true),
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        options.open(path).map(|file| RealFile { file, writes: mode != OpenMode::Read })
+        options.open(path).map(|file| RealFile { file, is_writable: mode != OpenMode::Read })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -105,7 +105,7 @@ impl Disk for RealDisk {
 pub struct RealFile {
     file: File,
     /// Whether the file is open for writing. Some file systems give an exclusive lock only then.
-    writes: bool,
+    is_writable: bool,
 }
 
 impl DiskFile for RealFile {
@@ -153,7 +153,7 @@ impl DiskFile for RealFile {
     }
 
     fn try_lock(&self) -> io::Result<bool> {
-        portable::try_lock(&self.file, self.writes)
+        portable::try_lock(&self.file, self.is_writable)
     }
 
     fn lock(&self) -> io::Result<()> {
@@ -161,7 +161,7 @@ impl DiskFile for RealFile {
     }
 
     fn try_lock_segment(&self) -> io::Result<bool> {
-        system::try_lock(&self.file, self.writes)
+        system::try_lock(&self.file, self.is_writable)
     }
 
     fn lock_segment(&self) -> io::Result<()> {

@@ -108,14 +108,14 @@ impl Disk for Faulty {
 }
 
 /// A directory for a log.
-struct LogFolder {
+struct LogDirectory {
     disk: Faulty,
     options: Options,
     dir: PathBuf,
     _temp: TempDir,
 }
 
-impl LogFolder {
+impl LogDirectory {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let options = Options { segment_bytes: SEGMENT, ..Options::default() };
@@ -161,12 +161,12 @@ fn kind_of<T>(result: Result<T, Error>) -> ErrorKind {
 
 #[test]
 fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = place.create().unwrap();
     assert!(!wal.next_is_reserved());
     let error = loop {
-        assert_eq!(wal.last_bytes(), Some(SEGMENT - wal.appended_bytes()));
+        assert_eq!(wal.bytes_until_full(), Some(SEGMENT - wal.appended_bytes()));
         match wal.reserve_next(100) {
             Ok(()) => append(&mut wal, 1).unwrap(),
             Err(error) => break error,
@@ -178,15 +178,15 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
     assert!(beyond <= SEGMENT / 32 + 100, "{beyond}");
     // A state that is not written yet counts too.
     wal.save(Some(&HardState { term: 1, vote: 1, commit: wal.last_index() }), &[], false).unwrap();
-    assert_eq!(wal.last_bytes(), Some(SEGMENT - wal.appended_bytes()));
+    assert_eq!(wal.bytes_until_full(), Some(SEGMENT - wal.appended_bytes()));
 }
 
 #[test]
 fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = place.create().unwrap();
-    let left = wal.last_bytes().unwrap();
+    let left = wal.bytes_until_full().unwrap();
     assert_eq!(kind_of(wal.reserve_next(left)), ErrorKind::StorageFull);
     wal.reserve_next(left - 1).unwrap();
 }
@@ -194,7 +194,7 @@ fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
 #[test]
 fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
     let full = || {
-        let place = LogFolder::new();
+        let place = LogDirectory::new();
         place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
         let mut wal = place.create().unwrap();
         append(&mut wal, 1000).unwrap();
@@ -211,12 +211,12 @@ fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
     let (_place, mut wal) = full();
     wal.finish_removal().unwrap();
     wal.reserve_next(1).unwrap();
-    assert_eq!(wal.last_bytes(), None);
+    assert_eq!(wal.bytes_until_full(), None);
 }
 
 #[test]
 fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_its_last_byte() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
     let mut wal = place.create().unwrap();
     let error = wal.reserve_next(1).unwrap_err().to_string();
@@ -228,7 +228,7 @@ fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_i
 
 #[test]
 fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = place.create().unwrap();
     place.disk.set(|_, _| Ok(()));
@@ -246,7 +246,7 @@ fn segments_are_shorter_on_a_small_volume() {
         (free_for(SEGMENT / 4), SEGMENT / 4),
         (0, SEGMENT / 16),
     ] {
-        let mut place = LogFolder::new();
+        let mut place = LogDirectory::new();
         place.disk.free_bytes = Some(free);
         assert_eq!(place.create().unwrap().free_bytes(), free);
         assert_eq!(place.dir.join(FIRST).metadata().unwrap().len(), expected, "{free} bytes free");
@@ -255,7 +255,7 @@ fn segments_are_shorter_on_a_small_volume() {
 
 #[test]
 fn no_write_waits_while_the_next_segment_is_reserved() {
-    let place = LogFolder::with_threads();
+    let place = LogDirectory::with_threads();
     let gate = place.disk.delay(Operation::Open(OpenMode::Create));
     let mut wal = place.create().unwrap();
     wal.reserve_next(1).unwrap();
@@ -266,7 +266,7 @@ fn no_write_waits_while_the_next_segment_is_reserved() {
 
 #[test]
 fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotten() {
-    let place = LogFolder::with_threads();
+    let place = LogDirectory::with_threads();
     let mut wal = place.create().unwrap();
     let gate = place.disk.delay(Operation::Remove);
     let first = outdate_a_segment(&mut wal);
@@ -282,7 +282,7 @@ fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotte
 #[test]
 fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
     for (kind, is_reported) in [(ErrorKind::PermissionDenied, true), (ErrorKind::NotFound, false)] {
-        let place = LogFolder::with_threads();
+        let place = LogDirectory::with_threads();
         let mut wal = place.create().unwrap();
         let index = outdate_a_segment(&mut wal);
         place.disk.refuse(Operation::Remove, ".wal", kind);
@@ -295,7 +295,7 @@ fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
 
 #[test]
 fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     for (operation, name) in [
         (Operation::List, "wal"),
         (Operation::List, "wal.tmp"),
@@ -311,7 +311,7 @@ fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
 
 #[test]
 fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     drop(place.create().unwrap());
     let read = |kind: ErrorKind, failures: u32| {
         let left = Mutex::new(0..failures);
@@ -328,7 +328,7 @@ fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
 
 #[test]
 fn a_file_that_cannot_be_written_is_still_read() {
-    let place = LogFolder::new();
+    let place = LogDirectory::new();
     drop(place.create().unwrap());
     for (kind, is_read) in [
         (ErrorKind::ReadOnlyFilesystem, true),

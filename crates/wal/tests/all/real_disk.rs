@@ -8,8 +8,8 @@ use bytes::Bytes;
 use etched_proto::raftpb::ConfState;
 use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{
-    Entry, Error, HardState, Options, SnapshotMark, Wal, read, read_to_damage, valid_snapshots,
-    valid_snapshots_to_damage,
+    Entry, Error, HardState, Options, SnapshotMark, Wal, read, read_until_damage, valid_snapshots,
+    valid_snapshots_until_damage,
 };
 use tempfile::TempDir;
 
@@ -178,16 +178,16 @@ fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_
         (48, 6999, 41),
         (40, 2000, 39),
         (48, usize::MAX, 1),
-        (48, Options::default().known_bytes, 1),
+        (48, Options::default().applied_bytes_max, 1),
         (50, 0, 51),
     ] {
-        let options = Options { known, known_bytes, ..options() };
+        let options = Options { applied_index: known, applied_bytes_max: known_bytes, ..options() };
         let at = SnapshotMark::default();
         let (wal, contents) = Wal::open(RealDisk, &dir, &at, &options).unwrap();
         let case = format!("{known_bytes} bytes up to {known}");
         assert_eq!(contents.entries, all[first - 1..], "{case}");
         let before = first.checked_sub(2).map_or((0, 0), |at| (all[at].index, all[at].term));
-        assert_eq!((contents.follows, wal.last_index()), (before, 50), "{case}");
+        assert_eq!((contents.prev_entry, wal.last_index()), (before, 50), "{case}");
     }
 }
 
@@ -395,10 +395,10 @@ fn a_damaged_log_is_refused_but_its_entries_before_the_damage_can_be_read() {
     assert!(matches!(read(&RealDisk, &dir, &mark(1), 0), Err(Error::Damaged { .. })));
     assert!(matches!(valid_snapshots(&RealDisk, &dir), Err(Error::Damaged { .. })));
     assert!(matches!(open(&dir, &mark(1)), Err(Error::Damaged { .. })));
-    let (marks, damage) = valid_snapshots_to_damage(&RealDisk, &dir).unwrap();
+    let (marks, damage) = valid_snapshots_until_damage(&RealDisk, &dir).unwrap();
     assert_eq!(marks.last(), Some(&mark(1)));
     assert!(matches!(damage, Some(Error::Damaged { .. })));
-    let (contents, damage) = read_to_damage(&RealDisk, &dir, &mark(1), 0).unwrap();
+    let (contents, damage) = read_until_damage(&RealDisk, &dir, &mark(1), 0).unwrap();
     assert!(matches!(damage, Some(Error::Damaged { path, .. }) if path == second));
     let last = contents.entries.last().unwrap().index;
     let expected: Vec<_> = (2..=last).map(|index| entry(index, 1000)).collect();

@@ -5,7 +5,7 @@
 //!        │
 //! read (no lock)       one scan for all of them: each takes whole revisions while its stream has capacity
 //!        │
-//! finish (hub locked)  answers to the outboxes; watchers that read to the end also get the changes during the
+//! finish (hub locked)  responses to the outboxes; watchers that read to the end also get the changes during the
 //!                      round, and are synced; the others go back into the queue or wait for capacity
 //! ```
 //! A round is limited by its [`Budget`]. The hub is locked only at the beginning and at the end. How long that takes
@@ -22,11 +22,11 @@ use rustc_hash::FxHashMap;
 
 use super::{Hub, Inner};
 use crate::event::{self, Event};
-use crate::history::History;
+use crate::history::EventStore;
 use crate::index::Index;
-use crate::outbox::{EVENT_BYTES, Events, Item, Wakes};
+use crate::outbox::{EVENT_BYTES, Events, Item, WakeList};
 use crate::slab::Id;
-use crate::watcher::{Cursor, State, Wants};
+use crate::watcher::{Cursor, State, WatchOptions};
 
 /// Brings unsynced watchers up to date, in rounds of limited size. Each hub has one.
 #[derive(Debug)]
@@ -56,20 +56,20 @@ impl Default for Budget {
 
 /// The result of a round.
 #[derive(Debug)]
-pub struct Round {
+pub struct RoundOutcome {
     /// Whether a watcher was served.
     pub worked: bool,
     /// Whether there is more to do at once.
     pub more: bool,
     /// Streams that have something to send.
-    pub wakes: Wakes,
+    pub wakes: WakeList,
 }
 
 /// Least bytes for a stream in a round, for any number of streams. With less, the responses would be mostly headers.
 const SHARE_MIN: usize = 4 << 10;
 
 /// Most revisions in one response of the catch-up, as in etcd.
-const REVISIONS_PER_ANSWER: usize = 1000;
+const REVISIONS_PER_RESPONSE: usize = 1000;
 
 /// Most records that are kept of the changes during a round.
 const NEW_RECORDS_MAX: usize = 4096;
@@ -83,27 +83,35 @@ impl CatchUp {
     ///
     /// # Errors
     /// [`RecordsError`] if the store cannot be read. The watchers keep their positions.
-    pub fn run(&mut self, history: &dyn History, budget: &Budget) -> Result<Round, RecordsError> {
+    pub fn run(
+        &mut self,
+        history: &dyn EventStore,
+        budget: &Budget,
+    ) -> Result<RoundOutcome, RecordsError> {
         if let Some(shelf) = self.hub.shared.shelf.get() {
-            shelf.make_room();
+            shelf.spill_excess();
         }
         let begun = self.hub.lock().begin_round(budget);
-        let Some(mut reading) = begun else {
-            return Ok(Round { worked: false, more: false, wakes: Wakes::default() });
+        let Some(mut round) = begun else {
+            return Ok(RoundOutcome { worked: false, more: false, wakes: WakeList::default() });
         };
-        let read = reading.read(history, budget);
+        let read = round.read(history, budget);
         // This is read after the scan. If any record of the scan was removed, this revision is above the start of the
         // scan.
         let compact_revision = history.compact_revision();
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         let mut inner = self.hub.lock();
         if let Err(error) = read {
-            inner.abandon_round(reading);
+            inner.abandon_round(round);
             return Err(error);
         }
         inner.raise_compact_revision(compact_revision, &mut wakes);
-        inner.finish_round(reading, history, &mut wakes)?;
-        Ok(Round { worked: true, more: !inner.ready.is_empty() || self.hub.needs_room(), wakes })
+        inner.finish_round(round, history, &mut wakes)?;
+        Ok(RoundOutcome {
+            worked: true,
+            more: !inner.ready.is_empty() || self.hub.needs_spill(),
+            wakes,
+        })
     }
 
     /// Blocks until there is something to do. Returns false if the hub is closed.
@@ -117,24 +125,24 @@ impl CatchUp {
 pub(super) struct NewRecords {
     records: Vec<(Revision, Record)>,
     /// The first revision that was not kept.
-    lost_from: Option<i64>,
+    dropped_from: Option<i64>,
 }
 
 impl NewRecords {
     /// Adds one revision.
     pub(super) fn push(&mut self, revision: &[(Revision, Record)]) {
         let Some((first, _)) = revision.first() else { return };
-        if self.lost_from.is_none() && self.records.len() + revision.len() <= NEW_RECORDS_MAX {
+        if self.dropped_from.is_none() && self.records.len() + revision.len() <= NEW_RECORDS_MAX {
             self.records.extend_from_slice(revision);
         } else {
-            self.lost_from.get_or_insert(first.main);
+            self.dropped_from.get_or_insert(first.main);
         }
     }
 }
 
 /// A round in progress.
 #[derive(Debug)]
-struct Reading {
+struct ActiveRound {
     watchers: Vec<RoundWatcher>,
     /// Finds the watchers of a key.
     index: Index<usize>,
@@ -154,28 +162,28 @@ struct Reading {
 struct RoundWatcher {
     id: Id,
     cursor: Cursor,
-    wants: Wants,
+    wants: WatchOptions,
     stream_index: usize,
     /// The revision whose records it gets now.
-    taking: i64,
+    current_revision: i64,
     /// Its stream was full at this revision, so it gets neither this one nor later ones.
-    stopped: Option<i64>,
+    stopped_at: Option<i64>,
     /// Its events, by their places in `records`.
     taken: Vec<usize>,
-    answers: Vec<Vec<Bytes>>,
+    responses: Vec<Vec<Bytes>>,
 }
 
 impl Inner {
-    fn begin_round(&mut self, budget: &Budget) -> Option<Reading> {
-        let (first, from) = self.ready.first_in_line()?;
-        let stretch = i64::try_from(budget.records).unwrap_or(i64::MAX);
-        let until = from.saturating_add(stretch.max(1));
+    fn begin_round(&mut self, budget: &Budget) -> Option<ActiveRound> {
+        let (first, from) = self.ready.front()?;
+        let revision_span = i64::try_from(budget.records).unwrap_or(i64::MAX);
+        let until = from.saturating_add(revision_span.max(1));
         let near = self.ready.within(from..until).filter(|id| *id != first);
         let ids: Vec<Id> =
             std::iter::once(first).chain(near).take(budget.watchers.max(1)).collect();
         let mut capacities = Vec::new();
         let mut index_of = FxHashMap::default();
-        let mut reading = Reading {
+        let mut round = ActiveRound {
             watchers: Vec::with_capacity(ids.len()),
             index: Index::new(),
             capacities: Vec::new(),
@@ -193,79 +201,82 @@ impl Inner {
                 capacities.push(watcher.outbox.capacity().max(1));
                 capacities.len() - 1
             });
-            reading.index.insert(&watcher.span, reading.watchers.len());
-            reading.watchers.push(RoundWatcher::new(id, cursor, watcher.wants, stream_index));
+            round.index.insert(&watcher.span, round.watchers.len());
+            round.watchers.push(RoundWatcher::new(id, cursor, watcher.options, stream_index));
         }
         let share = (budget.sent / capacities.len()).max(SHARE_MIN);
-        reading.capacities = capacities.into_iter().map(|capacity| capacity.min(share)).collect();
+        round.capacities = capacities.into_iter().map(|capacity| capacity.min(share)).collect();
         self.new_records = Some(NewRecords::default());
-        Some(reading)
+        Some(round)
     }
 
     /// Called when the store cannot be read. All watchers keep their positions.
-    fn abandon_round(&mut self, reading: Reading) {
+    fn abandon_round(&mut self, round: ActiveRound) {
         self.new_records = None;
-        for watcher in reading.watchers {
+        for watcher in round.watchers {
             if self.is_reading(watcher.id) {
-                self.queue(watcher.id, watcher.cursor);
+                self.enqueue_unsynced(watcher.id, watcher.cursor);
             }
         }
     }
 
     fn finish_round(
         &mut self,
-        mut reading: Reading,
-        history: &dyn History,
-        wakes: &mut Wakes,
+        mut round: ActiveRound,
+        history: &dyn EventStore,
+        wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         let new_records = self.new_records.take().expect("a round notes new records");
         let mut behind = Vec::new();
-        let mut level = vec![None; reading.watchers.len()];
-        for (place, watcher) in reading.watchers.iter_mut().enumerate() {
+        let mut caught_up = vec![None; round.watchers.len()];
+        for (position, watcher) in round.watchers.iter_mut().enumerate() {
             // Its client or a compaction has canceled it during the round.
             if !self.is_reading(watcher.id) {
                 continue;
             }
-            let next = watcher.reached(reading.until);
-            let records = watcher.taken.iter().map(|place| &reading.records[*place]);
+            let next = watcher.next_revision(round.until);
+            let records = watcher.taken.iter().map(|position| &round.records[*position]);
             let due = records.take_while(|(revision, _)| revision.main < next);
-            let keys = due.map(|(_, record)| event::key_of(&record.bytes));
-            if let Some(reason) = self.watchers.get(watcher.id).and_then(|of| of.refusal(keys)) {
-                self.forbid(watcher.id, &reason, wakes);
+            let keys = due.map(|(_, record)| event::record_key(&record.bytes));
+            if let Some(reason) =
+                self.watchers.get(watcher.id).and_then(|candidate| candidate.denial_reason(keys))
+            {
+                self.cancel_denied(watcher.id, &reason, wakes);
                 continue;
             }
-            let served = !watcher.answers.is_empty();
-            self.deliver(watcher, reading.current, wakes);
-            if next > reading.current {
-                level[place] = Some(watcher.id);
+            let served = !watcher.responses.is_empty();
+            self.deliver(watcher, round.current, wakes);
+            if next > round.current {
+                caught_up[position] = Some(watcher.id);
             } else {
-                let starved = !served && (watcher.stopped.is_some() || next == watcher.cursor.next);
-                let turn = if starved { watcher.cursor.turn } else { self.ready.new_turn() };
-                behind.push((watcher.id, Cursor { next, turn }));
+                let starved =
+                    !served && (watcher.stopped_at.is_some() || next == watcher.cursor.next);
+                let turn = if starved { watcher.cursor.ticket } else { self.ready.next_ticket() };
+                behind.push((watcher.id, Cursor { next, ticket: turn }));
             }
         }
-        self.deliver_new_records(&new_records, &reading.index, &mut level, history, wakes)?;
-        for id in level.into_iter().flatten() {
-            match new_records.lost_from {
-                Some(next) => behind.push((id, Cursor { next, turn: self.ready.new_turn() })),
+        self.deliver_new_records(&new_records, &round.index, &mut caught_up, history, wakes)?;
+        for id in caught_up.into_iter().flatten() {
+            match new_records.dropped_from {
+                Some(next) => behind.push((id, Cursor { next, ticket: self.ready.next_ticket() })),
                 None => self.enter_synced(id),
             }
         }
         for (id, cursor) in behind {
-            self.queue(id, cursor);
+            self.enqueue_unsynced(id, cursor);
         }
         Ok(())
     }
 
     /// Queues the responses of a watcher, even if its stream has become full during the round. Otherwise, synced watchers
     /// of the same stream could keep this one from ever getting events.
-    fn deliver(&mut self, served: &mut RoundWatcher, revision: i64, wakes: &mut Wakes) {
+    fn deliver(&mut self, served: &mut RoundWatcher, revision: i64, wakes: &mut WakeList) {
         let watcher = self.watchers.get_mut(served.id).expect("a reading watcher exists");
-        for events in served.answers.drain(..) {
+        for events in served.responses.drain(..) {
             let item = Item::Events {
                 watch_id: watcher.watch_id,
                 revision,
-                fragment: watcher.wants.fragment,
+                fragment: watcher.options.fragment,
                 events: Events::Many(Arc::new(events)),
             };
             watcher.outbox.push(item, wakes);
@@ -273,38 +284,39 @@ impl Inner {
         }
     }
 
-    /// Offers the changes during the round to the watchers in `level`. Removes those from `level` whose stream is full.
+    /// Offers the changes during the round to the watchers in `caught_up`. Removes those from `caught_up` whose stream is full.
     fn deliver_new_records(
         &mut self,
         new_records: &NewRecords,
         index: &Index<usize>,
-        level: &mut [Option<Id>],
-        history: &dyn History,
-        wakes: &mut Wakes,
+        caught_up: &mut [Option<Id>],
+        history: &dyn EventStore,
+        wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         for revision in new_records.records.chunk_by(|a, b| a.0.main == b.0.main) {
             let mut events: Vec<Event<'_>> =
                 revision.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
             self.recipients.gather(&events, &mut self.watchers, |key, visit| {
-                index
-                    .visit(key, &mut |place: usize| level[place].into_iter().for_each(&mut *visit));
+                index.visit(key, &mut |position: usize| {
+                    caught_up[position].into_iter().for_each(&mut *visit)
+                });
             });
             let mut leave = |id| {
-                level
+                caught_up
                     .iter_mut()
-                    .filter(|place| **place == Some(id))
-                    .for_each(|place| *place = None);
+                    .filter(|position| **position == Some(id))
+                    .for_each(|position| *position = None);
             };
-            for (id, reason) in self.recipients.take_forbidden(&events, &self.watchers) {
+            for (id, reason) in self.recipients.take_denied(&events, &self.watchers) {
                 leave(id);
-                self.forbid(id, &reason, wakes);
+                self.cancel_denied(id, &reason, wakes);
             }
             let mut slow = Vec::new();
             self.recipients.deliver(&mut events, &mut self.watchers, history, &mut slow, wakes)?;
             for id in slow {
                 leave(id);
-                let turn = self.ready.new_turn();
-                self.queue(id, Cursor { next: revision[0].0.main, turn });
+                let turn = self.ready.next_ticket();
+                self.enqueue_unsynced(id, Cursor { next: revision[0].0.main, ticket: turn });
             }
         }
         Ok(())
@@ -315,27 +327,27 @@ impl Inner {
     }
 }
 
-impl Reading {
-    fn read(&mut self, history: &dyn History, budget: &Budget) -> Result<(), RecordsError> {
+impl ActiveRound {
+    fn read(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
         let mut capacities = self.capacities.clone();
         self.scan(history, budget)?;
         let mut events: Vec<Event<'_>> =
             self.records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
-        let mut for_previous = budget.bytes.max(1);
+        let mut prev_kv_budget = budget.bytes.max(1);
         for watcher in &mut self.watchers {
             let capacity = &mut capacities[watcher.stream_index];
-            watcher.make_answers(&mut events, capacity, &mut for_previous, history)?;
+            watcher.build_responses(&mut events, capacity, &mut prev_kv_budget, history)?;
         }
         Ok(())
     }
 
     /// Collects the records that a watcher gets. Previous values are read later, because the history may hold a lock
     /// during the scan.
-    fn scan(&mut self, history: &dyn History, budget: &Budget) -> Result<(), RecordsError> {
+    fn scan(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
         let mut seen = 0;
         let mut bytes = 0;
         let mut main = self.from;
-        let mut moving = self.watchers.len();
+        let mut active = self.watchers.len();
         let (from, end) = (self.from, self.current + 1);
         history.scan(from, end, &mut |revision, record| {
             if revision.main != main {
@@ -346,26 +358,27 @@ impl Reading {
                 main = revision.main;
             }
             seen += 1;
-            if self.take(revision, &record, &mut moving) {
+            if self.distribute(revision, &record, &mut active) {
                 bytes += record.bytes.len();
                 self.records.push((revision, record));
             }
-            if moving == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if active == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
     }
 
-    /// Gives a record to the watchers that want it. Returns false if there are none. `moving` is the number of watchers
+    /// Gives a record to the watchers that want it. Returns false if there are none. `active` is the number of watchers
     /// that are not stopped.
-    fn take(&mut self, revision: Revision, record: &Record, moving: &mut usize) -> bool {
+    fn distribute(&mut self, revision: Revision, record: &Record, active: &mut usize) -> bool {
         // A restore that raises the revision writes a record without a key. It is not a change.
         if record.bytes.is_empty() {
             return false;
         }
         let Self { index, watchers, capacities, records, .. } = self;
         let mut wanted = false;
-        index.visit(event::key_of(&record.bytes), &mut |place: usize| {
-            let watcher = &mut watchers[place];
-            if watcher.takes(revision.main, record, &mut capacities[watcher.stream_index], moving) {
+        index.visit(event::record_key(&record.bytes), &mut |position: usize| {
+            let watcher = &mut watchers[position];
+            if watcher.accepts(revision.main, record, &mut capacities[watcher.stream_index], active)
+            {
                 watcher.taken.push(records.len());
                 wanted = true;
             }
@@ -375,79 +388,79 @@ impl Reading {
 }
 
 impl RoundWatcher {
-    const fn new(id: Id, cursor: Cursor, wants: Wants, stream_index: usize) -> Self {
+    const fn new(id: Id, cursor: Cursor, wants: WatchOptions, stream_index: usize) -> Self {
         Self {
             id,
             cursor,
             wants,
             stream_index,
-            taking: 0,
-            stopped: None,
+            current_revision: 0,
+            stopped_at: None,
             taken: Vec::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
         }
     }
 
     /// Whether this watcher gets the record. Its first record of a revision decides about the whole revision.
-    fn takes(
+    fn accepts(
         &mut self,
         main: i64,
         record: &Record,
         capacity: &mut usize,
-        moving: &mut usize,
+        active: &mut usize,
     ) -> bool {
-        let is_wanted = main >= self.cursor.next && self.wants.takes(record.tombstone);
-        if self.stopped.is_some() || !is_wanted {
+        let is_wanted = main >= self.cursor.next && self.wants.accepts(record.tombstone);
+        if self.stopped_at.is_some() || !is_wanted {
             return false;
         }
-        if main != self.taking && *capacity == 0 {
-            self.stopped = Some(main);
-            *moving -= 1;
+        if main != self.current_revision && *capacity == 0 {
+            self.stopped_at = Some(main);
+            *active -= 1;
             return false;
         }
-        self.taking = main;
+        self.current_revision = main;
         *capacity = capacity.saturating_sub(EVENT_BYTES + record.bytes.len());
         true
     }
 
     /// The first revision that was not offered to this watcher. The round has read up to `until`, without it. A small
     /// budget may end the round before the position of this watcher.
-    fn reached(&self, until: i64) -> i64 {
-        self.stopped.unwrap_or(until).max(self.cursor.next)
+    fn next_revision(&self, until: i64) -> i64 {
+        self.stopped_at.unwrap_or(until).max(self.cursor.next)
     }
 
     /// Makes responses from the events of this watcher, as long as its stream has capacity for them. Only now their sizes are
     /// known, because a previous value can be much larger than the change.
-    fn make_answers(
+    fn build_responses(
         &mut self,
         events: &mut [Event<'_>],
         capacity: &mut usize,
-        for_previous: &mut usize,
-        history: &dyn History,
+        prev_kv_budget: &mut usize,
+        history: &dyn EventStore,
     ) -> Result<(), RecordsError> {
         let mut revisions = 0;
         let mut last = 0;
-        for &place in &self.taken {
-            let event = &mut events[place];
+        for &position in &self.taken {
+            let event = &mut events[position];
             let reads_previous = self.wants.prev_kv && event.lacks_previous();
             if event.revision.main != last {
-                if *capacity == 0 || reads_previous && *for_previous == 0 {
-                    self.stopped = Some(event.revision.main);
+                if *capacity == 0 || reads_previous && *prev_kv_budget == 0 {
+                    self.stopped_at = Some(event.revision.main);
                     break;
                 }
-                if revisions % REVISIONS_PER_ANSWER == 0 {
-                    self.answers.push(Vec::new());
+                if revisions % REVISIONS_PER_RESPONSE == 0 {
+                    self.responses.push(Vec::new());
                 }
                 revisions += 1;
                 last = event.revision.main;
             }
-            let answer = self.answers.last_mut().expect("begun with its first revision");
+            let response = self.responses.last_mut().expect("begun with its first revision");
             let event = event.encoded(self.wants.prev_kv, history)?;
             *capacity = capacity.saturating_sub(EVENT_BYTES + event.len());
             if reads_previous {
-                *for_previous = for_previous.saturating_sub(event.len());
+                *prev_kv_budget = prev_kv_budget.saturating_sub(event.len());
             }
-            answer.push(event);
+            response.push(event);
         }
         Ok(())
     }

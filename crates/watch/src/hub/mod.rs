@@ -14,17 +14,17 @@ use rustc_hash::FxHashMap;
 use etched_proto::etcdserverpb::WatchResponse;
 
 use super::deliver::Recipients;
-use super::event::{Event, key_of};
+use super::event::{Event, record_key};
 use super::guard::Access;
-use super::history::History;
+use super::history::EventStore;
 use super::index::Index;
-use super::outbox::{Item, Limits, Outbox, Wakes};
-use super::shelf::{Overflow, Shelf, ShelfLimits};
+use super::outbox::{Item, Limits, Outbox, WakeList};
 use super::slab::{Id, Slab};
-use super::watcher::{Cursor, Ready, State, Watcher};
+use super::spill::{SpillBuffer, SpillLimits, SpillStore};
+use super::watcher::{Cursor, ReadyQueue, State, Watcher};
 
 use catch_up::NewRecords;
-pub use catch_up::{Budget, CatchUp, Round};
+pub use catch_up::{Budget, CatchUp, RoundOutcome};
 pub use stream::{Backlog, Stream, WatchCreateError};
 
 /// Most previous values of a batch that are prefetched. Further ones are read one after the other.
@@ -56,7 +56,7 @@ pub(super) struct Shared {
     inner: Mutex<Inner>,
     signal: Mutex<Signal>,
     signaled: Condvar,
-    shelf: OnceLock<Arc<Shelf>>,
+    shelf: OnceLock<Arc<SpillBuffer>>,
 }
 
 /// Wakes the catch-up thread.
@@ -70,7 +70,7 @@ struct Signal {
 #[derive(Debug)]
 pub(super) struct Inner {
     /// Counts [`Hub::lock`]. While it stays the same, no watcher has changed.
-    locks: u64,
+    lock_count: u64,
     /// The last revision notified.
     pub(super) current: i64,
     /// The last compacted revision.
@@ -78,12 +78,12 @@ pub(super) struct Inner {
     pub(super) watchers: Slab<Watcher>,
     pub(super) streams: Slab<StreamState>,
     pub(super) synced: Index<Id>,
-    pub(super) ready: Ready,
+    pub(super) ready: ReadyQueue,
     /// The changes since the current catch-up round began. None between rounds.
     new_records: Option<NewRecords>,
     pub(super) recipients: Recipients,
     pub(super) closed: bool,
-    events_of_closed: u64,
+    closed_stream_events: u64,
 }
 
 /// The hub's state of a stream.
@@ -105,17 +105,17 @@ impl Hub {
     /// The [`CatchUp`] serves the unsynced watchers.
     pub fn new(current: i64, compacted: i64) -> (Self, CatchUp) {
         let inner = Inner {
-            locks: 0,
+            lock_count: 0,
             current,
             compacted,
             watchers: Slab::new(),
             streams: Slab::new(),
             synced: Index::new(),
-            ready: Ready::default(),
+            ready: ReadyQueue::default(),
             new_records: None,
             recipients: Recipients::default(),
             closed: false,
-            events_of_closed: 0,
+            closed_stream_events: 0,
         };
         let shared = Shared {
             inner: Mutex::new(inner),
@@ -132,14 +132,14 @@ impl Hub {
         self.open(Outbox::new(limits, None))
     }
 
-    /// Limits the memory for the large responses of [`Self::open_stream_with_shelf`]. Only the first call has an effect.
-    pub fn add_shelf(&self, limits: ShelfLimits, overflow: impl Overflow + 'static) {
-        self.shared.shelf.get_or_init(|| Arc::new(Shelf::new(limits, Box::new(overflow))));
+    /// Limits the memory for the large responses of [`Self::open_stream_with_spill`]. Only the first call has an effect.
+    pub fn enable_spill(&self, limits: SpillLimits, overflow: impl SpillStore + 'static) {
+        self.shared.shelf.get_or_init(|| Arc::new(SpillBuffer::new(limits, Box::new(overflow))));
     }
 
     /// Like [`Self::open_stream`], for a client that might stop reading. Its responses come from
-    /// [`Stream::poll_with_shelf`].
-    pub fn open_stream_with_shelf(&self, limits: Limits) -> Stream {
+    /// [`Stream::poll_with_spill`].
+    pub fn open_stream_with_spill(&self, limits: Limits) -> Stream {
         self.open(Outbox::new(limits, self.shared.shelf.get().cloned()))
     }
 
@@ -147,7 +147,7 @@ impl Hub {
         let outbox = Arc::new(outbox);
         let mut inner = self.lock();
         if inner.closed {
-            outbox.close(&mut Wakes::default());
+            outbox.close(&mut WakeList::default());
         }
         let id = inner.streams.insert(StreamState {
             outbox: Arc::clone(&outbox),
@@ -162,7 +162,7 @@ impl Hub {
     /// Reports applied changes: whole revisions in order, each above [`Hub::current_revision`].
     ///
     /// Call this after readers of the store can see the changes, and before their requests are answered. Also call it
-    /// before [`Hub::compacted`] for a later log entry. `history` is used to read previous values, but only if a synced
+    /// before [`Hub::notify_compacted`] for a later log entry. `history` is used to read previous values, but only if a synced
     /// watcher wants `prev_kv` for that key.
     ///
     /// # Errors
@@ -173,15 +173,16 @@ impl Hub {
     pub fn notify(
         &self,
         records: &[(Revision, Record)],
-        history: &dyn History,
-    ) -> Result<Wakes, RecordsError> {
+        history: &dyn EventStore,
+    ) -> Result<WakeList, RecordsError> {
         if records.len() > 1 && history.is_cold() {
-            let previous =
-                records.iter().map(|(revision, record)| (key_of(&record.bytes), revision.main - 1));
+            let previous = records
+                .iter()
+                .map(|(revision, record)| (record_key(&record.bytes), revision.main - 1));
             let wanted = previous.filter(|(key, _)| self.wants_previous(key));
             history.prefetch(&wanted.take(PREFETCHED_MAX).collect::<Vec<_>>());
         }
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         let mut inner = self.lock();
         let mut slow = false;
         for revision in records.chunk_by(|a, b| a.0.main == b.0.main) {
@@ -190,16 +191,16 @@ impl Hub {
             inner.gather(&events);
             if inner.recipients.mark_previous(&mut events, &inner.watchers) {
                 // The disk may be slow, and network threads need this lock.
-                let locks = inner.locks;
+                let lock_count = inner.lock_count;
                 let read = |event: &mut Event<'_>| event.read_previous(history);
                 MutexGuard::unlocked(&mut inner, || events.iter_mut().try_for_each(read))?;
-                if inner.locks != locks {
+                if inner.lock_count != lock_count {
                     inner.gather(&events);
                 }
             }
             slow |= inner.publish(revision, &mut events, history, &mut wakes)?;
         }
-        if slow || self.needs_room() {
+        if slow || self.needs_spill() {
             self.signal_if_ready(&inner);
         }
         Ok(wakes)
@@ -210,21 +211,24 @@ impl Hub {
         let (inner, mut is_wanted) = (self.shared.inner.lock(), false);
         inner.synced.visit(key, &mut |id| {
             is_wanted =
-                is_wanted || inner.watchers.get(id).is_some_and(|watcher| watcher.wants.prev_kv);
+                is_wanted || inner.watchers.get(id).is_some_and(|watcher| watcher.options.prev_kv);
         });
         is_wanted
     }
 
     /// Reports a compaction at `revision`. Cancels unsynced watchers that need an older revision.
-    pub fn compacted(&self, revision: i64) -> Wakes {
-        let mut wakes = Wakes::default();
+    pub fn notify_compacted(&self, revision: i64) -> WakeList {
+        let mut wakes = WakeList::default();
         self.lock().raise_compact_revision(revision, &mut wakes);
         wakes
     }
 
     /// Asks `access` about the user, key and range end of each watcher. To be called when a permission was taken away.
-    pub fn review(&self, mut access: impl FnMut(&str, Bytes, Bytes) -> Access) -> Wakes {
-        let (mut wakes, mut locked) = (Wakes::default(), self.lock());
+    pub fn recheck_permissions(
+        &self,
+        mut access: impl FnMut(&str, Bytes, Bytes) -> Access,
+    ) -> WakeList {
+        let (mut wakes, mut locked) = (WakeList::default(), self.lock());
         let inner = &mut *locked;
         let active = inner.watchers.iter().filter(|(_, watcher)| watcher.state != State::Compacted);
         for id in active.map(|(id, _)| id).collect::<Vec<_>>() {
@@ -232,9 +236,9 @@ impl Hub {
             let stream = inner.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             let (key, range_end) = watcher.span.as_requested();
             match access(&stream.user, key, range_end) {
-                Access::Full => watcher.guard = None,
-                Access::Guarded(guard) => watcher.guard = Some(guard),
-                Access::Canceled(reason) => inner.forbid(id, &reason, &mut wakes),
+                Access::Full => watcher.permission_check = None,
+                Access::Guarded(guard) => watcher.permission_check = Some(guard),
+                Access::Canceled(reason) => inner.cancel_denied(id, &reason, &mut wakes),
                 Access::Closed => {
                     stream.watchers.remove(&watcher.watch_id);
                     stream.outbox.close(&mut wakes);
@@ -247,7 +251,7 @@ impl Hub {
 
     /// Ends all streams and the catch-up. Streams that are opened later are closed at once.
     pub fn close(&self) {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         {
             let mut inner = self.lock();
             inner.closed = true;
@@ -274,7 +278,7 @@ impl Hub {
             watchers: inner.watchers.len(),
             slow_watchers: inner.watchers.iter().filter(|(_, watcher)| is_slow(watcher)).count(),
             pending_events: 0,
-            events_total: inner.events_of_closed,
+            events_total: inner.closed_stream_events,
         };
         for (_, stream) in inner.streams.iter() {
             let (pending, taken) = stream.outbox.event_counts();
@@ -286,17 +290,17 @@ impl Hub {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.shared.inner.lock();
-        inner.locks += 1;
+        inner.lock_count += 1;
         inner
     }
 
-    fn needs_room(&self) -> bool {
-        self.shared.shelf.get().is_some_and(|shelf| shelf.needs_room())
+    fn needs_spill(&self) -> bool {
+        self.shared.shelf.get().is_some_and(|shelf| shelf.needs_spill())
     }
 
     /// Wakes the catch-up thread if it has something to do.
     pub(super) fn signal_if_ready(&self, inner: &Inner) {
-        if !inner.ready.is_empty() || self.needs_room() {
+        if !inner.ready.is_empty() || self.needs_spill() {
             self.shared.signal.lock().work = true;
             self.shared.signaled.notify_one();
         }
@@ -326,23 +330,23 @@ impl Inner {
         &mut self,
         records: &[(Revision, Record)],
         events: &mut [Event<'_>],
-        history: &dyn History,
-        wakes: &mut Wakes,
+        history: &dyn EventStore,
+        wakes: &mut WakeList,
     ) -> Result<bool, RecordsError> {
         let Some((Revision { main, .. }, _)) = records.first() else { return Ok(false) };
         assert!(*main > self.current, "revision {main} notified after {}", self.current);
         if let Some(new_records) = &mut self.new_records {
             new_records.push(records);
         }
-        for (id, reason) in self.recipients.take_forbidden(events, &self.watchers) {
-            self.forbid(id, &reason, wakes);
+        for (id, reason) in self.recipients.take_denied(events, &self.watchers) {
+            self.cancel_denied(id, &reason, wakes);
         }
         let mut slow = Vec::new();
         self.recipients.deliver(events, &mut self.watchers, history, &mut slow, wakes)?;
         for id in &slow {
             self.leave_synced(*id);
-            let turn = self.ready.new_turn();
-            self.queue(*id, Cursor { next: *main, turn });
+            let turn = self.ready.next_ticket();
+            self.enqueue_unsynced(*id, Cursor { next: *main, ticket: turn });
         }
         self.current = *main;
         Ok(!slow.is_empty())
@@ -352,14 +356,14 @@ impl Inner {
     pub(super) fn enter_synced(&mut self, id: Id) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be synced exists");
         watcher.state = State::Synced;
-        watcher.place = self.synced.insert(&watcher.span, id);
+        watcher.index_position = self.synced.insert(&watcher.span, id);
     }
 
     fn leave_synced(&mut self, id: Id) {
         let watcher = self.watchers.get(id).expect("a synced watcher exists");
-        let place = watcher.place;
+        let place = watcher.index_position;
         if let Some(moved) = self.synced.remove(&watcher.span, place) {
-            self.watchers.get_mut(moved).expect("a synced watcher exists").place = place;
+            self.watchers.get_mut(moved).expect("a synced watcher exists").index_position = place;
         }
     }
 
@@ -373,9 +377,9 @@ impl Inner {
     }
 
     /// Adds an unsynced watcher to the queue of the catch-up, or to the parked ones if its stream is full.
-    pub(super) fn queue(&mut self, id: Id, cursor: Cursor) {
+    pub(super) fn enqueue_unsynced(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be queued exists");
-        if watcher.outbox.wait_if_full() {
+        if watcher.outbox.register_if_full() {
             return self.park_at(id, cursor);
         }
         watcher.state = State::Ready(cursor);
@@ -393,7 +397,7 @@ impl Inner {
     }
 
     /// Cancels a watcher because its next revision is compacted. Its id stays in use.
-    pub(super) fn cancel_compacted(&mut self, id: Id, wakes: &mut Wakes) {
+    pub(super) fn cancel_compacted(&mut self, id: Id, wakes: &mut WakeList) {
         self.remove_from_list(id);
         let watcher = self.watchers.get_mut(id).expect("a watcher to be canceled exists");
         watcher.state = State::Compacted;
@@ -407,13 +411,13 @@ impl Inner {
     }
 
     /// Cancels a watcher whose user lacks a permission.
-    fn forbid(&mut self, id: Id, reason: &str, wakes: &mut Wakes) {
+    fn cancel_denied(&mut self, id: Id, reason: &str, wakes: &mut WakeList) {
         let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
         self.cancel(watcher.stream, watcher.watch_id, reason, wakes);
     }
 
     /// Removes a watcher of a stream, and queues the response. Returns false if there is no such watcher.
-    fn cancel(&mut self, stream: Id, watch_id: i64, reason: &str, wakes: &mut Wakes) -> bool {
+    fn cancel(&mut self, stream: Id, watch_id: i64, reason: &str, wakes: &mut WakeList) -> bool {
         let stream = self.streams.get_mut(stream).expect("an open stream is in the hub");
         let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
         let cancel_reason = reason.to_owned();
@@ -432,7 +436,7 @@ impl Inner {
     /// Removes a stream and its watchers.
     pub(super) fn remove_stream(&mut self, id: Id) {
         let Some(stream) = self.streams.get(id) else { return };
-        self.events_of_closed += stream.outbox.event_counts().1;
+        self.closed_stream_events += stream.outbox.event_counts().1;
         let watchers: Vec<Id> = stream.watchers.values().copied().collect();
         for watcher in watchers {
             self.remove_watcher(watcher);
@@ -455,7 +459,7 @@ impl Inner {
         }
     }
 
-    pub(super) fn raise_compact_revision(&mut self, revision: i64, wakes: &mut Wakes) {
+    pub(super) fn raise_compact_revision(&mut self, revision: i64, wakes: &mut WakeList) {
         if revision <= self.compacted {
             return;
         }

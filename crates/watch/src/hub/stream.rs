@@ -9,19 +9,19 @@ use bytes::Bytes;
 
 use etched_proto::etcdserverpb::watch_create_request::FilterType;
 use etched_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
-use etched_proto::raw::WatchReply;
+use etched_proto::raw::RawWatchResponse;
 
 use super::{Hub, Inner};
 use crate::index::Span;
 use crate::interval::Interval;
-use crate::outbox::{Item, Outbox, ShelvedReply, Wakes};
+use crate::outbox::{Item, Outbox, SpillableResponse, WakeList};
 use crate::slab::Id;
-use crate::watcher::{Cursor, State, Wants, Watcher};
+use crate::watcher::{Cursor, State, WatchOptions, Watcher};
 
 /// A stream of watches. Dropping it ends all of them.
 ///
 /// One side of a connection passes the requests ([`Stream::create`], [`Stream::cancel`], [`Stream::progress`]), and the
-/// other side gets the responses ([`Stream::poll_replies`]). Both can have the stream in an `Arc`.
+/// other side gets the responses ([`Stream::poll_responses`]). Both can have the stream in an `Arc`.
 #[derive(Debug)]
 pub struct Stream {
     hub: Hub,
@@ -106,7 +106,7 @@ impl Stream {
         result
     }
 
-    /// As [`Self::create_after`], for `user`. `authorize` runs under the hub's lock, so that a [`Hub::review`]
+    /// As [`Self::create_after`], for `user`. `authorize` runs under the hub's lock, so that a [`Hub::recheck_permissions`]
     /// cannot come between the check and the creation.
     ///
     /// # Errors
@@ -118,7 +118,7 @@ impl Stream {
         request: &WatchCreateRequest,
         authorize: impl FnOnce() -> Result<(), E>,
     ) -> Result<Result<i64, WatchCreateError>, E> {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         let result = {
             let mut inner = self.hub.lock();
             authorize()?;
@@ -139,14 +139,14 @@ impl Stream {
 
     /// Queues the response for a watcher that the caller refuses, for example for lack of permission.
     pub fn refuse(&self, reason: &str) {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         self.push_refusal(&self.hub.lock(), reason, &mut wakes);
         wakes.wake_all();
     }
 
     /// Cancels a watcher and queues the response. If there is no watcher with this id, returns false and queues nothing.
     pub fn cancel(&self, watch_id: i64) -> bool {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         let existed = self.hub.lock().cancel(self.id, watch_id, "", &mut wakes);
         wakes.wake_all();
         existed
@@ -155,13 +155,13 @@ impl Stream {
     /// Answers a progress request with one response for the whole stream. There is none if the stream is full or has no
     /// watchers, or if a watcher is not synced or waits for a later revision.
     pub fn progress(&self) {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         {
             let inner = self.hub.lock();
             let stream = inner.streams.get(self.id).expect("an open stream is in the hub");
-            let told =
+            let is_synced =
                 |id: &Id| inner.watchers.get(*id).is_some_and(|w| w.is_up_to_date(inner.current));
-            if !stream.watchers.is_empty() && stream.watchers.values().all(told) {
+            if !stream.watchers.is_empty() && stream.watchers.values().all(is_synced) {
                 let item = Item::Progress { watch_id: NO_WATCH_ID, revision: inner.current };
                 self.outbox.try_push(item, &mut wakes);
             }
@@ -172,7 +172,7 @@ impl Stream {
     /// Called after each progress interval. Queues a progress response for each synced watcher that asked for it and got
     /// no event since the last call. Does nothing if the stream is full.
     pub fn progress_tick(&self) {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         {
             let mut guard = self.hub.lock();
             let inner = &mut *guard;
@@ -180,7 +180,9 @@ impl Stream {
             for (watch_id, id) in &stream.watchers {
                 let Some(watcher) = inner.watchers.get_mut(*id) else { continue };
                 let skips_progress = std::mem::take(&mut watcher.skips_progress);
-                if watcher.wants.progress && !skips_progress && watcher.is_up_to_date(inner.current)
+                if watcher.options.progress
+                    && !skips_progress
+                    && watcher.is_up_to_date(inner.current)
                 {
                     let item = Item::Progress { watch_id: *watch_id, revision: inner.current };
                     self.outbox.try_push(item, &mut wakes);
@@ -198,31 +200,31 @@ impl Stream {
     ///
     /// # Panics
     /// If the stream has a response in the spill buffer.
-    pub fn poll_replies(
+    pub fn poll_responses(
         &self,
         cx: &Context<'_>,
         header: &ResponseHeader,
         max_bytes: usize,
-        out: &mut Vec<WatchReply>,
+        out: &mut Vec<RawWatchResponse>,
     ) -> Poll<bool> {
         let mut last = None;
-        let polled = self.poll_with_shelf(cx, header, max_bytes, out, &mut last);
+        let polled = self.poll_with_spill(cx, header, max_bytes, out, &mut last);
         assert!(last.is_none(), "a stream with a shelf would lose events here");
         polled
     }
 
-    /// Like [`Self::poll_replies`], for [`Hub::open_stream_with_shelf`]. A response in `last` comes after those in
+    /// Like [`Self::poll_responses`], for [`Hub::open_stream_with_spill`]. A response in `last` comes after those in
     /// `out`.
-    pub fn poll_with_shelf(
+    pub fn poll_with_spill(
         &self,
         cx: &Context<'_>,
         header: &ResponseHeader,
         max_bytes: usize,
-        out: &mut Vec<WatchReply>,
-        last: &mut Option<ShelvedReply>,
+        out: &mut Vec<RawWatchResponse>,
+        last: &mut Option<SpillableResponse>,
     ) -> Poll<bool> {
         self.outbox.poll_drain(cx, header, max_bytes, out, last).map(|drained| {
-            if drained.capacity_made {
+            if drained.capacity_freed {
                 let mut inner = self.hub.lock();
                 inner.unpark(self.id);
                 self.hub.signal_if_ready(&inner);
@@ -237,7 +239,7 @@ impl Stream {
         self.outbox.poll_capacity(cx)
     }
 
-    fn push_refusal(&self, inner: &Inner, reason: &str, wakes: &mut Wakes) {
+    fn push_refusal(&self, inner: &Inner, reason: &str, wakes: &mut WakeList) {
         let head = WatchResponse {
             watch_id: NO_WATCH_ID,
             created: true,
@@ -268,14 +270,14 @@ impl Inner {
         stream_id: Id,
         seen: i64,
         request: &WatchCreateRequest,
-        wakes: &mut Wakes,
+        wakes: &mut WakeList,
     ) -> Result<i64, WatchCreateError> {
         if request.start_revision < 0 {
             return Err(WatchCreateError::Compacted);
         }
         let start = request.start_revision;
         let seen = if start == 0 && seen > self.current { seen } else { 0 };
-        let span = span_of(request)?;
+        let span = span_from_request(request)?;
         let stream = self.streams.get_mut(stream_id).expect("an open stream is in the hub");
         let watch_id = stream.claim_id(request.watch_id)?;
         let outbox = Arc::clone(&stream.outbox);
@@ -288,36 +290,36 @@ impl Inner {
             span,
             start,
             seen,
-            wants: wants_of(request),
-            guard: None,
+            options: options_from_request(request),
+            permission_check: None,
             state: State::Compacted,
-            place: 0,
-            mark: 0,
+            index_position: 0,
+            recipient_position: 0,
             skips_progress: false,
         });
         stream.watchers.insert(watch_id, id);
-        self.begin(id, start, wakes);
+        self.start_watcher(id, start, wakes);
         Ok(watch_id)
     }
 
-    fn begin(&mut self, id: Id, start: i64, wakes: &mut Wakes) {
+    fn start_watcher(&mut self, id: Id, start: i64, wakes: &mut WakeList) {
         if start == 0 || start > self.current {
             self.enter_synced(id);
         } else if start < self.compacted {
             self.cancel_compacted(id, wakes);
         } else {
-            let turn = self.ready.new_turn();
-            self.queue(id, Cursor { next: start, turn });
+            let turn = self.ready.next_ticket();
+            self.enqueue_unsynced(id, Cursor { next: start, ticket: turn });
         }
     }
 }
 
 impl super::StreamState {
     /// Reserves the requested id. For 0, reserves the lowest id that was never used.
-    fn claim_id(&mut self, asked: i64) -> Result<i64, WatchCreateError> {
-        if asked != 0 {
-            let taken = self.watchers.contains_key(&asked);
-            return if taken { Err(WatchCreateError::DuplicateId) } else { Ok(asked) };
+    fn claim_id(&mut self, requested: i64) -> Result<i64, WatchCreateError> {
+        if requested != 0 {
+            let taken = self.watchers.contains_key(&requested);
+            return if taken { Err(WatchCreateError::DuplicateId) } else { Ok(requested) };
         }
         while self.watchers.contains_key(&self.next_watch_id) {
             self.next_watch_id += 1;
@@ -328,7 +330,7 @@ impl super::StreamState {
 }
 
 /// Copies the keys, because the request's bytes are part of a much larger buffer.
-fn span_of(request: &WatchCreateRequest) -> Result<Span, WatchCreateError> {
+fn span_from_request(request: &WatchCreateRequest) -> Result<Span, WatchCreateError> {
     let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
     let end = &request.range_end[..];
     let start = Bytes::copy_from_slice(key);
@@ -340,8 +342,8 @@ fn span_of(request: &WatchCreateRequest) -> Result<Span, WatchCreateError> {
     }
 }
 
-fn wants_of(request: &WatchCreateRequest) -> Wants {
-    Wants {
+fn options_from_request(request: &WatchCreateRequest) -> WatchOptions {
+    WatchOptions {
         no_puts: request.filters.contains(&(FilterType::Noput as i32)),
         no_deletes: request.filters.contains(&(FilterType::Nodelete as i32)),
         prev_kv: request.prev_kv,

@@ -1,16 +1,22 @@
 //! Tests of watchers whose user has lost a permission.
 
 use super::*;
-use crate::{Access, Guard};
+use crate::{Access, PermissionCheck};
 
 fn forbid_secret(server: &Server) {
     let refusal = |key: &[u8]| (key == b"secret").then(|| "denied".to_owned());
-    server.hub.review(|_, _, _| Access::Guarded(Guard(Box::new(refusal)))).wake_all();
+    server
+        .hub
+        .recheck_permissions(|_, _, _| Access::Guarded(PermissionCheck(Box::new(refusal))))
+        .wake_all();
 }
 
 /// The number of events and the reason for the cancellation in each waiting response.
-fn answers(stream: &Stream) -> Vec<(usize, String)> {
-    drain(stream).into_iter().map(|answer| (answer.events.len(), answer.cancel_reason)).collect()
+fn take_responses(stream: &Stream) -> Vec<(usize, String)> {
+    drain(stream)
+        .into_iter()
+        .map(|response| (response.events.len(), response.cancel_reason))
+        .collect()
 }
 
 #[test]
@@ -23,7 +29,7 @@ fn a_watcher_gets_its_events_until_a_forbidden_one_is_due() {
     for key in ["open", "secret", "open"] {
         server.put(key, "v");
     }
-    assert_eq!(answers(&stream), [(1, String::new()), (0, "denied".to_owned())]);
+    assert_eq!(take_responses(&stream), [(1, String::new()), (0, "denied".to_owned())]);
 }
 
 #[test]
@@ -36,6 +42,6 @@ fn a_watcher_that_is_behind_is_canceled_only_for_a_forbidden_event() {
         forbid_secret(&server);
         server.put("later", "v");
         server.catch_up();
-        assert_eq!(answers(&stream), [(expected.0, expected.1.to_owned())]);
+        assert_eq!(take_responses(&stream), [(expected.0, expected.1.to_owned())]);
     }
 }

@@ -17,7 +17,7 @@ use etched_proto::mvccpb;
 use past::{Op, Past};
 use prost::Message;
 
-use super::{Budget, CatchUp, Hub, Limits, Round, Stream, WatchCreateError};
+use super::{Budget, CatchUp, Hub, Limits, RoundOutcome, Stream, WatchCreateError};
 
 /// The part of apply in a test: a store with its history, and the hub.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ impl Apply {
 
     fn compact(&self, revision: i64) {
         self.past.compact(revision);
-        self.hub.compacted(revision).wake_all();
+        self.hub.notify_compacted(revision).wake_all();
     }
 }
 
@@ -85,7 +85,7 @@ impl Server {
         while self.round(budget).worked {}
     }
 
-    fn round(&mut self, budget: &Budget) -> Round {
+    fn round(&mut self, budget: &Budget) -> RoundOutcome {
         self.catch_up.run(&*self.apply.past, budget).expect("the past can be read")
     }
 }
@@ -97,11 +97,11 @@ const HEADER: ResponseHeader =
 fn drain(stream: &Stream) -> Vec<WatchResponse> {
     let mut replies = Vec::new();
     let cx = Context::from_waker(Waker::noop());
-    while stream.poll_replies(&cx, &HEADER, usize::MAX, &mut replies) == Poll::Ready(true) {}
+    while stream.poll_responses(&cx, &HEADER, usize::MAX, &mut replies) == Poll::Ready(true) {}
     replies.into_iter().map(decoded).collect()
 }
 
-fn decoded(reply: etched_proto::raw::WatchReply) -> WatchResponse {
+fn decoded(reply: etched_proto::raw::RawWatchResponse) -> WatchResponse {
     let decode = |event| mvccpb::Event::decode(event).expect("an event");
     WatchResponse { events: reply.events.into_iter().map(decode).collect(), ..reply.head }
 }

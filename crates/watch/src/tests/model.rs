@@ -19,7 +19,7 @@ use etched_proto::mvccpb::Event;
 
 use super::past::Change;
 use super::*;
-use crate::History;
+use crate::EventStore;
 
 const SEEDS: u64 = 2_000;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -95,7 +95,7 @@ impl Interleaved<'_> {
     }
 }
 
-impl History for Interleaved<'_> {
+impl EventStore for Interleaved<'_> {
     fn compact_revision(&self) -> i64 {
         self.apply.past.compact_revision()
     }
@@ -287,7 +287,7 @@ impl World {
     fn drain(&mut self, client: usize, max_bytes: usize) -> usize {
         let cx = Context::from_waker(Waker::noop());
         let mut replies = Vec::new();
-        let _ = self.clients[client].stream.poll_replies(&cx, &HEADER, max_bytes, &mut replies);
+        let _ = self.clients[client].stream.poll_responses(&cx, &HEADER, max_bytes, &mut replies);
         if replies.is_empty() {
             return 0;
         }
@@ -302,7 +302,7 @@ impl World {
             let decode = |event: &Bytes| Event::decode(event.clone()).expect("an event");
             let events = reply.events.iter().map(decode).collect();
             let response = WatchResponse { events, ..reply.head.clone() };
-            self.clients[client].answer(response, &check, &mut self.totals);
+            self.clients[client].on_response(response, &check, &mut self.totals);
         }
         replies.len()
     }
@@ -321,9 +321,9 @@ impl World {
                 |watched: &Watched| !watched.compacted && watched.request.start_revision <= current;
             let all = !client.watchers.is_empty() && client.watchers.values().all(told);
             client.stream.progress();
-            let answers = lines(&client.stream);
+            let responses = lines(&client.stream);
             let expected = if all { vec![format!("-1@{current}")] } else { vec![] };
-            assert_eq!(answers, expected, "seed {}", self.seed);
+            assert_eq!(responses, expected, "seed {}", self.seed);
         }
         let counters = self.apply.hub.counters();
         assert_eq!((counters.slow_watchers, counters.pending_events), (0, 0), "seed {}", self.seed);
@@ -339,7 +339,7 @@ struct Check {
 }
 
 impl Client {
-    fn answer(&mut self, response: WatchResponse, check: &Check, totals: &mut Totals) {
+    fn on_response(&mut self, response: WatchResponse, check: &Check, totals: &mut Totals) {
         let seed = check.seed;
         let id = response.watch_id;
         let revision = response.header.as_ref().expect("a header").revision;

@@ -11,7 +11,7 @@ use rustc_hash::FxHashSet;
 
 use etched_proto::mvccpb::KeyValue;
 
-use crate::History;
+use crate::EventStore;
 
 #[derive(Debug, Clone)]
 pub(super) enum Op {
@@ -120,7 +120,7 @@ impl Log {
     }
 }
 
-impl History for Past {
+impl EventStore for Past {
     fn compact_revision(&self) -> i64 {
         self.log.lock().compacted
     }

@@ -295,10 +295,10 @@ fn catching_up_gives_a_thousand_revisions_an_answer_at_the_current_revision() {
     let stream = server.open();
     stream.create(&from(2, watch_range("a", "c"))).expect("created");
     server.catch_up();
-    let answers = drain(&stream);
-    let sizes: Vec<usize> = answers.iter().map(|answer| answer.events.len()).collect();
+    let responses = drain(&stream);
+    let sizes: Vec<usize> = responses.iter().map(|response| response.events.len()).collect();
     assert_eq!(sizes, [0, 2000, 1000]);
-    let revisions = answers.iter().map(|answer| answer.header.expect("header").revision);
+    let revisions = responses.iter().map(|response| response.header.expect("header").revision);
     assert!(revisions.eq([1501, 1501, 1501]));
 }
 
@@ -314,7 +314,7 @@ fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
         late.create(&from(first, request)).expect("created");
         server.catch_up();
         for stream in [live, late] {
-            let events = drain(&stream).into_iter().flat_map(|answer| answer.events);
+            let events = drain(&stream).into_iter().flat_map(|response| response.events);
             let name = |revision| if revision == first { "first" } else { "second" };
             let seen: Vec<String> = events
                 .map(|event| {
@@ -346,13 +346,13 @@ fn fragments_are_below_the_limit_and_all_but_the_last_say_that_more_follows() {
     let whole: Vec<_> = drain(&whole).split_off(1);
     let cut: Vec<_> = drain(&cut).split_off(1);
     assert_eq!(whole.len(), 2, "without the wish for fragments an answer has any size");
-    let sizes: Vec<usize> = cut.iter().map(|answer| answer.events.len()).collect();
+    let sizes: Vec<usize> = cut.iter().map(|response| response.events.len()).collect();
     assert_eq!(sizes, [1, 1, 3, 1, 1], "a single event is never cut");
-    assert!(cut.iter().all(|answer| answer.events.len() == 1 || answer.encoded_len() < 70));
-    let flags: Vec<bool> = cut.iter().map(|answer| answer.fragment).collect();
+    assert!(cut.iter().all(|response| response.events.len() == 1 || response.encoded_len() < 70));
+    let flags: Vec<bool> = cut.iter().map(|response| response.fragment).collect();
     assert_eq!(flags, [true, true, true, false, false]);
-    let events = |answers: Vec<WatchResponse>| -> Vec<mvccpb::Event> {
-        answers.into_iter().flat_map(|answer| answer.events).collect()
+    let events = |responses: Vec<WatchResponse>| -> Vec<mvccpb::Event> {
+        responses.into_iter().flat_map(|response| response.events).collect()
     };
     assert_eq!(events(cut), events(whole));
 }
@@ -465,7 +465,7 @@ fn the_counters_follow_streams_watchers_and_events() {
     assert_eq!((counters.pending_events, counters.events_total), (2, 0));
     let cx = Context::from_waker(Waker::noop());
     for _ in 0..3 {
-        assert!(stream.poll_replies(&cx, &HEADER, 1, &mut Vec::new()).is_ready());
+        assert!(stream.poll_responses(&cx, &HEADER, 1, &mut Vec::new()).is_ready());
     }
     let counters = server.hub.counters();
     assert_eq!((counters.pending_events, counters.events_total), (1, 1), "two created, one event");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use bytes::Bytes;
 
 use super::*;
-use crate::{Overflow, Overflowed, ShelfLimits};
+use crate::{SpillLimits, SpillStore, SpilledBytes};
 
 const VALUE_BYTES: usize = 20_000;
 const LIMITS: Limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 50_000, group: 0 };
@@ -16,19 +16,19 @@ const LIMITS: Limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 50_000, g
 #[derive(Debug)]
 struct Disk(Arc<AtomicUsize>);
 
-impl Overflow for Disk {
+impl SpillStore for Disk {
     fn write(
         &self,
         bytes: usize,
         part: &dyn Fn(Range<usize>) -> Bytes,
-    ) -> io::Result<Box<dyn Overflowed>> {
+    ) -> io::Result<Box<dyn SpilledBytes>> {
         let taken = self.0.fetch_update(Relaxed, Relaxed, |space| space.checked_sub(1));
         taken.map_err(|_| io::ErrorKind::StorageFull)?;
         Ok(Box::new(part(0..bytes)))
     }
 }
 
-impl Overflowed for Bytes {
+impl SpilledBytes for Bytes {
     fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
         Ok(self.slice(at..at + most))
     }
@@ -37,13 +37,13 @@ impl Overflowed for Bytes {
 /// The budget has room for two values.
 fn server(space: usize) -> (Server, Arc<AtomicUsize>) {
     let (server, space) = (Server::new(), Arc::new(AtomicUsize::new(space)));
-    let limits = ShelfLimits { outboxes: 0, budget: 50_000 };
-    server.hub.add_shelf(limits, Disk(Arc::clone(&space)));
+    let limits = SpillLimits { outboxes: 0, budget: 50_000 };
+    server.hub.enable_spill(limits, Disk(Arc::clone(&space)));
     (server, space)
 }
 
 fn watching(server: &Server, request: &WatchCreateRequest) -> Stream {
-    let stream = server.hub.open_stream_with_shelf(LIMITS);
+    let stream = server.hub.open_stream_with_spill(LIMITS);
     stream.create(request).unwrap();
     stream
 }
@@ -57,7 +57,7 @@ fn put_large(server: &mut Server, keys: &[&str]) {
 fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse>> {
     let (cx, mut all) = (Context::from_waker(Waker::noop()), Vec::new());
     let (mut replies, mut large) = (Vec::new(), None);
-    while stream.poll_with_shelf(&cx, &HEADER, usize::MAX, &mut replies, &mut large).is_ready() {
+    while stream.poll_with_spill(&cx, &HEADER, usize::MAX, &mut replies, &mut large).is_ready() {
         all.extend(replies.drain(..).map(decoded));
         let Some((mut head, mut events)) = large.take() else { continue };
         let mut encoded = Vec::new();

@@ -11,25 +11,25 @@ use etched_proto::etcdserverpb::WatchCreateRequest;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::History;
-use crate::deliver::PREVIOUS_MAX;
+use crate::EventStore;
+use crate::deliver::PREV_KV_READS_MAX;
 
-fn event_revisions(answers: &[WatchResponse]) -> Vec<i64> {
-    let events = answers.iter().flat_map(|answer| &answer.events);
+fn event_revisions(responses: &[WatchResponse]) -> Vec<i64> {
+    let events = responses.iter().flat_map(|response| &response.events);
     events.map(|event| event.kv.as_ref().expect("kv").mod_revision).collect()
 }
 
 /// Reads the streams and runs rounds until there is nothing left.
 fn settle(server: &mut Server, streams: &[&Stream], budget: &Budget) -> Vec<Vec<WatchResponse>> {
-    let mut answers = vec![Vec::new(); streams.len()];
+    let mut responses = vec![Vec::new(); streams.len()];
     loop {
         server.catch_up_with(budget);
-        let before: usize = answers.iter().map(Vec::len).sum();
-        for (stream, answers) in streams.iter().zip(&mut answers) {
-            answers.extend(drain(stream));
+        let before: usize = responses.iter().map(Vec::len).sum();
+        for (stream, responses) in streams.iter().zip(&mut responses) {
+            responses.extend(drain(stream));
         }
-        if answers.iter().map(Vec::len).sum::<usize>() == before {
-            return answers;
+        if responses.iter().map(Vec::len).sum::<usize>() == before {
+            return responses;
         }
     }
 }
@@ -55,8 +55,8 @@ fn a_stream_that_is_not_read_holds_bounded_memory_and_loses_nothing() {
     assert_eq!(counters.slow_watchers, 1);
     server.catch_up();
     assert!(server.hub.counters().pending_events < 20, "catching up waits for room");
-    let answers = settle(&mut server, &[&stream], &Budget::default()).remove(0);
-    assert_eq!(event_revisions(&answers), (2..=1_001).collect::<Vec<i64>>());
+    let responses = settle(&mut server, &[&stream], &Budget::default()).remove(0);
+    assert_eq!(event_revisions(&responses), (2..=1_001).collect::<Vec<i64>>());
     assert_eq!(last, Some(1_001));
     assert_eq!(server.hub.counters().slow_watchers, 0);
 }
@@ -74,14 +74,14 @@ fn values_before_a_change_count_as_memory_too() {
     stream.create(&from(2, deletes)).expect("created");
     server.catch_up();
     assert_eq!(server.hub.counters().pending_events, 5);
-    let answers = settle(&mut server, &[&stream], &Budget::default()).remove(0);
-    assert_eq!(event_revisions(&answers), (3..=101).step_by(2).collect::<Vec<i64>>());
+    let responses = settle(&mut server, &[&stream], &Budget::default()).remove(0);
+    assert_eq!(event_revisions(&responses), (3..=101).step_by(2).collect::<Vec<i64>>());
 }
 
 #[test]
 fn many_values_from_before_are_read_by_the_catch_up_and_not_by_apply() {
     let mut server = Server::new();
-    let keys: Vec<String> = (0..=PREVIOUS_MAX).map(|key| format!("a{key:04}")).collect();
+    let keys: Vec<String> = (0..=PREV_KV_READS_MAX).map(|key| format!("a{key:04}")).collect();
     let write = |make: fn(String) -> Op| keys.iter().cloned().map(make).collect::<Vec<Op>>();
     let stream = server.open();
     let with_values = WatchCreateRequest { prev_kv: true, ..watch_range("a", "b") };
@@ -91,9 +91,9 @@ fn many_values_from_before_are_read_by_the_catch_up_and_not_by_apply() {
     server.write(&write(|key| Op::Put(key, "v".into())));
     server.write(&write(Op::Delete));
     let last = server.put("a", "last");
-    let of = |answers: &[WatchResponse], watch_id| {
-        let events = answers.iter().filter(move |answer| answer.watch_id == watch_id);
-        events.flat_map(|answer| answer.events.clone()).collect::<Vec<_>>()
+    let of = |responses: &[WatchResponse], watch_id| {
+        let events = responses.iter().filter(move |response| response.watch_id == watch_id);
+        events.flat_map(|response| response.events.clone()).collect::<Vec<_>>()
     };
     let at_once = drain(&stream);
     assert_eq!(of(&at_once, 1).len(), 2 * keys.len() + 1, "who wants none waits for nothing");
@@ -182,8 +182,8 @@ fn a_compaction_cancels_slow_watchers_that_are_below_it_and_no_others() {
         server.put(key, "x");
     }
     server.compact(3);
-    let answers = settle(&mut server, &[&stream], &Budget::default()).remove(0);
-    let seen: Vec<String> = answers.iter().map(line).collect();
+    let responses = settle(&mut server, &[&stream], &Budget::default()).remove(0);
+    let seen: Vec<String> = responses.iter().map(line).collect();
     let created = ["0@1 created", "1@1 created", "2@1 created"];
     assert_eq!(seen[..3], created);
     assert_eq!(seen[3..], ["0@0 canceled compacted=3", "1@4 +b=x:3"]);
@@ -233,9 +233,10 @@ fn every_watcher_moves_on_while_others_never_catch_up() {
         server.put("busy", "more");
         server.round(&budget).wakes.wake_all();
         drain(&other);
-        let answers = drain(&stream);
-        rare_seen =
-            answers.iter().any(|answer| event_revisions(std::slice::from_ref(answer)) == [rare]);
+        let responses = drain(&stream);
+        rare_seen = responses
+            .iter()
+            .any(|response| event_revisions(std::slice::from_ref(response)) == [rare]);
     }
 }
 
@@ -305,7 +306,7 @@ fn a_round_keeps_to_its_budget_at_whole_revisions() {
     let budget = Budget { watchers: 1, records: 4, bytes: 1 << 20, sent: 1 << 20 };
     let mut sizes = Vec::new();
     while server.round(&budget).worked {
-        sizes.push(drain(&stream).iter().map(|answer| answer.events.len()).sum::<usize>());
+        sizes.push(drain(&stream).iter().map(|response| response.events.len()).sum::<usize>());
     }
     assert_eq!(sizes, [6, 6, 6, 6, 6]);
 }
@@ -323,8 +324,8 @@ fn a_batch_wakes_each_waiting_stream_once() {
         for _ in 0..3 {
             stream.create(&watch_key("a")).expect("created");
         }
-        assert!(stream.poll_replies(&cx, &HEADER, usize::MAX, &mut replies).is_ready());
-        assert!(stream.poll_replies(&cx, &HEADER, usize::MAX, &mut replies).is_pending());
+        assert!(stream.poll_responses(&cx, &HEADER, usize::MAX, &mut replies).is_ready());
+        assert!(stream.poll_responses(&cx, &HEADER, usize::MAX, &mut replies).is_pending());
         stream
     });
     let mut batch = server.past.commit(&[Op::Put("a".into(), "2".into())]);
@@ -382,11 +383,11 @@ fn closing_the_hub_ends_the_streams_and_the_catch_up() {
     server.hub.close();
     let cx = Context::from_waker(Waker::noop());
     let mut replies = Vec::new();
-    let mut poll = || stream.poll_replies(&cx, &HEADER, usize::MAX, &mut replies);
+    let mut poll = || stream.poll_responses(&cx, &HEADER, usize::MAX, &mut replies);
     assert_eq!([poll(), poll()], [Poll::Ready(true), Poll::Ready(false)]);
     assert!(!server.catch_up.wait());
     assert_eq!(
-        server.open().poll_replies(&cx, &HEADER, usize::MAX, &mut Vec::new()),
+        server.open().poll_responses(&cx, &HEADER, usize::MAX, &mut Vec::new()),
         Poll::Ready(false)
     );
 }
@@ -394,7 +395,7 @@ fn closing_the_hub_ends_the_streams_and_the_catch_up() {
 #[test]
 fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
     struct Broken;
-    impl History for Broken {
+    impl EventStore for Broken {
         fn compact_revision(&self) -> i64 {
             0
         }
@@ -423,7 +424,7 @@ fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
 #[test]
 fn the_record_that_a_restore_leaves_at_a_raised_revision_is_no_event() {
     struct Raised(Apply);
-    impl History for Raised {
+    impl EventStore for Raised {
         fn compact_revision(&self) -> i64 {
             1
         }
@@ -464,7 +465,7 @@ impl<F: FnOnce(&Apply)> During<F> {
     }
 }
 
-impl<F: FnOnce(&Apply) + Send> History for During<F> {
+impl<F: FnOnce(&Apply) + Send> EventStore for During<F> {
     fn compact_revision(&self) -> i64 {
         self.apply.past.compact_revision()
     }

@@ -6,7 +6,7 @@ use std::thread::{self, Thread};
 use etched_proto::etcdserverpb::WatchCreateRequest;
 
 use super::*;
-use crate::History;
+use crate::EventStore;
 
 const REVISIONS: i64 = 3_000;
 const READERS: usize = 4;
@@ -76,7 +76,7 @@ fn read(apply: &Apply, outbox_bytes: usize) {
     let cx = Context::from_waker(&waker);
     while next.iter().any(|next| *next <= REVISIONS) {
         let mut replies = Vec::new();
-        if stream.poll_replies(&cx, &HEADER, 400, &mut replies).is_pending() {
+        if stream.poll_responses(&cx, &HEADER, 400, &mut replies).is_pending() {
             thread::park();
         }
         for reply in &replies {

@@ -32,15 +32,15 @@ const TARGETS: &[Target] = &[
 ];
 
 fn churn(run: &mut Run, load: &str) -> Result<(), String> {
-    let folder = run.store.data_dir();
+    let directory = run.store.data_dir();
     // Five million Puts are more than etcd does in the ten minutes that a load may take.
-    let words = format!("churn -deadline=2h {load} -data-dir={}", folder.display());
+    let words = format!("churn -deadline=2h {load} -data-dir={}", directory.display());
     let report = run.load(&words)?;
     run.add_part(report.part("puts")?, "");
     let last = report.curve.last().ok_or("the load generator told no curve")?;
     run.add("memory at the end", "MiB", last.memory / MEBIBYTE);
     run.add("disk at the end", "MiB", last.disk / MEBIBYTE);
-    run.add("file at the end", "MiB", bytes_on_disk(&folder.join("member/snap"))? / MEBIBYTE);
+    run.add("file at the end", "MiB", bytes_on_disk(&directory.join("member/snap"))? / MEBIBYTE);
     let growth = |of: fn(&Sample) -> f64| plateau(&report.curve, of);
     run.add("memory, last quarter / second", "", growth(|sample| sample.memory));
     run.add("disk, last quarter / second", "", growth(|sample| sample.disk));

@@ -34,7 +34,7 @@ fn durability(run: &mut Run) -> Result<(), String> {
     if !probe.is_ok_and(|output| output.status.success()) {
         return Err("strace is not there, which shows the system calls (Debian: strace)".to_owned());
     }
-    let file = run.store.folder().join("trace");
+    let file = run.store.directory().join("trace");
     let output = format!("--output={}", file.display());
     // as a grandchild, so that the server is the process that was started
     let words =
@@ -46,13 +46,13 @@ fn durability(run: &mut Run) -> Result<(), String> {
     let text = std::fs::read(&file).map_err(|error| format!("{}: {error}", file.display()))?;
     let trace = Trace::parse(&String::from_utf8_lossy(&text));
     let verdict = judge(&trace, &endpoint);
-    if verdict.answers < PUTS {
-        return Err(format!("the trace shows {} answers of {PUTS}", verdict.answers));
+    if verdict.responses < PUTS {
+        return Err(format!("the trace shows {} answers of {PUTS}", verdict.responses));
     }
-    let answers = verdict.answers as f64;
-    run.add("answers", "", answers);
-    run.add("answers without an fdatasync", "", verdict.unsafe_answers as f64);
-    run.add("fdatasyncs of the log per op", "", verdict.log_syncs as f64 / answers);
-    run.add("all fdatasyncs and fsyncs per op", "", verdict.all_syncs as f64 / answers);
+    let responses = verdict.responses as f64;
+    run.add("answers", "", responses);
+    run.add("answers without an fdatasync", "", verdict.unsafe_responses as f64);
+    run.add("fdatasyncs of the log per op", "", verdict.log_syncs as f64 / responses);
+    run.add("all fdatasyncs and fsyncs per op", "", verdict.all_syncs as f64 / responses);
     Ok(())
 }

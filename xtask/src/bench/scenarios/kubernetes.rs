@@ -34,7 +34,7 @@ const RATES: [(u64, &str, f64); 3] =
 /// Creates the objects. The writes after that are not measured: the servers still store what was created.
 fn prepare(run: &mut Run) -> Result<(), String> {
     let mut make = Command::new(&run.programs.load);
-    make.arg("certificates").arg(run.store.folder());
+    make.arg("certificates").arg(run.store.directory());
     tools::run(make)?;
     run.store.use_tls();
     run.store.start_cluster(MEMBERS)?;

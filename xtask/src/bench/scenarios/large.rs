@@ -54,7 +54,7 @@ const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
 /// Bytes of a response for each of its keys: key, value, and the numbers and tags around them.
-const ANSWER_BYTES_A_KEY: f64 = 306.0;
+const RESPONSE_BYTES_A_KEY: f64 = 306.0;
 /// A walk reads about so many pages, evenly spread, since etcd takes long for each.
 const PAGES_OF_A_WALK: u64 = 100;
 const PAGE_KEYS: u64 = 500;
@@ -146,20 +146,20 @@ fn read_by_a_new_process(run: &mut Run, words: &str) -> Result<f64, String> {
     Ok(growth)
 }
 
-fn answer_bytes(run: &Run) -> f64 {
-    run.scale.keys as f64 * ANSWER_BYTES_A_KEY
+fn response_bytes(run: &Run) -> f64 {
+    run.scale.keys as f64 * RESPONSE_BYTES_A_KEY
 }
 
 fn all(run: &mut Run) -> Result<(), String> {
     let growth = read_by_a_new_process(run, "all -clients=1 -conns=1 -total=3")?;
-    run.add("memory growth, in answers", "", growth / answer_bytes(run));
+    run.add("memory growth, in answers", "", growth / response_bytes(run));
     Ok(())
 }
 
 fn all_five(run: &mut Run) -> Result<(), String> {
     let growth = read_by_a_new_process(run, "all -clients=5 -conns=5 -total=5")?;
     let beyond = (growth - 64.0 * MEBIBYTE).max(0.0);
-    run.add("memory growth less 64 MiB, in answers", "", beyond / answer_bytes(run));
+    run.add("memory growth less 64 MiB, in answers", "", beyond / response_bytes(run));
     Ok(())
 }
 

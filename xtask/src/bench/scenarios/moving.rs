@@ -43,7 +43,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// The directory is etcd's for both servers. A million keys take 2 GB in it.
 fn prepare(run: &mut Run) -> Result<(), String> {
-    let mut etcd = Store::new(&run.programs.servers[ETCD], run.store.folder().join("etcd"))?;
+    let mut etcd = Store::new(&run.programs.servers[ETCD], run.store.directory().join("etcd"))?;
     etcd.raise_quota();
     etcd.start()?;
     let fill =
@@ -55,7 +55,7 @@ fn prepare(run: &mut Run) -> Result<(), String> {
 
 fn moving(run: &mut Run) -> Result<(), String> {
     let data = run.store.data_dir();
-    let [saved, made] = ["saved", "made"].map(|name| run.store.folder().join(name));
+    let [saved, made] = ["saved", "made"].map(|name| run.store.directory().join(name));
     run.add("etcd's directory", "MiB", bytes_on_disk(&data)? / MEBIBYTE);
     if !run.is_etcd {
         let look = own_tool(run, &["migrate", "--check"], &[("--data-dir", &data)]);
@@ -86,7 +86,7 @@ fn save(run: &mut Run, to: &Path) -> Result<(), String> {
     let mut client = Command::new(run.programs.servers[ETCD].with_file_name("etcdctl"));
     client.arg(format!("--endpoints={}", run.store.server()?.endpoint));
     client.args(["--command-timeout=1h", "snapshot", "save"]).arg(to);
-    let (took, _) = finished(client, &run.store.folder().join("tool.log"))?;
+    let (took, _) = finished(client, &run.store.directory().join("tool.log"))?;
     run.add("save", "s", took.as_secs_f64());
     let peak = run.store.server()?.memory(Memory::Peak)?;
     run.add("peak memory of the server after it", "MiB", peak / MEBIBYTE);
@@ -107,7 +107,7 @@ fn own_tool(run: &Run, words: &[&str], paths: &[(&str, &Path)]) -> Command {
 
 /// Runs a tool, and adds how long it took and the most memory it had.
 fn watched(run: &mut Run, tool: Command, what: &str) -> Result<(), String> {
-    let (took, peak) = finished(tool, &run.store.folder().join("tool.log"))?;
+    let (took, peak) = finished(tool, &run.store.directory().join("tool.log"))?;
     run.add(what, "s", took.as_secs_f64());
     run.add(format!("peak memory of the {what}"), "MiB", peak / MEBIBYTE);
     Ok(())

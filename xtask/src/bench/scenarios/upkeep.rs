@@ -97,7 +97,7 @@ fn shrink(run: &mut Run) -> Result<(), String> {
 /// Adds a learner to a single member, and measures until it has the keys that these flags describe. Then ends it, and
 /// removes its data.
 fn new_member(run: &mut Run, keys: &str) -> Result<(), String> {
-    let data = run.store.folder().join("new");
+    let data = run.store.directory().join("new");
     let announce = |peer: &str| run.load(&format!("learner -peer={peer}")).map(drop);
     let (member, began) = run.store.server()?.start_new_member(&data, announce)?;
     let old = &run.store.server()?.endpoint;

@@ -20,12 +20,12 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::blocking::on_read_pool;
-use super::ending::Ending;
-use super::intake::{self, Intake};
+use super::call_guard::CallGuard;
+use super::intake::{self, RequestMemory};
 use super::slow::{PendingRequest, SlowRequest};
-use crate::state::{Api, RequestCount};
+use crate::state::{Api, ClientCounters};
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
-use etched_net::origin::{Origin, Origins};
+use etched_net::origin::{CallContext, CallerResolver};
 
 pub(super) mod redirect;
 
@@ -48,9 +48,9 @@ pub struct ConnectionInfo {
     /// The address of the client. None for a unix socket.
     pub remote: Option<SocketAddr>,
     /// Counts the requests of its client.
-    pub requests: RequestCount,
+    pub requests: ClientCounters,
     /// Finds the callers of its calls.
-    pub origins: Origins,
+    pub origins: CallerResolver,
     /// The calls that were sent to other members.
     pub redirects: Redirects,
     /// Becomes true when the server stops.
@@ -68,18 +68,18 @@ pub(super) async fn stopped(connection: ConnectionRef) {
 pub(super) struct Call {
     pub(super) shared: Arc<Api>,
     pub(super) connection: ConnectionRef,
-    pub(super) origin: Origin,
+    pub(super) origin: CallContext,
     pub(super) method: Method,
     pub(super) encoding: Encoding,
     /// When the client gives up.
     pub(super) deadline: Option<Deadline>,
-    pub(super) ending: Ending,
+    pub(super) guard: CallGuard,
     pub(super) client: Client,
 }
 
 impl Call {
     /// Attributes the call to the user with these credentials, for fair queueing.
-    pub(super) fn of(mut self, credentials: &Credentials) -> Self {
+    pub(super) fn with_credentials(mut self, credentials: &Credentials) -> Self {
         // These streams need no permits.
         if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
             && self.shared.member.auth.is_enabled()
@@ -95,7 +95,7 @@ impl Call {
     pub(super) fn unary<M, F>(
         self,
         request: Request<GrpcRequestBody>,
-        handler: impl FnOnce(Arc<Api>, Origin, M, Bytes) -> F + 'static,
+        handler: impl FnOnce(Arc<Api>, CallContext, M, Bytes) -> F + 'static,
     ) -> ResponseFuture
     where
         M: Message + Default + 'static,
@@ -112,28 +112,28 @@ impl Call {
     pub(super) fn unary_bytes<F>(
         self,
         request: Request<GrpcRequestBody>,
-        handler: impl FnOnce(Arc<Api>, Origin, Bytes) -> F + 'static,
+        handler: impl FnOnce(Arc<Api>, CallContext, Bytes) -> F + 'static,
     ) -> ResponseFuture
     where
         F: Future<Output = Result<Framed, Status>> + 'static,
     {
         let reader = self.reader(request);
         Box::pin(async move {
-            let result = self.in_time(self.answer_one(reader, handler)).await;
+            let result = self.with_deadline(self.handle_unary(reader, handler)).await;
             self.finish(result)
         })
     }
 
-    async fn answer_one<F>(
+    async fn handle_unary<F>(
         &self,
         reader: MessageReader,
-        handler: impl FnOnce(Arc<Api>, Origin, Bytes) -> F,
+        handler: impl FnOnce(Arc<Api>, CallContext, Bytes) -> F,
     ) -> Result<Framed, Status>
     where
         F: Future<Output = Result<Framed, Status>>,
     {
         // The message uses the memory budget until it is answered, because it waits for its turn and for apply.
-        let (body, origin, _intake) = self.only_body(reader).await?;
+        let (body, origin, _intake) = self.read_unary_body(reader).await?;
         if redirect::applies(self) {
             // Boxed, because the future of a call should be small.
             Box::pin(redirect::admit_unary(self, &body)).await?;
@@ -145,7 +145,7 @@ impl Call {
             }
             result => result,
         };
-        let result = self.timed(request, result);
+        let result = self.log_outcome(request, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
             // It was compressed within its permit of the memory.
@@ -157,7 +157,7 @@ impl Call {
 
     /// A response counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
-        let _unsent = self.shared.memory.unsent.share_now(self.origin.caller, message.len());
+        let _unsent = self.shared.memory.unsent.force_acquire(self.origin.caller, message.len());
         on_read_pool(self.origin.caller, move || message.gzip()).await
     }
 
@@ -170,31 +170,31 @@ impl Call {
     }
 
     /// Logs a slow or audited request. The values are passed by value, because the future would otherwise reserve space for them.
-    fn timed(
+    fn log_outcome(
         &self,
         request: PendingRequest,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
         let (shared, method, remote) = (&*self.shared.member, self.method, self.connection.remote);
-        if let Some((took, asked)) = request.later_than(shared.config.slow_request_time()) {
-            SlowRequest { shared, method, remote, asked, took, result: &result }.report();
+        if let Some((took, asked)) = request.slower_than(shared.config.slow_request_time()) {
+            SlowRequest { shared, method, remote, request: asked, took, result: &result }.report();
         }
-        self.ending.answered(&result);
+        self.guard.on_response(&result);
         result
     }
 
     /// Ends `work` at the deadline of the client.
-    pub(super) fn in_time<T>(
+    pub(super) fn with_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, Status>>,
     ) -> impl Future<Output = Result<T, Status>> {
         // An async block would reserve the space of `work` twice.
-        let within = deadlines::within(self.deadline, work);
+        let within = deadlines::with_deadline(self.deadline, work);
         within.map(|result| result.unwrap_or_else(|_| Err(grpc::deadline_exceeded())))
     }
 
     /// Reads the only message of a call with a streaming response.
-    pub(super) async fn only_message<M: Message + Default>(
+    pub(super) async fn read_single_message<M: Message + Default>(
         &self,
         request: Request<GrpcRequestBody>,
     ) -> Result<M, Status> {
@@ -202,7 +202,7 @@ impl Call {
         let body = intake::next(&self.shared, self.origin, &mut reader)
             .await?
             .ok_or_else(|| Status::internal("unexpected EOF"))?;
-        self.ending.received(&body);
+        self.guard.on_request(&body);
         let message = decode_streamed(self.method, body)?;
         if intake::next(&self.shared, self.origin, &mut reader).await?.is_some() {
             return Err(Status::internal(
@@ -214,22 +214,22 @@ impl Call {
     }
 
     /// Reads the message of a unary call. The origin says whether it has waited for its memory.
-    async fn only_body(
+    async fn read_unary_body(
         &self,
         mut reader: MessageReader,
-    ) -> Result<(Bytes, Origin, Intake), Status> {
-        let (mut intake, mut origin) = (Intake::default(), self.origin);
-        let next = reader.next_within(|cx, arrival| {
+    ) -> Result<(Bytes, CallContext, RequestMemory), Status> {
+        let (mut intake, mut origin) = (RequestMemory::default(), self.origin);
+        let next = reader.next_with_capacity(|cx, arrival| {
             intake.poll(cx, &self.shared, &mut origin, intake::is_queued(self.method), arrival)
         });
         let body = match next.await {
             Ok(Some(body)) => body,
             // For a unary call, etcd's library returns these two errors without a status code.
             Ok(None) => return Err(Status::unknown("EOF")),
-            Err(_) if reader.is_cut_short() => return Err(Status::unknown("unexpected EOF")),
+            Err(_) if reader.is_truncated() => return Err(Status::unknown("unexpected EOF")),
             Err(status) => return Err(status),
         };
-        self.ending.received(&body);
+        self.guard.on_request(&body);
         Ok((body, origin, intake))
     }
 
@@ -241,8 +241,8 @@ impl Call {
     pub(super) fn finish(self, result: Result<Framed, Status>) -> Response<Body> {
         match result {
             Ok(message) => {
-                self.shared.sent(self.method, 1, message.len());
-                self.ending.with(Code::Ok);
+                self.shared.record_sent(self.method, 1, message.len());
+                self.guard.finish(Code::Ok);
                 let message = match message {
                     Framed::Whole(bytes) => {
                         self.shared.memory.count_unsent(self.origin.caller, bytes).into()
@@ -253,7 +253,7 @@ impl Call {
                 grpc::unary(message, self.encoding, self.deadline)
             }
             Err(status) => {
-                self.ending.fail(&status);
+                self.guard.fail(&status);
                 grpc::error(&status)
             }
         }
@@ -268,7 +268,7 @@ pub(super) fn decode<M: Message + Default>(
     match M::decode(body.clone()) {
         Ok(message) => Ok((message, body)),
         Err(_) => {
-            let body = as_etcd_reads(method, &body).map_err(malformed)?;
+            let body = rewrite_like_etcd(method, &body).map_err(malformed)?;
             let message = M::decode(body.clone()).map_err(|_| malformed(Malformed::Wire))?;
             Ok((message, body))
         }
@@ -282,7 +282,7 @@ pub(super) fn decode_streamed<M: Message + Default>(
     body: Bytes,
 ) -> Result<M, Status> {
     M::decode(&*body).or_else(|_| {
-        let decoded = as_etcd_reads(method, &body)
+        let decoded = rewrite_like_etcd(method, &body)
             .and_then(|body| M::decode(&*body).map_err(|_| Malformed::Wire));
         decoded.map_err(|error| {
             Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
@@ -291,7 +291,7 @@ pub(super) fn decode_streamed<M: Message + Default>(
 }
 
 /// Rewrites a message that prost refuses, so that prost reads it as etcd's decoder does.
-pub(super) fn as_etcd_reads(method: Method, body: &[u8]) -> Result<Bytes, Malformed> {
+pub(super) fn rewrite_like_etcd(method: Method, body: &[u8]) -> Result<Bytes, Malformed> {
     // The health service is not etcd's, and none of its messages are in the schema.
     let known = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;
     as_go::rewrite(known.input, body)

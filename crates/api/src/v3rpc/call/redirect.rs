@@ -148,7 +148,7 @@ pub(super) fn applies(call: &Call) -> bool {
 
 /// The phases in which a watch should move. One that requires a leader gets etcd's error if there is none.
 fn misses_events(call: &Call) -> fn(Phase) -> bool {
-    if call.ending.wants_leader {
+    if call.guard.requires_leader {
         |phase| phase.has(Impairment::Behind) || phase.has(Impairment::CutOff)
     } else {
         |phase| phase.has(Impairment::Behind) || phase.lacks_quorum()
@@ -220,7 +220,7 @@ pub(in crate::v3rpc) fn stream(
         }
         let admitted = match call.method {
             // It would be silent, and its client would believe that nothing changes.
-            Method::Watch => call.in_time(wait_until_published(&call)).await,
+            Method::Watch => call.with_deadline(wait_until_published(&call)).await,
             _ => Ok(()),
         };
         if let Err(status) = admitted {

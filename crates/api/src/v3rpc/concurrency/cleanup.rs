@@ -15,25 +15,25 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_apply::answer::Outcome;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::Outcome;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::client::{created_at, deletion, op, under};
+use super::client::{compare_create_revision, delete_txn, op, prefix_range};
 use crate::state::held_keys::LastPut;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op;
 
 /// Pause before a deletion is repeated; it doubles each time.
-const REPEAT_PAUSE: Duration = Duration::from_millis(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Longest pause. The number of repeated deletions is limited: a call that wants such a key waits, and does not add
 /// another one.
-const REPEAT_PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// A key that no call of this member needs any more.
 pub(super) struct AbandonedKey {
@@ -60,7 +60,7 @@ impl Cleanup {
     /// Repeats the deletion until it is applied or the server stops.
     pub(super) async fn finish(self, shared: &MemberState) {
         let Self { key, mut outcome, mut deadline } = self;
-        let (mut pause, mut is_late) = (REPEAT_PAUSE, false);
+        let (mut pause, mut is_late) = (BACKOFF_MIN, false);
         loop {
             match timeout_at(deadline, outcome).await {
                 Ok(Ok(outcome)) if outcome.result.is_ok() => return,
@@ -69,7 +69,7 @@ impl Cleanup {
                 Ok(Ok(_)) | Err(_) => {}
             }
             sleep(pause).await;
-            pause = (pause * 2).min(REPEAT_PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
             if Instant::now() >= deadline {
                 (is_late, deadline) = (true, Instant::now() + shared.config.request_timeout());
             }
@@ -82,19 +82,19 @@ impl AbandonedKey {
     /// Proposes in the name of the server, because the caller may have lost the permission.
     fn propose_deletion(&self, shared: &MemberState, is_late: bool) -> oneshot::Receiver<Outcome> {
         let LastPut { created, precedes_win, .. } = self.last_put;
-        let mut txn = deletion(&self.key, created);
-        txn.compare.push(self.is_unmodified());
+        let mut txn = delete_txn(&self.key, created);
+        txn.compare.push(self.compare_unmodified());
         if is_late || !precedes_win {
             txn = pb::TxnRequest {
-                compare: vec![self.is_oldest()],
+                compare: vec![self.compare_oldest()],
                 success: Vec::new(),
                 failure: vec![op(request_op::Request::RequestTxn(txn))],
             };
         }
-        shared.propose_as_server(Field::Txn, &txn.encode_to_vec())
+        shared.propose_as_server(RequestKind::Txn, &txn.encode_to_vec())
     }
 
-    fn is_unmodified(&self) -> pb::Compare {
+    fn compare_unmodified(&self) -> pb::Compare {
         pb::Compare {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Mod as i32,
@@ -105,11 +105,11 @@ impl AbandonedKey {
     }
 
     /// True if no key of the name was created before this one.
-    fn is_oldest(&self) -> pb::Compare {
+    fn compare_oldest(&self) -> pb::Compare {
         pb::Compare {
             result: CompareResult::Greater as i32,
-            range_end: under(&self.prefix).range_end,
-            ..created_at(&self.prefix, self.last_put.created - 1)
+            range_end: prefix_range(&self.prefix).range_end,
+            ..compare_create_revision(&self.prefix, self.last_put.created - 1)
         }
     }
 }

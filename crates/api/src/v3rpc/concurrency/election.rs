@@ -14,7 +14,8 @@ use tonic::{Request, Status};
 
 use super::super::reply::Reply;
 use super::client::{
-    Client, deletion, key_of, lease_of, look, refusal, respond, transact, under, update,
+    Client, delete_txn, key_and_prefix, lease_or_grant, prefix_range, put_txn, read_linearizable,
+    respond, to_service_status, transact,
 };
 use super::queue::QueuedKey;
 use super::watching::{EventKind, KeyWatch};
@@ -51,7 +52,7 @@ impl Election for Client {
         let name = request.into_inner().name;
         let observer = Observer { client: self.clone(), name, last: 0, watch: None };
         let values = try_unfold(observer, |mut observer| async {
-            let value = observer.next().await.map_err(|status| refusal(&status))?;
+            let value = observer.next().await.map_err(|status| to_service_status(&status))?;
             Ok(Some((value, observer)))
         });
         Ok(tonic::Response::new(Box::pin(values)))
@@ -59,21 +60,21 @@ impl Election for Client {
 }
 
 async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let lease = lease_of(client, request.lease).await?;
-    let mut place = QueuedKey::take(client, &request.name, lease, Some(request.value)).await?;
-    place.wait(NOT_LEADER).await?;
-    let header = Some(client.member.header(place.taken));
-    let (key, rev) = (place.key.clone(), place.created);
-    place.keep();
+    let lease = lease_or_grant(client, request.lease).await?;
+    let mut queued = QueuedKey::enqueue(client, &request.name, lease, Some(request.value)).await?;
+    queued.wait(NOT_LEADER).await?;
+    let header = Some(client.member.header(queued.enqueued_revision));
+    let (key, rev) = (queued.key.clone(), queued.created);
+    queued.keep();
     let leader = Some(LeaderKey { name: request.name, key, rev, lease });
     Ok(CampaignResponse { header, leader })
 }
 
 async fn proclaim(client: &Client, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
-    let lease = lease_of(client, leader.lease).await?;
+    let lease = lease_or_grant(client, leader.lease).await?;
     let put = pb::PutRequest { key: leader.key, value: request.value, lease, ..Default::default() };
-    let (updated, revision) = transact(client, &update(leader.rev, put)).await?;
+    let (updated, revision) = transact(client, &put_txn(leader.rev, put)).await?;
     if !updated.succeeded {
         return Err(Status::unknown(NOT_LEADER));
     }
@@ -82,28 +83,28 @@ async fn proclaim(client: &Client, request: ProclaimRequest) -> Result<ProclaimR
 
 async fn resign(client: &Client, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
-    let (_, revision) = transact(client, &deletion(&leader.key, leader.rev)).await?;
+    let (_, revision) = transact(client, &delete_txn(&leader.key, leader.rev)).await?;
     Ok(ResignResponse { header: Some(client.member.header(revision)) })
 }
 
 async fn leader(client: &Client, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let (leader, revision) = leader_of(client, &request.name).await?;
+    let (leader, revision) = current_leader(client, &request.name).await?;
     let kv = Some(leader.ok_or_else(|| Status::unknown(NO_LEADER))?);
     Ok(LeaderResponse { header: Some(client.member.header(revision)), kv })
 }
 
 /// The oldest key of the name, and the revision of the read.
-async fn leader_of(client: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64), Status> {
-    let (found, revision) = look(client, vec![oldest(name)]).await?;
+async fn current_leader(client: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64), Status> {
+    let (found, revision) = read_linearizable(client, vec![oldest_key_range(name)]).await?;
     Ok((found.into_iter().next().flatten(), revision))
 }
 
-fn oldest(name: &[u8]) -> pb::RangeRequest {
+fn oldest_key_range(name: &[u8]) -> pb::RangeRequest {
     pb::RangeRequest {
         limit: 1,
         sort_order: SortOrder::Ascend as i32,
         sort_target: SortTarget::Create as i32,
-        ..under(&key_of(name, 0).1)
+        ..prefix_range(&key_and_prefix(name, 0).1)
     }
 }
 
@@ -124,7 +125,7 @@ impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             let found = match self.watch.take() {
-                Some(watch) => self.follow(watch).await?,
+                Some(watch) => self.stream_leader_values(watch).await?,
                 None => self.find_leader().await?,
             };
             if let Some((header, kv)) = found.filter(|(_, kv)| kv.mod_revision > self.last) {
@@ -136,10 +137,10 @@ impl Observer {
 
     /// Waits until there is a leader, and watches its key. None: read again.
     async fn find_leader(&mut self) -> Result<Option<Value>, Status> {
-        let (leader, revision) = match leader_of(&self.client, &self.name).await? {
+        let (leader, revision) = match current_leader(&self.client, &self.name).await? {
             (Some(leader), revision) => (leader, revision),
             (None, revision) => {
-                let all = [under(&key_of(&self.name, 0).1)];
+                let all = [prefix_range(&key_and_prefix(&self.name, 0).1)];
                 let mut watch = KeyWatch::open(&self.client, &all, revision + 1, EventKind::Put)?;
                 let first = watch.next().await?.and_then(|(_, event)| event.kv);
                 let Some(leader) = first else { return Ok(None) };
@@ -152,7 +153,7 @@ impl Observer {
     }
 
     /// Waits for the next value of the leader. None if its key is deleted, or if the watch has ended.
-    async fn follow(&mut self, mut watch: KeyWatch) -> Result<Option<Value>, Status> {
+    async fn stream_leader_values(&mut self, mut watch: KeyWatch) -> Result<Option<Value>, Status> {
         let put = watch.next().await?.filter(|(_, event)| event.r#type() == EventType::Put);
         self.watch = put.is_some().then_some(watch);
         Ok(put.and_then(|(header, event)| Some((header, event.kv?))))

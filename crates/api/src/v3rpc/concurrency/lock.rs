@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use prost::Message as _;
 use tonic::{Request, Status};
 
 use super::super::reply::Reply;
-use super::client::{Client, deletion, lease_of, look_locally, respond, transact};
+use super::client::{Client, delete_txn, lease_or_grant, read_serializable, respond, transact};
 use super::queue::QueuedKey;
 use crate::services::lock_server::Lock;
 
@@ -28,12 +28,12 @@ impl Lock for Client {
 }
 
 async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
-    let lease = lease_of(client, request.lease).await?;
-    let mut place = QueuedKey::take(client, &request.name, lease, None).await?;
-    let revision = place.wait(SESSION_EXPIRED).await?.unwrap_or(place.taken);
+    let lease = lease_or_grant(client, request.lease).await?;
+    let mut queued = QueuedKey::enqueue(client, &request.name, lease, None).await?;
+    let revision = queued.wait(SESSION_EXPIRED).await?.unwrap_or(queued.enqueued_revision);
     let header = Some(client.member.header(revision));
-    let key = place.key.clone();
-    place.keep();
+    let key = queued.key.clone();
+    queued.keep();
     Ok(LockResponse { header, key })
 }
 
@@ -44,7 +44,7 @@ async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockRespons
     }
     let revision = match release_known_key(client, &delete.key).await? {
         Some(revision) => revision,
-        None => client.propose(Field::DeleteRange, &delete.encode_to_vec()).await?.1,
+        None => client.propose(RequestKind::DeleteRange, &delete.encode_to_vec()).await?.1,
     };
     Ok(UnlockResponse { header: Some(client.member.header(revision)) })
 }
@@ -54,9 +54,9 @@ async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockRespons
 async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
     let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
     let has_peers = client.member.cluster().members.len() > 1;
-    while has_peers && let Ok((found, _)) = look_locally(client, vec![range.clone()]).await {
+    while has_peers && let Ok((found, _)) = read_serializable(client, vec![range.clone()]).await {
         let created = found.iter().flatten().next().map_or(0, |kv| kv.create_revision);
-        let (reply, revision) = transact(client, &deletion(key, created)).await?;
+        let (reply, revision) = transact(client, &delete_txn(key, created)).await?;
         // Otherwise this member was behind, and has caught up now.
         if reply.succeeded {
             return Ok(Some(revision));

@@ -1,7 +1,7 @@
 //! A call waits for a lock or an election by putting a key below its name. This module puts that key, and waits.
 //!
 //! ```text
-//! Claim ──enqueue──> QueuedKey ──> the call ──keep()──> the key stays
+//! KeyGuard ──enqueue──> QueuedKey ──> the call ──keep()──> the key stays
 //!   └── Cleanup <──dropped── an error, or the client has gone
 //! ```
 //! Calls with the same lease share the place. The last of them gives it up ([`crate::state::Api::held_keys`]). In a
@@ -17,7 +17,9 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::cleanup::{AbandonedKey, Cleanup};
-use super::client::{Client, first_of, key_of, look, op, transact, under, update};
+use super::client::{
+    Client, first_kv, key_and_prefix, op, prefix_range, put_txn, read_linearizable, transact,
+};
 use super::watching::{EventKind, KeyWatch};
 use crate::state::held_keys::LastPut;
 
@@ -26,25 +28,25 @@ use pb::request_op;
 
 /// A call that uses a key, from before it puts the key. When the last call is dropped and none keeps the key, the key
 /// is deleted.
-struct Claim {
+struct KeyGuard {
     client: Client,
     prefix: Bytes,
     key: Bytes,
     /// The revision at which this call has last put the key. A single member adopts the one that it finds.
     modified: i64,
     /// Tells the task that repeats the deletion.
-    guard: Option<oneshot::Sender<Cleanup>>,
+    cleanup_sender: Option<oneshot::Sender<Cleanup>>,
 }
 
 /// A place in the queue. If it is dropped before [`QueuedKey::keep`], by an error or because the client has left, the
 /// key is deleted.
 pub(super) struct QueuedKey {
-    claim: Claim,
+    claim: KeyGuard,
     pub(super) key: Bytes,
     /// Revision that created the key.
     pub(super) created: i64,
     /// Revision at which the key was put or found.
-    pub(super) taken: i64,
+    pub(super) enqueued_revision: i64,
 }
 
 impl QueuedKey {
@@ -53,24 +55,24 @@ impl QueuedKey {
     ///
     /// # Errors
     /// Those of a transaction.
-    pub(super) async fn take(
+    pub(super) async fn enqueue(
         client: &Client,
         name: &[u8],
         lease: i64,
         value: Option<Bytes>,
     ) -> Result<Self, Status> {
-        let (key, prefix) = key_of(name, lease);
+        let (key, prefix) = key_and_prefix(name, lease);
         let entering = client.held_keys.enter(&key);
         if tokio::time::timeout(client.member.config.request_timeout(), entering).await.is_err() {
             return Err(Error::Timeout.into());
         }
         let (guard, cleanup) = oneshot::channel();
-        let claim = Claim {
+        let claim = KeyGuard {
             client: client.clone(),
             prefix,
             key: key.clone(),
             modified: 0,
-            guard: Some(guard),
+            cleanup_sender: Some(guard),
         };
         let (sender, receiver) = oneshot::channel();
         let client = client.clone();
@@ -80,7 +82,7 @@ impl QueuedKey {
             let _ = sender.send(queued);
             if let Ok(cleanup) = cleanup.await {
                 cleanup.finish(&client.member).await;
-                client.held_keys.withdrawn(&key);
+                client.held_keys.finish_deletion(&key);
             }
         });
         receiver.await.unwrap_or_else(|_| Err(Error::Stopped.into()))
@@ -96,7 +98,8 @@ impl QueuedKey {
         loop {
             let own =
                 pb::RangeRequest { key: self.key.clone(), keys_only: true, ..Default::default() };
-            let (found, revision) = look(&self.claim.client, vec![own, self.older()]).await?;
+            let (found, revision) =
+                read_linearizable(&self.claim.client, vec![own, self.predecessor_range()]).await?;
             let [own, older] = <[Option<KeyValue>; 2]>::try_from(found).unwrap_or_default();
             let own = own.filter(|own| own.create_revision == self.created);
             let modified = own.ok_or_else(|| Status::unknown(lost))?.mod_revision;
@@ -108,27 +111,31 @@ impl QueuedKey {
                 return Ok(waited.map(|()| revision));
             };
             if is_last_writer {
-                self.claim.note(LastPut { created: self.created, modified, precedes_win: true });
+                self.claim.record_put(LastPut {
+                    created: self.created,
+                    modified,
+                    precedes_win: true,
+                });
             }
             waited = Some(());
-            self.wait_for_end(older.key, revision).await?;
+            self.wait_for_deletion(older.key, revision).await?;
         }
     }
 
     /// The newest one of the older keys.
-    fn older(&self) -> pb::RangeRequest {
+    fn predecessor_range(&self) -> pb::RangeRequest {
         pb::RangeRequest {
             limit: 1,
             keys_only: true,
             sort_order: SortOrder::Descend as i32,
             sort_target: SortTarget::Create as i32,
             max_create_revision: self.created - 1,
-            ..under(&self.claim.prefix)
+            ..prefix_range(&self.claim.prefix)
         }
     }
 
     /// Waits until this key or the one before it is deleted, or until the watch ends.
-    async fn wait_for_end(&self, older: Bytes, revision: i64) -> Result<(), Status> {
+    async fn wait_for_deletion(&self, older: Bytes, revision: i64) -> Result<(), Status> {
         let of = |key| pb::RangeRequest { key, ..Default::default() };
         let watched = [of(older), of(self.key.clone())];
         let mut watching =
@@ -143,7 +150,7 @@ impl QueuedKey {
     }
 }
 
-impl Claim {
+impl KeyGuard {
     async fn enqueue(
         mut self,
         lease: i64,
@@ -173,7 +180,7 @@ impl Claim {
                 }
             };
             if is_queued {
-                return Ok(QueuedKey { claim: self, key, created, taken });
+                return Ok(QueuedKey { claim: self, key, created, enqueued_revision: taken });
             }
         }
         Err(Status::cancelled("context canceled"))
@@ -187,19 +194,23 @@ impl Claim {
         let get = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
         let failure = vec![op(request_op::Request::RequestRange(get))];
         let (reply, revision) =
-            transact(&self.client, &pb::TxnRequest { failure, ..update(0, put) }).await?;
+            transact(&self.client, &pb::TxnRequest { failure, ..put_txn(0, put) }).await?;
         match reply.responses.first() {
-            Some(response) if !reply.succeeded => Ok((first_of(response)?, revision)),
+            Some(response) if !reply.succeeded => Ok((first_kv(response)?, revision)),
             _ => {
-                self.note(LastPut { created: revision, modified: revision, precedes_win: true });
+                self.record_put(LastPut {
+                    created: revision,
+                    modified: revision,
+                    precedes_win: true,
+                });
                 Ok((None, revision))
             }
         }
     }
 
-    fn note(&mut self, put: LastPut) {
+    fn record_put(&mut self, put: LastPut) {
         self.modified = put.modified;
-        self.client.held_keys.put(&self.key, put);
+        self.client.held_keys.record_put(&self.key, put);
     }
 
     /// Voids the deletions that other members may propose. Returns false if one of them has come first.
@@ -215,20 +226,20 @@ impl Claim {
 
     /// Returns false if the key with this create revision is gone.
     async fn put_again(&mut self, created: i64, put: pb::PutRequest) -> Result<bool, Status> {
-        let (reply, modified) = transact(&self.client, &update(created, put)).await?;
+        let (reply, modified) = transact(&self.client, &put_txn(created, put)).await?;
         if reply.succeeded {
-            self.note(LastPut { created, modified, precedes_win: false });
+            self.record_put(LastPut { created, modified, precedes_win: false });
         }
         Ok(reply.succeeded)
     }
 }
 
-impl Drop for Claim {
+impl Drop for KeyGuard {
     fn drop(&mut self) {
         let Some(last_put) = self.client.held_keys.leave(&self.key) else { return };
         let key = AbandonedKey { prefix: self.prefix.clone(), key: self.key.clone(), last_put };
         let cleanup = Cleanup::start(&self.client.member, key);
-        if let Some(guard) = self.guard.take() {
+        if let Some(guard) = self.cleanup_sender.take() {
             let _ = guard.send(cleanup);
         }
     }

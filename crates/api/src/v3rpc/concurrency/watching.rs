@@ -10,7 +10,7 @@ use etched_member::network_thread;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
-use etched_proto::raw::WatchReply;
+use etched_proto::raw::RawWatchResponse;
 use etched_watch::{Limits, Stream};
 use prost::Message as _;
 use tonic::Status;
@@ -35,7 +35,7 @@ pub(super) enum EventKind {
 pub(super) struct KeyWatch {
     member: Arc<MemberState>,
     stream: Stream,
-    replies: VecDeque<WatchReply>,
+    replies: VecDeque<RawWatchResponse>,
     /// The header and the remaining events of the current reply.
     header: pb::ResponseHeader,
     events: VecDeque<Bytes>,
@@ -98,7 +98,7 @@ impl KeyWatch {
             let mut replies = Vec::new();
             let header = self.member.header(0);
             let open =
-                poll_fn(|cx| self.stream.poll_replies(cx, &header, OUTBOX_BYTES, &mut replies));
+                poll_fn(|cx| self.stream.poll_responses(cx, &header, OUTBOX_BYTES, &mut replies));
             if !open.await {
                 return Err(Error::Stopped.into());
             }

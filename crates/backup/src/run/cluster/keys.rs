@@ -6,7 +6,7 @@ use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 
 use super::{ClusterError, Session};
-use crate::changes::Keys;
+use crate::changes::KeyRange;
 use crate::difference::Difference;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -28,8 +28,8 @@ pub(crate) struct Page {
 }
 
 /// The result of a transaction.
-pub(crate) enum Changed {
-    All,
+pub(crate) enum TxnOutcome {
+    Applied,
     /// Nothing has changed, because this key is not as it was read.
     Conflict(Bytes),
     /// Nothing has changed, and the cluster accepts only fewer keys at a time. Never for one key.
@@ -40,7 +40,7 @@ impl Session {
     /// The keys from `first` on at a revision; 0 is the present one.
     pub(crate) async fn page(
         &self,
-        keys: &Keys,
+        keys: &KeyRange,
         first: Bytes,
         revision: i64,
     ) -> Result<Page, ClusterError> {
@@ -51,21 +51,24 @@ impl Session {
             limit: PAGE_KEYS,
             ..Default::default()
         };
-        let told = self.channel.kv().range(request).await?.into_inner();
-        let last = told.kvs.last().filter(|_| told.more);
+        let outcome = self.channel.kv().range(request).await?.into_inner();
+        let last = outcome.kvs.last().filter(|_| outcome.more);
         Ok(Page {
             next: last.map(|kv| [&*kv.key, &[0]].concat().into()),
-            rows: told.kvs,
+            rows: outcome.kvs,
             revision: if revision > 0 {
                 revision
             } else {
-                told.header.unwrap_or_default().revision
+                outcome.header.unwrap_or_default().revision
             },
         })
     }
 
     /// Gives all keys their new values in one transaction.
-    pub(crate) async fn change(&self, differences: &[Difference]) -> Result<Changed, ClusterError> {
+    pub(crate) async fn apply_differences(
+        &self,
+        differences: &[Difference],
+    ) -> Result<TxnOutcome, ClusterError> {
         let seen =
             |difference: &Difference| difference.old.as_ref().map_or(0, |kv| kv.mod_revision);
         let operation = |request| pb::RequestOp { request: Some(request) };
@@ -89,44 +92,45 @@ impl Session {
             success: differences.iter().map(|change| operation(request(change))).collect(),
             failure: now.collect(),
         };
-        let told = match (self.channel.kv().txn(request).await, differences) {
+        let outcome = match (self.channel.kv().txn(request).await, differences) {
             (Err(status), [one]) if is_too_large(&status) => {
-                return self.change_alone(one, seen(one)).await;
+                return self.apply_without_txn(one, seen(one)).await;
             }
-            (Err(status), _) if is_too_large(&status) => return Ok(Changed::TooLarge),
-            (told, _) => told?.into_inner(),
+            (Err(status), _) if is_too_large(&status) => return Ok(TxnOutcome::TooLarge),
+            (outcome, _) => outcome?.into_inner(),
         };
-        if told.succeeded {
-            return Ok(Changed::All);
+        if outcome.succeeded {
+            return Ok(TxnOutcome::Applied);
         }
-        let mod_revision = |answer: &pb::ResponseOp| match &answer.response {
+        let mod_revision = |op: &pb::ResponseOp| match &op.response {
             Some(Response::ResponseRange(range)) => {
                 range.kvs.first().map_or(0, |kv| kv.mod_revision)
             }
             _ => 0,
         };
-        let mut both = differences.iter().zip(&told.responses);
-        let changed = both.find(|(difference, answer)| seen(difference) != mod_revision(answer));
+        let mut both = differences.iter().zip(&outcome.responses);
+        let changed = both.find(|(difference, op)| seen(difference) != mod_revision(op));
         let changed = changed.map(|(difference, _)| difference).or(differences.first());
-        Ok(changed
-            .map_or(Changed::All, |difference| Changed::Conflict(difference.kv().key.clone())))
+        Ok(changed.map_or(TxnOutcome::Applied, |difference| {
+            TxnOutcome::Conflict(difference.kv().key.clone())
+        }))
     }
 
     /// Changes a key that leaves no space for a comparison in the same request. `seen` is the revision that it must have.
-    async fn change_alone(
+    async fn apply_without_txn(
         &self,
         difference: &Difference,
         seen: i64,
-    ) -> Result<Changed, ClusterError> {
+    ) -> Result<TxnOutcome, ClusterError> {
         let (key, mut client) = (difference.kv().key.clone(), self.channel.kv());
         let now = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
         if client.range(now).await?.into_inner().kvs.first().map_or(0, |kv| kv.mod_revision) != seen
         {
-            return Ok(Changed::Conflict(key));
+            return Ok(TxnOutcome::Conflict(key));
         }
         let Request::RequestPut(put) = request(difference) else {
             client.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await?;
-            return Ok(Changed::All);
+            return Ok(TxnOutcome::Applied);
         };
         match client.put(put.clone()).await {
             // The key got its lease by a request without the value.
@@ -140,9 +144,9 @@ impl Session {
                 client.put(pb::PutRequest { lease: 0, ..put }).await?;
                 client.put(attach).await?;
             }
-            told => drop(told?),
+            outcome => drop(outcome?),
         }
-        Ok(Changed::All)
+        Ok(TxnOutcome::Applied)
     }
 
     /// Grants a lease again, if it has ended.

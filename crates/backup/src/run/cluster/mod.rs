@@ -4,7 +4,7 @@
 //! as those for users and alarms. So they are sent only if there may be news.
 
 use bytes::Bytes;
-use etched_client::{Access, Channel, Client, ClusterStatus};
+use etched_client::{Channel, Client, ClientConfig, ClusterStatus};
 use etched_mvcc::KvHash;
 use etched_proto::authpb::{Role, User};
 use etched_proto::etcdserverpb as pb;
@@ -20,13 +20,13 @@ use crate::names::{Millis, now};
 mod keys;
 mod sample;
 
-pub(crate) use keys::Changed;
+pub(crate) use keys::TxnOutcome;
 use pb::watch_request::RequestUnion;
 
 /// etcd's response for a revision before the last compaction.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 /// etcd's response for a revision that it has not reached.
-const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+const FUTURE_REVISION: &str = "etcdserver: mvcc: required revision is a future revision";
 /// A key for reads that ask only whether a revision can be read.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
@@ -34,7 +34,7 @@ const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 ///
 /// # Errors
 /// [`ClusterError`].
-pub async fn cluster_id(access: &Access) -> Result<u64, ClusterError> {
+pub async fn cluster_id(access: &ClientConfig) -> Result<u64, ClusterError> {
     Cluster::new(access)?.id().await
 }
 
@@ -48,10 +48,10 @@ pub enum ClusterError {
     Tls(String),
     /// Another attempt may succeed.
     #[error("{0}")]
-    Lost(String),
+    Unavailable(String),
     /// The next connection begins with a new login.
     #[error("{0}")]
-    LoggedOut(String),
+    Unauthenticated(String),
     #[error("the cluster refuses: {0}")]
     Refused(String),
     #[error("the cluster refuses: {0}; a backup needs a user with the role root in --user")]
@@ -65,10 +65,10 @@ impl From<etched_client::Error> for ClusterError {
         use etched_client::Error;
         let text = error.to_string();
         match error {
-            Error::Lost(_) => Self::Lost(text),
+            Error::Unavailable(_) => Self::Unavailable(text),
             Error::Tls { .. } => Self::Tls(text),
-            Error::LoggedOut(_) => Self::LoggedOut(text),
-            Error::Denied(_) => Self::NotRoot(text),
+            Error::Unauthenticated(_) => Self::Unauthenticated(text),
+            Error::PermissionDenied(_) => Self::NotRoot(text),
             Error::Login(_) | Error::Refused(_) => Self::Refused(text),
         }
     }
@@ -120,7 +120,7 @@ pub(crate) struct Session {
 }
 
 impl Cluster {
-    pub(crate) fn new(access: &Access) -> Result<Self, ClusterError> {
+    pub(crate) fn new(access: &ClientConfig) -> Result<Self, ClusterError> {
         let client = Client::new(access).map_err(|error| ClusterError::TlsFiles(error.into()))?;
         Ok(Self { client })
     }
@@ -128,14 +128,14 @@ impl Cluster {
     /// Connects to a member that can answer a linearizable read.
     pub(crate) async fn connect(&self) -> Result<(Session, Observation), ClusterError> {
         let (channel, status) =
-            self.client.connect().await.map_err(|error| self.without_user(error.into()))?;
+            self.client.connect().await.map_err(|error| self.map_auth_error(error.into()))?;
         Ok((Session { channel }, status.into()))
     }
 
     /// Makes an authentication error permanent if no user is configured, because a new login cannot help then.
-    pub(super) fn without_user(&self, error: ClusterError) -> ClusterError {
+    pub(super) fn map_auth_error(&self, error: ClusterError) -> ClusterError {
         match error {
-            ClusterError::LoggedOut(reason) if self.client.user_name().is_none() => {
+            ClusterError::Unauthenticated(reason) if self.client.user_name().is_none() => {
                 ClusterError::NotRoot(reason)
             }
             error => error,
@@ -144,9 +144,12 @@ impl Cluster {
 
     /// Another connection to the same endpoint, for a watch. While nobody reads such a stream, it can fill the window of
     /// its connection, which the responses of other requests need too. It may lead to another member.
-    pub(super) async fn for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
+    pub(super) async fn dial_for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
         Ok(Session {
-            channel: self.client.dial_as(&session.channel, &session.channel.endpoint).await?,
+            channel: self
+                .client
+                .dial_with_token(&session.channel, &session.channel.endpoint)
+                .await?,
         })
     }
 
@@ -159,16 +162,20 @@ impl Cluster {
     pub(crate) async fn hash(&self, revision: i64) -> Result<Option<KvHash>, ClusterError> {
         let (session, _) = self.connect().await?;
         let request = pb::HashKvRequest { revision };
-        let told = match session.channel.maintenance().hash_kv(request).await {
+        let response = match session.channel.maintenance().hash_kv(request).await {
             Err(status) if status.message() == COMPACTED => return Ok(None),
-            told => told?.into_inner(),
+            response => response?.into_inner(),
         };
-        Ok(Some(KvHash { hash: told.hash, compact_revision: told.compact_revision, revision }))
+        Ok(Some(KvHash {
+            hash: response.hash,
+            compact_revision: response.compact_revision,
+            revision,
+        }))
     }
 }
 
 impl Session {
-    pub(super) async fn now(&self) -> Result<Observation, ClusterError> {
+    pub(super) async fn observe(&self) -> Result<Observation, ClusterError> {
         Ok(self.channel.status().await?.into())
     }
 
@@ -181,9 +188,9 @@ impl Session {
             count_only: true,
             ..Default::default()
         };
-        match self.channel.in_time(self.channel.kv().range(request)).await {
+        match self.channel.with_deadline(self.channel.kv().range(request)).await {
             Err(status) if status.message() == COMPACTED => Ok(None),
-            told => Ok(Some(told?.header.unwrap_or_default().revision)),
+            response => Ok(Some(response?.header.unwrap_or_default().revision)),
         }
     }
 
@@ -212,9 +219,11 @@ impl Session {
 
     /// The number of entries that the cluster has committed since it was made or restored.
     pub(super) async fn raft_index(&self) -> Result<u64, ClusterError> {
-        let told =
-            self.channel.in_time(self.channel.maintenance().status(pb::StatusRequest {})).await;
-        Ok(told?.raft_index)
+        let response = self
+            .channel
+            .with_deadline(self.channel.maintenance().status(pb::StatusRequest {}))
+            .await;
+        Ok(response?.raft_index)
     }
 
     /// Whether the history of the cluster shows that it has not made this change. A compacted history shows nothing.
@@ -230,7 +239,7 @@ impl Session {
         };
         match compared.await {
             Err(status) if status.message() == COMPACTED => Ok(false),
-            Err(status) if status.message() == FUTURE => Ok(true),
+            Err(status) if status.message() == FUTURE_REVISION => Ok(true),
             compared => Ok(compared?),
         }
     }
@@ -239,7 +248,7 @@ impl Session {
     async fn key_at(&self, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let key = key.clone();
         let request = pb::RangeRequest { key, revision, serializable: true, ..Default::default() };
-        Ok(self.channel.in_time(self.channel.kv().range(request)).await?.kvs.pop())
+        Ok(self.channel.with_deadline(self.channel.kv().range(request)).await?.kvs.pop())
     }
 
     /// A snapshot with everything that this member has applied.
@@ -251,19 +260,19 @@ impl Session {
     /// The granted TTL of a lease in seconds; 0 if it has ended.
     pub(super) async fn granted_ttl(&self, id: i64) -> Result<i64, ClusterError> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let told = self.channel.lease().lease_time_to_live(request).await?;
-        Ok(told.into_inner().granted_ttl)
+        let response = self.channel.lease().lease_time_to_live(request).await?;
+        Ok(response.into_inner().granted_ttl)
     }
 
     /// What a watch does not report. `last` is the state that is known.
     pub(super) async fn state(&self, last: &State) -> Result<State, ClusterError> {
-        let now = self.now().await?;
+        let now = self.observe().await?;
         let status = self.channel.maintenance().status(pb::StatusRequest {}).await?;
         let mut alarms = Vec::new();
         if !status.into_inner().errors.is_empty() {
             let request = pb::AlarmRequest::default();
-            let told = self.channel.maintenance().alarm(request).await?;
-            alarms = told.into_inner().alarms;
+            let response = self.channel.maintenance().alarm(request).await?;
+            alarms = response.into_inner().alarms;
         }
         let request = pb::MemberListRequest { linearizable: false };
         let members = self.channel.cluster().member_list(request).await?.into_inner().members;
@@ -328,21 +337,21 @@ impl Session {
         let mut request = tonic::Request::new(asked);
         // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = self.channel.watch().watch(request).await?.into_inner();
-        Ok(Watch { answers, requests, first })
+        let responses = self.channel.watch().watch(request).await?.into_inner();
+        Ok(Watch { responses, requests, first })
     }
 }
 
 /// A watch on all keys.
 pub(super) struct Watch {
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
     requests: mpsc::Sender<RequestUnion>,
     /// Earlier events are left out.
     first: i64,
 }
 
 /// A response of a watch. Without events, it reports that the watch has sent all changes up to `revision`.
-pub(super) struct Answer {
+pub(super) struct WatchBatch {
     pub(super) events: Vec<Event>,
     /// The last change before the first revision of the watch, if this response had it.
     pub(super) earlier: Option<LastChange>,
@@ -353,37 +362,45 @@ pub(super) struct Answer {
 
 impl Watch {
     /// Asks whether there are later changes. The member answers when it has sent all of them.
-    pub(super) fn ask_for_progress(&self) {
+    pub(super) fn request_progress(&self) {
         // If the last request is still waiting, its response is enough.
         let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
         let _ = self.requests.try_send(request);
     }
 
     /// The next response. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Answer, ClusterError> {
+    pub(super) async fn next(&mut self) -> Result<WatchBatch, ClusterError> {
         loop {
-            let told = self.answers.message().await?;
-            let told = told.ok_or_else(|| ClusterError::Lost("the watch has ended".to_owned()))?;
-            if told.compact_revision > 0 {
-                return Err(ClusterError::Compacted(told.compact_revision));
+            let response = self.responses.message().await?;
+            let response = response
+                .ok_or_else(|| ClusterError::Unavailable("the watch has ended".to_owned()))?;
+            if response.compact_revision > 0 {
+                return Err(ClusterError::Compacted(response.compact_revision));
             }
-            if told.canceled {
-                return Err(etched_client::Error::of_canceled_watch(&told.cancel_reason).into());
+            if response.canceled {
+                return Err(
+                    etched_client::Error::from_cancel_reason(&response.cancel_reason).into()
+                );
             }
             // The first response says nothing of changes.
-            if told.created {
+            if response.created {
                 continue;
             }
-            let is_report = told.events.is_empty();
-            let mut events = told.events;
+            let is_report = response.events.is_empty();
+            let mut events = response.events;
             let is_known =
                 |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision < self.first);
             let known = events.drain(..events.partition_point(is_known)).next_back();
-            let earlier = known.filter(|_| !told.fragment || !events.is_empty());
-            let earlier = earlier.as_ref().and_then(LastChange::of);
+            let earlier = known.filter(|_| !response.fragment || !events.is_empty());
+            let earlier = earlier.as_ref().and_then(LastChange::from_event);
             if is_report || earlier.is_some() || !events.is_empty() {
-                let revision = told.header.map_or(0, |header| header.revision);
-                return Ok(Answer { events, earlier, is_complete: !told.fragment, revision });
+                let revision = response.header.map_or(0, |header| header.revision);
+                return Ok(WatchBatch {
+                    events,
+                    earlier,
+                    is_complete: !response.fragment,
+                    revision,
+                });
             }
         }
     }

@@ -6,7 +6,7 @@ use etched_proto::mvccpb::KeyValue;
 use tonic::Status;
 
 use super::{ANY_KEY, COMPACTED, ClusterError, Session};
-use crate::fingerprint::Sample;
+use crate::fingerprint::KeyHashes;
 
 /// Keys in one response without values.
 const NAMES_MAX: i64 = 10_000;
@@ -16,19 +16,19 @@ const PAGE_BYTES: usize = 4 << 20;
 
 impl Session {
     /// The hashes of all keys at a revision that this member has applied; None if it is compacted.
-    pub(in crate::run) async fn sample(
+    pub(in crate::run) async fn key_hashes(
         &self,
         revision: i64,
-    ) -> Result<Option<Sample>, ClusterError> {
-        match self.read_sample(revision).await {
+    ) -> Result<Option<KeyHashes>, ClusterError> {
+        match self.read_key_hashes(revision).await {
             Err(status) if status.message() == COMPACTED => Ok(None),
             sample => Ok(Some(sample?)),
         }
     }
 
-    async fn read_sample(&self, revision: i64) -> Result<Sample, Status> {
+    async fn read_key_hashes(&self, revision: i64) -> Result<KeyHashes, Status> {
         let at = pb::RangeRequest { revision, serializable: true, ..Default::default() };
-        let (mut sample, mut key) = (Sample::default(), ANY_KEY);
+        let (mut sample, mut key) = (KeyHashes::default(), ANY_KEY);
         loop {
             // etcd counts all keys of a range for each response. So only these few requests have an unbounded range.
             let request = pb::RangeRequest {
@@ -43,7 +43,7 @@ impl Session {
             let Some(last) = names.kvs.last().filter(|_| names.more) else { break };
             key = [&*last.key, &[0]].concat().into();
         }
-        sample.complete(revision);
+        sample.mark_complete(revision);
         Ok(sample)
     }
 
@@ -51,7 +51,7 @@ impl Session {
         &self,
         mut rest: &[KeyValue],
         at: &pb::RangeRequest,
-        sample: &mut Sample,
+        sample: &mut KeyHashes,
     ) -> Result<(), Status> {
         let mut count = PAGE_KEYS;
         while !rest.is_empty() {
@@ -64,8 +64,8 @@ impl Session {
             }
             match client.range(request).await {
                 Err(status) if is_too_large(&status) && page.len() > 1 => count = page.len() / 2,
-                told => {
-                    told?.into_inner().kvs.iter().for_each(|kv| sample.put(kv));
+                response => {
+                    response?.into_inner().kvs.iter().for_each(|kv| sample.put(kv));
                     (rest, count) = (later, PAGE_KEYS.min(count + count / 4 + 1));
                 }
             }

@@ -16,7 +16,7 @@ struct Scene {
     round_trip: Duration,
     is_stuck: bool,
     /// Changes what a follower knows of itself.
-    follower: fn(&mut Facts),
+    follower: fn(&mut TickInput),
 }
 
 const PASSES: Option<Option<Duration>> = Some(Some(ms(1)));
@@ -49,7 +49,7 @@ impl Play {
         play
     }
 
-    fn run(&mut self, scene: Scene, seconds: u64) -> Vec<Trouble> {
+    fn run(&mut self, scene: Scene, seconds: u64) -> Vec<TransferReason> {
         let mut troubles = Vec::new();
         for _ in 0..seconds * 100 {
             self.now += 10;
@@ -57,7 +57,7 @@ impl Play {
                 if self.now.is_multiple_of((scene.period)(id, self.leader))
                     && let Some(verdict) = self.tick(id, scene)
                 {
-                    troubles.push(verdict.trouble);
+                    troubles.push(verdict.reason);
                     if self.transfers_work {
                         (self.leader, self.term) = (verdict.successor, self.term + 1);
                     }
@@ -67,20 +67,20 @@ impl Play {
         troubles
     }
 
-    fn tick(&mut self, id: u64, scene: Scene) -> Option<Verdict> {
+    fn tick(&mut self, id: u64, scene: Scene) -> Option<TransferDecision> {
         let (now, own, term) = (ms(self.now), id as usize, self.term);
-        let mut facts = Facts {
+        let mut facts = TickInput {
             now,
             term,
             is_leader: id == self.leader,
             leader: self.leader,
             is_willing: true,
-            disk_waits: ms(0),
+            disk_wait_time: ms(0),
             applied: 7,
             commit: 7,
             last: 7 + u64::from(scene.is_stuck),
-            others: (0..3).filter(|other| *other != id).map(|other| (other, 7)).collect(),
-            needed: 1,
+            peers: (0..3).filter(|other| *other != id).map(|other| (other, 7)).collect(),
+            peers_for_quorum: 1,
         };
         if !facts.is_leader {
             (scene.follower)(&mut facts);
@@ -89,15 +89,15 @@ impl Play {
         for to in self.members[own].take_probes() {
             self.probes += 1;
             if let Some(took) = (scene.link)(id, to) {
-                self.members[own].probed(to, took, now);
+                self.members[own].on_probe_result(to, took, now);
             }
         }
         for other in other_followers(&facts).filter(|_| facts.is_leader) {
-            if self.members[own].asks() {
-                self.members[other as usize].asked(term, now - scene.round_trip, now);
+            if self.members[own].requests_offers() {
+                self.members[other as usize].on_offer_request(term, now - scene.round_trip, now);
             }
             let offer = self.members[other as usize].offer(term);
-            self.members[own].answered(other, offer, now);
+            self.members[own].on_heartbeat_response(other, offer, now);
         }
         verdict
     }
@@ -110,7 +110,8 @@ fn stays(scene: Scene) {
 
 #[test]
 fn a_useless_leader_gives_up_once_and_within_eight_seconds() {
-    for (scene, trouble) in [(STARVING, Trouble::Starved), (WRONG_MTU, Trouble::LosesLargePackets)]
+    for (scene, trouble) in
+        [(STARVING, TransferReason::Starved), (WRONG_MTU, TransferReason::LosesLargePackets)]
     {
         for round_trip in [ms(0), ms(300)] {
             let mut play = Play::new();
@@ -167,7 +168,7 @@ fn the_leader_stays_if_its_links_are_full_or_those_of_the_others_are_bad_too() {
 fn a_member_that_is_unwilling_or_behind_makes_no_offer() {
     for scene in [STARVING, WRONG_MTU] {
         stays(Scene { follower: |own| own.is_willing = false, ..scene });
-        stays(Scene { follower: |own| own.disk_waits = ms(600), ..scene });
+        stays(Scene { follower: |own| own.disk_wait_time = ms(600), ..scene });
         stays(Scene { follower: |own| own.applied = 6, ..scene });
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct RenewalQueue {
     /// Tasks that make rounds.
     pub(crate) tasks: usize,
     /// A leader that renews only one lease in each request, as etcd does.
-    pub(crate) single_leader: Option<u64>,
+    pub(crate) unbatched_leader: Option<u64>,
 }
 
 impl RenewalQueue {

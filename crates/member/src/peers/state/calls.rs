@@ -10,23 +10,23 @@ use http::{Request, Response};
 use tokio::sync::mpsc;
 
 /// Pieces of a download that may wait for their reader.
-const PIECES: usize = 8;
+const CHANNEL_CAPACITY: usize = 8;
 
 /// The pieces of a large body, and None after the last one. Without that, the body is incomplete.
-pub type Pieces = mpsc::Receiver<Option<Bytes>>;
+pub type ChunkReceiver = mpsc::Receiver<Option<Bytes>>;
 
 /// A response that is on its way.
-pub type Pending<'a, B> = BoxFuture<'a, Result<Response<B>, Error>>;
+pub type ResponseFuture<'a, B> = BoxFuture<'a, Result<Response<B>, Error>>;
 
-pub trait Calls: Send + Sync {
-    /// Sends a request, and waits at most for `wait`. A `repeatable` one may arrive twice.
-    fn ask<'a>(
+pub trait PeerHttp: Send + Sync {
+    /// Sends a request, and waits at most for `wait`. An `idempotent` one may arrive twice.
+    fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        repeatable: bool,
+        idempotent: bool,
         wait: Duration,
-    ) -> Pending<'a, Bytes>;
+    ) -> ResponseFuture<'a, Bytes>;
 
     /// Sends a request whose response may be large. It fails when no byte moves for `idle`.
     fn download<'a>(
@@ -34,20 +34,20 @@ pub trait Calls: Send + Sync {
         url: &'a str,
         request: Request<Bytes>,
         idle: Duration,
-    ) -> Pending<'a, Pieces>;
+    ) -> ResponseFuture<'a, ChunkReceiver>;
 }
 
-impl Calls for Dialer {
-    fn ask<'a>(
+impl PeerHttp for Dialer {
+    fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        repeatable: bool,
+        idempotent: bool,
         wait: Duration,
-    ) -> Pending<'a, Bytes> {
-        match repeatable {
-            true => Box::pin(self.ask_again(url, request, wait)),
-            false => Box::pin(self.ask(url, request, wait)),
+    ) -> ResponseFuture<'a, Bytes> {
+        match idempotent {
+            true => Box::pin(self.request_idempotent(url, request, wait)),
+            false => Box::pin(self.request(url, request, wait)),
         }
     }
 
@@ -56,10 +56,10 @@ impl Calls for Dialer {
         url: &'a str,
         request: Request<Bytes>,
         idle: Duration,
-    ) -> Pending<'a, Pieces> {
+    ) -> ResponseFuture<'a, ChunkReceiver> {
         Box::pin(async move {
             let (head, mut body) = self.download(url, request, idle).await?.into_parts();
-            let (sender, pieces) = mpsc::channel(PIECES);
+            let (sender, pieces) = mpsc::channel(CHANNEL_CAPACITY);
             tokio::spawn(async move {
                 while let Ok(piece) = body.chunk().await {
                     let is_last = piece.is_none();

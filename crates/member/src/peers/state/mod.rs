@@ -1,7 +1,7 @@
 //! The handles through which a member reaches the others, and what it has received from them.
 
-pub mod ask;
 pub mod calls;
+pub mod client;
 pub mod message_budget;
 pub mod network;
 pub mod received_snapshots;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use etched_budgets::Budgets;
 use tokio::sync::Semaphore;
 
-use ask::PeerClient;
+use client::PeerClient;
 use message_budget::MessageBudget;
 use network::Network;
 use received_snapshots::ReceivedSnapshots;
@@ -26,7 +26,7 @@ pub struct PeerHandles {
     /// Received snapshots that raft may install.
     pub(crate) received: ReceivedSnapshots,
     /// Limits the hashes that are computed at the same time for other members.
-    pub(crate) hash_turns: Arc<Semaphore>,
+    pub(crate) hash_permits: Arc<Semaphore>,
 }
 
 impl PeerHandles {
@@ -41,12 +41,12 @@ impl PeerHandles {
             network,
             incoming: MessageBudget::new(budgets.peer_messages),
             received: ReceivedSnapshots::default(),
-            hash_turns: Arc::new(Semaphore::new(hashes_max)),
+            hash_permits: Arc::new(Semaphore::new(hashes_max)),
         }
     }
 
     /// Takes out the snapshots that the member has received.
-    pub fn take_received(&self) -> ReceivedSnapshots {
+    pub fn take_received_snapshots(&self) -> ReceivedSnapshots {
         self.received.take()
     }
 

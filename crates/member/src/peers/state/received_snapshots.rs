@@ -14,10 +14,10 @@ pub(crate) const SUFFIX: &str = ".snap.db";
 /// The stores that were made from received snapshots, by raft index. A start fails if the log has a snapshot mark but
 /// its store is missing. So files get their names and are removed under this lock.
 #[derive(Debug, Default)]
-pub struct ReceivedSnapshots(Mutex<BTreeMap<u64, Announcement>>);
+pub struct ReceivedSnapshots(Mutex<BTreeMap<u64, ReceivedStore>>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Announcement {
+pub(crate) struct ReceivedStore {
     /// Number of snapshot messages for this store that raft has not refused. The store is removed when it is 0.
     messages: usize,
     /// For the file that has the name now.
@@ -31,11 +31,11 @@ impl ReceivedSnapshots {
         disk: &D,
         index: u64,
         unfinished: &Path,
-        folder: &Path,
+        directory: &Path,
         prepared: Option<PreparedIndex>,
     ) -> io::Result<()> {
         let mut announced = self.0.lock();
-        let renamed = disk.rename(unfinished, &file_of(folder, index));
+        let renamed = disk.rename(unfinished, &snapshot_path(directory, index));
         // An older store with this name may be replaced even if the rename returned an error. And to save memory, only
         // the newest index is kept.
         announced.values_mut().for_each(|other| other.prepared = None);
@@ -57,13 +57,13 @@ impl ReceivedSnapshots {
     }
 
     /// Called when raft has refused a snapshot message. Removes the store if there is no other message for it.
-    pub fn discard<D: Disk>(&self, disk: &D, index: u64, folder: &Path) {
+    pub fn discard<D: Disk>(&self, disk: &D, index: u64, directory: &Path) {
         let mut announced = self.0.lock();
         let Some(announcement) = announced.get_mut(&index) else { return };
         announcement.messages -= 1;
         if announcement.messages == 0 {
             announced.remove(&index);
-            match disk.remove(&file_of(folder, index)) {
+            match disk.remove(&snapshot_path(directory, index)) {
                 Ok(()) => tracing::info!(
                     "snapshot-index" = index,
                     "removed a snapshot that is not needed"
@@ -77,6 +77,6 @@ impl ReceivedSnapshots {
     }
 }
 
-pub(crate) fn file_of(folder: &Path, index: u64) -> PathBuf {
-    folder.join(format!("{index:016x}{SUFFIX}"))
+pub(crate) fn snapshot_path(directory: &Path, index: u64) -> PathBuf {
+    directory.join(format!("{index:016x}{SUFFIX}"))
 }

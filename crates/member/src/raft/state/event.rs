@@ -5,8 +5,8 @@ use etched_consensus::ConfChange;
 use etched_proto::raftpb::Message;
 use tokio::sync::oneshot;
 
-use etched_apply::answer::Outcome;
 use etched_apply::fatal::Fatal;
+use etched_apply::response::Outcome;
 
 /// A client that waits for the outcome of a proposal, and its network thread.
 #[derive(Debug)]

@@ -9,31 +9,32 @@ use std::path::Path;
 use etched_datadir::error::StartError;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
-use crate::repair::state::history::History;
+use crate::repair::state::history::LogHistory;
 
 /// The name of this file.
 pub(crate) const MARKER: &str = "lost-entries";
 /// The file begins with this text and the index.
-const KNOWN: &str = "another member knows that this member has acknowledged commit index ";
+const MARKER_PREFIX: &str = "another member knows that this member has acknowledged commit index ";
 /// The rest of a longer file is not read.
 const BYTES_MAX: usize = 64 << 10;
 
 /// What the file says.
 #[derive(Debug)]
-pub(crate) struct Loss {
+pub(crate) struct LostEntries {
     /// The log lacks this entry. 0 if the file cannot be read; then only an operator removes it.
     pub(crate) index: u64,
     /// The history of a member that has the entry.
-    pub(crate) witness: Option<History>,
+    pub(crate) witness: Option<LogHistory>,
 }
 
-impl Loss {
+impl LostEntries {
     pub(crate) fn read(disk: &impl Disk, dir: &Path) -> Option<Self> {
         let (file, mut bytes) =
             (disk.open(&dir.join(MARKER), OpenMode::Read).ok()?, vec![0; BYTES_MAX]);
         let length = file.read_at(0, &mut bytes).unwrap_or(0);
         let text = String::from_utf8_lossy(&bytes[..length]);
-        let index = text.strip_prefix(KNOWN).and_then(|rest| rest.split_once(',')?.0.parse().ok());
+        let index =
+            text.strip_prefix(MARKER_PREFIX).and_then(|rest| rest.split_once(',')?.0.parse().ok());
         let witness = text.lines().nth(1).and_then(|line| serde_json::from_str(line).ok());
         Some(Self { index: index.unwrap_or(0), witness })
     }
@@ -43,7 +44,7 @@ impl Loss {
         let file = disk.open(&dir.join(MARKER), OpenMode::Create)?;
         file.write_at(
             0,
-            format!("{KNOWN}{}, which its log lacks\n{witness}\n", self.index).as_bytes(),
+            format!("{MARKER_PREFIX}{}, which its log lacks\n{witness}\n", self.index).as_bytes(),
         )?;
         file.sync_data()?;
         disk.sync_dir(dir)
@@ -52,10 +53,10 @@ impl Loss {
 
 /// Records the loss in the log's directory `dir`, and returns the message with which the member stops.
 pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> String {
-    if let Err(error) = (Loss { index: commit, witness: None }).write(disk, dir) {
+    if let Err(error) = (LostEntries { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
     }
-    let found = format!("{KNOWN}{commit}, but its raft log ends at {last}");
+    let found = format!("{MARKER_PREFIX}{commit}, but its raft log ends at {last}");
     tracing::error!(error = found, "this member has an older copy of its data");
     format!("{found}. {}", advice(member, None))
 }
@@ -77,13 +78,15 @@ pub(crate) fn check(
     is_forced: bool,
 ) -> Result<(), StartError> {
     match is_recorded(disk, dir) {
-        true if is_forced => forget(disk, dir),
-        true => Err(StartError::Replay(format!("{}. {}", recorded_in(dir), advice(member, None)))),
+        true if is_forced => remove_marker(disk, dir),
+        true => {
+            Err(StartError::Replay(format!("{}. {}", marker_message(dir), advice(member, None))))
+        }
         false => Ok(()),
     }
 }
 
-pub(crate) fn forget(disk: &impl Disk, dir: &Path) -> Result<(), StartError> {
+pub(crate) fn remove_marker(disk: &impl Disk, dir: &Path) -> Result<(), StartError> {
     let path = dir.join(MARKER);
     let action = format!("remove {}", path.display());
     disk.remove(&path)
@@ -91,7 +94,7 @@ pub(crate) fn forget(disk: &impl Disk, dir: &Path) -> Result<(), StartError> {
         .map_err(|source| StartError::Io { action, source })
 }
 
-pub(crate) fn recorded_in(dir: &Path) -> String {
+pub(crate) fn marker_message(dir: &Path) -> String {
     format!(
         "the raft log lacks entries that this member has acknowledged, as {} records",
         dir.join(MARKER).display()

@@ -10,7 +10,7 @@ pub struct RaftStatus {
     /// When the last leader was lost, in nanoseconds since the start.
     pub(crate) leaderless_since: AtomicU64,
     /// When the leader was elected, in nanoseconds since the start.
-    pub(crate) led_since: AtomicU64,
+    pub(crate) leader_elected_at: AtomicU64,
     /// The last election did not wait for the election timeout.
     pub(crate) after_failover: AtomicBool,
     pub commit: AtomicU64,
@@ -35,7 +35,7 @@ pub struct RaftStatus {
     /// Bytes of tombstones that fit into the store's file, as of its last commit. Set before `stored` is.
     pub(crate) deletion_space: AtomicU64,
     /// This member has proposed alarm NOSPACE, and no alarm was applied since then.
-    pub(crate) raises_nospace: AtomicBool,
+    pub(crate) nospace_proposed: AtomicBool,
     /// Unix time of the last finished compaction; 0 before any.
     pub(crate) compacted_at: AtomicI64,
     /// Physical compactions of this member's clients whose old records are not removed yet.

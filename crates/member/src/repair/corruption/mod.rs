@@ -27,14 +27,15 @@ use crate::state::member::MemberState;
 mod peer_hashes;
 mod verdict;
 
-pub(crate) use peer_hashes::in_turn;
+pub(crate) use peer_hashes::spawn_with_permit;
 pub use peer_hashes::{
-    HASH_KV, HashResponse, NoHash, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
+    HASH_KV, HashError, HashResponse, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for_peer,
+    hash_with_permit,
 };
 use verdict::{Comparison, LocalHashes};
 
 /// The pause before the second check of a disputed entry. It also limits how often clients can cause checks.
-const DISPUTE_PAUSE: Duration = Duration::from_mins(1);
+const DISPUTE_RECHECK_DELAY: Duration = Duration::from_mins(1);
 
 /// Why a check has no result.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub async fn initial_check(shared: &MemberState) -> Result<(), StartError> {
             CheckError::Stopping => "the member ends".to_owned(),
         },
     })?;
-    let results = peer_hashes::ask_all(shared, first.revision).await;
+    let results = peer_hashes::fetch_all(shared, first.revision).await;
     let hashes = LocalHashes { id: shared.member_id, first, second: first, comparable };
     if verdict::is_inconsistent(&hashes, &results) {
         return Err(StartError::Inconsistent { member: own });
@@ -75,7 +76,7 @@ pub async fn initial_check(shared: &MemberState) -> Result<(), StartError> {
 }
 
 /// Checks every `--corrupt-check-time`, until the server ends.
-pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+pub async fn run_periodic_checks(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let interval = shared.config.corrupt_check_time;
     if interval.is_zero() {
         return;
@@ -105,13 +106,13 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
 }
 
 /// Checks after apply has refused an entry that a member of an older etcd may have applied. Runs until the server stops.
-pub async fn watch_disputes(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+pub async fn run_dispute_checks(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let checks = async {
         loop {
             shared.repair.disputed.notified().await;
             shared.lifecycle.published().await;
             // The second check is for members that had not applied the entry at the first one.
-            for pause in [shared.config.election_timeout, DISPUTE_PAUSE] {
+            for pause in [shared.config.election_timeout, DISPUTE_RECHECK_DELAY] {
                 tokio::time::sleep(pause).await;
                 if shared.members().len() == 1 || shared.cluster().has_alarm(AlarmType::Corrupt) {
                     break;
@@ -139,7 +140,7 @@ pub async fn watch_disputes(shared: Arc<MemberState>, mut stop: watch::Receiver<
 }
 
 /// Compares the hashes of compactions every `--compact-hash-check-time`, until the server ends.
-pub async fn watch_compactions(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+pub async fn run_compact_hash_checks(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     if !shared.config.has(Gate::CompactHashCheck) {
         return;
     }
@@ -170,7 +171,7 @@ async fn check_compactions(shared: &MemberState, checked: &mut i64) {
     tracing::info!("local-member-id" = own, ?timeout, "starting compact hash check");
     let (mut count, mut alone) = (hashes.len(), true);
     for (number, hash) in hashes.iter().rev().enumerate() {
-        let results = peer_hashes::ask_all(shared, hash.revision).await;
+        let results = peer_hashes::fetch_all(shared, hash.revision).await;
         if results.is_empty() {
             continue;
         }
@@ -201,7 +202,7 @@ async fn check_compactions(shared: &MemberState, checked: &mut i64) {
             }
             Comparison::Corrupt(ids) => {
                 for id in ids {
-                    shared.raise_for(id, AlarmType::Corrupt);
+                    shared.raise_alarm_for(id, AlarmType::Corrupt);
                 }
             }
         }
@@ -216,17 +217,17 @@ async fn check_compactions(shared: &MemberState, checked: &mut i64) {
 
 async fn check(shared: &Arc<MemberState>) -> Result<(), CheckError> {
     let (first, comparable) = hash_on_thread(shared).await?;
-    let results = peer_hashes::ask_all(shared, first.revision).await;
+    let results = peer_hashes::fetch_all(shared, first.revision).await;
     // This goes through the raft thread even if this member is the only voter. After it, this member has applied
     // everything that a learner had applied when it answered.
     let read = shared.raft.mailbox().read_index(shared.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
     let (second, _) = hash_on_thread(shared).await?;
     let own = LocalHashes { id: shared.member_id, first, second, comparable };
-    if let Some(accused) = verdict::accused(&own, &results) {
-        shared.raise_for(accused, AlarmType::Corrupt);
+    if let Some(accused) = verdict::find_corrupt_member(&own, &results) {
+        shared.raise_alarm_for(accused, AlarmType::Corrupt);
     }
-    let checked = results.iter().filter(|results| results.answer.is_ok()).count();
+    let checked = results.iter().filter(|results| results.response.is_ok()).count();
     tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
     Ok(())
 }
@@ -257,7 +258,7 @@ fn hash_now(shared: &MemberState) -> Result<(KvHash, bool), CheckError> {
 #[cfg(test)]
 mod tests {
     use etched_apply::error::Error;
-    use etched_apply::raft_request::Field;
+    use etched_apply::raft_request::RequestKind;
     use etched_authentication::NoCredentials;
     use etched_proto::etcdserverpb as pb;
     use etched_sim::SimDisk;
@@ -270,7 +271,7 @@ mod tests {
     async fn put(shared: &MemberState, key: &str, value: &[u8]) -> Result<(), Error> {
         let (key, value) = (key.to_owned().into(), value.to_vec().into());
         let put = pb::PutRequest { key, value, ..Default::default() };
-        let outcome = shared.propose(NoCredentials, Field::Put, &put.encode_to_vec()).await;
+        let outcome = shared.propose(NoCredentials, RequestKind::Put, &put.encode_to_vec()).await;
         outcome.and_then(|outcome| outcome.result).map(drop)
     }
 
@@ -286,8 +287,8 @@ mod tests {
             put(&shared, "k", b"v").await.expect("no alarm");
             let second = KvHash { hash: !hash.hash, ..hash };
             let own = LocalHashes { id: shared.member_id, first: hash, second, comparable: true };
-            let accused = verdict::accused(&own, &[]);
-            shared.raise_for(accused.expect("a contradiction"), AlarmType::Corrupt);
+            let accused = verdict::find_corrupt_member(&own, &[]);
+            shared.raise_alarm_for(accused.expect("a contradiction"), AlarmType::Corrupt);
             // The alarm is in the log before this request.
             let refused = put(&shared, "k", b"v").await;
             assert!(matches!(refused, Err(Error::Corrupt)), "{refused:?}");
@@ -329,7 +330,7 @@ mod tests {
         disk.put(DB.as_ref(), &bytes).expect("a working disk");
         testing::with_member(booted, async |shared, mut end| {
             let (_stop, stopped) = watch::channel(false);
-            watch_store(Arc::clone(&shared), stopped).await;
+            run_periodic_checks(Arc::clone(&shared), stopped).await;
             end.wait_for(|ended| *ended).await.expect("the raft thread says so");
             let missed = hash_now(&shared);
             assert!(

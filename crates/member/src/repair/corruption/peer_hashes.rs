@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::lifecycle::Lifecycle;
-use crate::peers::state::ask::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
+use crate::peers::state::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
 use crate::raft::state::event::Event;
 use crate::state::member::MemberState;
 
@@ -37,7 +37,7 @@ pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
 /// Why another member gets no hash. The text is that of the response.
 #[derive(Debug, thiserror::Error)]
-pub enum NoHash {
+pub enum HashError {
     #[error("the member ends")]
     Stopping,
     #[error("{COMPACTED}")]
@@ -74,7 +74,7 @@ fn is_zero(number: &i64) -> bool {
 
 impl HashResponse {
     /// A response with this hash. `current` is the current revision of the store.
-    pub fn of(hash: &KvHash, current: i64) -> Self {
+    pub fn new(hash: &KvHash, current: i64) -> Self {
         Self {
             header: HashHeader { revision: current },
             hash: i64::from(hash.hash),
@@ -111,11 +111,11 @@ pub(super) enum PeerHashError {
 pub(super) struct PeerResult {
     pub(super) id: u64,
     pub(super) urls: Vec<String>,
-    pub(super) answer: Result<PeerHash, PeerHashError>,
+    pub(super) response: Result<PeerHash, PeerHashError>,
 }
 
 /// Asks each other member for its hash at `revision`, in the order of their ids.
-pub(super) async fn ask_all(shared: &MemberState, revision: i64) -> Vec<PeerResult> {
+pub(super) async fn fetch_all(shared: &MemberState, revision: i64) -> Vec<PeerResult> {
     let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
     let mut results = Vec::new();
     for Member { id, peer_urls: urls, .. } in members {
@@ -124,17 +124,19 @@ pub(super) async fn ask_all(shared: &MemberState, revision: i64) -> Vec<PeerResu
         }
         let client = match shared.lifecycle.is_published() {
             true => shared.client_for(id),
-            false => {
-                shared.peers.client.before_streams(shared.cluster_id, id, shared.history_header())
-            }
+            false => shared.peers.client.for_unverified_recipient(
+                shared.cluster_id,
+                id,
+                shared.history_header(),
+            ),
         };
-        let answer = ask_member(shared, &client, &urls, revision).await;
-        results.push(PeerResult { id, urls, answer });
+        let response = fetch_from_member(shared, &client, &urls, revision).await;
+        results.push(PeerResult { id, urls, response });
     }
     results
 }
 
-async fn ask_member(
+async fn fetch_from_member(
     shared: &MemberState,
     client: &PeerClient,
     urls: &[String],
@@ -142,7 +144,7 @@ async fn ask_member(
 ) -> Result<PeerHash, PeerHashError> {
     let mut last = Err(PeerHashError::Failed(String::new()));
     for url in urls {
-        last = ask(shared, client, url, revision).await;
+        last = fetch(shared, client, url, revision).await;
         let Err(error) = &last else { break };
         tracing::warn!(
             "local-member-id" = %format!("{:x}", shared.member_id),
@@ -155,27 +157,27 @@ async fn ask_member(
     last
 }
 
-async fn ask(
+async fn fetch(
     shared: &MemberState,
     client: &PeerClient,
     url: &str,
     revision: i64,
 ) -> Result<PeerHash, PeerHashError> {
     let body = format!(r#"{{"revision":{revision}}}"#);
-    let mut question = PeerRequest::get(HASH_KV);
-    question.body = Bytes::from(body);
-    question.content_type = Some("application/json");
+    let mut peer_request = PeerRequest::get(HASH_KV);
+    peer_request.body = Bytes::from(body);
+    peer_request.content_type = Some("application/json");
     let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
-    question.headers.insert(CLUSTER_ID, id);
-    match client.ask(url, question, shared.config.request_timeout()).await {
-        Ok(response) => read(&response, revision),
+    peer_request.headers.insert(CLUSTER_ID, id);
+    match client.request(url, peer_request, shared.config.request_timeout()).await {
+        Ok(response) => parse_response(&response, revision),
         Err(etched_transport::Error::ClusterIdMismatch) => Err(PeerHashError::OtherCluster),
         Err(error) => Err(PeerHashError::Failed(error.to_string())),
     }
 }
 
 /// Reads the hash of `revision` from a response.
-fn read(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashError> {
+fn parse_response(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashError> {
     let text = String::from_utf8_lossy(&response.body);
     match response.status {
         StatusCode::OK => {}
@@ -189,14 +191,14 @@ fn read(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashErro
         _ => return Err(PeerHashError::Failed(format!("unknown error: {text}"))),
     }
     let failed = |reason: String| PeerHashError::Failed(reason);
-    let answer: HashResponse =
+    let response: HashResponse =
         serde_json::from_slice(&response.body).map_err(|error| failed(error.to_string()))?;
     // Members before etcd 3.6 do not send the revision of the hash.
-    if answer.hash_revision != 0 && answer.hash_revision != revision {
-        return Err(failed(format!("a hash of revision {}", answer.hash_revision)));
+    if response.hash_revision != 0 && response.hash_revision != revision {
+        return Err(failed(format!("a hash of revision {}", response.hash_revision)));
     }
-    let hash = u32::try_from(answer.hash).map_err(|error| failed(error.to_string()))?;
-    let HashResponse { compact_revision, header: HashHeader { revision: current }, .. } = answer;
+    let hash = u32::try_from(response.hash).map_err(|error| failed(error.to_string()))?;
+    let HashResponse { compact_revision, header: HashHeader { revision: current }, .. } = response;
     Ok(PeerHash { hash, compact_revision, current })
 }
 
@@ -206,39 +208,42 @@ fn read(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashErro
 /// The thread has the normal priority. The other member waits only for the usual timeout, and its next request starts
 /// the work from the beginning. So with a low priority it might never get a response on a busy machine. A stored hash is
 /// returned at once.
-pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHash, i64), NoHash> {
-    match hash_in_turn(shared, &shared.peers.hash_turns, revision).await {
+pub async fn hash_for_peer(
+    shared: &Arc<MemberState>,
+    revision: i64,
+) -> Result<(KvHash, i64), HashError> {
+    match hash_with_permit(shared, &shared.peers.hash_permits, revision).await {
         Some(Ok(hashed)) => Ok(hashed),
-        None => Err(NoHash::Stopping),
-        Some(Err(Error::Compacted)) => Err(NoHash::Compacted),
-        Some(Err(Error::FutureRevision)) => Err(NoHash::Future),
+        None => Err(HashError::Stopping),
+        Some(Err(Error::Compacted)) => Err(HashError::Compacted),
+        Some(Err(Error::FutureRevision)) => Err(HashError::Future),
         Some(Err(error)) => {
             // As in a check of this member, further responses from this file could be wrong.
             shared.raft.inbox.push(Event::unreadable(error.to_string()));
-            Err(NoHash::Unreadable(error))
+            Err(HashError::Unreadable(error))
         }
     }
 }
 
 /// Returns the hash at `revision` (0: the newest), and the current revision of the store. The work ends when nobody
 /// waits for it any more. None if the member ends.
-pub async fn hash_in_turn(
+pub async fn hash_with_permit(
     shared: &Arc<MemberState>,
-    turns: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
     revision: i64,
 ) -> Option<Result<(KvHash, i64), Error>> {
-    if let Some(kept) = shared.reader.kept_hash(revision) {
+    if let Some(kept) = shared.reader.cached_hash(revision) {
         return Some(Ok(kept));
     }
     let member = Arc::clone(shared);
     let work = move |waits: &dyn Fn() -> bool| {
         let started = Instant::now();
-        let goes_on = || waits() && !member.store.flush.is_stopping();
-        let hashed = member.reader.hash_kv_while(revision, &goes_on);
+        let should_continue = || waits() && !member.store.flush.is_stopping();
+        let hashed = member.reader.hash_kv_while(revision, &should_continue);
         member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
         hashed
     };
-    match in_turn(&shared.lifecycle, turns, work).await {
+    match spawn_with_permit(&shared.lifecycle, permits, work).await {
         Ok(hashed) => hashed?.transpose(),
         Err(error) => {
             tracing::error!(%error, "cannot make a hash");
@@ -249,19 +254,19 @@ pub async fn hash_in_turn(
 
 /// Acquires a permit, and runs `work` on its own thread. `work` gets a function that returns whether the caller still
 /// waits. The permit is held until the thread ends, even if the caller has cancelled. None if the thread panicked.
-pub(crate) async fn in_turn<T: Send + 'static>(
+pub(crate) async fn spawn_with_permit<T: Send + 'static>(
     lifecycle: &Lifecycle,
-    turns: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
     work: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
-    let turn = Arc::clone(turns).acquire_owned().await;
-    let turn = turn.map_err(std::io::Error::other)?;
+    let permit = Arc::clone(permits).acquire_owned().await;
+    let permit = permit.map_err(std::io::Error::other)?;
     let (done, worked) = oneshot::channel();
     let work = move || {
         let made = work(&|| !done.is_closed());
         // The receiver may be gone.
         let _ = done.send(made);
-        drop(turn);
+        drop(permit);
     };
     lifecycle.threads.spawn("peer-hash", work)?;
     Ok(worked.await.ok())
@@ -272,7 +277,7 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    use etched_apply::raft_request::Field;
+    use etched_apply::raft_request::RequestKind;
     use etched_authentication::NoCredentials;
     use etched_proto::etcdserverpb as pb;
     use etched_sim::SimDisk;
@@ -281,7 +286,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    async fn propose(shared: &MemberState, field: Field, request: impl prost::Message) {
+    async fn propose(shared: &MemberState, field: RequestKind, request: impl prost::Message) {
         let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await;
         outcome.expect("a working disk").result.expect("applied");
     }
@@ -292,18 +297,18 @@ mod tests {
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
         testing::with_member(booted, async |shared, _| {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-            propose(&shared, Field::Put, put.clone()).await;
+            propose(&shared, RequestKind::Put, put.clone()).await;
             let compact = pb::CompactionRequest { revision: 2, physical: false };
-            propose(&shared, Field::Compaction, compact).await;
+            propose(&shared, RequestKind::Compaction, compact).await;
             let began = Instant::now();
             while shared.reader.compaction_hashes().is_empty() {
                 assert!(began.elapsed() < Duration::from_secs(60), "no hash is kept");
-                propose(&shared, Field::Put, put.clone()).await;
+                propose(&shared, RequestKind::Put, put.clone()).await;
             }
-            let turns = u32::try_from(PEER_HASHES_MAX).expect("few");
-            let _turns = shared.peers.hash_turns.acquire_many(turns).await.expect("open");
+            let permits = u32::try_from(PEER_HASHES_MAX).expect("few");
+            let _turns = shared.peers.hash_permits.acquire_many(permits).await.expect("open");
             let response =
-                tokio::time::timeout(Duration::from_secs(60), hash_for(&shared, 2)).await;
+                tokio::time::timeout(Duration::from_secs(60), hash_for_peer(&shared, 2)).await;
             let (hash, current) = response.expect("no turn is needed").expect("kept");
             assert_eq!((hash.revision, current), (2, shared.reader.current_revision()));
         });
@@ -324,14 +329,14 @@ mod tests {
             };
             let asks = tokio::time::timeout(
                 Duration::from_millis(1),
-                in_turn(&shared.lifecycle, &shared.peers.hash_turns, work),
+                spawn_with_permit(&shared.lifecycle, &shared.peers.hash_permits, work),
             );
             assert!(asks.await.is_err(), "it hangs");
             begun.recv().expect("a thread");
-            assert_eq!(shared.peers.hash_turns.available_permits(), PEER_HASHES_MAX - 1);
+            assert_eq!(shared.peers.hash_permits.available_permits(), PEER_HASHES_MAX - 1);
             end.send(()).expect("the thread is there");
             begun.recv().expect("it saw that");
-            let all = shared.peers.hash_turns.acquire_many(PEER_HASHES_MAX as u32).await;
+            let all = shared.peers.hash_permits.acquire_many(PEER_HASHES_MAX as u32).await;
             assert!(all.is_ok());
         });
     }
@@ -349,10 +354,10 @@ mod tests {
     fn an_answer_in_etcds_json_is_read() {
         let body = r#"{"header":{"revision":9},"hash":4294967295,"compact_revision":-1,"hash_revision":5}"#;
         let hashed = PeerHash { hash: u32::MAX, compact_revision: -1, current: 9 };
-        assert_eq!(read(&response(200, body), 5), Ok(hashed));
+        assert_eq!(parse_response(&response(200, body), 5), Ok(hashed));
         let none = PeerHash { hash: 0, compact_revision: 0, current: 0 };
         assert_eq!(
-            read(&response(200, r#"{"header":{},"new":[1]}"#), 5),
+            parse_response(&response(200, r#"{"header":{},"new":[1]}"#), 5),
             Ok(none),
             "zeros are left out"
         );
@@ -369,17 +374,17 @@ mod tests {
             response(404, "no"),
             response(500, COMPACTED),
         ] {
-            let answer = read(&response, 5);
+            let answer = parse_response(&response, 5);
             assert!(matches!(answer, Err(PeerHashError::Failed(_))), "{response:?} {answer:?}");
         }
         assert_eq!(
-            read(&response(400, "mvcc: required revision has been compacted\n"), 5),
+            parse_response(&response(400, "mvcc: required revision has been compacted\n"), 5),
             Err(PeerHashError::Compacted)
         );
         let future = response(400, "mvcc: required revision is a future revision\n");
-        assert_eq!(read(&future, 5), Err(PeerHashError::Future));
+        assert_eq!(parse_response(&future, 5), Err(PeerHashError::Future));
         assert_eq!(
-            read(&response(412, "cluster ID mismatch\n"), 5),
+            parse_response(&response(412, "cluster ID mismatch\n"), 5),
             Err(PeerHashError::OtherCluster)
         );
     }

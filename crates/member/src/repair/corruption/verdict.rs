@@ -29,7 +29,7 @@ fn contradict(first: &KvHash, second: &KvHash) -> bool {
 }
 
 /// The member for which a periodic check raises the alarm. If several are corrupt, it is the first one, as in etcd.
-pub(super) fn accused(own: &LocalHashes, results: &[PeerResult]) -> Option<u64> {
+pub(super) fn find_corrupt_member(own: &LocalHashes, results: &[PeerResult]) -> Option<u64> {
     let mut accused = None;
     let LocalHashes { first, second, .. } = own;
     if contradict(first, second) {
@@ -44,8 +44,8 @@ pub(super) fn accused(own: &LocalHashes, results: &[PeerResult]) -> Option<u64> 
         );
         accused = Some(own.id);
     }
-    for PeerResult { id, answer, .. } in results {
-        let Ok(hashed) = answer else { continue };
+    for PeerResult { id, response, .. } in results {
+        let Ok(hashed) = response else { continue };
         if proves_corruption(own, *id, hashed) {
             accused = accused.or(Some(*id));
         }
@@ -97,9 +97,9 @@ fn proves_corruption(own: &LocalHashes, id: u64, hashed: &PeerHash) -> bool {
 pub(super) fn is_inconsistent(own: &LocalHashes, results: &[PeerResult]) -> bool {
     let (local, hash) = (format!("{:x}", own.id), &own.first);
     let mut inconsistent = false;
-    for PeerResult { id, urls, answer } in results {
+    for PeerResult { id, urls, response } in results {
         let peer = format!("{id:x}");
-        let message = match answer {
+        let message = match response {
             Ok(hashed) if hashed.hash == hash.hash => continue,
             Ok(hashed) if hashed.compact_revision == hash.compact_revision && own.comparable => {
                 inconsistent = true;
@@ -114,7 +114,7 @@ pub(super) fn is_inconsistent(own: &LocalHashes, results: &[PeerResult]) -> bool
             Err(PeerHashError::OtherCluster) => "cluster ID mismatch",
             Err(PeerHashError::Failed(_)) => continue,
         };
-        let told = answer.as_ref().ok();
+        let peer_hash = response.as_ref().ok();
         tracing::warn!(
             "local-member-id" = local,
             "local-member-revision" = hash.revision,
@@ -122,9 +122,9 @@ pub(super) fn is_inconsistent(own: &LocalHashes, results: &[PeerResult]) -> bool
             "local-member-hash" = hash.hash,
             "remote-peer-id" = peer,
             "remote-peer-endpoints" = ?urls,
-            "remote-peer-revision" = told.map(|told| told.current),
-            "remote-peer-compact-revision" = told.map(|told| told.compact_revision),
-            "remote-peer-hash" = told.map(|told| told.hash),
+            "remote-peer-revision" = peer_hash.map(|peer_hash| peer_hash.current),
+            "remote-peer-compact-revision" = peer_hash.map(|peer_hash| peer_hash.compact_revision),
+            "remote-peer-hash" = peer_hash.map(|peer_hash| peer_hash.hash),
             "{message}"
         );
     }
@@ -152,12 +152,12 @@ pub(super) enum Comparison {
 pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Comparison {
     let mut by_hash = BTreeMap::from([(hash.hash, vec![leader])]);
     let (mut checked, mut is_final) = (0, true);
-    for PeerResult { id, answer, .. } in results {
-        is_final &= match answer {
+    for PeerResult { id, response, .. } in results {
+        is_final &= match response {
             Ok(hashed) => hashed.compact_revision >= hash.compact_revision,
-            Err(silence) => matches!(silence, PeerHashError::Compacted),
+            Err(peer_error) => matches!(peer_error, PeerHashError::Compacted),
         };
-        let reason = match answer {
+        let reason = match response {
             Ok(hashed) if hashed.compact_revision == hash.compact_revision => {
                 checked += 1;
                 by_hash.entry(hashed.hash).or_default().push(*id);
@@ -178,7 +178,7 @@ pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Com
         );
     }
     if by_hash.len() > 1 {
-        return Comparison::Corrupt(corrupted(leader, hash, by_hash, results.len() + 1));
+        return Comparison::Corrupt(minority_members(leader, hash, by_hash, results.len() + 1));
     }
     match checked == results.len() {
         true => Comparison::Consistent,
@@ -187,7 +187,7 @@ pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Com
 }
 
 /// The members whose hash is not that of the majority, or 0 if there is no majority.
-fn corrupted(
+fn minority_members(
     leader: u64,
     hash: &KvHash,
     mut by_hash: BTreeMap<u32, Vec<u64>>,
@@ -237,10 +237,10 @@ mod tests {
         LocalHashes { id: LEADER, first: hash(1), second: hash(1), comparable: true }
     }
 
-    fn result(id: u64, answer: Result<(u32, i64, i64), PeerHashError>) -> PeerResult {
+    fn result(id: u64, response: Result<(u32, i64, i64), PeerHashError>) -> PeerResult {
         let hashed =
             |(hash, compact_revision, current)| PeerHash { hash, compact_revision, current };
-        PeerResult { id, urls: Vec::new(), answer: answer.map(hashed) }
+        PeerResult { id, urls: Vec::new(), response: response.map(hashed) }
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn a_periodic_check_accuses_whom_etcd_would() {
         let silent = result(2, Err(PeerHashError::Future));
-        for (why, answers, expected) in [
+        for (why, responses, expected) in [
             ("equal hashes", vec![result(2, Ok((1, 5, 9))), result(3, Ok((1, 5, 8)))], None),
             ("nobody answered", vec![silent.clone()], None),
             ("another hash", vec![silent, result(3, Ok((2, 5, 9)))], Some(3)),
@@ -264,19 +264,23 @@ mod tests {
             ("a later compact revision", vec![result(2, Ok((2, 6, 9)))], Some(2)),
             ("two of them", vec![result(2, Ok((2, 5, 9))), result(3, Ok((2, 5, 9)))], Some(2)),
         ] {
-            assert_eq!(accused(&own(), &answers), expected, "{why}");
+            assert_eq!(find_corrupt_member(&own(), &responses), expected, "{why}");
         }
         let torn = LocalHashes { second: hash(2), ..own() };
-        assert_eq!(accused(&torn, &[result(2, Ok((2, 5, 9)))]), Some(LEADER));
+        assert_eq!(find_corrupt_member(&torn, &[result(2, Ok((2, 5, 9)))]), Some(LEADER));
     }
 
     #[test]
     fn where_no_key_existed_no_hash_accuses() {
         let own = LocalHashes { comparable: false, ..own() };
         let other = [result(2, Ok((2, 5, 9)))];
-        assert_eq!(accused(&own, &other), None);
+        assert_eq!(find_corrupt_member(&own, &other), None);
         assert!(!is_inconsistent(&own, &other));
-        assert_eq!(accused(&own, &[result(2, Ok((1, 5, 10)))]), Some(2), "that needs no hash");
+        assert_eq!(
+            find_corrupt_member(&own, &[result(2, Ok((1, 5, 10)))]),
+            Some(2),
+            "that needs no hash"
+        );
     }
 
     #[test]
@@ -296,7 +300,7 @@ mod tests {
         let silent = result(3, Err(PeerHashError::Compacted));
         let late = result(3, Ok((2, 9, 9)));
         let partial = |is_final| Comparison::Partial { checked: 1, is_final };
-        for (why, answers, expected) in [
+        for (why, responses, expected) in [
             ("all alike", vec![two.clone(), three], Comparison::Consistent),
             ("one has forgotten", vec![two.clone(), silent.clone()], partial(true)),
             ("one hashed another history", vec![two.clone(), late], partial(true)),
@@ -315,7 +319,7 @@ mod tests {
             ("two of three", vec![other, silent], Comparison::Corrupt(vec![0])),
             ("alone", vec![], Comparison::Consistent),
         ] {
-            assert_eq!(compare(LEADER, &hash(1), &answers), expected, "{why}");
+            assert_eq!(compare(LEADER, &hash(1), &responses), expected, "{why}");
         }
     }
 }

@@ -19,10 +19,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::verdict::{Verdict, Vote, judge};
+use super::verdict::{HashVote, HashVoteOutcome, tally};
 use crate::apply::hasher::EMPTY_STATE;
-use crate::repair::corruption::in_turn;
-use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::corruption::spawn_with_permit;
+use crate::repair::state::damage::{Damage, DamageKind, DataFault};
 use crate::repair::state::protocol::{
     self, CallError, Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash,
     StoreHashRequest,
@@ -35,15 +35,15 @@ use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// The pause before a comparison is tried again.
-const INTERVAL: Duration = Duration::from_millis(400);
+const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 /// How long a lagging member waits to catch up before it responds. It checks ten times.
-const BEHIND_WAIT: Duration = Duration::from_millis(200);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of attempts at an inconclusive comparison. If members still differ after them, the alarm is raised.
 const ATTEMPTS: u32 = 8;
 /// A member that does not know these requests is asked again after this time, because it may have been upgraded.
-const UNSUPPORTED_FOR: Duration = Duration::from_secs(30);
+const UNSUPPORTED_TTL: Duration = Duration::from_secs(30);
 /// The hash of a large store takes minutes on a busy machine.
-const STORE_HASH_WAIT: Duration = Duration::from_mins(30);
+const STORE_HASH_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Answers a member that compares its new entries.
 pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Hashed<RollingHash> {
@@ -51,7 +51,7 @@ pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Ha
         if repair.hashes.lock().last() >= to {
             break;
         }
-        tokio::time::sleep(BEHIND_WAIT / 10).await;
+        tokio::time::sleep(CATCH_UP_TIMEOUT / 10).await;
     }
     Hashed { hash: repair.hashes.lock().get(from, to), nonce: Some(repair.nonce) }
 }
@@ -64,14 +64,15 @@ pub(super) async fn store_hash(
     shared: &Arc<MemberState>,
     revision: i64,
 ) -> Result<Hashed<StoreHash>, Refusal> {
-    let hashed =
-        hash_slowly(shared, move |member, goes_on| member.reader.hash_kv_while(revision, goes_on));
+    let hashed = hash_in_background(shared, move |member, should_continue| {
+        member.reader.hash_kv_while(revision, should_continue)
+    });
     let (KvHash { hash, compact_revision, .. }, _) = hashed.await?;
     Ok(Hashed { hash: StoreHash { hash, compact_revision }, nonce: Some(shared.repair.nonce) })
 }
 
 /// Runs `hash` on a thread with a low priority.
-async fn hash_slowly<T: Send + 'static>(
+async fn hash_in_background<T: Send + 'static>(
     shared: &Arc<MemberState>,
     hash: impl FnOnce(&MemberState, &dyn Fn() -> bool) -> Result<Option<T>, etched_mvcc::Error>
     + Send
@@ -82,7 +83,7 @@ async fn hash_slowly<T: Send + 'static>(
         crate::state::background::lower_priority();
         hash(&member, &|| waits() && !member.store.flush.is_stopping())
     };
-    let hashed = in_turn(&shared.lifecycle, &shared.repair.hashing, work)
+    let hashed = spawn_with_permit(&shared.lifecycle, &shared.repair.hash_permit, work)
         .await
         .map_err(|error| Refusal::Failed(error.to_string()))?
         .transpose();
@@ -101,12 +102,12 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
     let comparison = Comparison {
         shared,
         has_joined,
-        met: watch::Sender::default(),
+        seen_peers: watch::Sender::default(),
         agreed: RefCell::default(),
         stray_leases: RefCell::default(),
     };
     tokio::select! {
-        _ = async { tokio::join!(comparison.of_entries(), comparison.of_stores()) } => {}
+        _ = async { tokio::join!(comparison.run_entry_comparisons(), comparison.run_store_comparisons()) } => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
 }
@@ -117,38 +118,38 @@ struct Comparison {
     /// Whether this process has joined without data. Then it has nothing that the others lack.
     has_joined: bool,
     /// The members that have answered since this start.
-    met: watch::Sender<BTreeSet<u64>>,
+    seen_peers: watch::Sender<BTreeSet<u64>>,
     /// The peers whose whole store has matched ours, each with the nonce of its process at the last match.
     agreed: RefCell<BTreeMap<u64, u64>>,
     stray_leases: RefCell<StrayLeases>,
 }
 
 impl Comparison {
-    async fn of_entries(&self) {
+    async fn run_entry_comparisons(&self) {
         let shared = &self.shared;
         let (mut from, mut unsupported) = (shared.repair.hashes.lock().last(), BTreeMap::new());
         loop {
             let to = shared.repair.hashes.lock().last();
-            unsupported.retain(|_, since| clock::since(*since) < UNSUPPORTED_FOR);
+            unsupported.retain(|_, since| clock::since(*since) < UNSUPPORTED_TTL);
             let is_known = |id: &u64| {
                 *id == shared.member_id
-                    || self.met.borrow().contains(id)
+                    || self.seen_peers.borrow().contains(id)
                     || unsupported.contains_key(id)
             };
             let (is_due, mut attempt) =
                 (to > from || !shared.cluster().members.keys().all(is_known), 1);
             // The range stays the same until the others have reached it.
-            while is_due && !self.of_range((from, to), attempt, &mut unsupported).await {
+            while is_due && !self.compare_range((from, to), attempt, &mut unsupported).await {
                 attempt += 1;
-                tokio::time::sleep(INTERVAL).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             from = to;
-            tokio::time::sleep_until(shared.rounds().next()).await;
+            tokio::time::sleep_until(shared.job_ticker().next_tick()).await;
         }
     }
 
     /// Returns whether the comparison of this range is over.
-    async fn of_range(
+    async fn compare_range(
         &self,
         (from, to): (u64, u64),
         attempt: u32,
@@ -164,14 +165,15 @@ impl Comparison {
             from,
             to,
         };
-        let path = (ROLLING_HASH, shared.config.election_timeout + BEHIND_WAIT);
+        let path = (ROLLING_HASH, shared.config.election_timeout + CATCH_UP_TIMEOUT);
         let mut hashes = vec![(shared.member_id, Hashed { hash: own, nonce: None })];
-        for (id, answer) in
-            self.ask::<RollingHash>(|id| !unsupported.contains_key(&id), path, &request).await
+        for (id, response) in self
+            .request_hashes::<RollingHash>(|id| !unsupported.contains_key(&id), path, &request)
+            .await
         {
-            match answer {
+            match response {
                 Ok(hashed) => {
-                    self.met.send_if_modified(|met| met.insert(id));
+                    self.seen_peers.send_if_modified(|met| met.insert(id));
                     if is_published && hashed.hash.state.is_some() {
                         shared.repair.applied.lock().insert(id, to);
                     }
@@ -200,34 +202,41 @@ impl Comparison {
     }
 
     /// Compares the whole store whenever this member has met another one.
-    async fn of_stores(&self) {
-        let mut meetings = self.met.subscribe();
+    async fn run_store_comparisons(&self) {
+        let mut meetings = self.seen_peers.subscribe();
         self.shared.lifecycle.published().await;
         while meetings.changed().await.is_ok() {
             for attempt in 1..=ATTEMPTS {
                 let met = meetings.borrow_and_update().clone();
-                if self.of_store(&met, attempt).await {
+                if self.compare_store(&met, attempt).await {
                     break;
                 }
-                tokio::time::sleep(INTERVAL * attempt).await;
+                tokio::time::sleep(RETRY_INTERVAL * attempt).await;
             }
         }
     }
 
     /// Returns whether the comparison is over.
-    async fn of_store(&self, met: &BTreeSet<u64>, attempt: u32) -> bool {
+    async fn compare_store(&self, met: &BTreeSet<u64>, attempt: u32) -> bool {
         let shared = &self.shared;
-        let own = hash_slowly(shared, |member, goes_on| member.reader.hash_now(goes_on)).await;
+        let own = hash_in_background(shared, |member, should_continue| {
+            member.reader.hash_now(should_continue)
+        })
+        .await;
         // Without a key, sound members can have different hashes.
         let Ok((own, true)) = own else { return true };
         let (caller, history) = (shared.as_caller(), Some(shared.history()));
         let request = StoreHashRequest { caller, history, revision: own.revision };
         let mut votes = vec![self.vote(shared.member_id, None, own.hash)];
-        for (id, answer) in self
-            .ask::<StoreHash>(|id| met.contains(&id), (STORE_HASH, STORE_HASH_WAIT), &request)
+        for (id, response) in self
+            .request_hashes::<StoreHash>(
+                |id| met.contains(&id),
+                (STORE_HASH, STORE_HASH_TIMEOUT),
+                &request,
+            )
             .await
         {
-            if let Ok(Hashed { hash, nonce }) = answer
+            if let Ok(Hashed { hash, nonce }) = response
                 && hash.compact_revision == own.compact_revision
             {
                 votes.push(self.vote(id, nonce, hash.hash));
@@ -240,43 +249,45 @@ impl Comparison {
         is_complete || self.conclude(&[votes], attempt, &format!("at revision {}", own.revision))
     }
 
-    fn vote(&self, member_id: u64, nonce: Option<u64>, hash: u32) -> Vote {
+    fn vote(&self, member_id: u64, nonce: Option<u64>, hash: u32) -> HashVote {
         let has_agreed =
             self.agreed.borrow().get(&member_id).is_some_and(|known| Some(*known) == nonce);
-        Vote { member_id, hash, has_agreed: has_agreed || self.has_joined }
+        HashVote { member_id, hash, has_agreed: has_agreed || self.has_joined }
     }
 
     /// Judges this member, and acts on the verdict. Returns whether the comparison is over.
-    fn conclude(&self, all: &[Vec<Vote>], attempt: u32, what: &str) -> bool {
+    fn conclude(&self, all: &[Vec<HashVote>], attempt: u32, what: &str) -> bool {
         let shared = &self.shared;
         let voters = shared.members().into_iter().filter(|member| !member.is_learner);
         let voters = voters.map(|member| member.id).collect();
         let verdict =
-            all.iter().map(|votes| judge(votes, &voters)).max().unwrap_or(Verdict::Agreed);
+            all.iter().map(|votes| tally(votes, &voters)).max().unwrap_or(HashVoteOutcome::Agreed);
         let differing =
             all.iter().flat_map(|votes| votes.iter().filter(|vote| vote.hash != votes[0].hash));
         let differing: BTreeSet<String> =
             differing.map(|vote| format!("{:x}", vote.member_id)).collect();
         let reason = || format!("its data differ from those of a quorum of the members {what}");
         match verdict {
-            Verdict::Agreed if !differing.is_empty() => {
+            HashVoteOutcome::Agreed if !differing.is_empty() => {
                 tracing::warn!("peer-ids" = ?differing, "other members have different data {what}; a quorum agrees with this one");
             }
-            Verdict::Outvoted => shared.stop_for(Finding::Outvoted(reason())),
-            Verdict::Departed => shared
-                .stop_for(Finding::Damage(Damage { kind: Kind::Divergence, reason: reason() })),
-            Verdict::Split if attempt >= ATTEMPTS => {
+            HashVoteOutcome::Outvoted => shared.stop_for(DataFault::Outvoted(reason())),
+            HashVoteOutcome::Diverged => shared.stop_for(DataFault::Damage(Damage {
+                kind: DamageKind::Divergence,
+                reason: reason(),
+            })),
+            HashVoteOutcome::Split if attempt >= ATTEMPTS => {
                 tracing::error!("peer-ids" = ?differing, "members have different data {what}, and no quorum agrees");
-                shared.raise_for(0, AlarmType::Corrupt);
+                shared.raise_alarm_for(0, AlarmType::Corrupt);
             }
-            Verdict::Split | Verdict::Unknown => return attempt >= ATTEMPTS,
-            Verdict::Agreed => {}
+            HashVoteOutcome::Split | HashVoteOutcome::Unknown => return attempt >= ATTEMPTS,
+            HashVoteOutcome::Agreed => {}
         }
         true
     }
 
     /// Sends a request to those other members that `is_asked` chooses, all at the same time.
-    async fn ask<T: DeserializeOwned>(
+    async fn request_hashes<T: DeserializeOwned>(
         &self,
         is_asked: impl Fn(u64) -> bool,
         (path, wait): (&str, Duration),

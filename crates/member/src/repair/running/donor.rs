@@ -19,13 +19,13 @@ use crate::repair::state::refusal::Refusal;
 use crate::state::member::MemberState;
 
 /// Parts of the store that may wait for the connection.
-const PARTS: usize = 8;
+const CHANNEL_CAPACITY: usize = 8;
 
 /// The store on its way.
-pub struct Rows {
+pub struct StoreStream {
     /// The value of the header [`MARK`](crate::repair::state::protocol::MARK).
     pub mark: String,
-    pub parts: mpsc::Receiver<io::Result<Bytes>>,
+    pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
 /// Begins to send the store, if the request comes from the process at a member's peer URL.
@@ -33,12 +33,12 @@ pub(super) async fn send(
     shared: &Arc<MemberState>,
     request: StoreRequest,
     from: Option<SocketAddr>,
-) -> Result<Rows, Refusal> {
+) -> Result<StoreStream, Refusal> {
     let id = request.caller.member_id;
     let audit = |user: String, outcome| {
         let origin = Origin { user, address: from };
         let audit = shared.audit.as_ref();
-        audit.inspect(|audit| audit.end(&origin, "etched/StoreTransfer", None, outcome));
+        audit.inspect(|audit| audit.on_call_end(&origin, "etched/StoreTransfer", None, outcome));
     };
     let (refusal, nothing) = (check_sender(shared, &request, from).await.err(), Bytes::new());
     let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
@@ -46,36 +46,37 @@ pub(super) async fn send(
         audit(String::new(), Outcome::Refused(&text));
         return Err(refusal);
     }
-    let turn = Arc::clone(&shared.repair.sending).try_acquire_owned().map_err(|_| Refusal::Busy)?;
+    let permit =
+        Arc::clone(&shared.repair.send_permit).try_acquire_owned().map_err(|_| Refusal::Busy)?;
     if request.ticket.is_none() {
         // The previous release has no history, and needs a store that is not behind its log.
         shared.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
     }
-    check_not_accused(shared)?;
+    check_no_corrupt_alarm(shared)?;
     shared.commit_now().await?;
     let view = shared.store.view();
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
     audit(format!("member {id:x}"), Outcome::Done(&nothing));
-    let ((sender, parts), member) = (mpsc::channel(PARTS), Arc::clone(shared));
+    let ((sender, parts), member) = (mpsc::channel(CHANNEL_CAPACITY), Arc::clone(shared));
     let work = move || {
         crate::state::background::lower_priority();
         let send = |part: Vec<u8>| {
-            member.repair.note_repair_of(id);
+            member.repair.mark_under_repair(id);
             sender.blocking_send(Ok(part.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
         };
         if let Err(error) = rows::write(&view, &|| !member.store.flush.is_stopping(), send) {
             // The receiver may be gone.
             let _ = sender.blocking_send(Err(io::Error::other(error.to_string())));
         }
-        drop(turn);
+        drop(permit);
     };
     shared
         .lifecycle
         .threads
         .spawn("snapshot", work)
         .map_err(|error| Refusal::Failed(error.to_string()))?;
-    Ok(Rows { mark: protocol::write_mark(mark), parts })
+    Ok(StoreStream { mark: protocol::write_mark(mark), chunks: parts })
 }
 
 async fn check_sender(
@@ -97,7 +98,7 @@ async fn check_sender(
 
 /// Fails while the alarm CORRUPT names this member or the whole cluster. A copy of its store would be a second vote for
 /// suspect data.
-pub(super) fn check_not_accused(shared: &MemberState) -> Result<(), Refusal> {
+pub(super) fn check_no_corrupt_alarm(shared: &MemberState) -> Result<(), Refusal> {
     let is_accused = |id| shared.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
     if is_accused(0) || is_accused(shared.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
 }

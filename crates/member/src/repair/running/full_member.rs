@@ -9,14 +9,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use etched_wal::disk::Disk;
 use prost::Message as _;
 
 use super::monitor;
-use crate::repair::state::damage::{Finding, FullDisk};
+use crate::repair::state::damage::{DataFault, FullDisk};
 use crate::repair::state::files::RepairFiles;
 use crate::repair::state::survey::Survey;
 use crate::state::gate::Gate;
@@ -30,28 +30,28 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
     let disk = &shared.store.disk;
     while shared.config.has(Gate::SelfRepair) {
-        disk.holds_alarm.store(true, Ordering::Release);
+        disk.defers_alarm.store(true, Ordering::Release);
         disk.found_full.notified().await;
         let (mut has_waited, mut free_bytes) = (false, u64::MAX);
         while disk.lacks_space() {
             free_bytes = free_bytes.min(files.free_bytes());
             let members = shared.members();
-            let others = monitor::urls_of_others(shared);
-            let survey = monitor::ask(shared, &others).await;
+            let others = monitor::remote_peer_urls(shared);
+            let survey = monitor::survey_peers(shared, &others).await;
             let found = FullDisk { own: shared.as_caller(), members, free_bytes };
             let is_spared = survey.can_spare(&found);
-            if !is_spared && disk.holds_alarm.load(Ordering::Acquire) {
+            if !is_spared && disk.defers_alarm.load(Ordering::Acquire) {
                 // The member may restart before it can apply its alarm.
-                alarm::note_own(&shared.lifecycle.threads, &files.paths, true).await;
+                alarm::set_own_marker(&shared.lifecycle.threads, &files.paths, true).await;
             }
-            disk.holds_alarm.store(is_spared, Ordering::Release);
+            disk.defers_alarm.store(is_spared, Ordering::Release);
             if !is_spared {
-                shared.raise(AlarmType::Nospace);
+                shared.raise_alarm(AlarmType::Nospace);
             } else if disk.lacks_space()
                 && (has_waited || shared.is_leader())
-                && withdraw_alarm(shared, &survey).await
+                && disarm_own_alarm(shared, &survey).await
             {
-                return shared.stop_for(Finding::FullDisk(found));
+                return shared.stop_for(DataFault::FullDisk(found));
             }
             has_waited = true;
             tokio::time::sleep(INTERVAL).await;
@@ -63,13 +63,13 @@ pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
 
 /// Disarms this member's NOSPACE alarm, which it may not see itself while it accepts no entries. Returns false if the
 /// next survey has to confirm that the alarm is gone.
-async fn withdraw_alarm(shared: &MemberState, survey: &Survey) -> bool {
+async fn disarm_own_alarm(shared: &MemberState, survey: &Survey) -> bool {
     if !shared.config.has(Gate::AutoDisarm) {
         return true;
     }
     let (member_id, alarm) = (shared.member_id, AlarmType::Nospace as i32);
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
-    let outcome = shared.propose_as_server(Field::Alarm, &request.encode_to_vec());
+    let outcome = shared.propose_as_server(RequestKind::Alarm, &request.encode_to_vec());
     let _ = tokio::time::timeout(shared.config.election_timeout, outcome).await;
     shared.leader() != 0 && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
 }

@@ -25,7 +25,7 @@ use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The hash of the cluster's token.
-pub(crate) fn token(config: &Config) -> u64 {
+pub(crate) fn token_hash(config: &Config) -> u64 {
     id::member_id(&[], &config.initial_cluster_token)
 }
 
@@ -35,11 +35,12 @@ pub(super) async fn admit(shared: &MemberState, request: JoinRequest) -> Result<
     let urls =
         peer_urls(&request.peer_urls).filter(|urls| !urls.is_empty()).ok_or_else(malformed)?;
     check_sender(shared, &request, &urls).await?;
-    let _turn = shared.repair.joining.try_acquire().map_err(|_| Refusal::Busy)?;
-    monitor::learn_from_others(shared).await.map_err(Refusal::NoQuorum)?;
-    donor::check_not_accused(shared)?;
+    let _permit = shared.repair.join_permit.try_acquire().map_err(|_| Refusal::Busy)?;
+    monitor::learn_from_peers(shared).await.map_err(Refusal::NoQuorum)?;
+    donor::check_no_corrupt_alarm(shared)?;
     let members = shared.members();
-    let (old, former) = (survey::at(&members, &urls), request.former.map(|of| of.member_id));
+    let (old, former) =
+        (survey::find_by_urls(&members, &urls), request.former.map(|of| of.member_id));
     let joined = |member_id, members| Joined { cluster_id: shared.cluster_id, member_id, members };
     if let Some(old) = old.filter(|old| old.client_urls.is_empty() && Some(old.id) != former) {
         // It was added, and has never served.
@@ -52,7 +53,7 @@ pub(super) async fn admit(shared: &MemberState, request: JoinRequest) -> Result<
         assert_ne!(old.id, shared.member_id, "a running member is never replaced");
         tracing::warn!("removed-member-id" = %format!("{:x}", old.id), name = request.name, "replacing a member that has lost its data");
         let context = serde_json::to_vec(&replaced).expect("numbers always serialize");
-        member_changes::remove_with(shared, old.id, context.into()).await?;
+        member_changes::remove_with_context(shared, old.id, context.into()).await?;
         audit(shared, "MemberRemove", &pb::MemberRemoveRequest { id: old.id }, &());
     }
     let add = pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true };
@@ -74,14 +75,14 @@ async fn check_sender(
         return Err(Refusal::OtherSecret);
     }
     // A member that an operator has added has no token. But ids are no secret, so they count only at their own URLs.
-    let is_listed = survey::at(&shared.members(), urls).is_some();
-    let is_known = is_listed || shared.repair.removals.lock().expects(urls);
+    let is_listed = survey::find_by_urls(&shared.members(), urls).is_some();
+    let is_known = is_listed || shared.repair.removals.lock().expects_rejoin(urls);
     match request.former {
         Some(former) if former.cluster_id != shared.cluster_id => {
             return Err(Refusal::OtherCluster);
         }
         Some(_) if is_known => {}
-        _ if request.token != token(&shared.config) => return Err(Refusal::OtherToken),
+        _ if request.token != token_hash(&shared.config) => return Err(Refusal::OtherToken),
         _ => {}
     }
     for url in urls.chunks(1) {
@@ -125,8 +126,8 @@ fn check_removals(
     now: u64,
 ) -> Result<(), Refusal> {
     let removals = repair.removals.lock();
-    let Some(old) = survey::at(members, urls) else {
-        return if request.always { Ok(()) } else { removals.check_return(urls) };
+    let Some(old) = survey::find_by_urls(members, urls) else {
+        return if request.always { Ok(()) } else { removals.check_rejoin(urls) };
     };
     removals.check_frequency(old.id, urls, now)?;
     if request.has_log || request.always || old.is_learner {
@@ -145,11 +146,11 @@ pub(super) fn audit(
     shared: &MemberState,
     call: &str,
     request: &impl Message,
-    answer: &impl Message,
+    response: &impl Message,
 ) {
     if let Some(audit) = shared.audit.as_ref() {
-        let (request, answer) = (request.encode_to_vec().into(), answer.encode_to_vec().into());
+        let (request, response) = (request.encode_to_vec().into(), response.encode_to_vec().into());
         let method = format!("etcdserverpb.Cluster/{call}");
-        audit.end(&Origin::default(), &method, Some(&request), Outcome::Done(&answer));
+        audit.on_call_end(&Origin::default(), &method, Some(&request), Outcome::Done(&response));
     }
 }

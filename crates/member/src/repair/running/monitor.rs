@@ -11,9 +11,9 @@ use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
-use crate::repair::state::damage::Finding;
-use crate::repair::state::files::{Peers, RepairFiles};
-use crate::repair::state::history::{EMPTY, History, UNRECORDED};
+use crate::repair::state::damage::DataFault;
+use crate::repair::state::files::{PeersFile, RepairFiles};
+use crate::repair::state::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
 use crate::repair::state::protocol::StatusRequest;
 use crate::repair::state::survey::Survey;
 use crate::state::gate::Gate;
@@ -22,7 +22,7 @@ use crate::state::member::MemberState;
 /// The pause between two looks at the store's file during a write, and the shortest one between two surveys.
 const INTERVAL: Duration = Duration::from_millis(400);
 /// The longest pause between two attempts to learn the origin. Beside members of etcd, none succeeds.
-const LEARN_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const LEARN_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the member stops.
 pub(crate) async fn run<D: Disk>(
@@ -31,7 +31,11 @@ pub(crate) async fn run<D: Disk>(
     mut stop: watch::Receiver<bool>,
 ) {
     let work = async {
-        tokio::join!(keep_file(&shared, &files), watch_histories(&shared), learn(&shared))
+        tokio::join!(
+            maintain_peers_file(&shared, &files),
+            watch_histories(&shared),
+            learn_origin(&shared)
+        )
     };
     tokio::select! {
         _ = work => {}
@@ -40,7 +44,7 @@ pub(crate) async fn run<D: Disk>(
 }
 
 /// Also stops the member if any reader has found damage, because redb then refuses other reads too.
-async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
+async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
     let (mut saved, mut writing) = (files.peers(), None::<oneshot::Receiver<()>>);
     loop {
         if let Some(damage) = shared.store.damage() {
@@ -59,7 +63,7 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
             && shared.cluster().members.len() == 1;
         if is_member
             && !was_always_alone
-            && let peers = peers_of(shared)
+            && let peers = current_peers(shared)
             && saved.as_ref() != Some(&peers)
         {
             let (files, (done, written)) = (files.clone(), oneshot::channel());
@@ -70,13 +74,13 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
                 .threads
                 .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
         }
-        let _ = timeout_at(shared.rounds().next(), shared.repair.changed.notified()).await;
+        let _ = timeout_at(shared.job_ticker().next_tick(), shared.repair.changed.notified()).await;
     }
 }
 
-fn peers_of(shared: &MemberState) -> Peers {
-    let (members, history) = (shared.members(), shared.history().lasting());
-    Peers {
+fn current_peers(shared: &MemberState) -> PeersFile {
+    let (members, history) = (shared.members(), shared.history().to_persistent());
+    PeersFile {
         cluster_id: shared.cluster_id,
         member_id: shared.member_id,
         members,
@@ -91,33 +95,34 @@ fn peers_of(shared: &MemberState) -> Peers {
 async fn watch_histories(shared: &MemberState) {
     let (config, mut reported) = (&shared.config, Vec::new());
     while config.has(Gate::SelfRepair) {
-        let mut others = shared.repair.callers.take();
+        let mut others = shared.repair.unknown_peers.take();
         // Such a member may have lost its volume, and formed a second cluster. A restored one is meant to go on.
-        if !(config.has(Gate::AutoJoin) && shared.repair.history.lock().origin == Some(EMPTY)) {
+        if !(config.has(Gate::AutoJoin)
+            && shared.repair.history.lock().origin == Some(EMPTY_ORIGIN))
+        {
             others.clear();
         }
         if shared.leader() == 0 || !shared.lifecycle.is_published() {
-            others.extend(urls_of_others(shared));
+            others.extend(remote_peer_urls(shared));
         }
         if others.is_empty() {
-            sleep_until(shared.rounds().within(config.election_timeout)).await;
+            sleep_until(shared.job_ticker().last_tick_within(config.election_timeout)).await;
             continue;
         }
-        let (before, survey) = (shared.history(), ask(shared, &others).await);
+        let (before, survey) = (shared.history(), survey_peers(shared, &others).await);
         // Checks the history from both before and after the survey, because a restored member can get its first entry
         // at any moment.
         let (own, history) = (shared.as_caller(), shared.history());
         let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
-        let is_led =
-            |history| survey.leads_other_history(own, urls.as_deref().unwrap_or(&[]), history);
+        let is_led = |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
         if is_led(&before) && is_led(&history) {
             tracing::error!(
                 "this member stops serving, because a cluster with another history runs at its peers' addresses"
             );
-            return shared.stop_for(Finding::OtherHistory { history, others });
+            return shared.stop_for(DataFault::OtherHistory { history, others });
         }
-        let mut apart = survey.with_other_history(own, &history);
-        apart.retain(|urls| survey.with_other_history(own, &before).contains(urls));
+        let mut apart = survey.forked_peer_urls(own, &history);
+        apart.retain(|urls| survey.forked_peer_urls(own, &before).contains(urls));
         if !apart.is_empty() && apart != reported {
             tracing::error!(
                 "peer-urls" = ?apart,
@@ -131,14 +136,14 @@ async fn watch_histories(shared: &MemberState) {
 }
 
 /// Asks the others once after each start, and then until the origin is known.
-async fn learn(shared: &MemberState) {
+async fn learn_origin(shared: &MemberState) {
     shared.lifecycle.published().await;
     let mut pause = INTERVAL;
-    while learn_from_others(shared).await.is_err() || shared.history().origin.is_none() {
+    while learn_from_peers(shared).await.is_err() || shared.history().origin.is_none() {
         // A member that connects may just have been upgraded.
-        let _ = timeout(pause, shared.repair.met.notified()).await;
+        let _ = timeout(pause, shared.repair.peer_connected.notified()).await;
         sleep(INTERVAL).await;
-        pause = LEARN_INTERVAL_MAX.min(2 * pause);
+        pause = LEARN_BACKOFF_MAX.min(2 * pause);
     }
 }
 
@@ -146,36 +151,37 @@ async fn learn(shared: &MemberState) {
 ///
 /// # Errors
 /// This member has no quorum, so it may not be of their cluster.
-pub(super) async fn learn_from_others(shared: &MemberState) -> Result<(), Error> {
+pub(super) async fn learn_from_peers(shared: &MemberState) -> Result<(), Error> {
     shared.wait_for_linearizable_read().await?;
-    let others = urls_of_others(shared);
-    let (survey, own, mut without_origin) = (ask(shared, &others).await, shared.history(), 0);
-    for view in survey.of_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
+    let others = remote_peer_urls(shared);
+    let (survey, own, mut without_origin) =
+        (survey_peers(shared, &others).await, shared.history(), 0);
+    for view in survey.with_same_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
         shared.repair.removals.lock().merge(&view.removals);
         let mut history = shared.repair.history.lock();
         // The same last term shows that it follows the same leader.
         let is_same =
-            |other: &&History| other.last().1 == own.last().1 && !history.contradicts(other);
+            |other: &&LogHistory| other.last().1 == own.last().1 && !history.contradicts(other);
         if let Some(other) = view.history.as_ref().filter(is_same) {
             history.inherit(other);
             without_origin += usize::from(other.origin.is_none());
         }
     }
     if without_origin == others.len() {
-        shared.repair.history.lock().origin.get_or_insert(UNRECORDED);
+        shared.repair.history.lock().origin.get_or_insert(UNRECORDED_ORIGIN);
     }
     shared.repair.changed.notify_one();
     Ok(())
 }
 
-pub(crate) fn urls_of_others(shared: &MemberState) -> Vec<Vec<String>> {
+pub(crate) fn remote_peer_urls(shared: &MemberState) -> Vec<Vec<String>> {
     let others = shared.members().into_iter().filter(|member| member.id != shared.member_id);
     others.map(|member| member.peer_urls).collect()
 }
 
-pub(crate) async fn ask(shared: &MemberState, others: &[Vec<String>]) -> Survey {
+pub(crate) async fn survey_peers(shared: &MemberState, others: &[Vec<String>]) -> Survey {
     let wait = 2 * shared.config.election_timeout;
-    Survey::take(
+    Survey::collect(
         &shared.peers.client,
         Some(shared.cluster_id),
         others,

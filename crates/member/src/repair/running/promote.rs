@@ -24,7 +24,7 @@ use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// The first pause between two attempts of a learner to be promoted.
-const INTERVAL: Duration = Duration::from_millis(200);
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
 
 /// Promotes a learner for a client with this token. Tools repeat that call until it succeeds, so it also succeeds for a
 /// learner that has promoted itself first.
@@ -36,10 +36,10 @@ pub async fn for_client(
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    let promoted = through_leader(shared, id, token).await;
+    let promoted = promote_via_leader(shared, id, token).await;
     if promoted == Err(Error::MemberNotLearner)
         && shared.config.has(Gate::AutoJoin)
-        && view_of(shared, id).await.is_ok_and(|view| view.promotes_itself)
+        && fetch_view(shared, id).await.is_ok_and(|view| view.promotes_itself)
     {
         shared.wait_for_linearizable_read().await?;
         return Ok(shared.members());
@@ -49,15 +49,15 @@ pub async fn for_client(
 
 /// Promotes a learner without a login. Anybody can ask, so the learner must confirm that it would ask too.
 pub(super) async fn for_learner(shared: &MemberState, id: u64) -> Result<(), Refusal> {
-    if !view_of(shared, id).await?.admits {
+    if !fetch_view(shared, id).await?.admits {
         return Err(Error::PermissionDenied.into());
     }
-    through_leader(shared, id, None).await?;
+    promote_via_leader(shared, id, None).await?;
     join::audit(shared, "MemberPromote", &pb::MemberPromoteRequest { id }, &());
     Ok(())
 }
 
-async fn through_leader(
+async fn promote_via_leader(
     shared: &MemberState,
     id: u64,
     token: Option<HeaderValue>,
@@ -68,10 +68,10 @@ async fn through_leader(
     }
 }
 
-async fn view_of(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
+async fn fetch_view(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
     let urls = shared.cluster().members.get(&id).map(|member| member.peer_urls.clone());
     let urls = urls.ok_or(Refusal::NoMember(id))?;
-    match sender::call_back(&shared.config, &shared.peers, &urls).await? {
+    match sender::fetch_status(&shared.config, &shared.peers, &urls).await? {
         Status::Running(view) if view.member_id == id => Ok(view),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }
@@ -80,7 +80,7 @@ async fn view_of(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> 
 /// Has this member promoted if it is a learner, as soon as it has caught up.
 pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let caller = shared.as_caller();
-    let (mut pause, wait) = (INTERVAL, shared.config.request_timeout());
+    let (mut pause, wait) = (BACKOFF_MIN, shared.config.request_timeout());
     while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
         if !shared.lifecycle.is_published() || shared.wait_for_linearizable_read().await.is_err() {
             continue;

@@ -10,7 +10,7 @@ use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The status of the process at one of these URLs.
-pub(super) async fn call_back(
+pub(super) async fn fetch_status(
     config: &Config,
     peers: &PeerHandles,
     urls: &[String],
@@ -29,7 +29,7 @@ pub(super) async fn check_ticket(
 ) -> Result<Standby, Refusal> {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let digest = ticket.map(|ticket| ticket.digest(&own.unwrap_or_default()));
-    match call_back(&shared.config, &shared.peers, urls).await? {
+    match fetch_status(&shared.config, &shared.peers, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }

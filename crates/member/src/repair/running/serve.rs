@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::donor::{self, Rows};
+use super::donor::{self, StoreStream};
 use super::{compare, join, promote};
 use crate::lifecycle::WaitReason;
-use crate::repair::state::history::History;
+use crate::repair::state::history::LogHistory;
 use crate::repair::state::protocol::{
     Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
     Status, StatusRequest, StoreHashRequest, StoreRequest,
@@ -22,24 +22,24 @@ use crate::state::member::MemberState;
 
 /// The flusher's capacity at 128 MiB of free disk space. With less space, etcd soon exits. When one member is full,
 /// peers with volumes of the same size are expected to be below this.
-const LITTLE_FITTING_BYTES: usize = 16 << 20;
+const LOW_SPACE_CAPACITY_BYTES: usize = 16 << 20;
 
 /// The body of a successful response.
-pub enum Answer {
+pub enum RepairResponse {
     Json(String),
-    Store(Rows),
+    Store(StoreStream),
 }
 
 /// Answers a POST to `path` that has come from this address. A path whose gate is off does not exist.
 ///
 /// # Errors
 /// [`Refusal`].
-pub async fn answer(
+pub async fn handle(
     shared: &Arc<MemberState>,
     from: Option<SocketAddr>,
     path: &str,
     body: &[u8],
-) -> Result<Answer, Refusal> {
+) -> Result<RepairResponse, Refusal> {
     let (repairs, admits) =
         (shared.config.has(Gate::SelfRepair), shared.config.has(Gate::AutoJoin));
     match path {
@@ -63,7 +63,7 @@ pub async fn answer(
         STORE if repairs => {
             let request: StoreRequest = decode(body)?;
             check_cluster(shared, request.caller, None)?;
-            donor::send(shared, request, from).await.map(Answer::Store)
+            donor::send(shared, request, from).await.map(RepairResponse::Store)
         }
         _ => Err(Refusal::NoSuchPath),
     }
@@ -72,7 +72,7 @@ pub async fn answer(
 fn check_cluster(
     shared: &MemberState,
     caller: Caller,
-    history: Option<&History>,
+    history: Option<&LogHistory>,
 ) -> Result<(), Refusal> {
     if caller.cluster_id != shared.cluster_id {
         Err(Refusal::OtherCluster)
@@ -85,14 +85,14 @@ fn check_cluster(
 
 async fn status(shared: &MemberState, request: StatusRequest) -> Status {
     let (config, repair) = (&shared.config, &shared.repair);
-    if let Some(member) = survey::at(&shared.members(), &request.waiting) {
-        repair.note_repair_of(member.id);
+    if let Some(member) = survey::find_by_urls(&shared.members(), &request.waiting) {
+        repair.mark_under_repair(member.id);
     }
     if let Some((urls, reason)) = &request.standby
         && let Some(reason) = WaitReason::from_name(reason)
-        && let Some(member) = survey::at(&shared.members(), urls)
+        && let Some(member) = survey::find_by_urls(&shared.members(), urls)
     {
-        repair.note_waiting(member.id, reason.name());
+        repair.mark_waiting(member.id, reason.name());
     }
     let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
     let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
@@ -113,7 +113,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         last_index: shared.raft.replayed.max(shared.raft.log_position().commit),
         removals,
         alarms,
-        has_little_space: shared.store.flush.fitting_bytes() < LITTLE_FITTING_BYTES
+        has_little_space: shared.store.flush.disk_capacity_bytes() < LOW_SPACE_CAPACITY_BYTES
             || shared.store.disk.lacks_space(),
         applied: repair.applied.lock().clone(),
         is_applied_verified: true,
@@ -124,8 +124,8 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(body).map_err(|error| Refusal::Malformed(error.to_string()))
 }
 
-fn encode(answer: &impl Serialize) -> Result<Answer, Refusal> {
-    serde_json::to_string(answer)
-        .map(Answer::Json)
+fn encode(response: &impl Serialize) -> Result<RepairResponse, Refusal> {
+    serde_json::to_string(response)
+        .map(RepairResponse::Json)
         .map_err(|error| Refusal::Failed(error.to_string()))
 }

@@ -18,16 +18,16 @@ use etched_wal::{HardState, SnapshotMark, Wal};
 use prost::Message as _;
 
 use crate::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
-use crate::peers::state::received_snapshots::{ReceivedSnapshots, file_of};
+use crate::peers::state::received_snapshots::{ReceivedSnapshots, snapshot_path};
 use crate::repair::state::damage::Damage;
 use crate::repair::state::files::RepairFiles;
-use crate::repair::state::history::{EMPTY, FIRST_TERM, History};
+use crate::repair::state::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
 use crate::repair::state::protocol::Caller;
 use crate::state::config::Config;
 
 /// The log of a member that does not run.
 #[derive(Debug, Clone)]
-pub struct OwnLog {
+pub struct LocalLog {
     pub caller: Caller,
     hard_state: HardState,
     /// The newest mark, and the index and term of each entry after it.
@@ -35,7 +35,7 @@ pub struct OwnLog {
     entries: Vec<(u64, u64)>,
 }
 
-impl OwnLog {
+impl LocalLog {
     /// Reads the log, and changes nothing.
     ///
     /// # Errors
@@ -71,31 +71,31 @@ impl OwnLog {
     }
 
     /// The history of this log. `saved` is that of the file `peers`.
-    pub(crate) fn history(&self, mut saved: History) -> History {
+    pub(crate) fn history(&self, mut saved: LogHistory) -> LogHistory {
         let committed = self.entries.iter().rfind(|(index, _)| *index <= self.hard_state.commit);
         let (index, term) = committed.copied().unwrap_or((self.mark.index, self.mark.term));
         // A member that has stopped before its first election has a mark too, but it has saved its origin.
-        let was_empty = saved.origin == Some(EMPTY);
-        saved.cut(index, term);
+        let was_empty = saved.origin == Some(EMPTY_ORIGIN);
+        saved.truncate(index, term);
         let is_restored = self.mark.index > 0 && self.last().1 <= FIRST_TERM && !was_empty;
         saved.restored = is_restored.then_some(self.caller.member_id);
         saved
     }
 
     /// This log, if it has all committed entries that a store at `at` lacks.
-    pub(crate) fn continuing<D: Disk>(
+    pub(crate) fn covering<D: Disk>(
         &self,
         files: &RepairFiles<D>,
         at: &SnapshotMark,
     ) -> Option<Self> {
-        if self.has(at) || at.index > self.hard_state.commit {
+        if self.contains(at) || at.index > self.hard_state.commit {
             return Some(self.clone());
         }
         let longer = Self::read_from(files, at.index).ok()?;
-        (longer.has(at) && longer.last() == self.last()).then_some(longer)
+        (longer.contains(at) && longer.last() == self.last()).then_some(longer)
     }
 
-    fn has(&self, at: &SnapshotMark) -> bool {
+    fn contains(&self, at: &SnapshotMark) -> bool {
         let entry = (at.index, at.term);
         self.entries.contains(&entry) || entry == (self.mark.index, self.mark.term)
     }
@@ -108,11 +108,13 @@ impl OwnLog {
         at: &SnapshotMark,
     ) -> Result<(), StartError> {
         let (disk, dir) = (&files.disk, &files.paths.wal);
-        if self.has(at) {
+        if self.contains(at) {
             return Ok(etched_wal::make_durable(disk, dir)?);
         }
-        let options =
-            etched_wal::Options { known: u64::MAX, ..crate::state::config::wal_options(config) };
+        let options = etched_wal::Options {
+            applied_index: u64::MAX,
+            ..crate::state::config::wal_options(config)
+        };
         let (wal, contents) = Wal::open(disk.clone(), dir, &self.mark, &options)?;
         let before = contents.hard_state;
         assert!(at.index >= before.commit, "a repair drops no committed entry");
@@ -133,7 +135,7 @@ impl OwnLog {
 pub struct Replacement<'r, D> {
     pub files: &'r RepairFiles<D>,
     pub config: &'r Config,
-    pub log: &'r OwnLog,
+    pub log: &'r LocalLog,
     pub damage: &'r Damage,
     pub open: &'r OpenStore<'r>,
 }
@@ -147,23 +149,23 @@ impl<D: Disk> Replacement<'_, D> {
     pub fn run(&self, at: &SnapshotMark, rows: IncomingSnapshot) -> Result<String, StartError> {
         let Self { files, config, log, damage, open } = *self;
         let (disk, store) = (&files.disk, &files.paths.store);
-        let folder = store.parent().unwrap_or(&files.paths.member);
+        let directory = store.parent().unwrap_or(&files.paths.member);
         let failed =
             |source| StartError::Io { action: format!("replace {}", store.display()), source };
-        let log = log.continuing(files, at).ok_or_else(|| {
+        let log = log.covering(files, at).ok_or_else(|| {
             failed(io::Error::other(format!(
                 "the log does not continue a store at index {}",
                 at.index
             )))
         })?;
         files.free_space();
-        disk.create_dir(folder).map_err(failed)?;
-        let builder = StoreBuilder { disk, open, goes_on: &|| true };
-        builder.build(&ReceivedSnapshots::default(), folder, at, rows).map_err(failed)?;
-        let aside = files.set_aside(damage).map_err(failed)?;
+        disk.create_dir(directory).map_err(failed)?;
+        let builder = StoreBuilder { disk, open, should_continue: &|| true };
+        builder.build(&ReceivedSnapshots::default(), directory, at, rows).map_err(failed)?;
+        let aside = files.quarantine(damage).map_err(failed)?;
         log.continue_at(files, config, at)?;
-        disk.rename(&file_of(folder, at.index), store).map_err(failed)?;
-        disk.sync_dir(folder).and_then(|()| files.repaired(damage.kind)).map_err(failed)?;
+        disk.rename(&snapshot_path(directory, at.index), store).map_err(failed)?;
+        disk.sync_dir(directory).and_then(|()| files.record_repair(damage.kind)).map_err(failed)?;
         Ok(aside)
     }
 }

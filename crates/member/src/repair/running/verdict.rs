@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The hash of one member.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Vote {
+pub(super) struct HashVote {
     pub(super) member_id: u64,
     pub(super) hash: u32,
     /// Whether the whole stores of both processes have matched since they started, or the local process got all its
@@ -18,7 +18,7 @@ pub(super) struct Vote {
 
 /// The result of a comparison. Of several hashes, the greatest verdict counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Verdict {
+pub(super) enum HashVoteOutcome {
     /// A quorum has this member's hash.
     Agreed,
     /// Too few members have answered.
@@ -28,21 +28,21 @@ pub(super) enum Verdict {
     /// A quorum has another hash. This member stops, and an operator decides.
     Outvoted,
     /// A quorum has another hash, and one of its processes has agreed with this one before. This member is repaired.
-    Departed,
+    Diverged,
 }
 
 /// `votes` begin with that of this member.
-pub(super) fn judge(votes: &[Vote], voters: &BTreeSet<u64>) -> Verdict {
-    let mut sides = BTreeMap::<u32, Vec<&Vote>>::new();
+pub(super) fn tally(votes: &[HashVote], voters: &BTreeSet<u64>) -> HashVoteOutcome {
+    let mut sides = BTreeMap::<u32, Vec<&HashVote>>::new();
     for vote in votes.iter().filter(|vote| voters.contains(&vote.member_id)) {
         sides.entry(vote.hash).or_default().push(vote);
     }
     match sides.iter().find(|(_, side)| side.len() > voters.len() / 2) {
-        Some((hash, _)) if *hash == votes[0].hash => Verdict::Agreed,
-        Some((_, side)) if side.iter().any(|vote| vote.has_agreed) => Verdict::Departed,
-        Some(_) => Verdict::Outvoted,
-        None if sides.len() > 1 => Verdict::Split,
-        None => Verdict::Unknown,
+        Some((hash, _)) if *hash == votes[0].hash => HashVoteOutcome::Agreed,
+        Some((_, side)) if side.iter().any(|vote| vote.has_agreed) => HashVoteOutcome::Diverged,
+        Some(_) => HashVoteOutcome::Outvoted,
+        None if sides.len() > 1 => HashVoteOutcome::Split,
+        None => HashVoteOutcome::Unknown,
     }
 }
 
@@ -52,11 +52,11 @@ mod tests {
 
     #[test]
     fn only_a_quorum_of_voters_decides_and_only_former_agreement_repairs() {
-        use Verdict::{Agreed, Departed, Outvoted, Split, Unknown};
+        use HashVoteOutcome::{Agreed, Diverged, Outvoted, Split, Unknown};
         for (hashes, agreed, wanted) in [
             (&[(1, 7), (2, 7), (3, 8)][..], 3, Agreed),
             (&[(1, 7), (2, 8), (3, 8)], 0, Outvoted),
-            (&[(1, 7), (2, 8), (3, 8)], 3, Departed),
+            (&[(1, 7), (2, 8), (3, 8)], 3, Diverged),
             (&[(1, 7), (2, 8), (3, 9)], 3, Split),
             (&[(1, 7), (2, 8)], 2, Split),
             (&[(1, 7)], 0, Unknown),
@@ -67,9 +67,9 @@ mod tests {
             (&[(4, 7), (2, 8), (3, 8)], 0, Outvoted),
         ] {
             let vote =
-                |&(member_id, hash)| Vote { member_id, hash, has_agreed: member_id == agreed };
-            let votes: Vec<Vote> = hashes.iter().map(vote).collect();
-            assert_eq!(judge(&votes, &BTreeSet::from([1, 2, 3])), wanted, "{hashes:?}");
+                |&(member_id, hash)| HashVote { member_id, hash, has_agreed: member_id == agreed };
+            let votes: Vec<HashVote> = hashes.iter().map(vote).collect();
+            assert_eq!(tally(&votes, &BTreeSet::from([1, 2, 3])), wanted, "{hashes:?}");
         }
     }
 }

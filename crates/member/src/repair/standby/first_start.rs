@@ -13,7 +13,7 @@
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 
-use crate::repair::state::history::EMPTY;
+use crate::repair::state::history::EMPTY_ORIGIN;
 use crate::repair::state::protocol::{ClusterView, Joined, Standby, Status};
 use crate::repair::state::survey::{self, Survey};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
@@ -47,12 +47,14 @@ pub(super) fn decide(config: &Config, survey: &Survey) -> FirstStart {
         })
     };
     // The start reports flags that describe no cluster, or that name nobody to join.
-    if survey.0.is_empty() || is_new && InitialCluster::of_new(config).map_or(true, is_configured) {
+    if survey.0.is_empty()
+        || is_new && InitialCluster::for_new_cluster(config).map_or(true, is_configured)
+    {
         return FirstStart::Bootstrap;
     }
     let mut views = survey.views().filter(|view| view.is_confirmed || confirmed.is_none());
     let added = views.find_map(|view| {
-        let member_id = survey::at(&view.members, &config.advertise_peer_urls)?.id;
+        let member_id = survey::find_by_urls(&view.members, &config.advertise_peer_urls)?.id;
         Some(Joined { cluster_id: view.cluster_id, member_id, members: view.members.clone() })
     });
     added.map_or(FirstStart::Join, FirstStart::Added)
@@ -64,7 +66,7 @@ pub(super) fn has_served(config: &Config, survey: &Survey) -> bool {
 }
 
 /// Refuses to begin with an empty store in a cluster that has begun with a snapshot.
-pub(super) fn refuse_beside_restored(config: &Config, survey: &Survey) -> Result<(), StartError> {
+pub(super) fn refuse_if_peers_restored(config: &Config, survey: &Survey) -> Result<(), StartError> {
     let own = InitialCluster::for_restart(config).filter(|_| !has_served(config, survey));
     let is_own =
         |view: &ClusterView| own.as_ref().is_some_and(|own| own.cluster_id == view.cluster_id);
@@ -79,7 +81,7 @@ pub(super) fn refuse_beside_restored(config: &Config, survey: &Survey) -> Result
 }
 
 fn was_restored(view: &ClusterView) -> bool {
-    view.history.as_ref().is_some_and(|history| history.origin > Some(EMPTY))
+    view.history.as_ref().is_some_and(|history| history.origin > Some(EMPTY_ORIGIN))
 }
 
 #[cfg(test)]
@@ -103,10 +105,10 @@ mod tests {
     }
 
     fn view(change: impl FnOnce(&mut ClusterView)) -> Result<Status, CallError> {
-        let begins = InitialCluster::of_new(&config()).expect("three members");
+        let begins = InitialCluster::for_new_cluster(&config()).expect("three members");
         let mut view = ClusterView {
             cluster_id: begins.cluster_id,
-            members: begins.first,
+            members: begins.initial_members,
             ..ClusterView::default()
         };
         change(&mut view);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etched_wal::disk::Disk;
 
-use super::round::{Machine, Round, Step, Wait};
+use super::round::{StandbyHost, StandbyState, Step, Wait};
 use crate::lifecycle::WaitReason;
 use crate::repair::state::damage::FullDisk;
 use crate::repair::state::survey::Survey;
@@ -13,16 +13,16 @@ use crate::state::clock;
 /// The member starts when a volume has gained this much free space.
 const GAINED_BYTES: u64 = 8 << 20;
 /// It also starts after this time. The volume does not show a raised quota, and the cluster may have less data by now.
-const RETRY: Duration = Duration::from_mins(5);
+const RETRY_INTERVAL: Duration = Duration::from_mins(5);
 
 pub(super) fn step<D: Disk>(
-    round: &Round<'_, D, impl Machine>,
+    round: &StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
     found: &FullDisk,
 ) -> Step {
     let free = round.files.free_bytes();
     if free.saturating_sub(found.free_bytes) >= GAINED_BYTES
-        || clock::since(round.began) >= RETRY
+        || clock::since(round.began) >= RETRY_INTERVAL
         || !survey.can_spare(found)
     {
         return Step::Start;
@@ -30,8 +30,8 @@ pub(super) fn step<D: Disk>(
     let otherwise = if survey.has_quorum() { "; or replace the member" } else { "" };
     Step::Wait(Wait {
         reason: WaitReason::FullDisk,
-        has: format!("a full disk, with {free} free bytes"),
-        why: "the other members have space, and go on without this one".to_owned(),
+        local_state: format!("a full disk, with {free} free bytes"),
+        cause: "the other members have space, and go on without this one".to_owned(),
         advice: format!("make space on the disk, and this member returns by itself{otherwise}"),
     })
 }

@@ -4,9 +4,9 @@ use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
 use super::first_start::{self, FirstStart};
-use super::round::{Machine, Round, Step, io};
+use super::round::{StandbyHost, StandbyState, Step, io};
 use crate::repair::running::join;
-use crate::repair::state::damage::{Damage, Kind};
+use crate::repair::state::damage::{Damage, DamageKind};
 use crate::repair::state::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
 use crate::repair::state::survey::Survey;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
@@ -19,52 +19,57 @@ const LISTEN_TIMEOUTS: u32 = 2;
 
 /// `damage` is None if the member has no data.
 pub(super) async fn step<D: Disk>(
-    round: &mut Round<'_, D, impl Machine>,
+    round: &mut StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
     damage: Option<&Damage>,
 ) -> Result<Step, StartError> {
     let (config, has) = (round.config, damage.map_or("no log", |damage| &damage.reason));
     round.has_served |= damage.is_some() || first_start::has_served(config, survey);
-    let is_hopeless = survey.views().next().is_some() && survey.is_hopeless(|view| view.admits);
+    let is_hopeless =
+        survey.views().next().is_some() && survey.no_peer_can_help(|view| view.admits);
     match (damage, first_start::decide(config, survey)) {
-        (Some(damage), _) if is_hopeless => return Err(round.hopeless(damage, survey)),
+        (Some(damage), _) if is_hopeless => return Err(round.unrepairable_error(damage, survey)),
         (None, FirstStart::Bootstrap) => {
             let has_listened =
                 clock::since(round.began) >= LISTEN_TIMEOUTS * config.election_timeout;
             let may_start = has_listened || survey.views().next().is_some();
-            return Ok(if may_start { Step::Start } else { Step::for_help(has, None) });
+            return Ok(if may_start { Step::Start } else { Step::wait_for_peers(has, None) });
         }
         // The start refuses what it would refuse without the gate. It asks only the members that the flags name.
         (None, _) if is_hopeless && config.initial_cluster.len() > 1 => {
             tracing::warn!("this member has the gate AutoJoin, but the running ones do not");
-            return first_start::refuse_beside_restored(config, survey).map(|()| Step::Start);
+            return first_start::refuse_if_peers_restored(config, survey).map(|()| Step::Start);
         }
-        (None, FirstStart::Added(joined)) => return begin_again(round, joined, None),
-        (None, FirstStart::Wait) => return Ok(Step::for_help(has, None)),
+        (None, FirstStart::Added(joined)) => return start_with_new_id(round, joined, None),
+        (None, FirstStart::Wait) => return Ok(Step::wait_for_peers(has, None)),
         (Some(_), _) | (None, FirstStart::Join) => {}
     }
     // All who need an id ask the same member, which admits one after the other.
     let helpers = survey.views().filter(|view| view.admits && view.is_confirmed);
     let Some(helper) = helpers.min_by_key(|view| (!view.is_leader, view.member_id)) else {
-        return Ok(Step::for_help(has, None));
+        return Ok(Step::wait_for_peers(has, None));
     };
     // Its store may be the last copy of its own history.
     if damage.is_some()
         && round.saved.as_ref().is_some_and(|saved| helper.contradicts(&saved.history))
     {
-        return Ok(Step::for_history(config, survey, has));
+        return Ok(Step::wait_on_fork(config, survey, has));
     }
-    etched_datadir::data_below::refuse(&round.files.disk, &config.data_dir)?;
+    etched_datadir::data_below::check(&round.files.disk, &config.data_dir)?;
     round.files.check_writable().map_err(io("write to the data directory"))?;
     let (request, wait) = (request(round, helper), 4 * config.request_timeout());
-    let client = round.machine.client().before_streams(helper.cluster_id, helper.member_id, None);
+    let client =
+        round.host.client().for_unverified_recipient(helper.cluster_id, helper.member_id, None);
     match protocol::call(&client, helper.peer_urls(), JOIN, &request, wait).await {
-        Ok(joined) => begin_again(round, joined, damage),
-        Err(error) => Ok(Step::for_help(has, Some(error.to_string()))),
+        Ok(joined) => start_with_new_id(round, joined, damage),
+        Err(error) => Ok(Step::wait_for_peers(has, Some(error.to_string()))),
     }
 }
 
-fn request<D: Disk>(round: &mut Round<'_, D, impl Machine>, helper: &ClusterView) -> JoinRequest {
+fn request<D: Disk>(
+    round: &mut StandbyState<'_, D, impl StandbyHost>,
+    helper: &ClusterView,
+) -> JoinRequest {
     let config = round.config;
     let saved = round
         .saved
@@ -72,11 +77,11 @@ fn request<D: Disk>(round: &mut Round<'_, D, impl Machine>, helper: &ClusterView
         .map(|of| Caller { cluster_id: of.cluster_id, member_id: of.member_id });
     JoinRequest {
         former: round.log().ok().flatten().map(|read| read.0.caller).or(saved),
-        token: join::token(config),
+        token: join::token_hash(config),
         name: config.name.clone(),
         peer_urls: config.advertise_peer_urls.clone(),
-        nonce: round.pages.nonce(),
-        ticket: Some(round.pages.ticket_for(helper.peer_urls())),
+        nonce: round.endpoints.nonce(),
+        ticket: Some(round.endpoints.ticket_for(helper.peer_urls())),
         proof: round
             .secret
             .map(|secret| secret.prove(&config.advertise_peer_urls))
@@ -87,8 +92,8 @@ fn request<D: Disk>(round: &mut Round<'_, D, impl Machine>, helper: &ClusterView
 }
 
 /// Sets the old files aside, now that the cluster has removed their member.
-fn begin_again<D: Disk>(
-    round: &Round<'_, D, impl Machine>,
+fn start_with_new_id<D: Disk>(
+    round: &StandbyState<'_, D, impl StandbyHost>,
     joined: Joined,
     damage: Option<&Damage>,
 ) -> Result<Step, StartError> {
@@ -96,12 +101,12 @@ fn begin_again<D: Disk>(
     assert!(damage.is_some() || !round.has_log, "a sound log is never given up");
     let aside = damage.map(|damage| {
         files.free_space();
-        files.set_aside(damage)
+        files.quarantine(damage)
     });
     let aside = aside.transpose().map_err(io("set the damaged files aside"))?;
     let id = format!("{member_id:x}");
     if round.has_served {
-        files.repaired(Kind::Member).map_err(io("record the repair"))?;
+        files.record_repair(DamageKind::Member).map_err(io("record the repair"))?;
         tracing::warn!(
             "local-member-id" = id,
             "damaged-files" = aside,
@@ -113,7 +118,7 @@ fn begin_again<D: Disk>(
     Ok(Step::Repaired(Some(InitialCluster {
         member_id,
         cluster_id,
-        first: Vec::new(),
+        initial_members: Vec::new(),
         remotes: members,
     })))
 }

@@ -7,12 +7,12 @@
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
 //! ```
 //! Each round decides from the files and the responses of that moment, so a member goes on when a cause has passed. The
-//! ports and the threads are behind [`Machine`], which the server and the simulation implement.
+//! ports and the threads are behind [`StandbyHost`], which the server and the simulation implement.
 
+mod endpoints;
 mod first_start;
 mod full_disk;
 mod join;
-mod pages;
 mod round;
 mod sound;
 mod store;
@@ -27,7 +27,7 @@ use crate::lifecycle::{Phase, Transition, WaitReason};
 use crate::raft::state::lost_entries;
 use crate::repair::corruption;
 use crate::repair::running::monitor;
-use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::state::damage::{Damage, DamageKind, DataFault};
 use crate::repair::state::files::{DAMAGE, OUTVOTED, RepairFiles};
 use crate::repair::state::protocol::StatusRequest;
 use crate::repair::state::survey::{self, Survey};
@@ -38,36 +38,36 @@ use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
-pub use pages::Pages;
-pub use round::Machine;
-use round::{Round, Step, Wait, io};
+pub use endpoints::StandbyEndpoints;
+pub use round::StandbyHost;
+use round::{StandbyState, Step, Wait, io};
 
 /// The pause before the others are asked again.
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two log lines of a member that waits.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// A member with sound data waits no longer than this for members that do not answer.
-const CHECK_WAIT_MAX: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// A damaged member that gets no help checks its files again after this time, which doubles up to the second one.
-const RECHECK_FIRST: Duration = Duration::from_secs(5);
-const RECHECK_MAX: Duration = Duration::from_mins(5);
+const RECHECK_BACKOFF_MIN: Duration = Duration::from_secs(5);
+const RECHECK_BACKOFF_MAX: Duration = Duration::from_mins(5);
 /// A store may be damaged together with its log, and that shows only during its repair.
 const REPAIRS_PER_START: u32 = 2;
 
 /// What the others have told a member that is about to start.
 #[derive(Debug, Default)]
-pub struct Briefing {
+pub struct StartContext {
     /// Set if it has just got its id.
     pub joined: Option<InitialCluster>,
     pub survey: Survey,
 }
 
-/// One start of a member. The caller repeats [`Self::prepare`] and the start itself, until [`Self::failed`] gives up.
+/// One start of a member. The caller repeats [`Self::prepare`] and the start itself, until [`Self::on_failure`] gives up.
 pub struct Start<'s, D> {
     config: &'s Config,
     secret: Option<&'s JoinSecret>,
     files: RepairFiles<D>,
-    finding: Option<Finding>,
+    finding: Option<DataFault>,
     /// None if reading the files again would abort the process.
     recheck_after: Option<Duration>,
     repairs: u32,
@@ -82,16 +82,16 @@ impl<'s, D: Disk> Start<'s, D> {
         config: &'s Config,
         secret: Option<&'s JoinSecret>,
         disk: D,
-        finding: Option<Finding>,
+        finding: Option<DataFault>,
         has_panicked: bool,
     ) -> Result<Self, StartError> {
         let files = RepairFiles::new(disk, config);
         // A later start would serve these data until it has compared them.
         let noted = match &finding {
-            Some(Finding::Damage(damage)) if damage.kind == Kind::Divergence => {
+            Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Divergence => {
                 files.set_damage(damage)
             }
-            Some(Finding::Outvoted(reason)) => files.set_outvoted(reason),
+            Some(DataFault::Outvoted(reason)) => files.set_outvoted(reason),
             _ => Ok(()),
         };
         let outvoted = noted
@@ -99,60 +99,65 @@ impl<'s, D: Disk> Start<'s, D> {
             .map_err(io("record that the data differ"))?;
         let mut recorded = files.damage();
         let is_unproven = |damage: &mut Damage| {
-            config.force_new_cluster || damage.kind == Kind::Store && !has_panicked
+            config.force_new_cluster || damage.kind == DamageKind::Store && !has_panicked
         };
         if recorded.take_if(is_unproven).is_some() {
             // The fault may have passed. If not, the start finds it again.
             files.verify_at_next_start();
             files.clear_damage().map_err(io("remove the record of damage"))?;
         }
-        let finding = finding.or(recorded.map(Finding::Damage)).or(outvoted.map(Finding::Outvoted));
-        if let Some(finding) = finding.as_ref().filter(|finding| !finding.is_handled(config)) {
+        let finding =
+            finding.or(recorded.map(DataFault::Damage)).or(outvoted.map(DataFault::Outvoted));
+        if let Some(finding) = finding.as_ref().filter(|finding| !finding.allows_standby(config)) {
             refuse_different_data(&files, finding)?;
         }
-        let finding = finding.filter(|finding| can_wait(config, &files, finding));
-        let recheck_after = (!has_panicked).then_some(RECHECK_FIRST);
+        let finding = finding.filter(|finding| can_enter_standby(config, &files, finding));
+        let recheck_after = (!has_panicked).then_some(RECHECK_BACKOFF_MIN);
         Ok(Self { config, secret, files, finding, recheck_after, repairs: 0 })
     }
 
     /// Whether [`Self::prepare`] has anything to do. A single server with default settings asks nobody.
-    pub fn needs_others(&self) -> bool {
+    pub fn needs_peers(&self) -> bool {
         let config = self.config;
         let asks = config.has(Gate::AutoJoin)
-            || config.has(Gate::SelfRepair) && has_others(config, &self.files);
+            || config.has(Gate::SelfRepair) && has_peers(config, &self.files);
         self.finding.is_some() || asks && !config.force_new_cluster
     }
 
     /// Returns when the member may start.
     ///
     /// # Errors
-    /// Why it may not. Pass this to [`Self::failed`].
-    pub async fn prepare(&mut self, machine: &impl Machine) -> Result<Briefing, StartError> {
+    /// Why it may not. Pass this to [`Self::on_failure`].
+    pub async fn prepare(
+        &mut self,
+        machine: &impl StandbyHost,
+    ) -> Result<StartContext, StartError> {
         let (config, began) = (self.config, clock::now());
-        let mut round = Round::new(config, self.secret, &self.files, machine, self.finding.take())?;
+        let mut round =
+            StandbyState::new(config, self.secret, &self.files, machine, self.finding.take())?;
         let (mut listens, mut has_waited) = (false, false);
         let mut next_report = began
             + if round.finding.is_some() { Duration::ZERO } else { 3 * config.election_timeout };
         loop {
-            if !listens && (has_waited || round.finding.is_some() || round.joins()) {
-                machine.listen(Arc::clone(&round.pages))?;
+            if !listens && (has_waited || round.finding.is_some() || round.should_auto_join()) {
+                machine.listen(Arc::clone(&round.endpoints))?;
                 listens = true;
             }
-            let survey = ask(&mut round, listens).await;
+            let survey = survey_peers(&mut round, listens).await;
             let wait = match step(&mut round, &survey).await? {
-                Step::Start => return Ok(Briefing { joined: None, survey }),
+                Step::Start => return Ok(StartContext { joined: None, survey }),
                 Step::Repaired(joined) => {
                     self.repairs += 1;
-                    return Ok(Briefing { joined, survey });
+                    return Ok(StartContext { joined, survey });
                 }
                 Step::Wait(wait) => wait,
             };
-            round.pages.advance(Transition::Wait(wait.reason));
-            round.pages.set_free_bytes(self.files.free_bytes());
-            if machine.gives_up() {
+            round.endpoints.advance(Transition::Wait(wait.reason));
+            round.endpoints.set_free_bytes(self.files.free_bytes());
+            if machine.should_stop() {
                 return Err(StartError::Bootstrap(format!(
                     "this member has {}, and cannot start: {}",
-                    wait.has, wait.why
+                    wait.local_state, wait.cause
                 )));
             }
             if !listens {
@@ -163,12 +168,12 @@ impl<'s, D: Disk> Start<'s, D> {
                 && clock::since(began) >= after
                 && round.may_have_healed()
             {
-                self.recheck_after = Some(RECHECK_MAX.min(2 * after));
+                self.recheck_after = Some(RECHECK_BACKOFF_MAX.min(2 * after));
                 self.files.verify_at_next_start();
-                return Ok(Briefing { joined: None, survey });
+                return Ok(StartContext { joined: None, survey });
             }
             has_waited = true;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -176,15 +181,16 @@ impl<'s, D: Disk> Start<'s, D> {
     ///
     /// # Errors
     /// `error`, if no repair can remove its cause.
-    pub fn failed(&mut self, error: StartError) -> Result<(), StartError> {
+    pub fn on_failure(&mut self, error: StartError) -> Result<(), StartError> {
         let RepairFiles { disk, paths } = &self.files;
         let finding = match &error {
             StartError::Replay(text) if lost_entries::is_recorded(disk, &paths.wal) => {
-                Some(Finding::OlderCopy(text.clone()))
+                Some(DataFault::OlderCopy(text.clone()))
             }
-            error => Damage::of_start(error, disk, paths).map(Finding::Damage),
+            error => Damage::from_start_error(error, disk, paths).map(DataFault::Damage),
         };
-        self.finding = finding.filter(|finding| can_wait(self.config, &self.files, finding));
+        self.finding =
+            finding.filter(|finding| can_enter_standby(self.config, &self.files, finding));
         if self.finding.is_some() && self.repairs < REPAIRS_PER_START { Ok(()) } else { Err(error) }
     }
 }
@@ -198,15 +204,15 @@ pub async fn check_opened<D: Disk>(
     survey: &Survey,
     had_log: bool,
 ) -> Result<(), StartError> {
-    parts.raft_thread.check_log_reaches(survey)?;
+    parts.raft_thread.check_no_lost_entries(survey)?;
     if had_log { corruption::initial_check(&parts.shared).await } else { Ok(()) }
 }
 
 /// A start finds other damage again by itself. But without `SelfRepair`, it compares nothing with the other members.
-fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &Finding) -> Result<(), StartError> {
+fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &DataFault) -> Result<(), StartError> {
     let marker = match finding {
-        Finding::Outvoted(_) => OUTVOTED,
-        Finding::Damage(damage) if damage.kind == Kind::Divergence => DAMAGE,
+        DataFault::Outvoted(_) => OUTVOTED,
+        DataFault::Damage(damage) if damage.kind == DamageKind::Divergence => DAMAGE,
         _ => return Ok(()),
     };
     Err(StartError::Bootstrap(format!(
@@ -216,37 +222,41 @@ fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &Finding) -> Result
 }
 
 /// Whether a member with this finding goes to standby. Otherwise it exits.
-pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Finding) -> bool {
-    finding.is_handled(config)
-        && (matches!(finding, Finding::OtherHistory { .. } | Finding::FullDisk(_))
-            || has_others(config, files))
+pub fn can_enter_standby<D: Disk>(
+    config: &Config,
+    files: &RepairFiles<D>,
+    finding: &DataFault,
+) -> bool {
+    finding.allows_standby(config)
+        && (matches!(finding, DataFault::OtherHistory { .. } | DataFault::FullDisk(_))
+            || has_peers(config, files))
 }
 
 /// Whether a member that has just heard of its removal was replaced while its volume was missing. It then joins again.
 pub(crate) async fn was_replaced(shared: &MemberState) -> bool {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| shared.config.has(Gate::AutoJoin)) else { return false };
-    let survey = monitor::ask(shared, &monitor::urls_of_others(shared)).await;
+    let survey = monitor::survey_peers(shared, &monitor::remote_peer_urls(shared)).await;
     survey.has_replaced(shared.as_caller(), &urls, &shared.history())
 }
 
 /// The line with which a member exits that is not repaired.
 pub fn advice<D: Disk>(config: &Config, files: &RepairFiles<D>, damage: &Damage) -> String {
-    damage.with_advice(
-        config,
-        has_others(config, files),
-        files.peers().map(|peers| peers.member_id),
-    )
+    damage.with_advice(config, has_peers(config, files), files.peers().map(|peers| peers.member_id))
 }
 
-fn has_others<D: Disk>(config: &Config, files: &RepairFiles<D>) -> bool {
-    !survey::others(config, files.peers().as_ref()).is_empty()
+fn has_peers<D: Disk>(config: &Config, files: &RepairFiles<D>) -> bool {
+    !survey::remote_peer_urls(config, files.peers().as_ref()).is_empty()
 }
 
-async fn ask<D: Disk>(round: &mut Round<'_, D, impl Machine>, is_waiting: bool) -> Survey {
-    let (config, others) = (round.config, round.others());
-    let waiting = round.pages.phase().expects_help().then(|| config.advertise_peer_urls.clone());
-    let standby = match round.pages.phase() {
+async fn survey_peers<D: Disk>(
+    round: &mut StandbyState<'_, D, impl StandbyHost>,
+    is_waiting: bool,
+) -> Survey {
+    let (config, others) = (round.config, round.survey_targets());
+    let waiting =
+        round.endpoints.phase().expects_help().then(|| config.advertise_peer_urls.clone());
+    let standby = match round.endpoints.phase() {
         Phase::Waiting(reason) => Some((round.own_urls().to_vec(), reason.name().to_owned())),
         _ => None,
     };
@@ -256,26 +266,26 @@ async fn ask<D: Disk>(round: &mut Round<'_, D, impl Machine>, is_waiting: bool) 
             StatusRequest { confirm: true, waiting: waiting.unwrap_or_default(), standby },
             3 * config.election_timeout,
         ),
-        false => (StatusRequest::default(), config.election_timeout.min(CHECK_WAIT_MAX)),
+        false => (StatusRequest::default(), config.election_timeout.min(CHECK_TIMEOUT_MAX)),
     };
     let cluster_id = round.saved.as_ref().map(|saved| saved.cluster_id);
-    let survey = Survey::take(round.machine.client(), cluster_id, &others, &request, wait).await;
+    let survey = Survey::collect(round.host.client(), cluster_id, &others, &request, wait).await;
     round.keep_callers(survey)
 }
 
 async fn step<D: Disk>(
-    round: &mut Round<'_, D, impl Machine>,
+    round: &mut StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
 ) -> Result<Step, StartError> {
     match round.finding.clone() {
-        Some(Finding::Damage(damage)) if damage.kind == Kind::Member => {
+        Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Member => {
             join::step(round, survey, Some(&damage)).await
         }
-        Some(Finding::Damage(damage)) => store::step(round, survey, &damage).await,
-        Some(Finding::FullDisk(found)) => Ok(full_disk::step(round, survey, &found)),
-        None if round.joins() => join::step(round, survey, None).await,
+        Some(DataFault::Damage(damage)) => store::step(round, survey, &damage).await,
+        Some(DataFault::FullDisk(found)) => Ok(full_disk::step(round, survey, &found)),
+        None if round.should_auto_join() => join::step(round, survey, None).await,
         None if !round.has_log => {
-            first_start::refuse_beside_restored(round.config, survey).map(|()| Step::Start)
+            first_start::refuse_if_peers_restored(round.config, survey).map(|()| Step::Start)
         }
         _ => sound::step(round, survey),
     }
@@ -290,9 +300,9 @@ fn report(wait: &Wait, survey: &Survey, next: &mut Instant) {
             _ => "the other members",
         };
         tracing::error!(
-            "this-member-has" = wait.has,
+            "this-member-has" = wait.local_state,
             others = ?survey.describe(),
-            error = wait.why,
+            error = wait.cause,
             "what-to-do" = wait.advice,
             "waiting for {awaited}; no file was changed"
         );

@@ -11,13 +11,13 @@ use etched_datadir::paths::Paths;
 use etched_storage::Options;
 use etched_wal::disk::{Disk, OpenMode};
 
-use super::pages::Pages;
+use super::endpoints::StandbyEndpoints;
 use crate::lifecycle::WaitReason;
-use crate::peers::state::ask::PeerClient;
-use crate::repair::running::store::OwnLog;
-use crate::repair::state::damage::{Damage, Finding};
-use crate::repair::state::files::{Peers, RepairFiles};
-use crate::repair::state::history::History;
+use crate::peers::state::client::PeerClient;
+use crate::repair::running::store::LocalLog;
+use crate::repair::state::damage::{Damage, DataFault};
+use crate::repair::state::files::{PeersFile, RepairFiles};
+use crate::repair::state::history::LogHistory;
 use crate::repair::state::protocol::{Standby, Status};
 use crate::repair::state::survey::{self, Survey};
 use crate::repair::state::ticket::{self, JoinSecret};
@@ -27,20 +27,20 @@ use crate::state::config::Config;
 use crate::state::gate::Gate;
 
 /// A member asks no more processes than this, however many have called it.
-const OTHERS_MAX: usize = 64;
+const PEERS_MAX: usize = 64;
 
 /// What a member in standby needs of its process.
-pub trait Machine {
+pub trait StandbyHost {
     fn client(&self) -> &PeerClient;
 
     /// Answers at the ports for peers and metrics, until [`Start::prepare`](super::Start::prepare) returns.
     ///
     /// # Errors
     /// A port cannot be opened.
-    fn listen(&self, pages: Arc<Pages>) -> Result<(), StartError>;
+    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError>;
 
     /// Whether to stop waiting for the others.
-    fn gives_up(&self) -> bool;
+    fn should_stop(&self) -> bool;
 
     /// The function that opens a store's file.
     fn open_store(
@@ -65,14 +65,14 @@ pub(super) enum Step {
 /// Why a member waits, for the operator.
 pub(super) struct Wait {
     pub(super) reason: WaitReason,
-    pub(super) has: String,
-    pub(super) why: String,
+    pub(super) local_state: String,
+    pub(super) cause: String,
     pub(super) advice: String,
 }
 
 impl Step {
     /// Waits because of this refusal, or because there is nobody to ask.
-    pub(super) fn for_help(has: &str, refusal: Option<String>) -> Self {
+    pub(super) fn wait_for_peers(has: &str, refusal: Option<String>) -> Self {
         let advice = match refusal {
             Some(_) => "this member asks again by itself. If the error stays, remove its cause",
             None => {
@@ -84,16 +84,16 @@ impl Step {
             refusal.unwrap_or_else(|| "the other members are no quorum that can help".to_owned());
         Self::Wait(Wait {
             reason: WaitReason::NeedsPeers,
-            has: has.to_owned(),
-            why,
+            local_state: has.to_owned(),
+            cause: why,
             advice: advice.to_owned(),
         })
     }
 
     /// Waits because the others have another history.
-    pub(super) fn for_history(config: &Config, survey: &Survey, has: &str) -> Self {
-        let why =
-            Finding::OtherHistory { history: History::default(), others: Vec::new() }.to_string();
+    pub(super) fn wait_on_fork(config: &Config, survey: &Survey, has: &str) -> Self {
+        let why = DataFault::OtherHistory { history: LogHistory::default(), others: Vec::new() }
+            .to_string();
         let dir = config.data_dir.display();
         let first =
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
@@ -102,19 +102,24 @@ impl Step {
              right, {first}replace this member: etcdctl member remove, etcdctl member add, move {dir} away, and start it with \
              --initial-cluster-state existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
         );
-        Self::Wait(Wait { reason: WaitReason::OtherHistory, has: has.to_owned(), why, advice })
+        Self::Wait(Wait {
+            reason: WaitReason::OtherHistory,
+            local_state: has.to_owned(),
+            cause: why,
+            advice,
+        })
     }
 }
 
 /// The state of a member in standby.
-pub(super) struct Round<'r, D, M> {
+pub(super) struct StandbyState<'r, D, M> {
     pub(super) config: &'r Config,
     pub(super) secret: Option<&'r JoinSecret>,
     pub(super) files: &'r RepairFiles<D>,
-    pub(super) machine: &'r M,
-    pub(super) pages: Arc<Pages>,
-    pub(super) finding: Option<Finding>,
-    pub(super) saved: Option<Peers>,
+    pub(super) host: &'r M,
+    pub(super) endpoints: Arc<StandbyEndpoints>,
+    pub(super) finding: Option<DataFault>,
+    pub(super) saved: Option<PeersFile>,
     pub(super) has_log: bool,
     pub(super) began: Instant,
     /// The members from which a transfer of the store has failed, once for each failure.
@@ -123,18 +128,18 @@ pub(super) struct Round<'r, D, M> {
     pub(super) unusable_index: Option<u64>,
     /// Whether any member has said that the one at these URLs has served.
     pub(super) has_served: bool,
-    others: Vec<Vec<String>>,
-    log: Option<Arc<(OwnLog, History)>>,
+    peer_urls: Vec<Vec<String>>,
+    log: Option<Arc<(LocalLog, LogHistory)>>,
 }
 
-impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
+impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
     /// Makes the checks that need no other member.
     pub(super) fn new(
         config: &'r Config,
         secret: Option<&'r JoinSecret>,
         files: &'r RepairFiles<D>,
         machine: &'r M,
-        finding: Option<Finding>,
+        finding: Option<DataFault>,
     ) -> Result<Self, StartError> {
         let (saved, has_log) = (files.peers(), etched_wal::exists(&files.disk, &files.paths.wal)?);
         if !has_log {
@@ -143,28 +148,28 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
                 return Err(StartError::LogMissing { dir: files.paths.wal.clone() });
             }
         }
-        let mut others = survey::others(config, saved.as_ref());
+        let mut others = survey::remote_peer_urls(config, saved.as_ref());
         // Everybody can read the status, and the reason may name a key.
         let damage = match &finding {
-            Some(Finding::Damage(damage)) => {
+            Some(DataFault::Damage(damage)) => {
                 tracing::error!(
                     kind = damage.kind.name(),
                     error = damage.reason,
                     "this member is damaged, and repairs itself"
                 );
-                if let Some(refusal) = files.refusal() {
+                if let Some(refusal) = files.repair_limit_error() {
                     return Err(StartError::Bootstrap(format!("{}. {refusal}", damage.reason)));
                 }
                 Some(format!("it has damage of the kind {}", damage.kind.name()))
             }
-            Some(Finding::FullDisk(found)) => {
+            Some(DataFault::FullDisk(found)) => {
                 let urls = found.members.iter().map(|member| member.peer_urls.clone());
                 others = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
                 Some("its disk is full".to_owned())
             }
             _ => has_log.then(|| "its data do not fit those of the others".to_owned()),
         };
-        if let Some(Finding::OtherHistory { others: asked, .. }) = &finding
+        if let Some(DataFault::OtherHistory { others: asked, .. }) = &finding
             && !asked.is_empty()
         {
             others.clone_from(asked);
@@ -176,18 +181,19 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
             log: None,
             peer_urls: known_urls(config, saved.as_ref()),
         };
-        let pages = Arc::new(Pages::new(standby, finding.as_ref(), files.past_repairs()));
+        let pages =
+            Arc::new(StandbyEndpoints::new(standby, finding.as_ref(), files.past_repairs()));
         pages.set_free_bytes(files.free_bytes());
         Ok(Self {
             config,
             secret,
             files,
-            machine,
-            pages,
+            host: machine,
+            endpoints: pages,
             finding,
             saved,
             has_log,
-            others,
+            peer_urls: others,
             began: clock::now(),
             failed_donors: Vec::new(),
             unusable_index: None,
@@ -197,33 +203,33 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
     }
 
     /// Whether it has no log, and finds its cluster by the gate `AutoJoin`.
-    pub(super) fn joins(&self) -> bool {
+    pub(super) fn should_auto_join(&self) -> bool {
         !self.has_log && self.config.discovery.is_none() && self.config.has(Gate::AutoJoin)
     }
 
     /// Whether a start could succeed because a fault of the disk has passed.
     pub(super) fn may_have_healed(&self) -> bool {
         self.has_log
-            && matches!(self.finding, Some(Finding::Damage(_)))
+            && matches!(self.finding, Some(DataFault::Damage(_)))
             && self.files.damage().is_none()
     }
 
     /// The peer URLs of those to ask. The flags of a member without data may name only a part of its cluster.
-    pub(super) fn others(&self) -> Vec<Vec<String>> {
-        let mut callers = self.pages.callers.take();
+    pub(super) fn survey_targets(&self) -> Vec<Vec<String>> {
+        let mut callers = self.endpoints.callers.take();
         let is_new =
-            |urls: &Vec<String>| !self.others.iter().flatten().any(|url| urls.contains(url));
-        callers.retain(|urls| !self.has_log && self.others.len() < OTHERS_MAX && is_new(urls));
-        [self.others.clone(), callers].concat()
+            |urls: &Vec<String>| !self.peer_urls.iter().flatten().any(|url| urls.contains(url));
+        callers.retain(|urls| !self.has_log && self.peer_urls.len() < PEERS_MAX && is_new(urls));
+        [self.peer_urls.clone(), callers].concat()
     }
 
     /// Drops the responses of callers that have no member at this one's URLs. The other callers are asked from now on.
     pub(super) fn keep_callers(&mut self, mut survey: Survey) -> Survey {
-        for (urls, status) in survey.0.split_off(self.others.len()) {
+        for (urls, status) in survey.0.split_off(self.peer_urls.len()) {
             if let Ok(Status::Running(view)) = &status
-                && survey::at(&view.members, &self.config.advertise_peer_urls).is_some()
+                && survey::find_by_urls(&view.members, &self.config.advertise_peer_urls).is_some()
             {
-                self.others.push(urls.clone());
+                self.peer_urls.push(urls.clone());
                 survey.0.push((urls, status));
             }
         }
@@ -231,22 +237,22 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
     }
 
     /// The log and its history. It is read once. None while a thread of the previous run still has it locked.
-    pub(super) fn log(&mut self) -> Result<Option<Arc<(OwnLog, History)>>, StartError> {
+    pub(super) fn log(&mut self) -> Result<Option<Arc<(LocalLog, LogHistory)>>, StartError> {
         if self.log.is_none() {
-            let log = match OwnLog::read(self.files) {
+            let log = match LocalLog::read(self.files) {
                 Err(StartError::Wal(etched_wal::Error::Locked { .. })) => return Ok(None),
                 log => log?,
             };
             let saved = self.saved.as_ref().filter(|saved| saved.member_id == log.caller.member_id);
             let mut history = match &self.finding {
-                Some(Finding::OtherHistory { history, .. }) => history.clone(),
+                Some(DataFault::OtherHistory { history, .. }) => history.clone(),
                 _ => log.history(saved.map(|saved| saved.history.clone()).unwrap_or_default()),
             };
-            if history.restored.is_some() && matches!(self.finding, Some(Finding::Damage(_))) {
+            if history.restored.is_some() && matches!(self.finding, Some(DataFault::Damage(_))) {
                 // The store can no longer tell which snapshot it was restored from.
                 history.origin = saved.and_then(|saved| saved.history.origin);
             }
-            self.pages.standby.lock().log = Some((log.last().0, history.clone()));
+            self.endpoints.standby.lock().log = Some((log.last().0, history.clone()));
             self.log = Some(Arc::new((log, history)));
         }
         Ok(self.log.clone())
@@ -262,7 +268,7 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
     }
 
     /// The error of a member that none of the others can help.
-    pub(super) fn hopeless(&self, damage: &Damage, survey: &Survey) -> StartError {
+    pub(super) fn unrepairable_error(&self, damage: &Damage, survey: &Survey) -> StartError {
         let id = survey.listed_at(self.own_urls()).next().map(|member| member.id);
         StartError::Bootstrap(format!(
             "{}. No other member can repair this one: they run etcd or an older etched, lack the gate {}, or belong to \
@@ -274,7 +280,7 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
 }
 
 /// All URLs under which the others may know this member.
-fn known_urls(config: &Config, saved: Option<&Peers>) -> Vec<String> {
+fn known_urls(config: &Config, saved: Option<&PeersFile>) -> Vec<String> {
     let configured = config.first_members().into_iter().find(|member| member.name == config.name);
     let saved =
         saved.and_then(|saved| saved.members.iter().find(|member| member.id == saved.member_id));
@@ -288,12 +294,12 @@ fn known_urls(config: &Config, saved: Option<&Peers>) -> Vec<String> {
 fn refuse_misplaced_data<D: Disk>(
     config: &Config,
     files: &RepairFiles<D>,
-    saved: Option<&Peers>,
+    saved: Option<&PeersFile>,
 ) -> Result<(), StartError> {
     let (disk, dir) = (&files.disk, &config.data_dir);
-    etched_datadir::restore::refuse_unfinished(disk, dir)?;
+    etched_datadir::restore::check_no_unfinished(disk, dir)?;
     if config.initial_cluster_state == ClusterState::New {
-        etched_datadir::data_below::refuse(disk, dir)?;
+        etched_datadir::data_below::check(disk, dir)?;
     }
     let last = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
     // A restore without the flag leaves its log in the default directory.
@@ -316,7 +322,7 @@ fn refuse_misplaced_data<D: Disk>(
 /// the member `has_run`.
 fn has_store_with_data<D: Disk>(
     files: &RepairFiles<D>,
-    machine: &impl Machine,
+    machine: &impl StandbyHost,
     has_run: bool,
 ) -> bool {
     let (store, options) = (&files.paths.store, Options { create: false, ..Options::default() });

@@ -3,22 +3,22 @@
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
-use super::round::{Machine, Round, Step, Wait, io};
+use super::round::{StandbyHost, StandbyState, Step, Wait, io};
 use crate::lifecycle::WaitReason;
-use crate::raft::state::lost_entries::{self, Loss};
-use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::raft::state::lost_entries::{self, LostEntries};
+use crate::repair::state::damage::{Damage, DamageKind, DataFault};
 use crate::repair::state::files::OUTVOTED;
-use crate::repair::state::history::History;
+use crate::repair::state::history::LogHistory;
 use crate::repair::state::protocol::{CallError, Caller, Status};
 use crate::repair::state::survey::{self, Survey};
 use crate::state::gate::Gate;
 
 pub(super) fn step<D: Disk>(
-    round: &mut Round<'_, D, impl Machine>,
+    round: &mut StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
 ) -> Result<Step, StartError> {
     let config = round.config;
-    if let Some(Finding::Outvoted(why)) = round.finding.clone() {
+    if let Some(DataFault::Outvoted(why)) = round.finding.clone() {
         let first = if survey.has_quorum() { "" } else { "start them until they have a quorum, " };
         let advice = format!(
             "if the others are right, {first}move {} away and restart this member, which then takes their store. If this one is \
@@ -29,13 +29,13 @@ pub(super) fn step<D: Disk>(
         );
         return Ok(Step::Wait(Wait {
             reason: WaitReason::Outvoted,
-            has: "a sound store".to_owned(),
-            why,
+            local_state: "a sound store".to_owned(),
+            cause: why,
             advice,
         }));
     }
-    let loss = Loss::read(&round.files.disk, &round.files.paths.wal);
-    if round.finding.is_none() && loss.is_none() && !is_in_doubt(round, survey) {
+    let loss = LostEntries::read(&round.files.disk, &round.files.paths.wal);
+    if round.finding.is_none() && loss.is_none() && !needs_log_check(round, survey) {
         return Ok(Step::Start);
     }
     // The start reports a log that cannot be read, and waits for one that is locked.
@@ -43,14 +43,14 @@ pub(super) fn step<D: Disk>(
     let (log, history) = &*read;
     let (own, has) = (log.caller, log.describe());
     let is_checked = config.has(Gate::SelfRepair);
-    if is_checked && survey.leads_other_history(own, round.own_urls(), history) {
-        return Ok(Step::for_history(config, survey, &has));
+    if is_checked && survey.has_active_fork(own, round.own_urls(), history) {
+        return Ok(Step::wait_on_fork(config, survey, &has));
     }
     if survey.has_replaced(own, round.own_urls(), history) && config.has(Gate::AutoJoin) {
         let reason =
             "the data of a member that was replaced while this volume was missing".to_owned();
-        let step = Step::for_help(&reason, Some("it needs a new id".to_owned()));
-        round.finding = Some(Finding::Damage(Damage { kind: Kind::Member, reason }));
+        let step = Step::wait_for_peers(&reason, Some("it needs a new id".to_owned()));
+        round.finding = Some(DataFault::Damage(Damage { kind: DamageKind::Member, reason }));
         return Ok(step);
     }
     match loss {
@@ -60,7 +60,10 @@ pub(super) fn step<D: Disk>(
 }
 
 /// Whether the responses give a reason to read the log, which takes time.
-fn is_in_doubt<D: Disk>(round: &Round<'_, D, impl Machine>, survey: &Survey) -> bool {
+fn needs_log_check<D: Disk>(
+    round: &StandbyState<'_, D, impl StandbyHost>,
+    survey: &Survey,
+) -> bool {
     survey.views().any(|view| {
         round.saved.as_ref().is_none_or(|saved| {
             view.contradicts(&saved.history) || view.removals.has_replaced(saved.member_id)
@@ -71,19 +74,20 @@ fn is_in_doubt<D: Disk>(round: &Round<'_, D, impl Machine>, survey: &Survey) -> 
 /// An older copy must not vote while any member has an entry that it has acknowledged and lost. It may be the first step of
 /// a rollback, so it is not replaced.
 fn older_copy<D: Disk>(
-    round: &Round<'_, D, impl Machine>,
+    round: &StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
-    mut loss: Loss,
-    (own, history): (Caller, &History),
+    mut loss: LostEntries,
+    (own, history): (Caller, &LogHistory),
     has: String,
 ) -> Result<Step, StartError> {
     let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
-    let why = lost_entries::recorded_in(dir);
+    let why = lost_entries::marker_message(dir);
     let advice = lost_entries::advice(own.member_id, Some(survey.has_quorum()));
-    if survey.is_hopeless(|view| view.history.is_some()) {
+    if survey.no_peer_can_help(|view| view.history.is_some()) {
         return Err(StartError::Bootstrap(format!("{why}. {advice}")));
     }
-    let mut histories = survey.of_history(own, history).filter_map(|view| view.history.as_ref());
+    let mut histories =
+        survey.with_same_history(own, history).filter_map(|view| view.history.as_ref());
     if loss.witness.is_none()
         && let Some(witness) = histories.find(|of| of.last().0 >= loss.index)
     {
@@ -91,13 +95,18 @@ fn older_copy<D: Disk>(
         loss.write(disk, dir).map_err(io("record the loss of entries"))?;
     }
     let members = round.saved.as_ref().map_or(&[][..], |saved| &saved.members);
-    let is_learner = |urls| survey::at(members, urls).is_some_and(|of| of.is_learner);
+    let is_learner = |urls| survey::find_by_urls(members, urls).is_some_and(|of| of.is_learner);
     let mut asked = survey.0.iter().filter(|(urls, status)| status.is_ok() || !is_learner(urls));
-    if let Some((urls, _)) = asked.find(|(_, status)| !lacks(status, &loss)) {
+    if let Some((urls, _)) = asked.find(|(_, status)| !lacks_lost_entry(status, &loss)) {
         let why = format!("{why}; {} may have them", urls.join(","));
-        return Ok(Step::Wait(Wait { reason: WaitReason::OlderCopy, has, why, advice }));
+        return Ok(Step::Wait(Wait {
+            reason: WaitReason::OlderCopy,
+            local_state: has,
+            cause: why,
+            advice,
+        }));
     }
-    lost_entries::forget(disk, dir)?;
+    lost_entries::remove_marker(disk, dir)?;
     tracing::warn!(
         index = loss.index,
         "no member has the entry that this one has lost; all were rolled back, so it starts"
@@ -106,7 +115,7 @@ fn older_copy<D: Disk>(
 }
 
 /// Whether another member certainly lacks the lost entry too.
-fn lacks(status: &Result<Status, CallError>, loss: &Loss) -> bool {
+fn lacks_lost_entry(status: &Result<Status, CallError>, loss: &LostEntries) -> bool {
     let log = match status {
         Ok(Status::Running(view)) => {
             view.history.as_ref().map(|history| (view.last_index, history))

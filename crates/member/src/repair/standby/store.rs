@@ -7,13 +7,13 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::Disk;
 use http::StatusCode;
 
-use super::round::{Machine, Round, Step, io};
+use super::round::{StandbyHost, StandbyState, Step, io};
 use crate::lifecycle::Transition;
 use crate::peers::receive_snapshot::IncomingSnapshot;
-use crate::peers::state::ask::{PeerClient, PeerRequest};
-use crate::raft::state::lost_entries::{self, Loss};
-use crate::repair::running::store::{OwnLog, Replacement};
-use crate::repair::state::damage::{Damage, Kind};
+use crate::peers::state::client::{PeerClient, PeerRequest};
+use crate::raft::state::lost_entries::{self, LostEntries};
+use crate::repair::running::store::{LocalLog, Replacement};
+use crate::repair::state::damage::{Damage, DamageKind};
 use crate::repair::state::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
 use crate::repair::state::survey::Survey;
 use crate::state::clock;
@@ -22,31 +22,32 @@ use crate::state::clock;
 const TRANSFERS_MAX: usize = 3;
 
 pub(super) async fn step<D: Disk>(
-    round: &mut Round<'_, D, impl Machine>,
+    round: &mut StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
     damage: &Damage,
 ) -> Result<Step, StartError> {
     let Some(read) = round.log()? else {
-        return Ok(Step::for_help(&damage.reason, Some("its log is locked".to_owned())));
+        return Ok(Step::wait_for_peers(&damage.reason, Some("its log is locked".to_owned())));
     };
     let (log, history) = &*read;
     let has = format!("{}, but no usable store: {}", log.describe(), damage.reason);
-    if survey.is_hopeless(|view| view.sends_store && view.cluster_id == log.caller.cluster_id) {
-        return Err(round.hopeless(damage, survey));
+    if survey.no_peer_can_help(|view| view.sends_store && view.cluster_id == log.caller.cluster_id)
+    {
+        return Err(round.unrepairable_error(damage, survey));
     }
-    if survey.leads_other_history(log.caller, round.own_urls(), history) {
-        return Ok(Step::for_history(round.config, survey, &has));
+    if survey.has_active_fork(log.caller, round.own_urls(), history) {
+        return Ok(Step::wait_on_fork(round.config, survey, &has));
     }
     // The new store would hide that the log is an older copy.
     let (applied, (last, _)) = (survey.applied_by(log.caller, history), log.last());
     let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
     if applied > last && !lost_entries::is_recorded(disk, dir) {
-        Loss { index: applied, witness: None }
+        LostEntries { index: applied, witness: None }
             .write(disk, dir)
             .map_err(io("record the loss of entries"))?;
     }
     let mut donors: Vec<_> =
-        survey.of_history(log.caller, history).filter(|view| view.sends_store).collect();
+        survey.with_same_history(log.caller, history).filter(|view| view.sends_store).collect();
     // Reading its whole store may show damage, and the cluster misses a follower less than its leader.
     donors.sort_by_key(|view| {
         (failures(round, view), !view.is_confirmed, view.is_leader, Reverse(view.last_index))
@@ -54,34 +55,37 @@ pub(super) async fn step<D: Disk>(
     let mut refusal = None;
     for donor in donors {
         if !donor.is_confirmed
-            && (damage.kind == Kind::Divergence || !is_continued(round, log, donor))
+            && (damage.kind == DamageKind::Divergence || !log_covers_donor(round, log, donor))
         {
             continue;
         }
         let history = serde_json::to_string(history).ok();
-        let client =
-            round.machine.client().before_streams(donor.cluster_id, donor.member_id, history);
+        let client = round.host.client().for_unverified_recipient(
+            donor.cluster_id,
+            donor.member_id,
+            history,
+        );
         match transfer(round, &client, donor.peer_urls(), log, damage).await {
             Ok(Ok(())) => return Ok(Step::Repaired(None)),
             Ok(Err(error)) if failures(round, donor) + 1 == TRANSFERS_MAX => return Err(error),
             Ok(Err(error)) => {
                 round.failed_donors.push(donor.member_id);
-                return Ok(Step::for_help(&has, Some(error.to_string())));
+                return Ok(Step::wait_for_peers(&has, Some(error.to_string())));
             }
             Err(error) => refusal = Some(error.to_string()),
         }
     }
-    Ok(Step::for_help(&has, refusal))
+    Ok(Step::wait_for_peers(&has, refusal))
 }
 
-fn failures<D, M>(round: &Round<'_, D, M>, donor: &ClusterView) -> usize {
+fn failures<D, M>(round: &StandbyState<'_, D, M>, donor: &ClusterView) -> usize {
     round.failed_donors.iter().filter(|id| **id == donor.member_id).count()
 }
 
 /// Whether the log continues the store of a member that has no quorum, and so may be behind.
-fn is_continued<D: Disk, M>(
-    round: &mut Round<'_, D, M>,
-    log: &OwnLog,
+fn log_covers_donor<D: Disk, M>(
+    round: &mut StandbyState<'_, D, M>,
+    log: &LocalLog,
     donor: &ClusterView,
 ) -> bool {
     let Some((index, term)) = donor.history.as_ref().map(|history| history.last()) else {
@@ -91,7 +95,7 @@ fn is_continued<D: Disk, M>(
         return false;
     }
     let is_continued =
-        log.continuing(round.files, &SnapshotMark { index, term, conf_state: None }).is_some();
+        log.covering(round.files, &SnapshotMark { index, term, conf_state: None }).is_some();
     if !is_continued {
         round.unusable_index = Some(index);
     }
@@ -100,29 +104,33 @@ fn is_continued<D: Disk, M>(
 
 /// Gets the store of the member at `urls`. The outer error is a refusal, and the inner one a failure on the way.
 async fn transfer<D: Disk>(
-    round: &Round<'_, D, impl Machine>,
+    round: &StandbyState<'_, D, impl StandbyHost>,
     client: &PeerClient,
     urls: &[String],
-    log: &OwnLog,
+    log: &LocalLog,
     damage: &Damage,
 ) -> Result<Result<(), StartError>, CallError> {
-    let (config, machine, began) = (round.config.clone(), round.machine, clock::now());
-    let request = StoreRequest { caller: log.caller, ticket: Some(round.pages.ticket_for(urls)) };
+    let (config, machine, began) = (round.config.clone(), round.host, clock::now());
+    let request =
+        StoreRequest { caller: log.caller, ticket: Some(round.endpoints.ticket_for(urls)) };
     let request = PeerRequest::post(STORE, serde_json::to_vec(&request).unwrap_or_default());
     let opened = client.download(urls, &request, 3 * config.request_timeout()).await;
     let (head, mut pieces) =
         opened.map_err(|error| CallError::Failed(error.to_string()))?.into_parts();
     let mark = head.headers.get(MARK).and_then(|header| protocol::read_mark(header.as_bytes()));
     let Some(mark) = mark.filter(|_| head.status == StatusCode::OK) else {
-        return Err(CallError::of(head.status, &pieces.recv().await.flatten().unwrap_or_default()));
+        return Err(CallError::from_response(
+            head.status,
+            &pieces.recv().await.flatten().unwrap_or_default(),
+        ));
     };
-    round.pages.advance(Transition::Repair(damage.kind));
+    round.endpoints.advance(Transition::Repair(damage.kind));
     let (files, log, damage) = (round.files.clone(), log.clone(), damage.clone());
     let (index, open) = (mark.index, machine.open_store());
     let replaced = machine.blocking(move || {
         let replacement =
             Replacement { files: &files, config: &config, log: &log, damage: &damage, open: &open };
-        replacement.run(&mark, IncomingSnapshot { are_rows: true, pieces })
+        replacement.run(&mark, IncomingSnapshot { are_rows: true, chunks: pieces })
     });
     Ok(replaced.await.map(|aside| {
         tracing::warn!(

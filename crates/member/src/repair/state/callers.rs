@@ -10,9 +10,9 @@ const CALLERS_MAX: usize = 8;
 const URLS_MAX: usize = 4;
 
 #[derive(Debug, Default)]
-pub struct Callers(Mutex<Vec<Vec<String>>>);
+pub struct UnknownPeers(Mutex<Vec<Vec<String>>>);
 
-impl Callers {
+impl UnknownPeers {
     /// Adds the sender of a raft request with this header `X-PeerURLs`.
     pub fn add(&self, header: &str) {
         let urls: Vec<String> = header.split(',').take(URLS_MAX).map(str::to_owned).collect();

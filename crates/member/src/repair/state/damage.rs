@@ -11,7 +11,7 @@ use etched_wal::disk::Disk;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::history::History;
+use super::history::LogHistory;
 use super::protocol::Caller;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
@@ -19,7 +19,7 @@ use crate::state::gate::Gate;
 /// What has to be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum DamageKind {
     /// The store's file is damaged, missing or too old.
     Store,
     /// The store has departed from those of a quorum, with which it has agreed before.
@@ -28,7 +28,7 @@ pub enum Kind {
     Member,
 }
 
-impl Kind {
+impl DamageKind {
     pub const ALL: [Self; 3] = [Self::Store, Self::Divergence, Self::Member];
 
     pub const fn name(self) -> &'static str {
@@ -47,7 +47,7 @@ impl Kind {
 
 /// Why a member cannot run with its data. Only damaged data are replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Finding {
+pub enum DataFault {
     #[error("{}", .0.reason)]
     Damage(Damage),
     /// The log lacks entries that the member has acknowledged.
@@ -58,7 +58,7 @@ pub enum Finding {
     )]
     OtherHistory {
         /// That of this member.
-        history: History,
+        history: LogHistory,
         /// The peer URLs of the members that it has asked.
         others: Vec<Vec<String>>,
     },
@@ -77,9 +77,9 @@ pub struct FullDisk {
     pub(crate) free_bytes: u64,
 }
 
-impl Finding {
+impl DataFault {
     /// Whether the settings let a member of a cluster wait in standby with this finding. Otherwise it exits.
-    pub fn is_handled(&self, config: &Config) -> bool {
+    pub fn allows_standby(&self, config: &Config) -> bool {
         let gate =
             if let Self::Damage(damage) = self { damage.kind.gate() } else { Gate::SelfRepair };
         config.has(gate) && !config.force_new_cluster
@@ -89,26 +89,26 @@ impl Finding {
 /// Damage, and how it was found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
-    pub kind: Kind,
+    pub kind: DamageKind,
     pub reason: String,
 }
 
 impl Damage {
     /// The damage that has stopped a start. None for other errors, such as a full disk or a newer format.
-    pub fn of_start(error: &StartError, disk: &impl Disk, paths: &Paths) -> Option<Self> {
+    pub fn from_start_error(error: &StartError, disk: &impl Disk, paths: &Paths) -> Option<Self> {
         use etched_consensus::Error::{StoreAheadOfLog, Wal};
         let kind = match error {
             StartError::Wal(error) | StartError::Consensus(Wal(error)) if error.is_damage() => {
-                Kind::Member
+                DamageKind::Member
             }
             StartError::Consensus(StoreAheadOfLog { .. })
             | StartError::BadMetadata { .. }
-            | StartError::LogMissing { .. } => Kind::Member,
+            | StartError::LogMissing { .. } => DamageKind::Member,
             // The start reads the first sector to find out whether the file is etcd's.
             StartError::TakeOver { reason, .. } if is_bad_sector(reason, &paths.store) => {
-                Kind::Store
+                DamageKind::Store
             }
-            StartError::Storage(error) if error.is_damage() => Kind::Store,
+            StartError::Storage(error) if error.is_damage() => DamageKind::Store,
             StartError::Storage(StorageError::Missing { .. } | StorageError::Foreign { .. })
             | StartError::Store(_)
             | StartError::Lease(_)
@@ -116,11 +116,12 @@ impl Damage {
             | StartError::BadRow(_)
             | StartError::BadMetaRow { .. }
             | StartError::NoHash { .. }
-            | StartError::StoreBehindLog { .. } => Kind::Store,
+            | StartError::StoreBehindLog { .. } => DamageKind::Store,
             _ => return None,
         };
         // A store that is lost together with its log leaves nothing to keep.
-        let kind = if etched_wal::exists(disk, &paths.wal).ok()? { kind } else { Kind::Member };
+        let kind =
+            if etched_wal::exists(disk, &paths.wal).ok()? { kind } else { DamageKind::Member };
         Some(Self { kind, reason: error.to_string() })
     }
 
@@ -134,7 +135,7 @@ impl Damage {
             );
         }
         let gate = match self.kind {
-            Kind::Member if !config.has(Gate::AutoJoin) => {
+            DamageKind::Member if !config.has(Gate::AutoJoin) => {
                 ". With --feature-gates=AutoJoin=true on all members, that needs no command"
             }
             _ => "",

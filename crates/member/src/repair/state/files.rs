@@ -20,9 +20,9 @@ use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::damage::{Damage, Kind};
-use super::history::History;
-use super::refusal::{REPAIRS_MAX, REPAIRS_WITHIN};
+use super::damage::{Damage, DamageKind};
+use super::history::LogHistory;
+use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW};
 use super::removals::Removals;
 use crate::raft::state::lost_entries;
 use crate::state::config::Config;
@@ -31,7 +31,7 @@ const PEERS: &str = "peers";
 pub(crate) const DAMAGE: &str = "damage";
 pub(crate) const OUTVOTED: &str = "outvoted";
 const REPAIRS: &str = "repairs";
-const ASIDE: &str = ".damaged-";
+const QUARANTINE_SUFFIX: &str = ".damaged-";
 
 /// A longer file is not ours.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -40,12 +40,12 @@ const PAST_REPAIRS_MAX: usize = 1000;
 
 /// The cluster, as a member last knew it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Peers {
+pub struct PeersFile {
     pub cluster_id: u64,
     pub member_id: u64,
     pub members: Vec<Member>,
     #[serde(default)]
-    pub history: History,
+    pub history: LogHistory,
     #[serde(default)]
     pub removals: Removals,
     /// The `--wal-dir` with which the member has run.
@@ -60,7 +60,7 @@ pub struct Peers {
 pub struct PastRepair {
     /// Seconds since 1970.
     pub time: u64,
-    pub kind: Kind,
+    pub kind: DamageKind,
 }
 
 /// These files of one member.
@@ -81,18 +81,18 @@ impl<D: Disk> RepairFiles<D> {
         free_in(&self.paths.member).min(free_in(&self.paths.wal))
     }
 
-    pub fn peers(&self) -> Option<Peers> {
+    pub fn peers(&self) -> Option<PeersFile> {
         self.read(PEERS)
     }
 
     /// Does not make the directory. `kubeadm reset` deletes it while the member runs, and a later join needs it to stay away.
-    pub(crate) fn set_peers(&self, peers: &Peers) -> io::Result<()> {
+    pub(crate) fn set_peers(&self, peers: &PeersFile) -> io::Result<()> {
         self.replace(PEERS, peers)
     }
 
     pub fn damage(&self) -> Option<Damage> {
         // This kind takes a store only from a member with a quorum.
-        self.read_marker(DAMAGE, |reason| Damage { kind: Kind::Divergence, reason })
+        self.read_marker(DAMAGE, |reason| Damage { kind: DamageKind::Divergence, reason })
     }
 
     /// Keeps later starts from serving the damaged data.
@@ -146,8 +146,8 @@ impl<D: Disk> RepairFiles<D> {
     }
 
     /// Why there must be no further repair, if that is so.
-    pub fn refusal(&self) -> Option<String> {
-        let since = unix_time().saturating_sub(REPAIRS_WITHIN.as_secs());
+    pub fn repair_limit_error(&self) -> Option<String> {
+        let since = unix_time().saturating_sub(REPAIRS_WINDOW.as_secs());
         let recent = self.past_repairs().iter().filter(|repair| repair.time > since).count();
         (recent >= REPAIRS_MAX).then(|| {
             format!(
@@ -162,7 +162,7 @@ impl<D: Disk> RepairFiles<D> {
     ///
     /// # Errors
     /// Those of the disk.
-    pub fn repaired(&self, kind: Kind) -> io::Result<()> {
+    pub fn record_repair(&self, kind: DamageKind) -> io::Result<()> {
         let mut past = self.past_repairs();
         past.push(PastRepair { time: unix_time(), kind });
         past.drain(..past.len().saturating_sub(PAST_REPAIRS_MAX));
@@ -176,7 +176,7 @@ impl<D: Disk> RepairFiles<D> {
         let store = self.disk.open(&self.paths.store, OpenMode::Read).and_then(|file| file.size());
         let free = self.disk.free_bytes(&self.paths.member).unwrap_or(u64::MAX);
         let keeps_last = free / 2 >= store.unwrap_or(0);
-        let (aside, last) = self.aside();
+        let (aside, last) = self.quarantined_files();
         for (path, _) in aside.iter().filter(|(_, number)| !keeps_last || *number < last) {
             if let Err(error) = self.disk.remove(path) {
                 tracing::warn!(path = %path.display(), %error, "a file of an earlier repair stays");
@@ -184,39 +184,41 @@ impl<D: Disk> RepairFiles<D> {
         }
     }
 
-    /// Renames the store's file, and for [`Kind::Member`] those of the log too. Returns the pattern of their new names.
+    /// Renames the store's file, and for [`DamageKind::Member`] those of the log too. Returns the pattern of their new names.
     /// They stay in their directories, because these may be on different volumes.
     ///
     /// # Errors
     /// Those of the disk. The next start goes on with the repair.
-    pub fn set_aside(&self, damage: &Damage) -> io::Result<String> {
+    pub fn quarantine(&self, damage: &Damage) -> io::Result<String> {
         self.set_damage(damage)?;
-        let suffix = format!("{ASIDE}{}", self.aside().1 + 1);
+        let suffix = format!("{QUARANTINE_SUFFIX}{}", self.quarantined_files().1 + 1);
         let is_damaged = |name: &str| {
             let is_of_log = name.ends_with(".wal") || name == lost_entries::MARKER;
-            self.paths.store.ends_with(name) || is_of_log && damage.kind == Kind::Member
+            self.paths.store.ends_with(name) || is_of_log && damage.kind == DamageKind::Member
         };
-        for (folder, names) in self.folders() {
+        for (directory, names) in self.directories() {
             for name in names.iter().filter(|name| is_damaged(name)) {
-                self.disk.rename(&folder.join(name), &folder.join(format!("{name}{suffix}")))?;
+                self.disk
+                    .rename(&directory.join(name), &directory.join(format!("{name}{suffix}")))?;
             }
-            self.disk.sync_dir(folder)?;
+            self.disk.sync_dir(directory)?;
         }
         Ok(format!("*{suffix}"))
     }
 
     /// The directories of the store and of the log, if they exist, with the names in them.
-    fn folders(&self) -> impl Iterator<Item = (&Path, Vec<String>)> {
-        let folders = self.paths.store.parent().into_iter().chain([self.paths.wal.as_path()]);
-        folders.filter_map(|folder| Some((folder, self.disk.list(folder).ok()?)))
+    fn directories(&self) -> impl Iterator<Item = (&Path, Vec<String>)> {
+        let directories = self.paths.store.parent().into_iter().chain([self.paths.wal.as_path()]);
+        directories.filter_map(|directory| Some((directory, self.disk.list(directory).ok()?)))
     }
 
     /// The files that were set aside, each with the number of its repair, and the highest of these numbers.
-    fn aside(&self) -> (Vec<(PathBuf, u64)>, u64) {
+    fn quarantined_files(&self) -> (Vec<(PathBuf, u64)>, u64) {
         let mut files = Vec::new();
-        for (folder, names) in self.folders() {
-            let numbered =
-                |name: &String| Some((folder.join(name), name.rsplit_once(ASIDE)?.1.parse().ok()?));
+        for (directory, names) in self.directories() {
+            let numbered = |name: &String| {
+                Some((directory.join(name), name.rsplit_once(QUARANTINE_SUFFIX)?.1.parse().ok()?))
+            };
             files.extend(names.iter().filter_map(numbered));
         }
         let last = files.iter().map(|(_, number)| *number).max().unwrap_or(0);

@@ -7,39 +7,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::history::History;
+use super::history::LogHistory;
 
 #[derive(Debug, Default)]
 pub(crate) struct Forks {
     /// The history with which each member has last connected, and whether it contradicts that of this member by now.
-    shown: Mutex<BTreeMap<u64, (History, bool)>>,
+    peers: Mutex<BTreeMap<u64, (LogHistory, bool)>>,
     /// Whether any peer is forked. This is the fast path for each raft message.
-    any: AtomicBool,
+    any_forked: AtomicBool,
 }
 
 impl Forks {
     /// Called when a member connects. etcd shows no history.
-    pub(crate) fn connected(&self, member_id: u64, mut history: History, own: &History) {
+    pub(crate) fn on_connected(&self, member_id: u64, mut history: LogHistory, own: &LogHistory) {
         // These two fields go stale quickly, so they are not kept.
         (history.restored, history.served) = (None, Vec::new());
-        self.shown.lock().insert(member_id, (history, false));
+        self.peers.lock().insert(member_id, (history, false));
         self.compare(own);
     }
 
     /// Called when the history of this member has a new fact.
-    pub(crate) fn compare(&self, own: &History) {
-        let mut shown = self.shown.lock();
+    pub(crate) fn compare(&self, own: &LogHistory) {
+        let mut shown = self.peers.lock();
         shown.values_mut().for_each(|(history, is_apart)| *is_apart = own.contradicts(history));
-        self.any.store(shown.values().any(|(_, is_apart)| *is_apart), Ordering::Release);
+        self.any_forked.store(shown.values().any(|(_, is_apart)| *is_apart), Ordering::Release);
     }
 
     pub(crate) fn forget(&self, member_id: u64) {
-        self.shown.lock().remove(&member_id);
+        self.peers.lock().remove(&member_id);
     }
 
-    pub(crate) fn is_apart(&self, member_id: u64) -> bool {
-        self.any.load(Ordering::Acquire)
-            && self.shown.lock().get(&member_id).is_some_and(|(_, is_apart)| *is_apart)
+    pub(crate) fn is_forked(&self, member_id: u64) -> bool {
+        self.any_forked.load(Ordering::Acquire)
+            && self.peers.lock().get(&member_id).is_some_and(|(_, is_apart)| *is_apart)
     }
 }
 
@@ -49,17 +49,17 @@ mod tests {
 
     #[test]
     fn a_member_is_apart_from_the_first_different_request_until_it_connects_with_another_log() {
-        let (forks, mut own) = (Forks::default(), History::default());
-        own.note(4, 2, None);
+        let (forks, mut own) = (Forks::default(), LogHistory::default());
+        own.record(4, 2, None);
         let mut old = own.clone();
-        old.note(5, 2, Some(1));
-        forks.connected(7, old, &own);
-        forks.connected(8, own.clone(), &own);
-        assert!(!forks.is_apart(7));
-        own.note(5, 2, Some(2));
+        old.record(5, 2, Some(1));
+        forks.on_connected(7, old, &own);
+        forks.on_connected(8, own.clone(), &own);
+        assert!(!forks.is_forked(7));
+        own.record(5, 2, Some(2));
         forks.compare(&own);
-        assert!(forks.is_apart(7) && !forks.is_apart(8));
-        forks.connected(7, History::default(), &own);
-        assert!(!forks.is_apart(7));
+        assert!(forks.is_forked(7) && !forks.is_forked(8));
+        forks.on_connected(7, LogHistory::default(), &own);
+        assert!(!forks.is_forked(7));
     }
 }

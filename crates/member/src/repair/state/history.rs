@@ -1,7 +1,7 @@
 //! Tells whether two members continue the same log.
 //!
 //! Ids follow from peer URLs and the token. So a cluster that was restored, rolled back or formed again has the ids of the
-//! old one, and raft would mix their logs. A [`History`] has a few facts about the committed entries of one member. Members
+//! old one, and raft would mix their logs. A [`LogHistory`] has a few facts about the committed entries of one member. Members
 //! of one cluster never have facts that contradict each other, however few of them each one knows.
 //!
 //! Each fork begins with a restart, and so with a new term. The first request of a term has a random id.
@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 /// The term of the entries with which a bootstrap or a restore begins a log. Each leader has a later one.
 pub(crate) const FIRST_TERM: u64 = 1;
 /// The origin of a cluster that has begun with an empty store.
-pub(crate) const EMPTY: i64 = 1;
+pub(crate) const EMPTY_ORIGIN: i64 = 1;
 /// The origin of a cluster that began before any of its members kept a history.
-pub(crate) const UNRECORDED: i64 = 0;
+pub(crate) const UNRECORDED_ORIGIN: i64 = 0;
 
 /// The maximum number of terms. Beyond it, the two oldest and the newest terms are kept.
 const TERMS_MAX: usize = 24;
@@ -21,7 +21,7 @@ const TERMS_MAX: usize = 24;
 /// What a member knows about the committed entries of its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct History {
+pub struct LogHistory {
     /// The revision of the store with which the log began. A member that has joined learns it from the others.
     pub origin: Option<i64>,
     /// The id of this member, if it was restored and has no entry of a leader yet.
@@ -51,7 +51,7 @@ impl Term {
     }
 }
 
-impl History {
+impl LogHistory {
     /// Whether the two histories cannot belong to the same cluster.
     pub fn contradicts(&self, other: &Self) -> bool {
         let has_served = |of: &Self, id: Option<u64>| id.is_some_and(|id| of.served.contains(&id));
@@ -67,7 +67,7 @@ impl History {
     }
 
     /// Adds a committed entry, with its checksum if it is a request.
-    pub(crate) fn note(&mut self, index: u64, term: u64, checksum: Option<u32>) {
+    pub(crate) fn record(&mut self, index: u64, term: u64, checksum: Option<u32>) {
         if term <= FIRST_TERM {
             return;
         }
@@ -92,7 +92,7 @@ impl History {
 
     /// Keeps what is true of a log whose last committed entry is this one. The facts were saved apart from the log, which
     /// an operator may have replaced since then.
-    pub(crate) fn cut(&mut self, index: u64, term: u64) {
+    pub(crate) fn truncate(&mut self, index: u64, term: u64) {
         self.terms.retain(|known| known.first <= index);
         for known in &mut self.terms {
             known.last = known.last.min(index);
@@ -102,11 +102,11 @@ impl History {
         if term <= FIRST_TERM || self.terms.iter().any(|known| known.contradicts(&end)) {
             *self = Self::default();
         }
-        self.note(index, term, None);
+        self.record(index, term, None);
     }
 
     /// The facts that are worth saving. They do not change with each entry.
-    pub(crate) fn lasting(&self) -> Self {
+    pub(crate) fn to_persistent(&self) -> Self {
         let mut lasting = self.clone();
         if let Some(newest) = lasting.terms.last_mut() {
             newest.last = newest.first;
@@ -136,10 +136,10 @@ mod tests {
     use super::*;
 
     /// The history of a log with these terms and checksums, from index 4 on.
-    fn of(entries: &[(u64, u32)]) -> History {
-        let mut history = History::default();
+    fn history_with(entries: &[(u64, u32)]) -> LogHistory {
+        let mut history = LogHistory::default();
         for ((term, checksum), index) in entries.iter().zip(4..) {
-            history.note(index, *term, Some(*checksum));
+            history.record(index, *term, Some(*checksum));
         }
         history
     }
@@ -151,17 +151,17 @@ mod tests {
             let length = 1 + rng.below_u64(6);
             let term = |index: u64| 2 + index / length;
             let [mut one, other] = [(); 2].map(|()| {
-                let (mut history, share) = (History::default(), 1 + rng.below(9));
+                let (mut history, share) = (LogHistory::default(), 1 + rng.below(9));
                 for index in (1..200).filter(|_| rng.below(share) == 0) {
-                    history.note(index, term(index), Some(index as u32));
+                    history.record(index, term(index), Some(index as u32));
                 }
                 let end = 1 + rng.below_u64(250);
-                history.cut(end, term(end));
+                history.truncate(end, term(end));
                 assert_eq!(history.last(), (end, term(end)));
                 history
             });
             let last = one.last();
-            one.inherit(&other.lasting());
+            one.inherit(&other.to_persistent());
             assert!(!one.contradicts(&other) && one.terms.len() <= TERMS_MAX);
             assert_eq!(one.last(), last);
         }
@@ -169,31 +169,34 @@ mod tests {
 
     #[test]
     fn each_kind_of_fork_shows_from_both_sides() {
-        let old =
-            History { origin: Some(1), served: vec![7], ..of(&[(2, 1), (2, 2), (4, 3), (4, 4)]) };
+        let old = LogHistory {
+            origin: Some(1),
+            served: vec![7],
+            ..history_with(&[(2, 1), (2, 2), (4, 3), (4, 4)])
+        };
         for (kind, new) in [
-            ("formed again, in the same term", of(&[(2, 9)])),
-            ("formed again, in another term", of(&[(3, 9)])),
-            ("rolled back into a term", of(&[(2, 1), (3, 9)])),
-            ("rolled back to the end of a term", of(&[(2, 1), (2, 2), (4, 9)])),
-            ("restored", History { origin: Some(40), ..History::default() }),
+            ("formed again, in the same term", history_with(&[(2, 9)])),
+            ("formed again, in another term", history_with(&[(3, 9)])),
+            ("rolled back into a term", history_with(&[(2, 1), (3, 9)])),
+            ("rolled back to the end of a term", history_with(&[(2, 1), (2, 2), (4, 9)])),
+            ("restored", LogHistory { origin: Some(40), ..LogHistory::default() }),
             (
                 "restored again",
-                History { origin: Some(1), restored: Some(7), ..History::default() },
+                LogHistory { origin: Some(1), restored: Some(7), ..LogHistory::default() },
             ),
         ] {
             assert!(old.contradicts(&new) && new.contradicts(&old), "{kind}");
         }
-        let late = History { origin: Some(1), restored: Some(8), ..History::default() };
+        let late = LogHistory { origin: Some(1), restored: Some(8), ..LogHistory::default() };
         assert!(!old.contradicts(&late));
     }
 
     #[test]
     fn saved_facts_of_another_log_are_dropped() {
-        let saved = History { origin: Some(1), ..of(&[(2, 1), (2, 2), (4, 3)]) };
+        let saved = LogHistory { origin: Some(1), ..history_with(&[(2, 1), (2, 2), (4, 3)]) };
         for (index, term, origin) in [(3, 1, None), (5, 3, None), (5, 2, Some(1))] {
             let mut history = saved.clone();
-            history.cut(index, term);
+            history.truncate(index, term);
             assert_eq!(history.origin, origin);
         }
     }

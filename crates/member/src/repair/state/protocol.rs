@@ -13,10 +13,10 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::history::History;
+use super::history::LogHistory;
 use super::removals::Removals;
 use super::ticket::Ticket;
-use crate::peers::state::ask::{PeerClient, PeerRequest};
+use crate::peers::state::client::{PeerClient, PeerRequest};
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/etched/";
@@ -73,7 +73,7 @@ pub struct Standby {
     /// The digest of the [`Ticket`] of its request, or an empty one. Only the previous release has None.
     pub digest: Option<Vec<u8>>,
     /// The index of the last entry and the history, if it has a whole log.
-    pub log: Option<(u64, History)>,
+    pub log: Option<(u64, LogHistory)>,
     /// Each URL under which its settings or its files know it. etched 0.1 names none.
     pub peer_urls: Vec<String>,
 }
@@ -99,7 +99,7 @@ pub struct ClusterView {
     pub is_applied_verified: bool,
     /// Whether it has asked for its own promotion.
     pub promotes_itself: bool,
-    pub history: Option<History>,
+    pub history: Option<LogHistory>,
     /// The greater of its commit index and the last index of its log at its start.
     pub last_index: u64,
     pub removals: Removals,
@@ -168,7 +168,7 @@ pub struct Joined {
 /// Asks for the hashes of the entries after `from`, up to `to`. The sender has applied them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RollingRequest {
-    pub history: Option<History>,
+    pub history: Option<LogHistory>,
     pub caller: Caller,
     pub from: u64,
     pub to: u64,
@@ -187,7 +187,7 @@ pub struct RollingHash {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoreHashRequest {
-    pub history: Option<History>,
+    pub history: Option<LogHistory>,
     pub caller: Caller,
     pub revision: i64,
 }
@@ -218,7 +218,7 @@ pub enum CallError {
 
 impl CallError {
     /// The error of a response that is no success.
-    pub fn of(status: StatusCode, body: &[u8]) -> Self {
+    pub fn from_response(status: StatusCode, body: &[u8]) -> Self {
         /// The body comes from another program, and goes to the log.
         const TEXT_BYTES_MAX: usize = 1000;
         let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
@@ -243,14 +243,14 @@ pub async fn call<T: DeserializeOwned>(
     let failed = |error: &dyn std::fmt::Display| CallError::Failed(error.to_string());
     let mut request = PeerRequest::post(path, serde_json::to_vec(body).map_err(|e| failed(&e))?);
     // This one is sent twice a second, so its connection stays.
-    request.repeatable = path == ROLLING_HASH;
+    request.idempotent = path == ROLLING_HASH;
     let mut last = failed(&"it has no peer URL");
     for url in urls {
-        match client.ask(url, request.clone(), wait).await {
+        match client.request(url, request.clone(), wait).await {
             Ok(response) if response.status == StatusCode::OK => {
                 return serde_json::from_slice(&response.body).map_err(|error| failed(&error));
             }
-            Ok(response) => return Err(CallError::of(response.status, &response.body)),
+            Ok(response) => return Err(CallError::from_response(response.status, &response.body)),
             Err(error) => last = failed(&error),
         }
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 
-/// A member that has had this many repairs within [`REPAIRS_WITHIN`] gets no further one.
+/// A member that has had this many repairs within [`REPAIRS_WINDOW`] gets no further one.
 pub const REPAIRS_MAX: usize = 5;
-pub const REPAIRS_WITHIN: Duration = Duration::from_hours(24);
+pub const REPAIRS_WINDOW: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {

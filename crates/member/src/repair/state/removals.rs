@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::refusal::{REPAIRS_MAX, REPAIRS_WITHIN, Refusal};
+use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW, Refusal};
 
 /// Older removals are forgotten.
 const REMOVALS_MAX: usize = 64;
@@ -47,7 +47,7 @@ impl Removals {
     }
 
     /// Drops the removals after `index`.
-    pub(crate) fn cut(&mut self, index: u64) {
+    pub(crate) fn truncate(&mut self, index: u64) {
         self.0.retain(|removal| removal.index <= index);
     }
 
@@ -56,16 +56,16 @@ impl Removals {
     }
 
     /// Whether the last member at these URLs was removed only to be added again.
-    pub(crate) fn expects(&self, urls: &[String]) -> bool {
+    pub(crate) fn expects_rejoin(&self, urls: &[String]) -> bool {
         self.0
             .iter()
-            .rfind(|removal| removal.is_at(urls))
+            .rfind(|removal| removal.has_any_url(urls))
             .is_some_and(|removal| removal.replaced.is_some())
     }
 
     /// Refuses a process that is no member, if an operator has removed the last member at its URLs.
-    pub(crate) fn check_return(&self, urls: &[String]) -> Result<(), Refusal> {
-        match self.0.iter().rfind(|removal| removal.is_at(urls)) {
+    pub(crate) fn check_rejoin(&self, urls: &[String]) -> Result<(), Refusal> {
+        match self.0.iter().rfind(|removal| removal.has_any_url(urls)) {
             Some(Removal { replaced: None, .. }) => Err(Refusal::RemovedByOperator(urls.join(","))),
             _ => Ok(()),
         }
@@ -78,7 +78,7 @@ impl Removals {
         urls: &[String],
         now: u64,
     ) -> Result<(), Refusal> {
-        let count = self.recent(now).filter(|(removal, _)| removal.is_at(urls)).count();
+        let count = self.recent(now).filter(|(removal, _)| removal.has_any_url(urls)).count();
         if count < REPAIRS_MAX { Ok(()) } else { Err(Refusal::ReplacedTooOften(id)) }
     }
 
@@ -91,7 +91,7 @@ impl Removals {
         now: u64,
     ) -> Result<(), Refusal> {
         let has_lost_log = |urls: &[String]| {
-            self.recent(now).any(|(removal, how)| how.without_log && removal.is_at(urls))
+            self.recent(now).any(|(removal, how)| how.without_log && removal.has_any_url(urls))
         };
         let (kept, voters) =
             (others.iter().filter(|urls| !has_lost_log(urls)).count(), others.len() + 1);
@@ -100,12 +100,12 @@ impl Removals {
 
     fn recent(&self, now: u64) -> impl Iterator<Item = (&Removal, Replaced)> {
         let replaced = self.0.iter().filter_map(|removal| Some((removal, removal.replaced?)));
-        replaced.filter(move |(_, how)| now.saturating_sub(how.time) < REPAIRS_WITHIN.as_secs())
+        replaced.filter(move |(_, how)| now.saturating_sub(how.time) < REPAIRS_WINDOW.as_secs())
     }
 }
 
 impl Removal {
-    fn is_at(&self, urls: &[String]) -> bool {
+    fn has_any_url(&self, urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| urls.contains(url))
     }
 }
@@ -114,10 +114,10 @@ impl Removal {
 mod tests {
     use super::*;
 
-    const DAY: u64 = REPAIRS_WITHIN.as_secs();
+    const DAY: u64 = REPAIRS_WINDOW.as_secs();
 
     /// Removals at time 0: the URL, and for a replacement whether the log was missing.
-    fn of(all: &[(&str, Option<bool>)]) -> Removals {
+    fn removals_with(all: &[(&str, Option<bool>)]) -> Removals {
         let mut removals = Removals::default();
         for ((url, without_log), index) in all.iter().zip(1..) {
             let replaced = without_log.map(|without_log| Replaced { time: 0, without_log });
@@ -134,8 +134,9 @@ mod tests {
 
     #[test]
     fn the_last_removal_at_a_url_decides_whether_it_may_return() {
-        let removals = of(&[("a", None), ("a", Some(true)), ("b", Some(true)), ("b", None)]);
-        let may = ["a", "b", "c"].map(|url| removals.check_return(&[url.to_owned()]).is_ok());
+        let removals =
+            removals_with(&[("a", None), ("a", Some(true)), ("b", Some(true)), ("b", None)]);
+        let may = ["a", "b", "c"].map(|url| removals.check_rejoin(&[url.to_owned()]).is_ok());
         assert_eq!(may, [true, false, true]);
     }
 
@@ -153,7 +154,7 @@ mod tests {
             (&[("b", lost), ("b", lost)], 5, 1, true),
             (&[("b", lost), ("c", lost)], 5, 1, false),
         ] {
-            let checked = of(earlier).check_quorum(1, &others[..voters - 1], now);
+            let checked = removals_with(earlier).check_quorum(1, &others[..voters - 1], now);
             assert_eq!(checked.is_ok(), may, "{earlier:?} of {voters} at {now}");
         }
     }
@@ -161,7 +162,9 @@ mod tests {
     #[test]
     fn one_member_is_replaced_five_times_a_day() {
         let may = |count, now| {
-            of(&vec![("a", Some(false)); count]).check_frequency(1, &["a".to_owned()], now).is_ok()
+            removals_with(&vec![("a", Some(false)); count])
+                .check_frequency(1, &["a".to_owned()], now)
+                .is_ok()
         };
         assert_eq!([may(4, 1), may(5, 1), may(5, DAY)], [true, false, true]);
     }

@@ -9,62 +9,62 @@ use etched_exposition::Family;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use super::callers::Callers;
-use super::damage::{Finding, Kind};
-use super::files::{PastRepair, Peers};
+use super::callers::UnknownPeers;
+use super::damage::{DamageKind, DataFault};
+use super::files::{PastRepair, PeersFile};
 use super::forks::Forks;
-use super::history::History;
+use super::history::LogHistory;
 use super::removals::Removals;
 use super::rolling::RollingHashes;
 use super::ticket::{self, JoinSecret};
 use crate::state::clock;
 
 /// How long a peer counts as under repair after its last request. It sends none while it starts on its new store.
-const UNDER_REPAIR_FOR: Duration = Duration::from_secs(30);
+const UNDER_REPAIR_TTL: Duration = Duration::from_secs(30);
 
 /// What a running member keeps for its own repair and for that of others.
 #[derive(Debug)]
 pub struct RepairState {
     /// Set when a comparison with the others stops this member.
-    pub(crate) finding: OnceLock<Finding>,
+    pub(crate) fault: OnceLock<DataFault>,
     pub past_repairs: Vec<PastRepair>,
     /// Tells this run of the member from others.
     pub(crate) nonce: u64,
     pub(crate) secret: Option<JoinSecret>,
     /// The time of the start since 1970.
     pub(crate) unix_start: Duration,
-    /// Without [`History::served`], which follows from the members.
-    pub(crate) history: Mutex<History>,
+    /// Without [`LogHistory::served`], which follows from the members.
+    pub(crate) history: Mutex<LogHistory>,
     pub(crate) forks: Forks,
     pub(crate) removals: Mutex<Removals>,
     pub(crate) promotes_itself: AtomicBool,
     /// Woken when the history or the removals have a new fact.
     pub(crate) changed: Notify,
     /// Woken when a member that keeps a history connects.
-    pub(crate) met: Notify,
+    pub(crate) peer_connected: Notify,
     /// Woken when apply has refused an entry that a member of an older etcd may have applied.
     pub(crate) disputed: Notify,
     /// Processes of another history that are no members here.
-    pub(crate) callers: Callers,
+    pub(crate) unknown_peers: UnknownPeers,
     pub(crate) hashes: Mutex<RollingHashes>,
     /// The highest index that each other member is known to have applied. Its log must never end before that.
     pub(crate) applied: Mutex<BTreeMap<u64, u64>>,
     /// One member at a time joins.
-    pub(crate) joining: Semaphore,
+    pub(crate) join_permit: Semaphore,
     /// When each other member was last known to be under repair.
-    others: Mutex<BTreeMap<u64, Instant>>,
+    under_repair: Mutex<BTreeMap<u64, Instant>>,
     /// When each other member last said that it waits in standby, and why.
     waiting: Mutex<BTreeMap<u64, (Instant, &'static str)>>,
     /// One member at a time gets the store.
-    pub(crate) sending: Arc<Semaphore>,
+    pub(crate) send_permit: Arc<Semaphore>,
     /// One hash of the whole store at a time.
-    pub(crate) hashing: Arc<Semaphore>,
+    pub(crate) hash_permit: Arc<Semaphore>,
 }
 
 impl RepairState {
     /// `saved` must be true of the member's log.
     pub(crate) fn new(
-        saved: Peers,
+        saved: PeersFile,
         past_repairs: Vec<PastRepair>,
         secret: Option<JoinSecret>,
         unix_start: Duration,
@@ -72,7 +72,7 @@ impl RepairState {
         let mut history = saved.history;
         history.served.clear();
         Self {
-            finding: OnceLock::new(),
+            fault: OnceLock::new(),
             past_repairs,
             nonce: ticket::nonce(),
             secret,
@@ -82,29 +82,29 @@ impl RepairState {
             promotes_itself: saved.promotes_itself.into(),
             forks: Forks::default(),
             changed: Notify::new(),
-            met: Notify::new(),
+            peer_connected: Notify::new(),
             disputed: Notify::new(),
-            callers: Callers::default(),
+            unknown_peers: UnknownPeers::default(),
             hashes: Mutex::default(),
             applied: Mutex::default(),
-            joining: Semaphore::new(1),
-            others: Mutex::default(),
+            join_permit: Semaphore::new(1),
+            under_repair: Mutex::default(),
             waiting: Mutex::default(),
-            sending: Arc::new(Semaphore::new(1)),
-            hashing: Arc::new(Semaphore::new(1)),
+            send_permit: Arc::new(Semaphore::new(1)),
+            hash_permit: Arc::new(Semaphore::new(1)),
         }
     }
 
-    pub(crate) fn note_repair_of(&self, member_id: u64) {
-        self.others.lock().insert(member_id, clock::now());
+    pub(crate) fn mark_under_repair(&self, member_id: u64) {
+        self.under_repair.lock().insert(member_id, clock::now());
     }
 
-    pub(crate) fn note_waiting(&self, member_id: u64, reason: &'static str) {
+    pub(crate) fn mark_waiting(&self, member_id: u64, reason: &'static str) {
         self.waiting.lock().insert(member_id, (clock::now(), reason));
     }
 
     /// The other members that have said within `recent` that they wait, and have not connected since.
-    pub(crate) fn others_waiting(
+    pub(crate) fn peers_waiting(
         &self,
         recent: Duration,
         connected_since: impl Fn(u64) -> Option<Instant>,
@@ -117,14 +117,11 @@ impl RepairState {
     }
 
     /// The other members that have lately asked for help. `connected_since` says since when a member is connected.
-    pub fn others_under_repair(
-        &self,
-        connected_since: impl Fn(u64) -> Option<Instant>,
-    ) -> Vec<u64> {
-        let mut others = self.others.lock();
+    pub fn peers_under_repair(&self, connected_since: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
+        let mut others = self.under_repair.lock();
         others.retain(|id, asked| {
             let is_back = connected_since(*id).is_some_and(|since| since > *asked);
-            !is_back && clock::since(*asked) < UNDER_REPAIR_FOR
+            !is_back && clock::since(*asked) < UNDER_REPAIR_TTL
         });
         others.keys().copied().collect()
     }
@@ -141,7 +138,7 @@ pub fn metrics(past: &[PastRepair], is_in_progress: bool) -> String {
         .sample("", past.last().map_or(0, |repair| repair.time));
     let help = "The repairs in the history of this data directory.";
     let mut repairs = Family::new(&mut text, "etched_repairs_total", "counter", help);
-    for kind in Kind::ALL {
+    for kind in DamageKind::ALL {
         let count = past.iter().filter(|repair| repair.kind == kind).count();
         repairs.sample(&format!("kind=\"{}\"", kind.name()), count);
     }

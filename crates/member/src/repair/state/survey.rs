@@ -6,19 +6,19 @@ use etched_cluster::member::Member;
 use futures_util::future::join_all;
 
 use super::damage::FullDisk;
-use super::files::Peers;
-use super::history::History;
+use super::files::PeersFile;
+use super::history::LogHistory;
 use super::protocol::{
     self, CallError, Caller, ClusterView, STATUS, Standby, Status, StatusRequest,
 };
-use crate::peers::state::ask::{PeerClient, PeerRequest};
+use crate::peers::state::client::{PeerClient, PeerRequest};
 use crate::state::config::Config;
 
 /// The peer URLs of each other member: those that this member last knew, or else those of `--initial-cluster`.
-pub fn others(config: &Config, known: Option<&Peers>) -> Vec<Vec<String>> {
+pub fn remote_peer_urls(config: &Config, known: Option<&PeersFile>) -> Vec<Vec<String>> {
     let configured = config.first_members().into_iter().filter(|member| member.name != config.name);
     let all: Vec<Vec<String>> = match known {
-        Some(Peers { member_id, members, .. }) => {
+        Some(PeersFile { member_id, members, .. }) => {
             members.iter().filter(|of| of.id != *member_id).map(|of| of.peer_urls.clone()).collect()
         }
         None => configured.map(|member| member.peer_urls).collect(),
@@ -33,16 +33,16 @@ pub struct Survey(pub(crate) Vec<(Vec<String>, Result<Status, CallError>)>);
 
 impl Survey {
     /// Asks all `others` at the same time. `cluster_id` is that of the sender, if it knows its cluster.
-    pub async fn take(
+    pub async fn collect(
         client: &PeerClient,
         cluster_id: Option<u64>,
         others: &[Vec<String>],
         request: &StatusRequest,
-        wait: Duration,
+        timeout: Duration,
     ) -> Self {
         let asking = others.iter().map(|urls| async {
-            let status = match protocol::call(client, urls, STATUS, request, wait).await {
-                Err(CallError::Unsupported) => view_of_etcd(client, urls, wait).await,
+            let status = match protocol::call(client, urls, STATUS, request, timeout).await {
+                Err(CallError::Unsupported) => fetch_etcd_view(client, urls, timeout).await,
                 status => status,
             };
             (urls.clone(), status.and_then(|status| check_owner(status, urls, cluster_id)))
@@ -59,17 +59,17 @@ impl Survey {
     }
 
     /// The views of those that can be of the same cluster as the member `own` with this history.
-    pub(crate) fn of_history(
+    pub(crate) fn with_same_history(
         &self,
         own: Caller,
-        history: &History,
+        history: &LogHistory,
     ) -> impl Iterator<Item = &ClusterView> {
         self.views()
             .filter(move |view| view.cluster_id == own.cluster_id && !view.contradicts(history))
     }
 
     /// The URLs of those that have the same cluster id, but another history.
-    pub(crate) fn with_other_history(&self, own: Caller, history: &History) -> Vec<String> {
+    pub(crate) fn forked_peer_urls(&self, own: Caller, history: &LogHistory) -> Vec<String> {
         let apart = self
             .views()
             .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history));
@@ -78,25 +78,26 @@ impl Survey {
 
     /// Whether a cluster with another history works, and expects a member at `urls`. etcd and the previous release would
     /// mix both histories, so they count even without a leader.
-    pub(crate) fn leads_other_history(
+    pub(crate) fn has_active_fork(
         &self,
         own: Caller,
         urls: &[String],
-        history: &History,
+        history: &LogHistory,
     ) -> bool {
         self.views().any(|view| {
             view.cluster_id == own.cluster_id
                 && view.contradicts(history)
                 && (view.has_leader || view.history.is_none())
-                && at(&view.members, urls).is_some()
+                && find_by_urls(&view.members, urls).is_some()
         })
     }
 
     /// Whether the member `own` was replaced without a command, and the cluster still expects a member at `urls`.
-    pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &History) -> bool {
-        self.of_history(own, history).any(|view| {
+    pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &LogHistory) -> bool {
+        self.with_same_history(own, history).any(|view| {
             view.removals.has_replaced(own.member_id)
-                && (at(&view.members, urls).is_some() || view.removals.expects(urls))
+                && (find_by_urls(&view.members, urls).is_some()
+                    || view.removals.expects_rejoin(urls))
         })
     }
 
@@ -105,7 +106,7 @@ impl Survey {
     pub(crate) fn can_spare(&self, FullDisk { own, members, .. }: &FullDisk) -> bool {
         let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
             matches!(status, Ok(Status::Running(view)) if view.cluster_id == own.cluster_id && !view.has_little_space)
-                && at(members, urls).is_some_and(|member| !member.is_learner)
+                && find_by_urls(members, urls).is_some_and(|member| !member.is_learner)
         };
         let voters = members.iter().filter(|member| !member.is_learner).count();
         self.0.iter().filter(counts).count() > voters / 2
@@ -117,7 +118,7 @@ impl Survey {
         self.views().filter(|view| view.has_leader || view.member_id == 0).any(|view| {
             let running = self.0.iter().filter(|(urls, status)| {
                 matches!(status, Ok(Status::Running(other)) if other.cluster_id == view.cluster_id)
-                    && at(&view.members, urls).is_some_and(|member| !member.is_learner)
+                    && find_by_urls(&view.members, urls).is_some_and(|member| !member.is_learner)
             });
             let voters = view.members.iter().filter(|member| !member.is_learner);
             view.is_confirmed || running.count() > voters.count() / 2
@@ -125,20 +126,20 @@ impl Survey {
     }
 
     /// Whether all others run, and none of them `can` help.
-    pub(crate) fn is_hopeless(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
+    pub(crate) fn no_peer_can_help(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
         self.views().filter(|view| !can(view)).count() == self.0.len()
     }
 
     /// The highest index that any member of the same history knows this one to have applied.
-    pub fn applied_by(&self, own: Caller, history: &History) -> u64 {
-        let verified = self.of_history(own, history).filter(|view| view.is_applied_verified);
+    pub fn applied_by(&self, own: Caller, history: &LogHistory) -> u64 {
+        let verified = self.with_same_history(own, history).filter(|view| view.is_applied_verified);
         let known = verified.filter_map(|view| view.applied.get(&own.member_id));
         known.copied().max().unwrap_or(0)
     }
 
     /// The member at these peer URLs, as each of the others knows it.
     pub(crate) fn listed_at(&self, urls: &[String]) -> impl Iterator<Item = &Member> {
-        self.views().filter_map(|view| at(&view.members, urls))
+        self.views().filter_map(|view| find_by_urls(&view.members, urls))
     }
 
     /// One phrase for each other member.
@@ -170,7 +171,7 @@ impl ClusterView {
     }
 
     /// Whether this member has another history. Of etcd's, only the members that have served are known.
-    pub(crate) fn contradicts(&self, other: &History) -> bool {
+    pub(crate) fn contradicts(&self, other: &LogHistory) -> bool {
         let has_served =
             |member: &Member| Some(member.id) == other.restored && !member.client_urls.is_empty();
         self.members.iter().any(has_served)
@@ -179,7 +180,7 @@ impl ClusterView {
 }
 
 /// The member that has one of these peer URLs.
-pub(crate) fn at<'m>(members: &'m [Member], urls: &[String]) -> Option<&'m Member> {
+pub(crate) fn find_by_urls<'m>(members: &'m [Member], urls: &[String]) -> Option<&'m Member> {
     members.iter().find(|member| member.peer_urls.iter().any(|url| urls.contains(url)))
 }
 
@@ -192,7 +193,7 @@ fn check_owner(
     cluster_id: Option<u64>,
 ) -> Result<Status, CallError> {
     let is_owner = match &status {
-        Status::Running(view) => match at(&view.members, urls) {
+        Status::Running(view) => match find_by_urls(&view.members, urls) {
             // etcd does not tell its id, and a member that has just joined does not list itself.
             Some(listed) => listed.id == view.member_id || view.peer_urls().is_empty(),
             // The cluster may know the member under another name by now.
@@ -208,14 +209,14 @@ fn check_owner(
 }
 
 /// Builds the status of a peer from etcd's `/members` endpoint.
-async fn view_of_etcd(
+async fn fetch_etcd_view(
     client: &PeerClient,
     urls: &[String],
-    wait: Duration,
+    timeout: Duration,
 ) -> Result<Status, CallError> {
-    let response = client.ask_any(urls, &PeerRequest::get("/members"), wait).await;
+    let response = client.request_any(urls, &PeerRequest::get("/members"), timeout).await;
     let view = response.and_then(|response| {
-        let id = response.headers.get(crate::peers::state::ask::CLUSTER_ID)?.to_str().ok()?;
+        let id = response.headers.get(crate::peers::state::client::CLUSTER_ID)?.to_str().ok()?;
         Some(ClusterView {
             cluster_id: u64::from_str_radix(id, 16).ok()?,
             members: serde_json::from_slice(&response.body).ok()?,

@@ -20,7 +20,7 @@ pub struct InitialCluster {
     pub cluster_id: u64,
     /// The members that the first entries of the log add, by their ids. Empty if this member joins a cluster, because
     /// then it gets these entries from the leader.
-    pub first: Vec<Member>,
+    pub initial_members: Vec<Member>,
     /// If this member joins a cluster: the members of that cluster. They are used until the log has arrived.
     pub remotes: Vec<Member>,
 }
@@ -37,21 +37,29 @@ impl InitialCluster {
     ///
     /// # Errors
     /// [`StartError::Bootstrap`].
-    pub fn of_new(config: &Config) -> Result<Self, StartError> {
+    pub fn for_new_cluster(config: &Config) -> Result<Self, StartError> {
         let first = configured_members(config)?;
-        let member_id = own(config, &first)?.id;
+        let member_id = find_local_member(config, &first)?.id;
         let ids: Vec<u64> = first.iter().map(|member| member.id).collect();
-        Ok(Self { member_id, cluster_id: id::cluster_id(&ids), first, remotes: Vec::new() })
+        Ok(Self {
+            member_id,
+            cluster_id: id::cluster_id(&ids),
+            initial_members: first,
+            remotes: Vec::new(),
+        })
     }
 
     /// An existing cluster. This member finds its id there by its URLs.
     ///
     /// # Errors
     /// [`StartError::Bootstrap`] with etcd's text.
-    pub fn of_existing(config: &Config, there: ExistingCluster) -> Result<Self, StartError> {
-        let mut here = configured_members(config)?;
-        match_by_urls(&mut here, &there.members).map_err(|reason| {
-            let there = shown(&there);
+    pub fn for_existing_cluster(
+        config: &Config,
+        there: ExistingCluster,
+    ) -> Result<Self, StartError> {
+        let mut configured = configured_members(config)?;
+        match_by_urls(&mut configured, &there.members).map_err(|reason| {
+            let there = format_cluster(&there);
             StartError::Bootstrap(format!("error validating peerURLs {there}: {reason}"))
         })?;
         let learners = there.members.iter().filter(|member| member.is_learner).count();
@@ -60,9 +68,9 @@ impl InitialCluster {
             return Err(StartError::Bootstrap(text.to_owned()));
         }
         Ok(Self {
-            member_id: own(config, &here)?.id,
+            member_id: find_local_member(config, &configured)?.id,
             cluster_id: there.cluster_id,
-            first: Vec::new(),
+            initial_members: Vec::new(),
             remotes: there.members,
         })
     }
@@ -71,14 +79,14 @@ impl InitialCluster {
     /// entries.
     pub fn for_restart(config: &Config) -> Option<Self> {
         match config.initial_cluster_state {
-            ClusterState::New => Self::of_new(config).ok(),
+            ClusterState::New => Self::for_new_cluster(config).ok(),
             ClusterState::Existing => None,
         }
     }
 }
 
 /// Sorted peer URLs of all other configured members. A member that joins a cluster asks them about it.
-pub fn urls_of_others(config: &Config) -> Vec<String> {
+pub fn remote_peer_urls(config: &Config) -> Vec<String> {
     let others = config.first_members().into_iter().filter(|member| member.name != config.name);
     let mut urls: Vec<String> = others.flat_map(|member| member.peer_urls).collect();
     urls.sort();
@@ -100,7 +108,7 @@ fn configured_members(config: &Config) -> Result<Vec<Member>, StartError> {
     Ok(members)
 }
 
-fn own<'m>(config: &Config, members: &'m [Member]) -> Result<&'m Member, StartError> {
+fn find_local_member<'m>(config: &Config, members: &'m [Member]) -> Result<&'m Member, StartError> {
     let name = &config.name;
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let text =
@@ -120,17 +128,17 @@ enum Mismatch {
     SameUrls,
 }
 
-/// Gives each configured member (`here`) the id of the existing member (`there`) that has the same URLs.
-fn match_by_urls(here: &mut [Member], there: &[Member]) -> Result<(), Mismatch> {
-    if here.len() != there.len() {
+/// Gives each configured member (`configured`) the id of the existing member (`there`) that has the same URLs.
+fn match_by_urls(configured: &mut [Member], there: &[Member]) -> Result<(), Mismatch> {
+    if configured.len() != there.len() {
         return Err(Mismatch::Count);
     }
-    let mut matched = vec![false; here.len()];
+    let mut matched = vec![false; configured.len()];
     for member in there {
-        let urls: Vec<&[String]> = here.iter().map(|own| &own.peer_urls[..]).collect();
+        let urls: Vec<&[String]> = configured.iter().map(|own| &own.peer_urls[..]).collect();
         let place = same_urls::position(&urls, &member.peer_urls)
             .ok_or_else(|| Mismatch::Unknown { id: member.id, urls: member.peer_urls.join(" ") })?;
-        here[place].id = member.id;
+        configured[place].id = member.id;
         matched[place] = true;
     }
     if matched.contains(&false) {
@@ -139,7 +147,7 @@ fn match_by_urls(here: &mut [Member], there: &[Member]) -> Result<(), Mismatch> 
     Ok(())
 }
 
-fn shown(there: &ExistingCluster) -> String {
+fn format_cluster(there: &ExistingCluster) -> String {
     let members: Vec<String> = there
         .members
         .iter()
@@ -185,14 +193,18 @@ mod tests {
 
     #[test]
     fn all_members_of_a_new_cluster_begin_with_the_same_entries() {
-        let (a, b) = (InitialCluster::of_new(&config("a")), InitialCluster::of_new(&config("b")));
+        let (a, b) = (
+            InitialCluster::for_new_cluster(&config("a")),
+            InitialCluster::for_new_cluster(&config("b")),
+        );
         let (a, b) = (a.expect("a cluster"), b.expect("a cluster"));
-        assert_eq!((&a.first, a.cluster_id), (&b.first, b.cluster_id));
+        assert_eq!((&a.initial_members, a.cluster_id), (&b.initial_members, b.cluster_id));
         assert_ne!(a.member_id, b.member_id);
-        assert!(a.first.is_sorted_by_key(|member| member.id));
+        assert!(a.initial_members.is_sorted_by_key(|member| member.id));
         // As etcd 3.7.1 computes them for these URLs and the default token.
         assert_eq!(format!("{:x}", a.cluster_id), CLUSTER);
-        let ids: Vec<String> = a.first.iter().map(|member| format!("{:x}", member.id)).collect();
+        let ids: Vec<String> =
+            a.initial_members.iter().map(|member| format!("{:x}", member.id)).collect();
         assert_eq!(ids, MEMBERS);
     }
 
@@ -201,22 +213,23 @@ mod tests {
 
     #[test]
     fn a_member_that_joins_has_the_id_that_it_was_added_with() {
-        let here = config("b");
+        let configured = config("b");
         let known = [
             (7, "http://localhost:22380"),
             (3, "http://127.0.0.1:12380"),
             (5, "http://127.0.0.1:32380"),
         ];
-        let begins = InitialCluster::of_existing(&here, there(&known)).expect("all are there");
+        let begins = InitialCluster::for_existing_cluster(&configured, there(&known))
+            .expect("all are there");
         assert_eq!((begins.member_id, begins.cluster_id), (7, 9));
-        assert!(begins.first.is_empty());
+        assert!(begins.initial_members.is_empty());
         assert_eq!(begins.remotes.len(), 3);
     }
 
     #[test]
     fn who_is_not_in_the_cluster_does_not_join_it() {
         let refused = |known: &[(u64, &str)]| {
-            InitialCluster::of_existing(&config("b"), there(known))
+            InitialCluster::for_existing_cluster(&config("b"), there(known))
                 .expect_err("not there")
                 .to_string()
         };
@@ -234,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_name_that_is_in_no_cluster_is_refused() {
-        let refused = InitialCluster::of_new(&config("d")).expect_err("no d").to_string();
+        let refused = InitialCluster::for_new_cluster(&config("d")).expect_err("no d").to_string();
         assert_eq!(refused, "couldn't find local name \"d\" in the initial cluster configuration");
     }
 

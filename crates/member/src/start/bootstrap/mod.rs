@@ -38,17 +38,17 @@ use prost::Message;
 use crate::leases::state::Leases;
 use crate::lifecycle::Lifecycle;
 use crate::network_thread::wakes::StreamWakers;
-use crate::peers::Links;
+use crate::peers::NetworkSetup;
 use crate::peers::state::PeerHandles;
-use crate::peers::state::ask::PeerClient;
+use crate::peers::state::client::PeerClient;
 use crate::peers::state::network::NoNetwork;
 use crate::raft::RaftThread;
 use crate::raft::log::Log;
 use crate::raft::state::handle::RaftHandle;
 use crate::raft::state::lost_entries;
 use crate::repair::corruption::PEER_HASHES_MAX;
-use crate::repair::state::files::{Peers, RepairFiles};
-use crate::repair::state::history::{EMPTY, FIRST_TERM};
+use crate::repair::state::files::{PeersFile, RepairFiles};
+use crate::repair::state::history::{EMPTY_ORIGIN, FIRST_TERM};
 use crate::repair::state::protocol::Caller;
 use crate::repair::state::repair_state::RepairState;
 use crate::repair::state::ticket::JoinSecret;
@@ -73,9 +73,9 @@ pub struct MemberParts<D: Disk> {
 }
 
 /// What a member gets from the process in which it runs.
-pub struct Process {
+pub struct Environment {
     pub peer_client: PeerClient,
-    pub links: Links,
+    pub links: NetworkSetup,
     /// The network threads, with the one for other members.
     pub network_threads: usize,
     /// The time of this start since 1970.
@@ -90,13 +90,13 @@ pub struct Process {
     pub join_secret: Option<JoinSecret>,
 }
 
-impl Process {
+impl Environment {
     /// For a start at the present time, without links to other members.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
             peer_client,
-            links: Links::Other(Box::new(NoNetwork)),
+            links: NetworkSetup::Other(Box::new(NoNetwork)),
             network_threads,
             unix_time,
             seed: None,
@@ -112,16 +112,16 @@ impl Process {
 /// Opens or creates the data, and makes a member of it. `begins` is the cluster for a first start.
 ///
 /// # Errors
-/// [`StartError`]: why the member cannot start.
+/// [`StartError`]: cause the member cannot start.
 pub fn boot<D: Disk>(
     config: Config,
     begins: Option<&InitialCluster>,
-    process: Process,
+    process: Environment,
     disk: D,
     found: OpenedStorage,
     tokens: TokenProvider,
 ) -> Result<MemberParts<D>, StartError> {
-    let Process {
+    let Environment {
         peer_client,
         links,
         network_threads,
@@ -152,27 +152,35 @@ pub fn boot<D: Disk>(
     });
     // The error of the log comes first, because it explains better what is wrong with the directory.
     let mut log = log?;
-    let LoadedStore { store, attachments, unswept, cluster, version, mut lessor, mut users } =
-        opened?;
+    let LoadedStore {
+        store,
+        attachments,
+        pending_compaction: unswept,
+        cluster,
+        version,
+        mut lessor,
+        mut users,
+    } = opened?;
     if was_damaged {
         // After an error, the next start is slow too.
         let _ = disk.remove(&paths.read_all_records());
     }
     lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
     let files = RepairFiles::new(disk.clone(), &config);
-    let saved = log.check_saved(files.peers(), found.applied, store.reader().current_revision());
+    let saved =
+        log.reconcile_peers_file(files.peers(), found.applied, store.reader().current_revision());
     if config.force_new_cluster {
         log.force_new(&config, cluster.clone())?;
     }
     refuse_removed(&log, &cluster)?;
-    let first_rows = users.begin();
+    let first_rows = users.init_revision();
     for attachment in attachments {
         // If the lease of a record does not exist any more, its key has no lease.
         let _ = lessor.attach(&attachment.key, attachment.lease);
     }
     let reader = store.reader();
     let (hub, catch_up) = Hub::new(reader.current_revision(), reader.compact_revision());
-    let replayed = match log.begins {
+    let replayed = match log.is_new {
         true => 0,
         false => log.start.entries.last().map_or(log.start.mark.0, |entry| entry.index),
     };
@@ -226,10 +234,10 @@ pub fn boot<D: Disk>(
     let shared = raft_log.state();
     shared.update_is_learner();
     for feature in &shared.config.features {
-        shared.metrics.feature_gate(feature.name, feature.beta, feature.enabled);
+        shared.metrics.set_feature_gate(feature.name, feature.beta, feature.enabled);
     }
     if let Some(version) = version {
-        shared.metrics.cluster_version(None, &version.short());
+        shared.metrics.set_cluster_version(None, &version.short());
     }
     let raft_config = RaftConfig {
         id: shared.member_id,
@@ -244,7 +252,7 @@ pub fn boot<D: Disk>(
     };
     let conf_state = log.start.conf_state.clone();
     let mut node = Node::new(&raft_config, log.start)?;
-    node.keep_lacked_entries(shared.config.lacked_bytes_max());
+    node.set_backlog_bytes_max(shared.config.backlog_bytes_max());
     let options = applier::Options {
         persists_checkpoints: shared.config.has(Gate::LeaseCheckpointPersist),
         max_learners: shared.config.max_learners,
@@ -259,7 +267,7 @@ struct OpenLog<D: Disk> {
     wal: Wal<D>,
     start: InitialState,
     /// Whether this start created the log, or its first entries.
-    begins: bool,
+    is_new: bool,
     member_id: u64,
     cluster_id: u64,
 }
@@ -267,7 +275,12 @@ struct OpenLog<D: Disk> {
 impl<D: Disk> OpenLog<D> {
     /// Returns the contents of the file `peers`, without what does not match this log. The store is at `applied` and
     /// `revision`.
-    fn check_saved(&self, saved: Option<Peers>, applied: Applied, revision: i64) -> Peers {
+    fn reconcile_peers_file(
+        &self,
+        saved: Option<PeersFile>,
+        applied: Applied,
+        revision: i64,
+    ) -> PeersFile {
         let InitialState { hard_state, entries, .. } = &self.start;
         let mut saved = saved.filter(|saved| saved.member_id == self.member_id).unwrap_or_default();
         let committed = entries
@@ -276,18 +289,21 @@ impl<D: Disk> OpenLog<D> {
         let (index, term) =
             committed.map_or((applied.index, applied.term), |entry| (entry.index, entry.term));
         // A member that has joined gets the first entries too, but they do not show with which store the log began.
-        let is_founder =
-            if self.begins { !entries.is_empty() } else { saved.history.origin == Some(EMPTY) };
-        saved.history.cut(index, term);
-        saved.removals.cut(index);
+        let is_founder = if self.is_new {
+            !entries.is_empty()
+        } else {
+            saved.history.origin == Some(EMPTY_ORIGIN)
+        };
+        saved.history.truncate(index, term);
+        saved.removals.truncate(index);
         let is_unused = entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
         // The restore of an empty snapshot shows only by the vote that it writes.
         let has_empty_snapshot = applied.term == FIRST_TERM && is_unused && hard_state.vote != 0;
-        if applied.term == FIRST_TERM && revision > EMPTY {
+        if applied.term == FIRST_TERM && revision > EMPTY_ORIGIN {
             (saved.history.origin, saved.history.restored) =
                 (Some(revision), is_unused.then_some(self.member_id));
         } else if is_founder && term <= FIRST_TERM || has_empty_snapshot {
-            saved.history.origin = Some(EMPTY);
+            saved.history.origin = Some(EMPTY_ORIGIN);
         }
         saved
     }
@@ -302,7 +318,7 @@ impl<D: Disk> OpenLog<D> {
         let wal_commit = self.start.hard_state.commit;
         let is_sole_voter = cluster.has_sole_voter(id);
         keep_committed(&mut self.start, is_sole_voter, |entry| {
-            cluster.follow([entry], config.max_learners)?;
+            cluster.apply_conf_changes([entry], config.max_learners)?;
             Ok::<_, StartError>(cluster.has_sole_voter(id))
         })?;
         if cluster.removed.contains(&id) {
@@ -314,7 +330,7 @@ impl<D: Disk> OpenLog<D> {
         // A learner cannot lead, so it becomes a voter before the others are removed.
         let learns = cluster.members.get(&id).is_some_and(|own| own.is_learner);
         let context = match learns {
-            true => conf_change::promotion(id),
+            true => conf_change::promotion_context(id),
             false => Member { id, peer_urls, ..Member::default() }.json(),
         };
         let members = cluster.members.into_keys().filter(|member| !learns || *member != id);
@@ -376,7 +392,7 @@ fn bootstrap_log<D: Disk>(
         conf_state: ConfState::default(),
         applied: 0,
     };
-    Ok(OpenLog { wal, start, begins: true, member_id, cluster_id })
+    Ok(OpenLog { wal, start, is_new: true, member_id, cluster_id })
 }
 
 /// Writes the entries that add the first members. There are none if this member joins a cluster.
@@ -384,10 +400,10 @@ fn save_first_entries<D: Disk>(
     begins: &InitialCluster,
     wal: &mut Wal<D>,
 ) -> Result<(HardState, Vec<Entry>), StartError> {
-    if begins.first.is_empty() {
+    if begins.initial_members.is_empty() {
         return Ok(Default::default());
     }
-    let changes = begins.first.iter().map(|member| ConfChange {
+    let changes = begins.initial_members.iter().map(|member| ConfChange {
         id: 0,
         kind: ConfChangeKind::AddNode,
         node_id: member.id,
@@ -453,17 +469,21 @@ fn reopen_log<D: Disk>(
         wal.save(Some(&implied), &[], true)?;
         contents.hard_state = implied;
     }
-    passed_versions::leave_out(&mut contents.entries, &mut contents.follows, found.applied.index);
+    passed_versions::trim_incompatible_entries(
+        &mut contents.entries,
+        &mut contents.prev_entry,
+        found.applied.index,
+    );
     // If the store has no `ConfState`, the log has all membership changes.
     let conf_state = found.conf_state.clone().unwrap_or_default();
     let start = InitialState {
         hard_state: contents.hard_state,
-        mark: contents.follows,
+        mark: contents.prev_entry,
         entries: contents.entries,
         conf_state,
         applied: found.applied.index,
     };
-    Ok(OpenLog { wal, start, begins: begins.is_some(), member_id, cluster_id })
+    Ok(OpenLog { wal, start, is_new: begins.is_some(), member_id, cluster_id })
 }
 
 /// Refuses to start a member that was removed from its cluster.
@@ -482,7 +502,7 @@ fn open_wal<D: Disk>(
     mark: &SnapshotMark,
     applied: Applied,
 ) -> Result<(Wal<D>, Contents), StartError> {
-    let options = etched_wal::Options { known: applied.index, ..wal_options(config) };
+    let options = etched_wal::Options { applied_index: applied.index, ..wal_options(config) };
     let opened = match Wal::open(disk.clone(), dir, mark, &options) {
         Err(etched_wal::Error::Locked { path }) => {
             tracing::warn!(
@@ -508,7 +528,7 @@ fn open_wal<D: Disk>(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use etched_apply::raft_request::Field;
+    use etched_apply::raft_request::RequestKind;
     use etched_proto::etcdserverpb as pb;
     use etched_sim::{Loss, SimDisk};
 
@@ -526,9 +546,9 @@ mod tests {
     fn starts_at_the_same_time_make_ids_that_are_far_apart() {
         let [first, second] = [SimDisk::new(), SimDisk::new()].map(|disk| {
             let open = |path: &Path, options| disk.open_store(path, options);
-            let process = Process {
+            let process = Environment {
                 unix_time: Duration::from_secs(1),
-                ..Process::new(PeerClient::default(), 1)
+                ..Environment::new(PeerClient::default(), 1)
             };
             let begins = InitialCluster::for_restart(&config());
             let parts =
@@ -565,7 +585,7 @@ mod tests {
             for _ in 0..60 {
                 let value = vec![b'v'; 1000].into();
                 let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
-                propose(&shared, Field::Put, &put).await.expect("a working disk");
+                propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
             }
             shared.store.flush.commit_now().await.expect("the flusher writes all");
             crate::store::flush::defragment::run(Arc::clone(&shared)).await.expect("there is room");
@@ -583,7 +603,7 @@ mod tests {
         with_member(start_as(&disk, unflushed).expect("an empty disk"), async |shared, _| {
             for key in ["first", "last"] {
                 let put = pb::PutRequest { key: key.into(), ..Default::default() };
-                propose(&shared, Field::Put, &put).await.expect("a working disk");
+                propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
             }
             disk.crash_after(0);
         });

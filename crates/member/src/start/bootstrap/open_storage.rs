@@ -40,20 +40,21 @@ pub fn open_storage<D: Disk>(
     received: &ReceivedSnapshots,
 ) -> Result<StorageAndDatabase<D::File>, StartError> {
     let paths = config.paths();
-    etched_datadir::restore::refuse_unfinished(disk, &config.data_dir)?;
+    etched_datadir::restore::check_no_unfinished(disk, &config.data_dir)?;
     // A member that joins a cluster gets the data from there.
     if config.initial_cluster_state == ClusterState::New {
-        data_below::refuse(disk, &config.data_dir)?;
+        data_below::check(disk, &config.data_dir)?;
     }
-    let folder = paths.store.parent().unwrap_or(&paths.member);
+    let directory = paths.store.parent().unwrap_or(&paths.member);
     let io_error = |action: &str| {
-        let action = format!("access data directory: {action} {}", folder.display());
+        let action = format!("access data directory: {action} {}", directory.display());
         |source| StartError::Io { action, source }
     };
-    disk.create_dir(folder).map_err(io_error("mkdir"))?;
+    disk.create_dir(directory).map_err(io_error("mkdir"))?;
     let cache_bytes = config.cache_bytes;
-    let (etcds, converted) = takeover::take_over(disk, &paths, config.max_learners, open)?.unzip();
-    let names = disk.list(folder).map_err(io_error("open"))?;
+    let (etcd_database, converted) =
+        takeover::take_over(disk, &paths, config.max_learners, open)?.unzip();
+    let names = disk.list(directory).map_err(io_error("open"))?;
     let is_there = names.iter().any(|name| paths.store.ends_with(name));
     // A snapshot mark above 0 means that there was a store, and that the log may not have all of its data. Then a
     // missing store is an error. This reads the whole log, so it is done only if the store is missing.
@@ -65,7 +66,7 @@ pub fn open_storage<D: Disk>(
     let options = etched_storage::Options {
         cache_bytes,
         create,
-        outlasts_full_disk: true,
+        survives_full_disk: true,
         margin_file: Some(paths.margin()),
         ..Default::default()
     };
@@ -76,7 +77,7 @@ pub fn open_storage<D: Disk>(
         None => wait_for_storage(&paths, &options, open).map(|opened| (opened, None)),
     };
     let (mut opened, mut indexing) = open_with(converted.flatten())?;
-    two_logs::refuse(disk, &paths, opened.1.applied.index)?;
+    two_logs::check(disk, &paths, opened.1.applied.index)?;
     if opened.1.format < FORMAT_VERSION {
         tracing::warn!(
             path = %paths.store.display(),
@@ -93,7 +94,7 @@ pub fn open_storage<D: Disk>(
         opened = drop_saved_index(&damage, &|| wait_for_storage(&paths, &options, open))?;
     }
     let (storage, boot) = opened;
-    Ok((OpenedStorage { storage, boot, indexing }, etcds))
+    Ok((OpenedStorage { storage, boot, indexing }, etcd_database))
 }
 
 /// Replaces a file whose saved index has this `damage` by a copy without it. The copy verifies all other rows.
@@ -124,11 +125,11 @@ fn wait_for_storage(
     options: &etched_storage::Options,
     open: &OpenStore<'_>,
 ) -> Result<OpenedFile, etched_storage::Error> {
-    let mut said = false;
+    let mut has_warned = false;
     loop {
         match open(&paths.store, options.clone()) {
             Err(error @ etched_storage::Error::InUse { .. }) => {
-                if !std::mem::replace(&mut said, true) {
+                if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
                         "{error}; waiting for it to end (db file is flocked by another process, or taking too long)"
                     );

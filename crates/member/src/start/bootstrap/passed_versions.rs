@@ -9,9 +9,9 @@
 //! of etcd 3.8.0-alpha.0 ends on them, also in a cluster of etcd. So they are left out too, like the clear passwords
 //! of etcd 3.4.
 
-use etched_apply::entry::{has_clear_password, with_decoded};
-use etched_apply::raft_request::{Decoded, Request};
-use etched_apply::v2_request::OldRequest;
+use etched_apply::entry::{has_plaintext_password, with_decoded};
+use etched_apply::raft_request::{DecodedEntry, Request};
+use etched_apply::v2_request::V2Request;
 use etched_cluster::version::{OWN, Version};
 use etched_wal::{Entry, EntryKind};
 
@@ -20,9 +20,13 @@ const BYTES_MAX: usize = 64;
 
 /// Removes all entries up to the last one that a new member could not apply. `follows` is the index and term before the
 /// first entry; `applied` is the store's index.
-pub(super) fn leave_out(entries: &mut Vec<Entry>, follows: &mut (u64, u64), applied: u64) {
+pub(super) fn trim_incompatible_entries(
+    entries: &mut Vec<Entry>,
+    follows: &mut (u64, u64),
+    applied: u64,
+) {
     let passed = &entries[..entries.partition_point(|entry| entry.index <= applied)];
-    let last = above_clusters_version(passed).max(passed.iter().rposition(is_of_old_api));
+    let last = last_above_cluster_version(passed).max(passed.iter().rposition(is_legacy_request));
     if let Some(place) = last {
         let last = entries.drain(..=place).next_back().expect("the range has an entry");
         *follows = (last.index, last.term);
@@ -30,24 +34,27 @@ pub(super) fn leave_out(entries: &mut Vec<Entry>, follows: &mut (u64, u64), appl
 }
 
 /// The place of the last entry that set a version above the cluster's.
-fn above_clusters_version(passed: &[Entry]) -> Option<usize> {
-    let set = passed.iter().enumerate().filter_map(|(place, entry)| Some((place, set_by(entry)?)));
+fn last_above_cluster_version(passed: &[Entry]) -> Option<usize> {
+    let set = passed
+        .iter()
+        .enumerate()
+        .filter_map(|(place, entry)| Some((place, version_set_by(entry)?)));
     let set: Vec<(usize, Version)> = set.collect();
     let now = OWN.min(set.last()?.1);
     set.iter().rfind(|(_, version)| *version > now).map(|(place, _)| *place)
 }
 
-fn is_of_old_api(entry: &Entry) -> bool {
-    OldRequest::of(entry).is_some() || has_clear_password(entry)
+fn is_legacy_request(entry: &Entry) -> bool {
+    V2Request::from_entry(entry).is_some() || has_plaintext_password(entry)
 }
 
 /// The cluster version that an entry sets.
-fn set_by(entry: &Entry) -> Option<Version> {
+fn version_set_by(entry: &Entry) -> Option<Version> {
     if entry.kind != EntryKind::Normal || entry.data.len() > BYTES_MAX {
         return None;
     }
     let version = with_decoded(entry, |decoded| match decoded {
-        Some(Decoded { request: Some(Request::ClusterVersionSet(set)), .. }) => {
+        Some(DecodedEntry { request: Some(Request::ClusterVersionSet(set)), .. }) => {
             Ok(Version::parse(&set.ver))
         }
         _ => Ok(None),
@@ -57,7 +64,7 @@ fn set_by(entry: &Entry) -> Option<Version> {
 
 #[cfg(test)]
 mod tests {
-    use etched_apply::raft_request::{Field, encode_message};
+    use etched_apply::raft_request::{RequestKind, encode_message};
     use etched_proto::etcdserverpb::PutRequest;
     use etched_proto::membershippb::ClusterVersionSetRequest;
 
@@ -71,15 +78,15 @@ mod tests {
         let entry = |(version, index): (&&str, u64)| {
             let set = ClusterVersionSetRequest { ver: (*version).to_owned() };
             let data = match *version {
-                "" => encode_message(u64::MAX, Field::Put, &PutRequest::default()),
+                "" => encode_message(u64::MAX, RequestKind::Put, &PutRequest::default()),
                 OLD => b"\x08\x85\x01\x12\x03PUT\x1a\x0a/0/version\x22\x053.5.0\x28\0"[..].into(),
-                _ => encode_message(u64::MAX, Field::ClusterVersionSet, &set),
+                _ => encode_message(u64::MAX, RequestKind::ClusterVersionSet, &set),
             };
             Entry { term: 2, index, kind: EntryKind::Normal, data }
         };
         let mut entries: Vec<Entry> = versions.iter().zip(1..).map(entry).collect();
         let mut follows = (0, 0);
-        leave_out(&mut entries, &mut follows, applied);
+        trim_incompatible_entries(&mut entries, &mut follows, applied);
         (follows, entries.iter().map(|entry| entry.index).collect())
     }
 

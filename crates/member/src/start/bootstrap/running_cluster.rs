@@ -13,10 +13,10 @@ use etched_cluster::version::{self, Version};
 use etched_datadir::error::StartError;
 use tokio::task::JoinSet;
 
-use crate::cluster::older_releases::{self, Situation, UnsafeRelease};
-use crate::cluster::peer_versions::{downgrade_enabled, versions_of};
-use crate::peers::state::ask::{PeerClient, PeerRequest, PeerResponse};
-use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
+use crate::cluster::older_releases::{self, ClusterConditions, UnsafeRelease};
+use crate::cluster::peer_versions::{downgrade_enabled, fetch_versions};
+use crate::peers::state::client::{PeerClient, PeerRequest, PeerResponse};
+use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, remote_peer_urls};
 use crate::state::config::Config;
 
 /// Timeout for a member's response with the members of its cluster, as in etcd.
@@ -31,18 +31,18 @@ pub async fn refuse_running_cluster(
     config: &Config,
     peer_client: &PeerClient,
 ) -> Result<(), StartError> {
-    let begins = InitialCluster::of_new(config)?;
+    let initial = InitialCluster::for_new_cluster(config)?;
     // Connecting, TLS and the request take up to four round trips.
     let wait = Duration::from_secs(1) + 2 * config.election_timeout;
-    let mut answers = JoinSet::new();
-    for url in urls_of_others(config) {
+    let mut responses = JoinSet::new();
+    for url in remote_peer_urls(config) {
         let peer_client = peer_client.clone();
-        answers.spawn(async move { cluster_of(&peer_client, &[url], wait, false).await });
+        responses.spawn(async move { fetch_cluster(&peer_client, &[url], wait, false).await });
     }
-    while let Some(answer) = answers.join_next().await {
-        if let Ok(Ok(there)) = answer {
-            refuse_bootstrapped(begins.member_id, &there.members)?;
-            refuse_second_cluster(config, &begins, &there)?;
+    while let Some(response) = responses.join_next().await {
+        if let Ok(Ok(existing)) = response {
+            refuse_bootstrapped(initial.member_id, &existing.members)?;
+            refuse_second_cluster(config, &initial, &existing)?;
         }
     }
     Ok(())
@@ -50,8 +50,8 @@ pub async fn refuse_running_cluster(
 
 /// Refuses to start a member that has lost its data: the other members know that it has served before. As a new member
 /// it would forget its votes.
-fn refuse_bootstrapped(own: u64, there: &[Member]) -> Result<(), StartError> {
-    let known = there.iter().find(|member| member.id == own);
+fn refuse_bootstrapped(own: u64, existing: &[Member]) -> Result<(), StartError> {
+    let known = existing.iter().find(|member| member.id == own);
     if known.is_some_and(|member| !member.client_urls.is_empty()) {
         let text = format!(
             "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
@@ -72,17 +72,20 @@ fn refuse_bootstrapped(own: u64, there: &[Member]) -> Result<(), StartError> {
 /// served in it, and the token is another one, so that no id is the same.
 fn refuse_second_cluster(
     config: &Config,
-    begins: &InitialCluster,
-    there: &ExistingCluster,
+    initial: &InitialCluster,
+    existing: &ExistingCluster,
 ) -> Result<(), StartError> {
     let has_served = |member: &Member| !member.client_urls.is_empty();
     let is_replaced = |new: &Member| {
-        let old = |url| there.members.iter().find(|old| old.peer_urls.contains(url));
+        let old = |url| existing.members.iter().find(|old| old.peer_urls.contains(url));
         let fits = |old: &Member| old.id != new.id && (new.name != config.name || has_served(old));
         new.peer_urls.iter().all(|url| old(url).is_some_and(fits))
     };
-    let serves = there.members.iter().any(has_served);
-    if there.cluster_id == begins.cluster_id || !serves || begins.first.iter().all(is_replaced) {
+    let serves = existing.members.iter().any(has_served);
+    if existing.cluster_id == initial.cluster_id
+        || !serves
+        || initial.initial_members.iter().all(is_replaced)
+    {
         return Ok(());
     }
     let text = "another cluster already runs at the URLs in --initial-cluster. To join it, add this member \
@@ -96,36 +99,38 @@ fn refuse_second_cluster(
 /// [`StartError::Bootstrap`] with etcd's text.
 pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCluster, StartError> {
     let refused = |text: String| StartError::Bootstrap(text);
-    let there = cluster_of(peer_client, &urls_of_others(config), MEMBERS_TIMEOUT, true)
+    let existing = fetch_cluster(peer_client, &remote_peer_urls(config), MEMBERS_TIMEOUT, true)
         .await
         .map_err(|reason| refused(format!("cannot fetch cluster info from peer urls: {reason}")))?;
-    let begins = InitialCluster::of_existing(config, there)?;
-    if !is_compatible(config, peer_client, &begins)
+    let initial = InitialCluster::for_existing_cluster(config, existing)?;
+    if !is_compatible(config, peer_client, &initial)
         .await
         .map_err(|error| refused(error.to_string()))?
     {
         return Err(refused("incompatible with current running cluster".to_owned()));
     }
-    refuse_bootstrapped(begins.member_id, &begins.remotes)?;
-    Ok(begins)
+    refuse_bootstrapped(initial.member_id, &initial.remotes)?;
+    Ok(initial)
 }
 
 /// Asks `urls` in turn for the members of the cluster, until one answers.
-async fn cluster_of(
+async fn fetch_cluster(
     peer_client: &PeerClient,
     urls: &[String],
     wait: Duration,
-    says_why: bool,
+    log_errors: bool,
 ) -> Result<ExistingCluster, &'static str> {
     for url in urls {
-        let answer = peer_client.ask(url, PeerRequest::get("/members"), wait).await;
-        let joined = answer.map_err(NoMembers::Request).and_then(|told| read_members(&told));
+        let response = peer_client.request(url, PeerRequest::get("/members"), wait).await;
+        let joined = response
+            .map_err(FetchMembersError::Request)
+            .and_then(|peer_response| read_members(&peer_response));
         match joined {
             Ok(joined) if joined.members.is_empty() => {
                 return Err("failed to get raft cluster member(s) from the given URLs");
             }
             Ok(joined) => return Ok(joined),
-            Err(error) if says_why => {
+            Err(error) if log_errors => {
                 let address = format!("{url}/members");
                 tracing::warn!(address, %error, "failed to get cluster response");
             }
@@ -137,7 +142,7 @@ async fn cluster_of(
 
 /// Why another member has not told its cluster.
 #[derive(Debug, thiserror::Error)]
-enum NoMembers {
+enum FetchMembersError {
     #[error(transparent)]
     Request(etched_transport::Error),
     #[error(transparent)]
@@ -146,9 +151,9 @@ enum NoMembers {
     ClusterId(#[from] std::num::ParseIntError),
 }
 
-fn read_members(told: &PeerResponse) -> Result<ExistingCluster, NoMembers> {
-    let members: Vec<Member> = serde_json::from_slice(&told.body)?;
-    let id = told.headers.get("x-etcd-cluster-id").and_then(|value| value.to_str().ok());
+fn read_members(peer_response: &PeerResponse) -> Result<ExistingCluster, FetchMembersError> {
+    let members: Vec<Member> = serde_json::from_slice(&peer_response.body)?;
+    let id = peer_response.headers.get("x-etcd-cluster-id").and_then(|value| value.to_str().ok());
     let cluster_id = u64::from_str_radix(id.unwrap_or_default(), 16)?;
     Ok(ExistingCluster { cluster_id, members })
 }
@@ -160,17 +165,18 @@ fn read_members(told: &PeerResponse) -> Result<ExistingCluster, NoMembers> {
 async fn is_compatible(
     config: &Config,
     peer_client: &PeerClient,
-    begins: &InitialCluster,
+    initial: &InitialCluster,
 ) -> Result<bool, UnsafeRelease> {
     // The peer port shows neither users nor alarms.
     let has_users = config.root_password.is_some();
-    let own = Situation { has_users, has_alarm: false, max_learners: config.max_learners };
+    let own = ClusterConditions { has_users, has_alarm: false, max_learners: config.max_learners };
     let wait = config.request_timeout();
-    let others = || begins.remotes.iter().filter(|member| member.id != begins.member_id);
-    let client = |member: &Member| peer_client.before_streams(begins.cluster_id, member.id, None);
+    let others = || initial.remotes.iter().filter(|member| member.id != initial.member_id);
+    let client =
+        |member: &Member| peer_client.for_unverified_recipient(initial.cluster_id, member.id, None);
     let mut found = Vec::new();
     for member in others() {
-        if let Some(versions) = versions_of(&client(member), member, wait).await {
+        if let Some(versions) = fetch_versions(&client(member), member, wait).await {
             older_releases::check(&member.name, &versions.server, own)?;
             found.push(versions);
         }
@@ -182,7 +188,7 @@ async fn is_compatible(
             break;
         }
     }
-    let allowed = version::joinable(downgrade);
+    let allowed = version::joinable_versions(downgrade);
     let clusters: Vec<Version> =
         found.iter().filter_map(|versions| Version::parse(&versions.cluster)).collect();
     if let Some(version) = clusters.iter().find(|version| !allowed.contains(version)) {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use etched_apply::raft_request::{Field, encode_message};
+use etched_apply::raft_request::{RequestKind, encode_message};
 use etched_cluster::initial::InitialMember;
 use etched_proto::{etcdserverpb as pb, raftpb};
 use etched_sim::{Loss, Rng, SimDisk};
@@ -47,7 +47,7 @@ fn puts(keys: Range<u8>) -> Vec<Bytes> {
     let put = |key: u8| {
         let value = Rng::new(key.into()).bytes(RECORD_BYTES).into();
         let put = pb::PutRequest { key: vec![key].into(), value, ..Default::default() };
-        encode_message(1, Field::Put, &put)
+        encode_message(1, RequestKind::Put, &put)
     };
     keys.map(put).collect()
 }
@@ -119,7 +119,7 @@ fn a_step_without_space_frees_the_log_that_was_kept_for_other_members() {
         burst(&mut member, &log[..count], |_| count);
     }
     let before = disk.reserved_bytes();
-    disk.set_left_for_store(Some(MIB + MIB / 8));
+    disk.set_store_free_bytes(Some(MIB + MIB / 8));
     member.flush().expect("the flusher waits");
     assert!(disk.reserved_bytes() + MIB < before);
     disk.restart(Loss::Unsynced);
@@ -133,10 +133,10 @@ fn rounds() -> Vec<Bytes> {
         log.extend(puts(round..round + 16));
         let (key, range_end) = (vec![round + 1].into(), vec![u8::MAX].into());
         let deletion = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
-        log.push(encode_message(1, Field::DeleteRange, &deletion));
+        log.push(encode_message(1, RequestKind::DeleteRange, &deletion));
         let revision = 1 + 17 * i64::from(round + 1);
         let compaction = pb::CompactionRequest { revision, physical: false };
-        log.push(encode_message(1, Field::Compaction, &compaction));
+        log.push(encode_message(1, RequestKind::Compaction, &compaction));
     }
     log
 }

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_failpoints::{Failpoint, hit};
-use etched_storage::Retired;
+use etched_storage::RetiredFile;
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Impairment, Transition};
 use crate::raft::state::handle::RaftHandle;
-use crate::state::background::Pace;
+use crate::state::background::Throttle;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::state::Store;
@@ -28,15 +28,15 @@ const STEP_BYTES: usize = 1 << 20;
 /// The number of throttled steps is limited to this multiple of the steps that the initial file size needs. Otherwise a
 /// throttled copy might never finish under a load that writes as fast as it copies. The limit is generous, because
 /// steps count uncompressed records.
-const RESTED_PARTS: u64 = 6;
+const THROTTLED_STEPS_FACTOR: u64 = 6;
 
 /// Bytes by which the replaced file shrinks in one step. A step keeps the disk busy for a few milliseconds.
 const SHRINK_BYTES: u64 = 8 << 20;
 /// The longest wait for readers of the replaced file. After that, the system frees the whole file at once when its last
 /// reader is done.
-const READERS_MAX: Duration = Duration::from_secs(10);
+const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two checks for readers.
-const READERS_PAUSE: Duration = Duration::from_millis(20);
+const READERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// With this gate, the health service reports NOT_SERVING during the copy, so that clients use another member. etched
 /// still answers requests, because they need not wait here.
@@ -65,21 +65,21 @@ pub async fn run(shared: Arc<MemberState>) -> Result<(), Error> {
 }
 
 /// As [`run`], when no operator has asked for it. The copy pauses for requests, and clients are not sent to other members.
-pub(crate) async fn run_unasked(shared: Arc<MemberState>) -> Result<(), Error> {
+pub(crate) async fn run_automatic(shared: Arc<MemberState>) -> Result<(), Error> {
     defragment(shared, false).await
 }
 
-async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Error> {
-    let turn = Arc::clone(shared.store.flush.defragmenting()).lock_owned().await;
+async fn defragment(shared: Arc<MemberState>, is_manual: bool) -> Result<(), Error> {
+    let guard = Arc::clone(shared.store.flush.defragment_lock()).lock_owned().await;
     let (done, wait) = oneshot::channel();
     let member = Arc::clone(&shared);
     let work = move || {
-        let (result, old) = match copy(&member, is_asked) {
+        let (result, old) = match copy(&member, is_manual) {
             Ok(old) => (Ok(()), Some(old)),
             Err(error) => (Err(error), None),
         };
         // The copy is in use, so the next call can begin.
-        drop(turn);
+        drop(guard);
         // The client may be gone.
         let _ = done.send(result);
         if let Some(old) = old {
@@ -90,8 +90,8 @@ async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Erro
     wait.await.map_err(|_| Error::Stopped)?
 }
 
-fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
-    let stops_serving = is_asked && shared.config.has(STOP_SERVING);
+fn copy(shared: &MemberState, is_manual: bool) -> Result<RetiredFile, Error> {
+    let stops_serving = is_manual && shared.config.has(STOP_SERVING);
     let started = Instant::now();
     tracing::info!("starting to defragment");
     shared.metrics.defrag_inflight.set(1.0);
@@ -104,7 +104,7 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
         );
         shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, true));
     }
-    let result = copy_in_steps(&shared.raft, &shared.store, is_asked);
+    let result = copy_in_steps(&shared.raft, &shared.store, is_manual);
     if stops_serving {
         tracing::info!(service = "", status = "SERVING", "grpc service status changed");
         shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, false));
@@ -117,14 +117,14 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
     Ok(old)
 }
 
-fn copy_in_steps(raft: &RaftHandle, store: &Store, is_asked: bool) -> Result<Retired, Error> {
+fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<RetiredFile, Error> {
     let mut copy = store.storage.begin_defragment()?;
     hit(Failpoint::DefragBeforeCopy);
     let live_bytes = store.storage.sizes()?.live_bytes;
-    let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
-    let mut pace = Pace::new(&raft.status);
+    let mut throttled_steps_left = THROTTLED_STEPS_FACTOR * live_bytes.div_ceil(STEP_BYTES as u64);
+    let mut pace = Throttle::new(&raft.status);
     let mut is_busy = false;
-    while match (is_asked, is_busy) {
+    while match (is_manual, is_busy) {
         (true, _) => copy.step_quickly()?,
         (false, true) => copy.step_during_writes(STEP_BYTES)?,
         (false, false) => copy.step(STEP_BYTES)?,
@@ -132,10 +132,10 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_asked: bool) -> Result<Ret
         if store.flush.is_stopping() {
             return Err(Error::Stopped);
         }
-        let rest = pace.rest(&raft.status);
-        is_busy = !is_asked && !rest.is_zero() && rested > 0;
+        let rest = pace.next_delay(&raft.status);
+        is_busy = !is_manual && !rest.is_zero() && throttled_steps_left > 0;
         if is_busy {
-            rested -= 1;
+            throttled_steps_left -= 1;
             std::thread::sleep(rest);
         }
         pace.begin_slice();
@@ -145,15 +145,16 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_asked: bool) -> Result<Ret
 
 /// Shrinks the replaced file step by step, with pauses, and frees it. Waits for its readers, but not for long. If
 /// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
-fn shrink(raft: &RaftHandle, store: &Store, mut old: Retired) {
-    let Some(_turn) = store.flush.shrinking().try_lock() else { return };
-    let deadline = Instant::now() + READERS_MAX;
-    let mut pace = Pace::new(&raft.status);
+fn shrink(raft: &RaftHandle, store: &Store, mut old: RetiredFile) {
+    let Some(_guard) = store.flush.shrink_lock().try_lock() else { return };
+    let deadline = Instant::now() + READERS_TIMEOUT;
+    let mut pace = Throttle::new(&raft.status);
     while old.shrink(SHRINK_BYTES) {
-        if store.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
+        if store.flush.is_stopping() || (old.has_readers() && Instant::now() > deadline) {
             return;
         }
-        let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&raft.status) };
+        let rest =
+            if old.has_readers() { READERS_POLL_INTERVAL } else { pace.next_delay(&raft.status) };
         std::thread::sleep(rest);
         pace.begin_slice();
     }
@@ -176,7 +177,7 @@ mod tests {
             for _ in 0..3 {
                 run(Arc::clone(&shared)).await.expect("there is room");
                 // The system frees nothing of the file while this reader exists.
-                assert!(shared.store.flush.defragmenting().try_lock().is_ok());
+                assert!(shared.store.flush.defragment_lock().try_lock().is_ok());
             }
             drop(reader);
         });
@@ -201,7 +202,7 @@ mod tests {
         while copy.step(STEP_BYTES)? {}
         storage.commit(second, Durability::Buffered)?;
         let mut old = copy.finish(|| true)?;
-        assert!(!old.is_read());
+        assert!(!old.has_readers());
         while old.shrink(300_000) {}
         Ok(())
     }

@@ -16,22 +16,22 @@ use etched_proto::etcdserverpb::DeleteRangeRequest;
 use etched_storage::Margin;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::network_thread::deadlines::within;
+use crate::network_thread::deadlines::with_deadline;
 use crate::state::member::MemberState;
 use crate::store::flush::space;
 use crate::store::state::disk_state::FileState;
 
 /// A deletion of more keys may have to be measured. For fewer keys there is always space, unless the file is
-/// [`FileState::UsedUp`].
+/// [`FileState::Exhausted`].
 const KEYS_MAX: usize = 100;
 /// If this many bytes are free, and [`KEY_BYTES`] for each key, nothing is measured.
-const PLENTY_BYTES: u64 = 256 << 20;
+const LOW_SPACE_BYTES: u64 = 256 << 20;
 const KEY_BYTES: u64 = 4096;
 /// Bytes of a tombstone in addition to its key.
 const TOMBSTONE_HEAD_BYTES: usize = 4;
 /// There is always space for this many bytes of tombstones of expired leases in one commit, unless the file is
-/// [`FileState::UsedUp`].
-pub(crate) const FEW_TOMBSTONES_BYTES: u64 = 128 << 10;
+/// [`FileState::Exhausted`].
+pub(crate) const GUARANTEED_TOMBSTONE_BYTES: u64 = 128 << 10;
 
 /// The most bytes that the file needs for the tombstone of a key of this length.
 pub(crate) fn tombstone_bytes(key_bytes: usize) -> u64 {
@@ -52,7 +52,7 @@ impl MemberState {
     /// # Errors
     /// [`Error::NoSpace`].
     pub fn admit_tombstones(&self) -> Result<(), Error> {
-        match self.store.disk.file() == FileState::UsedUp {
+        match self.store.disk.file() == FileState::Exhausted {
             true => Err(Error::NoSpace),
             false => Ok(()),
         }
@@ -72,7 +72,7 @@ impl MemberState {
     }
 
     fn needs_measure(&self, keys: usize) -> bool {
-        keys > KEYS_MAX && space::available_bytes(self) < PLENTY_BYTES + keys as u64 * KEY_BYTES
+        keys > KEYS_MAX && space::available_bytes(self) < LOW_SPACE_BYTES + keys as u64 * KEY_BYTES
     }
 
     /// Refuses to revoke a lease whose keys the store's file cannot delete. The caller keeps a returned guard until the
@@ -95,7 +95,7 @@ impl MemberState {
             });
             bytes
         };
-        Box::pin(self.measure(bytes)).await.map(Some)
+        Box::pin(self.check_tombstone_space(bytes)).await.map(Some)
     }
 
     /// Refuses a request that deletes more keys than the store's file has space for. There is one such request at a
@@ -115,16 +115,16 @@ impl MemberState {
             }
             bytes
         };
-        self.measure(bytes).await
+        self.check_tombstone_space(bytes).await
     }
 
     /// Checks that the file has space for the tombstones that `bytes` counts.
-    async fn measure(
+    async fn check_tombstone_space(
         &self,
         bytes: impl FnOnce() -> u64 + Send + 'static,
     ) -> Result<OwnedMutexGuard<()>, Error> {
         let measured = async {
-            let turn = self.store.flush.deleting().clone().lock_owned().await;
+            let guard = self.store.flush.deletion_lock().clone().lock_owned().await;
             // Earlier changes go into the file first. There they can need more than twice their bytes in memory.
             self.store.flush.commit_now().await.map_err(|_| Error::Stopped)?;
             let (storage, reader) = (Arc::clone(&self.store.storage), self.reader.clone());
@@ -136,13 +136,13 @@ impl MemberState {
             };
             self.lifecycle.threads.spawn("measure", work).map_err(|_| Error::Stopped)?;
             match fits.await {
-                Ok(Ok(true)) => Ok(turn),
+                Ok(Ok(true)) => Ok(guard),
                 Ok(Ok(false)) => Err(Error::NoSpace),
                 // The store cannot be read, and the member ends.
                 Ok(Err(_)) | Err(_) => Err(Error::Stopped),
             }
         };
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
-        within(Some(deadline), measured).await.unwrap_or(Err(Error::Timeout))
+        with_deadline(Some(deadline), measured).await.unwrap_or(Err(Error::Timeout))
     }
 }

@@ -5,7 +5,7 @@
 //!   └── again ──> new data is refused, by alarm NOSPACE; the step leaves less space free
 //!         └── again ──> deletions are refused too, see `deletions`; it leaves still less
 //!               └── again ──> pause, until the operator makes space
-//! look_for_space ──> there is space: deletions are taken again, and new data when the alarm is disarmed
+//! recheck_space ──> there is space: deletions are taken again, and new data when the alarm is disarmed
 //! ```
 //! All entries of the log must still fit into the file. Otherwise the log could never be shortened. So each kind of
 //! change is refused while there is still space for the changes that were accepted before. Compactions are always
@@ -19,10 +19,10 @@ use etched_storage::{Durability, Error as StorageError, Margin};
 use super::{Flusher, space};
 use crate::state::clock;
 use crate::store::state::disk_state::FileState;
-use crate::store::state::flush_queue::Step;
+use crate::store::state::flush_queue::FlushStep;
 
 /// Time between two checks whether there is space again.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// This many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
 /// Deletions are accepted again when there is space for this many bytes of tombstones.
@@ -41,7 +41,7 @@ impl Flusher {
     }
 
     /// The space that a commit of `step` must leave free.
-    pub(super) fn margin(&self, step: &Step) -> Margin {
+    pub(super) fn margin(&self, step: &FlushStep) -> Margin {
         let is_short = self.lacks_space() || self.shared.has_nospace_alarm();
         // Removals, or a compaction.
         let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
@@ -49,7 +49,7 @@ impl Flusher {
             Margin::None
         } else if !is_short {
             Margin::Data
-        } else if self.shared.store.disk.file() == FileState::UsedUp {
+        } else if self.shared.store.disk.file() == FileState::Exhausted {
             Margin::LastDeletions
         } else {
             Margin::Deletions
@@ -62,7 +62,7 @@ impl Flusher {
         if self.free_space()? {
             return Ok(());
         }
-        match self.shared.store.disk.commit_refused() {
+        match self.shared.store.disk.on_commit_no_space() {
             FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
                 "what-to-do" = "make room on the disk of the data directory",
@@ -73,7 +73,7 @@ impl Flusher {
                     "the disk has no room for deletions either; only compactions are taken"
                 );
             }
-            FileState::UsedUp => self.paused_until = Some(clock::now() + PAUSE),
+            FileState::Exhausted => self.paused_until = Some(clock::now() + SPACE_CHECK_INTERVAL),
         }
         self.shared.report_full_disk();
         Ok(())
@@ -83,13 +83,13 @@ impl Flusher {
     /// whether anything was freed.
     fn free_space(&mut self) -> Result<bool, StorageError> {
         self.shared.store.flush.take_dropped(&mut self.removals);
-        let mut gave = false;
+        let mut has_freed = false;
         while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
-            let mut step = Step::default();
+            let mut step = FlushStep::default();
             self.take_slice(&mut step.commit);
             self.unsynced_since.get_or_insert_with(clock::now);
             match self.commit(step, Durability::Checkpoint) {
-                Ok(true) if !self.shared.store.flush.is_stopping() => gave = true,
+                Ok(true) if !self.shared.store.flush.is_stopping() => has_freed = true,
                 Err(error) if !error.is_no_space() => return Err(error),
                 // The next commit finds out that the raft thread is gone.
                 _ => break,
@@ -101,12 +101,12 @@ impl Flusher {
         if let Some(log) = self.shared.store.log() {
             log.free_space();
         }
-        self.share_with_log()?;
-        Ok(gave)
+        self.release_space_to_log()?;
+        Ok(has_freed)
     }
 
     /// Gives a full log some of the space that the store owns.
-    pub(super) fn share_with_log(&self) -> Result<(), StorageError> {
+    pub(super) fn release_space_to_log(&self) -> Result<(), StorageError> {
         let store = &self.shared.store;
         // Each search for free pages reads much, so this waits for the last removal.
         if store.disk.log_is_full()
@@ -132,10 +132,10 @@ impl Flusher {
 
     /// After the disk was full: checks whether there is space for deletions and for new records again, when no records
     /// are left to remove. Until there is space, the alarm is raised again each time it is disarmed.
-    pub(super) fn look_for_space(&mut self) -> Result<(), StorageError> {
+    pub(super) fn recheck_space(&mut self) -> Result<(), StorageError> {
         // A client that waits for a physical compaction expects the freed space after it.
         let is_awaited = self.removals.is_due();
-        let is_due = self.next_look <= clock::now() || is_awaited;
+        let is_due = self.next_space_check <= clock::now() || is_awaited;
         let log_is_full = is_awaited && self.shared.store.disk.log_is_full();
         if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
             return Ok(());
@@ -148,16 +148,16 @@ impl Flusher {
         }
         let (storage, disk) = (&self.shared.store.storage, &self.shared.store.disk);
         let needed = space::NEW_RECORDS_BYTES + self.shared.store.lease_reserve();
-        disk.records_measured(storage.has_space_for(needed, Margin::Data)?);
+        disk.set_records_fit(storage.has_space_for(needed, Margin::Data)?);
         if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
-            disk.tombstones_fit();
+            disk.on_tombstones_fit();
         }
         if self.lacks_space() {
             self.shared.report_full_disk();
         } else if !self.shared.has_nospace_alarm() {
-            disk.alarm_ended();
+            disk.on_alarm_disarmed();
         }
-        self.next_look = clock::now() + PAUSE;
+        self.next_space_check = clock::now() + SPACE_CHECK_INTERVAL;
         Ok(())
     }
 }

@@ -34,18 +34,18 @@ use etched_storage::{Applied, Commit, Durability, Error as StorageError};
 use etched_wal::SnapshotMark;
 
 use crate::raft::state::event::Event;
-use crate::state::background::Pace;
+use crate::state::background::Throttle;
 use crate::state::clock;
 use crate::state::member::MemberState;
-use crate::store::state::flush_queue::{Step, tell};
+use crate::store::state::flush_queue::{FlushStep, notify_committed};
 use crate::store::state::removals;
-use crate::store::state::removals::Removals;
+use crate::store::state::removals::RecordRemovals;
 
 /// A checkpoint is due after this many removed records. Until then their space cannot be used again.
 const CHECKPOINT_REMOVED: usize = 100_000;
 /// A checkpoint is also due when the removed bytes reach the store's size divided by this, and at least
 /// [`REMOVED_BYTES_MIN`].
-const REMOVED_PART: u64 = 128;
+const REMOVED_BYTES_DIVISOR: u64 = 128;
 const REMOVED_BYTES_MIN: u64 = 1 << 20;
 /// A checkpoint is due this long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
@@ -62,7 +62,7 @@ pub struct Flusher {
     /// Bytes that the log had at the last checkpoint.
     checkpoint_log_bytes: u64,
     log_bytes: u64,
-    removals: Removals,
+    removals: RecordRemovals,
     /// When the next slice of records may be removed.
     next_removal: Instant,
     /// Records removed since the last checkpoint.
@@ -75,7 +75,7 @@ pub struct Flusher {
     /// second one the pages of removed records.
     idle_checkpoints: u32,
     /// On a full disk, the time of the next check for space.
-    next_look: Instant,
+    next_space_check: Instant,
     /// After a step that found no space at all, the time of the next attempt.
     paused_until: Option<Instant>,
     /// The last commit has left writes in memory, because they found no space.
@@ -93,13 +93,13 @@ impl Flusher {
             conf_state,
             checkpoint_log_bytes: 0,
             log_bytes: 0,
-            removals: Removals::default(),
+            removals: RecordRemovals::default(),
             next_removal: clock::now(),
             removed: 0,
             frees_pages: false,
             unsynced_since: None,
             idle_checkpoints: 0,
-            next_look: clock::now(),
+            next_space_check: clock::now(),
             paused_until: None,
             has_backlog: false,
         };
@@ -113,7 +113,7 @@ impl Flusher {
         self.shared.store.set_lease_reserve(reserve);
         let left = space::available_bytes(&self.shared);
         let for_data = left.saturating_sub(reserve);
-        self.shared.store.flush.set_fitting_bytes(space::waiting_bytes_max(for_data));
+        self.shared.store.flush.set_disk_capacity_bytes(space::waiting_bytes_max(for_data));
         left
     }
 
@@ -123,7 +123,7 @@ impl Flusher {
     /// The store's file failed: the process must stop. The log still holds everything.
     pub fn run(mut self) -> Result<(), StorageError> {
         let result = self.write_until_stopped();
-        self.shared.store.flush.end();
+        self.shared.store.flush.close();
         result
     }
 
@@ -132,7 +132,7 @@ impl Flusher {
         self.measure_deletion_space()?;
         while self.write_next_step(None)? {
             if self.paused_until.take().is_some() {
-                self.shared.store.flush.pause(full_disk::PAUSE);
+                self.shared.store.flush.pause(full_disk::SPACE_CHECK_INTERVAL);
             }
         }
         // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
@@ -154,9 +154,9 @@ impl Flusher {
     /// The time at which there is work even without new changes.
     fn next_deadline(&self) -> Option<Instant> {
         let removal_at = self.removals.is_due().then_some(self.next_removal);
-        let watches_space =
-            self.was_full() || self.shared.store.lease_reserve() > deletions::FEW_TOMBSTONES_BYTES;
-        let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_look);
+        let watches_space = self.was_full()
+            || self.shared.store.lease_reserve() > deletions::GUARANTEED_TOMBSTONE_BYTES;
+        let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_space_check);
         [self.checkpoint_at(), removal_at, look_at].into_iter().flatten().min()
     }
 
@@ -171,18 +171,18 @@ impl Flusher {
     /// last step.
     pub fn write_next_step(&mut self, at_most: Option<Instant>) -> Result<bool, StorageError> {
         let wake_at = [self.next_deadline(), at_most].into_iter().flatten().min();
-        let (mut step, is_last) = self.shared.store.flush.next(wake_at);
+        let (mut step, is_last) = self.shared.store.flush.next_step(wake_at);
         self.take_removals(&mut step, is_last);
         let logged = step.log_bytes.max(self.log_bytes);
         let left = self.limit_waiting_bytes();
         let due = logged.saturating_sub(self.checkpoint_log_bytes)
             >= space::checkpoint_log_bytes(&self.shared.config, left)
-            || self.has_removed_much()
+            || self.removals_need_checkpoint()
             || self.frees_pages
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
-        let going_on = match self.commit(step, durability) {
+        let should_continue = match self.commit(step, durability) {
             // The next start applies the log again.
             Err(StorageError::NoSpace { usable: true, .. })
                 if self.shared.store.flush.is_stopping() =>
@@ -193,35 +193,35 @@ impl Flusher {
                 self.make_space(&error)?;
                 if self.removals.is_due() {
                     // `make_space` may have removed the last records of a compaction. Its client is answered below.
-                    self.look_for_space()?;
+                    self.recheck_space()?;
                 }
                 true
             }
             done => {
-                let going_on = done? && !is_last;
-                if going_on {
-                    self.look_for_space()?;
+                let should_continue = done? && !is_last;
+                if should_continue {
+                    self.recheck_space()?;
                 }
-                going_on
+                should_continue
             }
         };
-        if going_on {
+        if should_continue {
             self.shared.store.count_pages()?;
-            self.share_with_log()?;
+            self.release_space_to_log()?;
             self.measure_deletion_space()?;
             if !self.was_full() {
-                self.next_look = clock::now() + full_disk::PAUSE;
+                self.next_space_check = clock::now() + full_disk::SPACE_CHECK_INTERVAL;
             }
         }
         // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
         self.shared.raft.status.stored.store(self.applied.index, Ordering::Release);
-        self.answer_removed();
-        Ok(going_on)
+        self.notify_compaction_waiters();
+        Ok(should_continue)
     }
 
     /// Whether the records that were removed since the last checkpoint are worth a checkpoint. Without one, the file
     /// would grow instead of using their pages.
-    fn has_removed_much(&self) -> bool {
+    fn removals_need_checkpoint(&self) -> bool {
         if self.removed == 0 {
             return false;
         }
@@ -229,18 +229,18 @@ impl Flusher {
         let mean = live_bytes / self.shared.store.storage.view().counts().records.max(1);
         let bytes = mean.saturating_mul(self.removed as u64);
         self.removed >= CHECKPOINT_REMOVED
-            || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_PART)
+            || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_BYTES_DIVISOR)
     }
 
     /// Writes the oldest waiting step on this thread.
     #[cfg(any(test, feature = "testing"))]
     pub fn commit_waiting(&mut self) -> Result<bool, StorageError> {
-        let (step, _) = self.shared.store.flush.next(Some(clock::now()));
+        let (step, _) = self.shared.store.flush.next_step(Some(clock::now()));
         self.commit(step, Durability::Buffered)
     }
 
     /// Puts the next slice of removals into the commit, if it is time for one.
-    fn take_removals(&mut self, step: &mut Step, is_last: bool) {
+    fn take_removals(&mut self, step: &mut FlushStep, is_last: bool) {
         // At a stop, the remaining records are left for the next start, which continues the compaction.
         let due = match is_last {
             true => {
@@ -263,7 +263,11 @@ impl Flusher {
 
     /// Writes a step. Returns false if the raft thread has ended. Then the flusher ends too, and the next start applies
     /// the log again.
-    fn commit(&mut self, mut step: Step, durability: Durability) -> Result<bool, StorageError> {
+    fn commit(
+        &mut self,
+        mut step: FlushStep,
+        durability: Durability,
+    ) -> Result<bool, StorageError> {
         if step.since.is_none() {
             step.commit.applied = self.applied;
             step.log_bytes = self.log_bytes;
@@ -271,7 +275,7 @@ impl Flusher {
         let removes = !step.commit.removed.is_empty() || !step.commit.rows.is_empty();
         let nothing_new = step.since.is_none() && !removes;
         if nothing_new && (durability == Durability::Buffered || self.unsynced_since.is_none()) {
-            tell(step.committed);
+            notify_committed(step.committed);
             return Ok(true);
         }
         // For invariant 2. If the raft thread has ended, the next start applies the log again.
@@ -283,7 +287,7 @@ impl Flusher {
         assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
         step.commit.margin = self.margin(&step);
         step.commit.reserved_bytes = self.shared.store.lease_reserve();
-        let (started, mut pace) = (clock::now(), Pace::new(&self.shared.raft.status));
+        let (started, mut pace) = (clock::now(), Throttle::new(&self.shared.raft.status));
         failpoints::before(&step.commit);
         if let Err(error) = self.shared.store.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;
@@ -294,16 +298,16 @@ impl Flusher {
         failpoints::after(&step.commit);
         self.shared.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
         if !step.commit.removed.is_empty() {
-            self.next_removal = clock::now() + pace.rest(&self.shared.raft.status);
+            self.next_removal = clock::now() + pace.next_delay(&self.shared.raft.status);
         }
         // For invariant 3.
         self.has_backlog = self.shared.store.storage.has_backlog();
-        self.committed(step, if self.has_backlog { Durability::Buffered } else { durability });
+        self.after_commit(step, if self.has_backlog { Durability::Buffered } else { durability });
         Ok(true)
     }
 
-    fn committed(&mut self, step: Step, durability: Durability) {
-        let Step { commit, dropped, committed, log_bytes, since, .. } = step;
+    fn after_commit(&mut self, step: FlushStep, durability: Durability) {
+        let FlushStep { commit, dropped, committed, log_bytes, since, .. } = step;
         let is_idle = since.is_none() && commit.removed.is_empty() && commit.rows.is_empty();
         self.idle_checkpoints = if is_idle { self.idle_checkpoints + 1 } else { 0 };
         self.removals.add(dropped);
@@ -317,7 +321,7 @@ impl Flusher {
         self.shared.store.measure_file();
         // Whoever sees that the removals are done must also see the size after them.
         self.shared.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
-        tell(committed);
+        notify_committed(committed);
         if let Some((revision, _)) = commit.records.last() {
             self.shared.raft.inbox.push(Event::Flushed(*revision));
         }
@@ -326,7 +330,7 @@ impl Flusher {
             return;
         }
         self.unsynced_since = None;
-        self.frees_pages = self.has_removed_much();
+        self.frees_pages = self.removals_need_checkpoint();
         self.removed = 0;
         self.checkpoint_log_bytes = self.log_bytes;
         let mark = SnapshotMark {
@@ -340,7 +344,7 @@ impl Flusher {
     }
 
     /// Answers physical compactions whose old records are all removed from the file.
-    fn answer_removed(&mut self) {
+    fn notify_compaction_waiters(&mut self) {
         let waiters = self.removals.take_waiters();
         if !waiters.is_empty() {
             self.shared.raft.inbox.push(Event::RecordsRemoved(waiters));

@@ -7,18 +7,18 @@ use crate::state::member::MemberState;
 
 /// Between two checkpoints, the log may grow by the free space divided by this. The store's file grows by about as much
 /// at the same time.
-const LEFT_PART: u64 = 8;
+const FREE_SPACE_DIVISOR: u64 = 8;
 /// This many bytes of records may always wait for the file: one commit that is being written, and one that is being
 /// filled. On the smallest volumes they fit into the space that is reserved for them, see
 /// [`Margin`](etched_storage::Margin).
-const WAITING_BYTES_LEAST: u64 = 2 << 20;
+const WAITING_BYTES_MIN: u64 = 2 << 20;
 /// After a full disk, new records are accepted again when there is space for this many bytes of them.
-pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_LEAST;
+pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_MIN;
 
 /// Free bytes on the volume of the store or on that of the log, whichever has less.
 pub(super) fn available_bytes(shared: &MemberState) -> u64 {
-    let of_log = |dir| RealDisk.free_bytes(dir).unwrap_or(u64::MAX);
-    let log_volume = shared.config.wal_dir.as_deref().map_or(u64::MAX, of_log);
+    let free_in = |dir| RealDisk.free_bytes(dir).unwrap_or(u64::MAX);
+    let log_volume = shared.config.wal_dir.as_deref().map_or(u64::MAX, free_in);
     shared.store.storage.available_bytes().min(log_volume)
 }
 
@@ -32,10 +32,10 @@ impl MemberState {
 /// Bytes of log after which a checkpoint is due. Only a checkpoint frees old files of the log and the space of removed
 /// records. So on a volume with little space it comes earlier than configured, but not with each commit.
 pub(super) fn checkpoint_log_bytes(config: &Config, left: u64) -> u64 {
-    config.checkpoint_log_bytes.min((left / LEFT_PART).max(config.commit_bytes as u64))
+    config.checkpoint_log_bytes.min((left / FREE_SPACE_DIVISOR).max(config.commit_bytes as u64))
 }
 
 /// Most bytes of records that may wait for the file. All of them must still fit into it when the disk is full.
 pub(super) fn waiting_bytes_max(left: u64) -> usize {
-    usize::try_from((left / LEFT_PART).max(WAITING_BYTES_LEAST)).unwrap_or(usize::MAX)
+    usize::try_from((left / FREE_SPACE_DIVISOR).max(WAITING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

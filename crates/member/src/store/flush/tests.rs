@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::{Loss, SimDisk};
 
@@ -36,7 +36,7 @@ fn put_many(member: &mut SteppedMember<SimDisk>, length: usize) {
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
     };
     let txn = pb::TxnRequest { success: (0..KEYS).map(put).collect(), ..Default::default() };
-    member.propose(Field::Txn, &txn).expect("a working disk");
+    member.propose(RequestKind::Txn, &txn).expect("a working disk");
 }
 
 fn all() -> pb::DeleteRangeRequest {
@@ -47,7 +47,7 @@ fn all() -> pb::DeleteRangeRequest {
 fn compact(member: &mut SteppedMember<SimDisk>) {
     let revision = member.shared.reader.current_revision();
     let request = pb::CompactionRequest { revision, ..Default::default() };
-    member.propose(Field::Compaction, &request).expect("a working disk");
+    member.propose(RequestKind::Compaction, &request).expect("a working disk");
     while member.is_sweeping() {
         member.sweep().expect("a working disk");
     }
@@ -67,19 +67,19 @@ fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_space
     member.flush().expect("there is room");
     let dropped = removing(&member.shared);
     assert!(dropped > KEYS / 2, "all but one slice is there still");
-    member.propose(Field::DeleteRange, &all()).expect("a working disk");
-    disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
+    member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
+    disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
     member.flush().expect("the flusher waits");
     assert_eq!(removing(&member.shared), 0);
     let shared = Arc::clone(&member.shared);
     assert!(shared.reader.memory_bytes() > 0, "the tombstones have no room");
-    disk.set_left_for_store(None);
+    disk.set_store_free_bytes(None);
     member.flush().expect("there is room");
     assert_eq!(shared.reader.memory_bytes(), 0);
     drop((member, shared));
     disk.restart(Loss::Unsynced);
     let again = start(&disk);
-    assert_eq!((again.shared.reader.keys(), again.shared.reader.current_revision()), (0, 4));
+    assert_eq!((again.shared.reader.key_count(), again.shared.reader.current_revision()), (0, 4));
 }
 
 #[test]
@@ -89,9 +89,9 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
     put_many(&mut member, 1);
     // Without a leader, the member cannot raise its alarm.
     member.shared.raft.status.leader.store(0, Ordering::Relaxed);
-    disk.set_left_for_store(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
+    disk.set_store_free_bytes(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
     while member.shared.reader.memory_bytes() > 0 {
-        assert_ne!(member.shared.store.disk.file(), FileState::UsedUp);
+        assert_ne!(member.shared.store.disk.file(), FileState::Exhausted);
         member.flush().expect("a working disk");
     }
     assert_ne!(member.shared.store.disk.file(), FileState::Writable);
@@ -102,14 +102,14 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
 fn space_that_comes_from_outside_is_seen_at_the_next_look() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
-    disk.set_left_for_store(Some(0));
+    disk.set_store_free_bytes(Some(0));
     put_many(&mut member, 1);
     let is_full = |member: &SteppedMember<SimDisk>| member.shared.disk_is_full();
     while !is_full(&member) {
         member.flush().expect("a working disk");
     }
-    disk.set_left_for_store(None);
-    member.flusher().next_look = Instant::now();
+    disk.set_store_free_bytes(None);
+    member.flusher().next_space_check = Instant::now();
     member.flush().expect("there is room");
     assert!(!member.shared.store.disk.file_is_full());
 }
@@ -123,15 +123,15 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
         member_id: 7,
         alarm: pb::AlarmType::Nospace as i32,
     };
-    member.propose(Field::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
+    member.propose(RequestKind::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
     let shared = Arc::clone(&member.shared);
     // The file was full before, and its own alarm is disarmed.
-    shared.store.disk.commit_refused();
-    shared.store.disk.records_measured(true);
-    assert_eq!(shared.admit(1), Err(Error::NoSpace));
-    member.propose(Field::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
+    shared.store.disk.on_commit_no_space();
+    shared.store.disk.set_records_fit(true);
+    assert_eq!(shared.check_quota(1), Err(Error::NoSpace));
+    member.propose(RequestKind::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
     assert!(!shared.has_nospace_alarm());
-    assert_eq!(shared.admit(1), Ok(()));
+    assert_eq!(shared.check_quota(1), Ok(()));
 }
 
 #[test]
@@ -139,13 +139,13 @@ fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
     let mut member = start(&SimDisk::new());
     put_many(&mut member, 1);
     let shared = Arc::clone(&member.shared);
-    shared.store.disk.commit_refused();
-    shared.store.flush.set_fitting_bytes(0);
+    shared.store.disk.on_commit_no_space();
+    shared.store.flush.set_disk_capacity_bytes(0);
     let delete = pb::request_op::Request::RequestDeleteRange(all());
     let success = vec![pb::RequestOp { request: Some(delete) }];
     let txn = pb::TxnRequest { success, ..Default::default() };
-    member.propose(Field::Txn, &txn).expect("a working disk");
-    assert_eq!(shared.reader.keys(), 0);
+    member.propose(RequestKind::Txn, &txn).expect("a working disk");
+    assert_eq!(shared.reader.key_count(), 0);
 }
 
 #[test]
@@ -171,17 +171,17 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
     };
     let some = pb::DeleteRangeRequest { range_end: "many/00000000000000000100".into(), ..all() };
     assert_eq!(admit(&all()), Ok(()));
-    disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
+    disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
     assert_eq!(admit(&some), Ok(()), "there is room for a few");
-    while shared.store.disk.commit_refused() != FileState::UsedUp {}
+    while shared.store.disk.on_commit_no_space() != FileState::Exhausted {}
     assert_eq!(admit(&some), Err(Error::NoSpace));
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() {
     let mut member = start(&SimDisk::new());
-    member.propose(Field::DeleteRange, &all()).expect("a working disk");
+    member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
     let (shared, minute) = (&member.shared, Duration::from_secs(60));
     let status = &shared.raft.status;
     // A flusher that has stopped answers at once.
@@ -198,7 +198,7 @@ fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: 
     for _ in 0..50 {
         let (key, value) = (rng.bytes(key).into(), rng.bytes(value).into());
         member
-            .propose(Field::Put, &pb::PutRequest { key, value, ..Default::default() })
+            .propose(RequestKind::Put, &pb::PutRequest { key, value, ..Default::default() })
             .expect("a working disk");
     }
     member.flush().expect("a full disk is no error");
@@ -209,7 +209,7 @@ fn records_that_are_in_the_file_and_still_in_memory_count_once() {
     let mut member = start(&SimDisk::new());
     let value = etched_sim::Rng::new(1).bytes(1_000_000).into();
     let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
-    member.propose(Field::Put, &put).expect("a working disk");
+    member.propose(RequestKind::Put, &put).expect("a working disk");
     let shared = Arc::clone(&member.shared);
     let check = |when| {
         for bytes in [shared.store.live_bytes(), shared.store.sizes().1] {
@@ -235,24 +235,24 @@ fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
     let mut member = start(&disk);
     disk.set_store_volume(1 << 30);
     put_noise(&mut member, 1, 10, 1000);
-    disk.take_unseen(1 << 30);
+    disk.set_hidden_usage(1 << 30);
     put_noise(&mut member, 2, 10, 10_000);
     assert!(member.shared.store.storage.has_backlog());
     member.flush().expect("a full disk is no error");
     assert!(member.shared.has_nospace_alarm());
     disk.restart(Loss::Process);
-    assert_eq!(start(&disk).shared.reader.keys(), 100);
+    assert_eq!(start(&disk).shared.reader.key_count(), 100);
 }
 
 #[test]
 fn an_index_that_would_be_too_large_is_not_written() {
-    use crate::store::upkeep::index::{Job, work};
+    use crate::store::upkeep::index::{Job, run_job};
     let mut member = start(&SimDisk::new());
     put_noise(&mut member, 1, 8000, 8000);
     let shared = &member.shared;
     let mut between_steps = || assert_eq!(shared.store.storage.index_status().bytes, 0);
     assert!(
-        !work(&shared.store, &shared.reader, Job::Save, 1000, &mut between_steps)
+        !run_job(&shared.store, &shared.reader, Job::Save, 1000, &mut between_steps)
             .expect("a working disk")
     );
 }

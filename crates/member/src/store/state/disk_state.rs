@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            refused            refused
-//! Writable ──────────> Full ──────────> UsedUp
+//! Writable ──────────> Full ──────────> Exhausted
 //!    ^                 │  ^ <──────────   │      space for deletions
 //!    │           space │  │ refused       │ space
 //!    │                 v  │               │
@@ -25,12 +25,12 @@ pub(crate) enum FileState {
     /// New records do not fit. Tombstones do.
     Full,
     /// Tombstones do not fit either.
-    UsedUp,
+    Exhausted,
     /// New records fit again, but alarm NOSPACE is still active.
     Recovered,
 }
 
-use FileState::{Full, Recovered, UsedUp, Writable};
+use FileState::{Exhausted, Full, Recovered, Writable};
 
 /// The state of the disk for the store's file and for the log.
 #[derive(Debug, Default)]
@@ -42,14 +42,14 @@ pub(crate) struct DiskState {
     /// A write or a sync of the log has failed on a full volume.
     pub(crate) log_lacked_space: AtomicBool,
     /// The other members may be able to go on without this one, so a full disk raises no alarm yet.
-    pub(crate) holds_alarm: AtomicBool,
+    pub(crate) defers_alarm: AtomicBool,
     /// Woken when something has found no space.
     pub(crate) found_full: Notify,
 }
 
 impl DiskState {
     pub(crate) fn file(&self) -> FileState {
-        [Writable, Full, UsedUp, Recovered][usize::from(self.file.load(Relaxed))]
+        [Writable, Full, Exhausted, Recovered][usize::from(self.file.load(Relaxed))]
     }
 
     /// Returns the state before the change.
@@ -60,34 +60,34 @@ impl DiskState {
     }
 
     /// A commit did not fit. Returns the state before that.
-    pub(crate) fn commit_refused(&self) -> FileState {
+    pub(crate) fn on_commit_no_space(&self) -> FileState {
         self.change(|state| match state {
             Writable | Recovered => Full,
-            Full | UsedUp => UsedUp,
+            Full | Exhausted => Exhausted,
         })
     }
 
     /// The flusher has measured whether new records fit.
-    pub(crate) fn records_measured(&self, fit: bool) {
+    pub(crate) fn set_records_fit(&self, fit: bool) {
         self.change(|state| match state {
-            Full | UsedUp if fit => Recovered,
+            Full | Exhausted if fit => Recovered,
             Recovered if !fit => Full,
             same => same,
         });
     }
 
     /// The flusher has found that tombstones fit.
-    pub(crate) fn tombstones_fit(&self) {
-        self.change(|state| if state == UsedUp { Full } else { state });
+    pub(crate) fn on_tombstones_fit(&self) {
+        self.change(|state| if state == Exhausted { Full } else { state });
     }
 
     /// Alarm NOSPACE is not active.
-    pub(crate) fn alarm_ended(&self) {
+    pub(crate) fn on_alarm_disarmed(&self) {
         self.change(|state| if state == Recovered { Writable } else { state });
     }
 
     /// The log has tried to reserve its next file. Returns whether the log has just become full.
-    pub(crate) fn log_measured(&self, is_full: bool) -> bool {
+    pub(crate) fn set_log_full(&self, is_full: bool) -> bool {
         !self.log_is_full.swap(is_full, Relaxed) && is_full
     }
 
@@ -97,7 +97,7 @@ impl DiskState {
 
     /// Whether new records do not fit into the store's file.
     pub(crate) fn file_is_full(&self) -> bool {
-        matches!(self.file(), Full | UsedUp)
+        matches!(self.file(), Full | Exhausted)
     }
 
     /// Whether the log or the store's file has no space for new data.
@@ -113,25 +113,25 @@ mod tests {
     #[test]
     fn a_file_is_writable_again_only_after_both_space_and_the_end_of_the_alarm() {
         let disk = DiskState::default();
-        assert_eq!([(); 3].map(|()| disk.commit_refused()), [Writable, Full, UsedUp]);
-        disk.alarm_ended();
-        disk.records_measured(false);
-        assert_eq!(disk.file(), UsedUp);
-        disk.tombstones_fit();
+        assert_eq!([(); 3].map(|()| disk.on_commit_no_space()), [Writable, Full, Exhausted]);
+        disk.on_alarm_disarmed();
+        disk.set_records_fit(false);
+        assert_eq!(disk.file(), Exhausted);
+        disk.on_tombstones_fit();
         assert!(disk.file() == Full && disk.lacks_space());
-        disk.records_measured(true);
+        disk.set_records_fit(true);
         assert!(disk.file() == Recovered && !disk.lacks_space());
-        disk.records_measured(false);
+        disk.set_records_fit(false);
         assert_eq!(disk.file(), Full);
-        disk.records_measured(true);
-        disk.alarm_ended();
+        disk.set_records_fit(true);
+        disk.on_alarm_disarmed();
         assert_eq!(disk.file(), Writable);
     }
 
     #[test]
     fn a_full_log_is_reported_once() {
         let disk = DiskState::default();
-        let reports = [true, true, false, true].map(|is_full| disk.log_measured(is_full));
+        let reports = [true, true, false, true].map(|is_full| disk.set_log_full(is_full));
         assert_eq!(reports, [true, false, false, true]);
         assert!(disk.lacks_space() && !disk.file_is_full());
     }

@@ -18,7 +18,7 @@ pub(crate) struct FileSizes {
     /// What [`Sizes::received_bytes`] will be when all applied records are in the file.
     applied: AtomicU64,
     /// The measured rows less the received bytes, which may wrap. This is read for each write, without the lock.
-    beside_applied: AtomicU64,
+    quota_offset: AtomicU64,
 }
 
 impl FileSizes {
@@ -37,7 +37,7 @@ impl FileSizes {
     pub(crate) fn update(&self, sizes: Sizes) {
         let mut measured = self.measured.lock();
         *measured = sizes;
-        self.beside_applied.store(sizes.row_bytes.wrapping_sub(sizes.received_bytes), Release);
+        self.quota_offset.store(sizes.row_bytes.wrapping_sub(sizes.received_bytes), Release);
     }
 
     pub(crate) fn measured(&self) -> Sizes {
@@ -46,7 +46,7 @@ impl FileSizes {
 
     /// Bytes that count for the quota.
     pub(crate) fn for_quota(&self) -> u64 {
-        self.beside_applied.load(Acquire).wrapping_add(self.applied.load(Acquire))
+        self.quota_offset.load(Acquire).wrapping_add(self.applied.load(Acquire))
     }
 
     /// Bytes of the pages in use, and of the records that are not in the file yet.

@@ -1,7 +1,7 @@
 //! The queue of changes for the store's file, divided into steps of limited size.
 //!
 //! ```text
-//! push ──> open step ──full──> full steps, oldest first ──> next: one step, one commit
+//! push ──> open step ──full──> full steps, oldest first ──> next_step: one step, one commit
 //!                                        ^── put_back: the one that could not be written
 //! ```
 //! Invariants:
@@ -20,14 +20,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_mvcc::Flushed;
+use etched_mvcc::FlushedRecords;
 use etched_storage::{Commit, Table};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::raft::state::event::Waiter;
 use crate::state::clock;
-use crate::store::state::removals::{self, Batch, Removals, append};
+use crate::store::state::removals::{self, Batch, RecordRemovals, append};
 
 /// Most bytes of records that are in memory and in the log, but not in the file yet. Above it, proposals with new data
 /// wait for the flusher. On a disk with little space the limit is lower.
@@ -39,7 +39,7 @@ const COMMIT_DELAY: Duration = Duration::from_secs(2);
 const STEP_COMMITS: usize = 8;
 /// On a nearly full disk, a step is limited to the bytes that may wait, divided by this. The log frees the space of a
 /// step only after its commit, so small steps may fit one after the other when a large one would not.
-const STEP_PART: usize = 4;
+const STEP_CAPACITY_DIVISOR: usize = 4;
 /// If the new value of a row has this many bytes, an older waiting value of the same row is dropped.
 const LARGE_ROW: usize = 4096;
 
@@ -58,7 +58,7 @@ pub struct FlushQueue {
     /// Whether a compaction will drop further records. Apply sets this.
     pub(crate) sweeping: AtomicBool,
     /// Bytes of waiting records that the disk surely has space for.
-    fitting_bytes: AtomicUsize,
+    disk_capacity_bytes: AtomicUsize,
     /// [`Self::waiting_bytes_max`] on a disk with much free space.
     memory_bytes_max: AtomicUsize,
     /// Locked during a defragmentation. There is one at a time.
@@ -72,11 +72,11 @@ pub struct FlushQueue {
 #[derive(Debug, Default)]
 struct State {
     /// Complete steps.
-    full: VecDeque<Step>,
+    full: VecDeque<FlushStep>,
     /// The step that gets new changes.
-    open: Step,
+    open: FlushStep,
     /// Records that are in the file now, so that their memory can be freed.
-    freed: Vec<Flushed>,
+    freed: Vec<FlushedRecords>,
     /// The revision of the last compaction that the file has.
     stored_compaction: i64,
     /// The revision of the last compaction whose sweep may have begun.
@@ -92,7 +92,7 @@ impl State {
 
 /// The changes of one commit.
 #[derive(Debug, Default)]
-pub(crate) struct Step {
+pub(crate) struct FlushStep {
     pub(crate) commit: Commit,
     /// Bytes of its records.
     bytes: usize,
@@ -109,7 +109,7 @@ pub(crate) struct Step {
     pub(crate) since: Option<Instant>,
 }
 
-impl Step {
+impl FlushStep {
     fn add(&mut self, mut new: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
         self.dropped.add(new.removed, &mut new.rows, waiters);
         let commit = &mut self.commit;
@@ -138,7 +138,7 @@ impl Step {
 }
 
 /// Tells those who waited for a step that it is in the file.
-pub(crate) fn tell(committed: Vec<oneshot::Sender<()>>) {
+pub(crate) fn notify_committed(committed: Vec<oneshot::Sender<()>>) {
     for waiter in committed {
         // The receiver may be gone.
         let _ = waiter.send(());
@@ -153,7 +153,7 @@ impl FlushQueue {
             changed: Condvar::new(),
             removing: AtomicUsize::new(0),
             sweeping: AtomicBool::new(false),
-            fitting_bytes: AtomicUsize::new(usize::MAX),
+            disk_capacity_bytes: AtomicUsize::new(usize::MAX),
             memory_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
             defragmenting: Arc::default(),
             deleting: Arc::default(),
@@ -164,7 +164,7 @@ impl FlushQueue {
     /// Adds the changes of an applied batch.
     pub fn push(&self, step: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
         self.removing.fetch_add(step.removed.len(), Ordering::Relaxed);
-        let most = self.commit_bytes.saturating_mul(STEP_COMMITS).min(self.fitting_step_bytes());
+        let most = self.commit_bytes.saturating_mul(STEP_COMMITS).min(self.step_capacity_bytes());
         let ends = self.has_little_space() && removals::compaction_in(&step.rows).is_some();
         let mut state = self.state.lock();
         if state.open.bytes + bytes > most && state.open.since.is_some() {
@@ -195,7 +195,7 @@ impl FlushQueue {
 
     /// Moves the dropped records of all waiting steps to `removals`, if the file has their compactions. The caller must
     /// hold no step, because older records go first.
-    pub(crate) fn take_dropped(&self, removals: &mut Removals) {
+    pub(crate) fn take_dropped(&self, removals: &mut RecordRemovals) {
         let state = &mut *self.state.lock();
         if state.swept_compaction <= Some(state.stored_compaction) {
             for step in state.full.iter_mut().chain([&mut state.open]) {
@@ -228,13 +228,13 @@ impl FlushQueue {
     }
 
     /// Lets the flusher free the memory of these records, because that can take long.
-    pub(crate) fn free_later(&self, records: Flushed) {
+    pub(crate) fn free_later(&self, records: FlushedRecords) {
         self.state.lock().freed.push(records);
         self.changed.notify_one();
     }
 
     /// Whether so many removed records wait that the sweep has to wait too.
-    pub(crate) fn removes_enough(&self) -> bool {
+    pub(crate) fn is_removal_queue_full(&self) -> bool {
         self.removing.load(Ordering::Relaxed) >= removals::WAITING_MAX
     }
 
@@ -251,22 +251,22 @@ impl FlushQueue {
     /// Most bytes of records that are not in the file yet. All of them must fit into the file. Above it, proposals with
     /// new data wait.
     pub(crate) fn waiting_bytes_max(&self) -> usize {
-        self.fitting_bytes().min(self.memory_bytes_max.load(Ordering::Relaxed))
+        self.disk_capacity_bytes().min(self.memory_bytes_max.load(Ordering::Relaxed))
     }
 
     /// Bytes of waiting records that the disk surely has space for.
-    pub(crate) fn fitting_bytes(&self) -> usize {
-        self.fitting_bytes.load(Ordering::Relaxed)
+    pub(crate) fn disk_capacity_bytes(&self) -> usize {
+        self.disk_capacity_bytes.load(Ordering::Relaxed)
     }
 
     /// The limit that the free space sets for the bytes of a step.
-    pub(crate) fn fitting_step_bytes(&self) -> usize {
-        (self.fitting_bytes() / STEP_PART).max(self.commit_bytes)
+    pub(crate) fn step_capacity_bytes(&self) -> usize {
+        (self.disk_capacity_bytes() / STEP_CAPACITY_DIVISOR).max(self.commit_bytes)
     }
 
     /// Whether the disk limits the waiting records more than the memory does.
     pub(crate) fn has_little_space(&self) -> bool {
-        self.fitting_bytes() < MEMORY_TABLE_BYTES_MAX
+        self.disk_capacity_bytes() < MEMORY_TABLE_BYTES_MAX
     }
 
     /// Lowers [`MEMORY_TABLE_BYTES_MAX`], so that a test reaches it with little data.
@@ -275,22 +275,22 @@ impl FlushQueue {
         self.memory_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_fitting_bytes(&self, bytes: usize) {
-        self.fitting_bytes.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_disk_capacity_bytes(&self, bytes: usize) {
+        self.disk_capacity_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// The lock for defragmentations.
-    pub const fn defragmenting(&self) -> &Arc<tokio::sync::Mutex<()>> {
+    pub const fn defragment_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
         &self.defragmenting
     }
 
     /// The lock for deletions of many keys.
-    pub(crate) const fn deleting(&self) -> &Arc<tokio::sync::Mutex<()>> {
+    pub(crate) const fn deletion_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
         &self.deleting
     }
 
     /// The lock for freeing a replaced file.
-    pub(crate) const fn shrinking(&self) -> &Mutex<()> {
+    pub(crate) const fn shrink_lock(&self) -> &Mutex<()> {
         &self.shrinking
     }
 
@@ -306,7 +306,7 @@ impl FlushQueue {
     }
 
     /// Called when the flusher has ended. Ends all waits for a commit.
-    pub(crate) fn end(&self) {
+    pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.stop = true;
         state.open.committed.clear();
@@ -316,7 +316,7 @@ impl FlushQueue {
     }
 
     /// Waits until a commit is due, or until `wake_at`. Returns the oldest step, and whether it is the last one.
-    pub(crate) fn next(&self, wake_at: Option<Instant>) -> (Step, bool) {
+    pub(crate) fn next_step(&self, wake_at: Option<Instant>) -> (FlushStep, bool) {
         let mut state = self.state.lock();
         loop {
             let freed = std::mem::take(&mut state.freed);
@@ -343,7 +343,7 @@ impl FlushQueue {
         }
     }
 
-    /// Whether [`Self::next`] would return at once.
+    /// Whether [`Self::next_step`] would return at once.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn is_due(&self, wake_at: Option<Instant>) -> bool {
         let state = self.state.lock();
@@ -360,7 +360,7 @@ impl FlushQueue {
     }
 
     /// Puts a step back that could not be written, in front of all others.
-    pub(crate) fn put_back(&self, step: Step) {
+    pub(crate) fn put_back(&self, step: FlushStep) {
         // A step without changes of its own is dropped. Its removals are back in their batch already.
         if step.since.is_some() || !step.committed.is_empty() {
             self.state.lock().full.push_front(step);
@@ -401,15 +401,15 @@ mod tests {
     fn who_asks_for_a_commit_when_the_flusher_has_ended_is_not_left_waiting() {
         let stopped = FlushQueue::new(1);
         stopped.stop();
-        let (_, is_last) = stopped.next(None);
+        let (_, is_last) = stopped.next_step(None);
         assert!(is_last);
         assert!(is_left(&mut stopped.commit_now()));
         let failed = FlushQueue::new(1);
         let mut waits = failed.commit_now();
-        let (step, _) = failed.next(None);
+        let (step, _) = failed.next_step(None);
         failed.put_back(step);
         assert!(!is_left(&mut waits));
-        failed.end();
+        failed.close();
         assert!(is_left(&mut waits) && is_left(&mut failed.commit_now()));
     }
 
@@ -445,7 +445,7 @@ mod tests {
     }
 
     /// Checks that a step has all from `first` to `last` and nothing else.
-    fn check(step: &Step, first: u64, last: u64) {
+    fn check(step: &FlushStep, first: u64, last: u64) {
         let Commit { applied, records, rows, .. } = &step.commit;
         assert_eq!((applied.index, step.log_bytes), (last, 100 * last));
         let mains =
@@ -462,20 +462,20 @@ mod tests {
         (1..=7).for_each(|index| put(&queue, index));
         let mut asked = queue.commit_now();
         // Five records of 3 bytes fit into eight commits of 2.
-        let (first, _) = queue.next(None);
+        let (first, _) = queue.next_step(None);
         check(&first, 1, 5);
         (8..=11).for_each(|index| put(&queue, index));
         queue.put_back(first);
         queue.stop();
-        let (again, is_last) = queue.next(None);
+        let (again, is_last) = queue.next_step(None);
         check(&again, 1, 5);
         assert!(!is_last && again.committed.is_empty(), "who asked later waits for more");
-        let (second, is_last) = queue.next(None);
+        let (second, is_last) = queue.next_step(None);
         check(&second, 6, 10);
         assert!(!is_last && asked.try_recv().is_err());
-        tell(second.committed);
+        notify_committed(second.committed);
         assert_eq!(asked.try_recv(), Ok(()));
-        let (last, is_last) = queue.next(None);
+        let (last, is_last) = queue.next_step(None);
         check(&last, 11, 11);
         assert!(is_last, "only now is all written");
     }
@@ -485,17 +485,17 @@ mod tests {
         let queue = FlushQueue::new(0);
         (1..=3).for_each(|index| put(&queue, index));
         for index in 1..=3 {
-            check(&queue.next(None).0, index, index);
+            check(&queue.next_step(None).0, index, index);
         }
     }
 
     #[test]
     fn what_came_while_a_slice_of_removals_failed_keeps_its_own_index() {
         let queue = FlushQueue::new(1);
-        let (mut slice, _) = queue.next(Some(Instant::now()));
+        let (mut slice, _) = queue.next_step(Some(Instant::now()));
         slice.commit.applied = Applied { index: 3, term: 2 };
         put(&queue, 7);
         queue.put_back(slice);
-        check(&queue.next(None).0, 7, 7);
+        check(&queue.next_step(None).0, 7, 7);
     }
 }

@@ -125,7 +125,7 @@ impl Store {
 
     /// Whether a full volume has stopped the log or the store. A new start continues with what was durable.
     pub fn has_failed_for_space(&self) -> bool {
-        self.disk.log_lacked_space.load(Ordering::Acquire) || self.storage.has_failed_for_space()
+        self.disk.log_lacked_space.load(Ordering::Acquire) || self.storage.has_run_out_of_space()
     }
 
     /// Tells the flusher to make a last checkpoint and to end, and other background work to end.

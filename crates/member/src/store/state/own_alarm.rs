@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// An alarm that appears later than this after the last proposal does not come from that proposal.
-const PROPOSAL_MAX: Duration = Duration::from_secs(60);
+const PROPOSAL_TTL: Duration = Duration::from_secs(60);
 
 /// Who raised alarm NOSPACE of this member.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl OwnAlarm {
             return false;
         }
         // A proposal from before the alarm appeared must not count for a later alarm.
-        let is_recent = proposed.take().is_some_and(|at| now < at + PROPOSAL_MAX);
+        let is_recent = proposed.take().is_some_and(|at| now < at + PROPOSAL_TTL);
         *is_own.get_or_insert(is_recent)
     }
 }
@@ -66,12 +66,12 @@ mod tests {
         assert!(!alarm.is_own(false, now));
         alarm.proposed(now);
         assert!(!alarm.is_own(false, now), "it is not applied yet");
-        assert!(alarm.is_own(true, now) && alarm.is_own(true, now + 10 * PROPOSAL_MAX));
+        assert!(alarm.is_own(true, now) && alarm.is_own(true, now + 10 * PROPOSAL_TTL));
         alarm.disarmed();
         assert!(!alarm.is_own(true, now), "a person raised it again at once");
         alarm.disarmed();
         alarm.proposed(now);
-        assert!(!alarm.is_own(true, now + PROPOSAL_MAX), "the proposal was lost");
+        assert!(!alarm.is_own(true, now + PROPOSAL_TTL), "the proposal was lost");
         alarm.resume();
         assert!(!alarm.is_own(true, now), "a person replaced it while the member was away");
     }

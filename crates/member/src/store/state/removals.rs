@@ -26,7 +26,7 @@ type Row = (Table, Bytes, Option<Bytes>);
 
 /// Records to remove from the file, and the clients that wait for that.
 #[derive(Debug, Default)]
-pub struct Removals {
+pub struct RecordRemovals {
     /// Sorted in descending order, so that slices come off the end.
     current: Batch,
     /// In the order of the sweep.
@@ -61,7 +61,7 @@ impl Batch {
         self.revisions.iter()
     }
 
-    const fn is_gone(&self) -> bool {
+    const fn is_drained(&self) -> bool {
         self.revisions.is_empty() && self.finished.is_empty()
     }
 
@@ -71,7 +71,7 @@ impl Batch {
     }
 }
 
-impl Removals {
+impl RecordRemovals {
     /// Adds records that may be removed from the file now.
     pub fn add(&mut self, batch: Batch) {
         append(&mut self.next.revisions, batch.revisions);
@@ -86,7 +86,7 @@ impl Removals {
 
     /// Whether [`Self::take`] has something to return.
     pub const fn has_next(&self) -> bool {
-        !self.current.is_gone() || self.next.is_complete()
+        !self.current.is_drained() || self.next.is_complete()
     }
 
     /// Whether all records fit into one slice.
@@ -97,7 +97,7 @@ impl Removals {
     /// Returns the next slice of at most `most` records, in ascending order. With the last slice of a batch, the rows
     /// that mark the compaction as complete are added to `rows`.
     pub fn take(&mut self, most: usize, rows: &mut Vec<Row>) -> Vec<Revision> {
-        if self.current.is_gone() && self.next.is_complete() {
+        if self.current.is_drained() && self.next.is_complete() {
             let waiters = std::mem::take(&mut self.current.waiters);
             self.current = std::mem::take(&mut self.next);
             self.current.waiters.extend(waiters);
@@ -116,7 +116,11 @@ impl Removals {
     /// Takes out the clients that waited for a batch, if all of its records are removed. Called after the commit of a
     /// slice.
     pub(crate) fn take_waiters(&mut self) -> Vec<Waiter> {
-        if self.current.is_gone() { std::mem::take(&mut self.current.waiters) } else { Vec::new() }
+        if self.current.is_drained() {
+            std::mem::take(&mut self.current.waiters)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Puts the last slice and its rows back, because they could not be written.
@@ -154,7 +158,7 @@ mod tests {
         Revision::start_of(main)
     }
 
-    fn add(removals: &mut Removals, dropped: Vec<Revision>, rows: &mut Vec<Row>) {
+    fn add(removals: &mut RecordRemovals, dropped: Vec<Revision>, rows: &mut Vec<Row>) {
         let mut batch = Batch::default();
         batch.add(dropped, rows, Vec::new());
         removals.add(batch);
@@ -162,7 +166,7 @@ mod tests {
 
     #[test]
     fn slices_ascend_and_the_last_one_brings_the_row_that_all_are_gone() {
-        let mut removals = Removals::default();
+        let mut removals = RecordRemovals::default();
         let finished = (Table::Meta, Bytes::from_static(FINISHED_COMPACTION), None);
         let other = (Table::Meta, Bytes::from_static(b"other"), None);
         let mut rows = vec![other.clone(), finished.clone()];
@@ -185,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_slice_that_was_put_back_comes_again_before_what_is_newer() {
-        let mut removals = Removals::default();
+        let mut removals = RecordRemovals::default();
         let mut rows = Vec::new();
         add(&mut removals, vec![at(5), at(3)], &mut vec![finish()]);
         let mut slice = removals.take(SLICE, &mut rows);
@@ -200,7 +204,7 @@ mod tests {
 
     #[test]
     fn nothing_goes_until_the_sweep_is_through_or_has_brought_a_full_batch() {
-        let (mut removals, mut rows) = (Removals::default(), Vec::new());
+        let (mut removals, mut rows) = (RecordRemovals::default(), Vec::new());
         add(&mut removals, (1..BATCH_MAX as i64).map(at).collect(), &mut rows);
         assert!(!removals.is_due());
         assert_eq!(removals.take(SLICE, &mut rows), []);
@@ -212,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_later_compaction_does_not_keep_an_earlier_one_from_its_end() {
-        let (mut removals, mut rows) = (Removals::default(), Vec::new());
+        let (mut removals, mut rows) = (RecordRemovals::default(), Vec::new());
         let (sender, _receiver) = tokio::sync::oneshot::channel();
         let mut batch = Batch::default();
         batch.add(vec![at(1)], &mut vec![finish()], vec![Waiter { thread: 0, sender }]);

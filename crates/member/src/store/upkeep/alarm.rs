@@ -14,7 +14,7 @@ use etched_storage::Margin;
 use super::on_thread;
 use crate::cluster::proposer::Proposer;
 use crate::state::background::Threads;
-use crate::state::clock::{self, Rounds};
+use crate::state::clock::{self, JobTicker};
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::store::state::Store;
@@ -22,16 +22,16 @@ use crate::store::state::Store;
 const GATE: Gate = Gate::AutoDisarm;
 const NOSPACE: i32 = AlarmType::Nospace as i32;
 /// The alarm ends when there has been space for this long.
-const WAIT: Duration = Duration::from_secs(5);
+const DISARM_DELAY: Duration = Duration::from_secs(5);
 /// The wait doubles, up to this time, whenever the alarm returns before the store has grown by [`PROGRESS_BYTES`].
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const DISARM_DELAY_MAX: Duration = Duration::from_secs(600);
 const PROGRESS_BYTES: u64 = 256 << 10;
 /// At least the quota divided by this must be free.
-const QUOTA_PART: u64 = 10;
-/// This many bytes of new records must fit on the disk. On a small volume, the usable space divided by [`DISK_PART`] is
+const FREE_QUOTA_DIVISOR: u64 = 10;
+/// This many bytes of new records must fit on the disk. On a small volume, the usable space divided by [`FREE_DISK_DIVISOR`] is
 /// enough.
 const DISK_BYTES: u64 = 64 << 20;
-const DISK_PART: u64 = 8;
+const FREE_DISK_DIVISOR: u64 = 8;
 
 /// Decides when the member's own alarm may end.
 #[derive(Debug)]
@@ -45,26 +45,26 @@ struct Countdown {
 
 impl Countdown {
     const fn new() -> Self {
-        Self { wait: WAIT, since: None, disarmed_at_bytes: None }
+        Self { wait: DISARM_DELAY, since: None, disarmed_at_bytes: None }
     }
 
     /// Called when the member has raised a new alarm, with `in_use` bytes in use.
     fn raised(&mut self, in_use: u64) {
         let before = self.disarmed_at_bytes.take();
         let flaps = before.is_some_and(|before| in_use.abs_diff(before) < PROGRESS_BYTES);
-        self.wait = if flaps { WAIT_MAX.min(2 * self.wait) } else { WAIT };
+        self.wait = if flaps { DISARM_DELAY_MAX.min(2 * self.wait) } else { DISARM_DELAY };
         self.since = None;
     }
 
     /// Whether there has been space for long enough. After that, the wait begins again.
-    fn is_over(&mut self, now: Instant, has_space: bool) -> bool {
+    fn poll_elapsed(&mut self, now: Instant, has_space: bool) -> bool {
         self.since = has_space.then(|| self.since.unwrap_or(now));
         self.since.take_if(|since| now >= *since + self.wait).is_some()
     }
 }
 
 pub(crate) async fn run(
-    rounds: Rounds,
+    rounds: JobTicker,
     config: &Config,
     store: &Arc<Store>,
     threads: &Threads,
@@ -89,7 +89,7 @@ pub(crate) async fn run(
         let is_own = store.own_alarm.is_own(is_active(), clock::now());
         if is_own != is_noted {
             // After an error, the next round tries again.
-            is_noted ^= note_own(threads, &paths, is_own).await;
+            is_noted ^= set_own_marker(threads, &paths, is_own).await;
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
             countdown.raised(store.live_bytes());
@@ -100,16 +100,19 @@ pub(crate) async fn run(
                 disarm_own(config, store, threads, proposer, &mut countdown).await;
             }
         }
-        let _ = tokio::time::timeout_at(rounds.next(), raised).await;
+        let _ = tokio::time::timeout_at(rounds.next_tick(), raised).await;
     }
 }
 
 /// Creates or removes the file that says that the alarm is the member's own. Returns whether that has worked.
-pub(crate) async fn note_own(threads: &Threads, paths: &Paths, is_own: bool) -> bool {
-    matches!(on_thread(threads, paths, move |paths| note(paths, is_own)).await, Some(Ok(())))
+pub(crate) async fn set_own_marker(threads: &Threads, paths: &Paths, is_own: bool) -> bool {
+    matches!(
+        on_thread(threads, paths, move |paths| write_marker(paths, is_own)).await,
+        Some(Ok(()))
+    )
 }
 
-fn note(paths: &Paths, is_own: bool) -> io::Result<()> {
+fn write_marker(paths: &Paths, is_own: bool) -> io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let changed = match is_own {
         true => {
@@ -142,9 +145,9 @@ async fn disarm_own(
     countdown: &mut Countdown,
 ) {
     let largest = config.max_request_bytes as u64;
-    let margin = |quota: u64| (quota / QUOTA_PART).max(largest.min(quota / 2));
+    let margin = |quota: u64| (quota / FREE_QUOTA_DIVISOR).max(largest.min(quota / 2));
     let is_near_quota = store.is_near_quota(config.quota_bytes.map_or(0, margin));
-    if !countdown.is_over(clock::now(), !is_near_quota && !store.disk.lacks_space()) {
+    if !countdown.poll_elapsed(clock::now(), !is_near_quota && !store.disk.lacks_space()) {
         return;
     }
     // The measurement may take long, and a person may have changed the alarm in that time.
@@ -160,7 +163,7 @@ async fn disarm_own(
 /// This may wait for the disk.
 fn disk_has_space(store: &Store) -> bool {
     let usable = store.sizes().0.saturating_add(store.storage.available_bytes());
-    let bytes = DISK_BYTES.min(usable / DISK_PART) + store.lease_reserve();
+    let bytes = DISK_BYTES.min(usable / FREE_DISK_DIVISOR) + store.lease_reserve();
     store.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
 }
 
@@ -171,11 +174,11 @@ mod tests {
     #[test]
     fn a_moment_without_space_begins_the_wait_again() {
         let (mut countdown, now) = (Countdown::new(), Instant::now());
-        assert!(!countdown.is_over(now, true));
-        assert!(!countdown.is_over(now + WAIT, false));
-        assert!(!countdown.is_over(now + 2 * WAIT, true));
-        assert!(countdown.is_over(now + 3 * WAIT, true));
-        assert!(!countdown.is_over(now + 3 * WAIT, true), "one entry is enough");
+        assert!(!countdown.poll_elapsed(now, true));
+        assert!(!countdown.poll_elapsed(now + DISARM_DELAY, false));
+        assert!(!countdown.poll_elapsed(now + 2 * DISARM_DELAY, true));
+        assert!(countdown.poll_elapsed(now + 3 * DISARM_DELAY, true));
+        assert!(!countdown.poll_elapsed(now + 3 * DISARM_DELAY, true), "one entry is enough");
     }
 
     #[test]
@@ -186,8 +189,8 @@ mod tests {
             countdown.raised(1000 + grown);
             countdown.wait
         };
-        assert_eq!([0, 10].map(&mut wait_after), [2 * WAIT, 4 * WAIT]);
-        assert_eq!([0; 10].map(&mut wait_after)[9], WAIT_MAX);
-        assert_eq!(wait_after(PROGRESS_BYTES), WAIT);
+        assert_eq!([0, 10].map(&mut wait_after), [2 * DISARM_DELAY, 4 * DISARM_DELAY]);
+        assert_eq!([0; 10].map(&mut wait_after)[9], DISARM_DELAY_MAX);
+        assert_eq!(wait_after(PROGRESS_BYTES), DISARM_DELAY);
     }
 }

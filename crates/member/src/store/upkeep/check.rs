@@ -10,7 +10,7 @@ use etched_metrics::Metrics;
 use super::on_thread;
 use crate::raft::state::event::Event;
 use crate::raft::state::handle::RaftHandle;
-use crate::state::background::{Pace, Threads};
+use crate::state::background::{Threads, Throttle};
 use crate::store::state::Store;
 
 /// Time between the end of a check and the next one.
@@ -38,7 +38,7 @@ pub(crate) async fn run(
 }
 
 fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage::Result<()> {
-    let (mut offset, mut pace) = (0, Pace::new(&raft.status));
+    let (mut offset, mut pace) = (0, Throttle::new(&raft.status));
     while !store.flush.is_stopping() {
         pace.begin_slice();
         let checked = store.storage.check_pages(offset, SLICE_BYTES)?;
@@ -49,7 +49,7 @@ fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage:
             break;
         }
         offset = checked.end;
-        std::thread::sleep(pace.rest(&raft.status).max(PAUSE_MIN));
+        std::thread::sleep(pace.next_delay(&raft.status).max(PAUSE_MIN));
     }
     Ok(())
 }

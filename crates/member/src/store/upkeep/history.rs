@@ -9,16 +9,16 @@ use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
 
 use crate::cluster::proposer::Proposer;
-use crate::state::clock::{self, Rounds};
+use crate::state::clock::{self, JobTicker};
 use crate::state::config::{AutoCompaction, Config};
 use crate::state::gate::Gate;
 use crate::store::state::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;
 /// The leader compacts while the free quota is below the quota divided by this.
-const FREE_PART: u64 = 5;
+const FREE_QUOTA_DIVISOR: u64 = 5;
 /// One compaction removes the number of retained revisions divided by this.
-const REVISIONS_PART: i64 = 4;
+const REVISIONS_DIVISOR: i64 = 4;
 /// The quota is divided into this many steps. Reaching any step but the first causes a warning.
 const STEPS: u64 = 8;
 /// For this long after a compaction, the store is assumed to be compacted regularly.
@@ -61,7 +61,7 @@ impl Growth {
 }
 
 pub(crate) async fn run(
-    rounds: Rounds,
+    rounds: JobTicker,
     config: &Config,
     store: &Store,
     reader: &Reader,
@@ -75,7 +75,7 @@ pub(crate) async fn run(
         return;
     }
     loop {
-        tokio::time::sleep_until(rounds.next()).await;
+        tokio::time::sleep_until(rounds.next_tick()).await;
         let (in_use, compacted) = (store.live_bytes(), reader.compact_revision());
         if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
             tracing::warn!(
@@ -86,7 +86,7 @@ pub(crate) async fn run(
                 "nobody compacts the store, and it grows towards its quota"
             );
         }
-        if compacts && proposer.is_leader() && store.is_near_quota(quota / FREE_PART) {
+        if compacts && proposer.is_leader() && store.is_near_quota(quota / FREE_QUOTA_DIVISOR) {
             compact_oldest(reader, proposer).await;
         }
     }
@@ -95,7 +95,7 @@ pub(crate) async fn run(
 /// Returns when the records are removed, so that the next look sees the new size.
 async fn compact_oldest(reader: &Reader, proposer: Proposer<'_>) {
     let compacted = reader.compact_revision().max(1);
-    let revision = compacted + (reader.current_revision() - compacted) / REVISIONS_PART;
+    let revision = compacted + (reader.current_revision() - compacted) / REVISIONS_DIVISOR;
     if revision == compacted {
         return;
     }

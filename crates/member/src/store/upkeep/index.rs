@@ -10,18 +10,18 @@ use etched_storage::{IndexStatus, IndexWriter};
 
 use super::on_thread;
 use crate::raft::state::handle::RaftHandle;
-use crate::state::background::{Pace, Threads};
-use crate::state::clock::{self, Rounds};
+use crate::state::background::{Threads, Throttle};
+use crate::state::clock::{self, JobTicker};
 use crate::store::state::Store;
 
 /// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
 const STORE_BYTES_MIN: u64 = 256 << 20;
 /// The index is saved again when the changed bytes reach the store's size divided by this.
-const CHANGED_PART: u64 = 16;
+const CHANGED_BYTES_DIVISOR: u64 = 16;
 /// An index is discarded if it exceeds the store's size divided by this, as it does with long keys and short values.
-const INDEX_PART: u64 = 4;
+const INDEX_BYTES_DIVISOR: u64 = 4;
 /// No index is kept while the free quota is below the quota divided by this.
-const QUOTA_PART: u64 = 10;
+const FREE_QUOTA_DIVISOR: u64 = 10;
 /// Usual bytes of a change in the index.
 const CHANGE_BYTES: u64 = 32;
 /// A block and the head of its row fill 16 pages.
@@ -29,9 +29,9 @@ const BLOCK_BYTES: usize = (64 << 10) - 32;
 /// Blocks of one commit. They take some milliseconds.
 const STEP_BLOCKS: usize = 8;
 /// The pause after a save.
-const REST: Duration = Duration::from_secs(10);
+const SAVE_COOLDOWN: Duration = Duration::from_secs(10);
 /// The pause after an index was given up. It is repeated until the store has changed, or the disk has more space.
-const RETRY: Duration = Duration::from_mins(10);
+const RETRY_INTERVAL: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Job {
@@ -41,7 +41,7 @@ pub(crate) enum Job {
 
 /// The job that is due for a store of `store_bytes` and `records`. `fits` returns whether a given number of additional
 /// bytes fits.
-fn due(
+fn due_job(
     index: IndexStatus,
     store_bytes: u64,
     records: u64,
@@ -50,7 +50,7 @@ fn due(
     let discard = (index.bytes > 0).then_some(Job::Discard);
     match index.changed_bytes {
         Some(_) if store_bytes < STORE_BYTES_MIN / 2 || !fits(0) => discard,
-        Some(changed) if changed < store_bytes / CHANGED_PART => None,
+        Some(changed) if changed < store_bytes / CHANGED_BYTES_DIVISOR => None,
         None if store_bytes < STORE_BYTES_MIN => discard,
         _ if fits(index.bytes.max(CHANGE_BYTES * records)) => Some(Job::Save),
         _ => discard,
@@ -58,7 +58,7 @@ fn due(
 }
 
 pub(crate) async fn run(
-    rounds: Rounds,
+    rounds: JobTicker,
     store: &Arc<Store>,
     reader: &Reader,
     raft: &Arc<RaftHandle>,
@@ -66,7 +66,7 @@ pub(crate) async fn run(
 ) {
     let mut has_given_up = false;
     loop {
-        tokio::time::sleep_until(rounds.next()).await;
+        tokio::time::sleep_until(rounds.next_tick()).await;
         // A compaction would make a new index stale at once.
         if store.flush.is_removing() || must_yield(store) {
             continue;
@@ -74,16 +74,16 @@ pub(crate) async fn run(
         let (index, store_bytes) = (store.storage.index_status(), store_bytes(store));
         let records = store.storage.view().counts().records;
         let fits = |bytes| has_space_for(store, bytes);
-        let Some(job) = due(index, store_bytes, records, fits) else { continue };
+        let Some(job) = due_job(index, store_bytes, records, fits) else { continue };
         let (reader, raft) = (reader.clone(), Arc::clone(raft));
         let paced = move |store: &Arc<Store>| {
-            let mut pace = Pace::new(&raft.status);
-            work(store, &reader, job, BLOCK_BYTES, &mut || pace.pause(&raft.status))
+            let mut pace = Throttle::new(&raft.status);
+            run_job(store, &reader, job, BLOCK_BYTES, &mut || pace.pause(&raft.status))
         };
         match on_thread(threads, store, paced).await {
             Some(Ok(true)) => {
                 has_given_up = false;
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(SAVE_COOLDOWN).await;
                 continue;
             }
             // After damage, the flusher ends the member.
@@ -96,9 +96,9 @@ pub(crate) async fn run(
             _ => {}
         }
         let (stored, available) = (store.storage.applied(), store.storage.available_bytes());
-        let enough = available.saturating_add(store_bytes / CHANGED_PART);
+        let enough = available.saturating_add(store_bytes / CHANGED_BYTES_DIVISOR);
         loop {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
             if store.storage.applied() != stored || store.storage.available_bytes() > enough {
                 break;
             }
@@ -112,12 +112,12 @@ fn store_bytes(store: &Store) -> u64 {
 
 /// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
 fn has_space_for(store: &Store, bytes: u64) -> bool {
-    let reserve = store.quota_bytes.unwrap_or_default() / QUOTA_PART;
+    let reserve = store.quota_bytes.unwrap_or_default() / FREE_QUOTA_DIVISOR;
     !store.is_near_quota(bytes + reserve) && !store.disk.lacks_space()
 }
 
 fn must_yield(store: &Store) -> bool {
-    store.flush.is_stopping() || store.flush.defragmenting().try_lock().is_err()
+    store.flush.is_stopping() || store.flush.defragment_lock().try_lock().is_err()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -137,7 +137,7 @@ enum Outcome {
 }
 
 /// Returns false if the index has found no space. Calls `pause` between two commits.
-pub(crate) fn work(
+pub(crate) fn run_job(
     store: &Store,
     reader: &Reader,
     job: Job,
@@ -194,7 +194,7 @@ fn save(
     pause: &mut dyn FnMut(),
 ) -> Result<Outcome, Error> {
     let mut encoder = reader.encode_index(writer.begin());
-    let (bytes_max, mut bytes) = (store_bytes(store) / INDEX_PART, 0);
+    let (bytes_max, mut bytes) = (store_bytes(store) / INDEX_BYTES_DIVISOR, 0);
     while !must_yield(store) {
         let blocks = std::iter::from_fn(|| encoder.next_block(block_bytes).transpose());
         let blocks = blocks.take(STEP_BLOCKS).collect::<Result<Vec<_>, _>>()?;
@@ -232,20 +232,23 @@ mod tests {
     #[test]
     fn a_large_store_gets_an_index_and_a_new_one_after_many_changes() {
         assert_eq!(
-            [LARGE - 1, LARGE].map(|bytes| due(NONE, bytes, 1, |_| true)),
+            [LARGE - 1, LARGE].map(|bytes| due_job(NONE, bytes, 1, |_| true)),
             [None, Some(Job::Save)]
         );
-        let after = |bytes| due(changed(bytes), LARGE, 1, |_| true);
+        let after = |bytes| due_job(changed(bytes), LARGE, 1, |_| true);
         assert_eq!([LARGE / 17, LARGE / 16].map(after), [None, Some(Job::Save)]);
     }
 
     #[test]
     fn an_index_is_removed_from_a_store_that_is_small_again_or_has_no_space_for_the_next_one() {
-        let of = |bytes| due(changed(0), bytes, 1, |_| true);
+        let of = |bytes| due_job(changed(0), bytes, 1, |_| true);
         assert_eq!([LARGE / 2, LARGE / 3].map(of), [None, Some(Job::Discard)]);
-        assert_eq!(due(changed(LARGE), LARGE, 1, |bytes| bytes == 0), Some(Job::Discard));
-        assert_eq!(due(changed(0), LARGE, 1, |_| false), Some(Job::Discard));
-        assert_eq!(due(NONE, LARGE, 1, |_| false), None);
-        assert_eq!(due(IndexStatus { bytes: 1000, ..NONE }, 0, 1, |_| true), Some(Job::Discard));
+        assert_eq!(due_job(changed(LARGE), LARGE, 1, |bytes| bytes == 0), Some(Job::Discard));
+        assert_eq!(due_job(changed(0), LARGE, 1, |_| false), Some(Job::Discard));
+        assert_eq!(due_job(NONE, LARGE, 1, |_| false), None);
+        assert_eq!(
+            due_job(IndexStatus { bytes: 1000, ..NONE }, 0, 1, |_| true),
+            Some(Job::Discard)
+        );
     }
 }

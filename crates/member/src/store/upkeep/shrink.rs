@@ -10,7 +10,7 @@ use etched_mvcc::Reader;
 
 use super::on_thread;
 use crate::state::background::Threads;
-use crate::state::clock::{self, Rounds};
+use crate::state::clock::{self, JobTicker};
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::store::flush::defragment::Error;
@@ -20,16 +20,16 @@ const GATE: Gate = Gate::AutoDefrag;
 /// Less unused space is not worth a copy.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
 /// The space must stay unused for this long. In that time it shows how fast the store grows.
-const WAIT: Duration = Duration::from_secs(10);
+const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 /// The file stays as it is if the store fills it again within this time. That is two compactions of Kubernetes.
-const REFILL: Duration = Duration::from_secs(600);
-/// A slot lasts this long, plus one second for each [`COPY_BYTES_A_SECOND`] of the store.
-const TURN: Duration = Duration::from_secs(2);
+const REFILL_HORIZON: Duration = Duration::from_secs(600);
+/// A slot lasts this long, plus one second for each [`COPY_BYTES_PER_SECOND`] of the store.
+const SLOT_TIME: Duration = Duration::from_secs(2);
 /// The speed of a copy that pauses for requests.
-const COPY_BYTES_A_SECOND: u64 = 10 << 20;
+const COPY_BYTES_PER_SECOND: u64 = 10 << 20;
 /// The pause after a copy that failed or gained nothing. It gets four times as long with each further one.
-const RETRY: Duration = Duration::from_secs(60);
-const RETRY_MAX: Duration = Duration::from_hours(24);
+const BACKOFF_MIN: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_hours(24);
 
 /// The sizes at one round.
 #[derive(Debug, Clone, Copy)]
@@ -67,18 +67,18 @@ impl Schedule {
         *lowest = live_bytes.min(*lowest);
         *grown = (live_bytes - *lowest).max(*grown);
         let (waited, grown) = (now.duration_since(*since), *grown);
-        let turn = TURN + Duration::from_secs(live_bytes / COPY_BYTES_A_SECOND);
-        if waited < WAIT + turn * rank {
+        let slot = SLOT_TIME + Duration::from_secs(live_bytes / COPY_BYTES_PER_SECOND);
+        if waited < OBSERVATION_TIME + slot * rank {
             return false;
         }
         self.waiting = None;
-        grown as f64 * REFILL.div_duration_f64(waited) < unused as f64
+        grown as f64 * REFILL_HORIZON.div_duration_f64(waited) < unused as f64
     }
 }
 
 /// `rank` counts the members with an earlier slot.
 pub(crate) async fn run(
-    rounds: Rounds,
+    rounds: JobTicker,
     config: &Config,
     store: &Arc<Store>,
     reader: &Reader,
@@ -86,13 +86,13 @@ pub(crate) async fn run(
     rank: impl Fn() -> usize,
     defragment: impl AsyncFn() -> Result<(), Error>,
 ) {
-    let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), RETRY, false);
+    let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), BACKOFF_MIN, false);
     while config.has(GATE) {
-        tokio::time::sleep_until(rounds.next()).await;
+        tokio::time::sleep_until(rounds.next_tick()).await;
         // A copy would also get the records that a compaction is about to remove.
         let before = sample(store, reader, rank());
         let is_due = !store.flush.is_removing() && schedule.is_due(clock::now(), before);
-        if !is_due || store.flush.defragmenting().try_lock().is_err() {
+        if !is_due || store.flush.defragment_lock().try_lock().is_err() {
             continue;
         }
         let check = |store: &Arc<Store>| {
@@ -112,7 +112,7 @@ pub(crate) async fn run(
                 if sample(store, reader, rank()).file_bytes + UNUSED_BYTES_MIN / 2
                     < before.file_bytes =>
             {
-                retry = RETRY;
+                retry = BACKOFF_MIN;
                 continue;
             }
             // Some file systems take much more for a file than its pages.
@@ -121,7 +121,7 @@ pub(crate) async fn run(
             Err(error) => tracing::warn!(error = %error, "failed to shrink the store's file"),
         }
         tokio::time::sleep(retry).await;
-        retry = RETRY_MAX.min(4 * retry);
+        retry = BACKOFF_MAX.min(4 * retry);
     }
 }
 

@@ -15,7 +15,7 @@ use h2::{Ping, PingPong};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::Dial;
+use super::DialOptions;
 
 /// How long an endpoint may take to accept a connection, with its TLS handshake; etcd's.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,27 +45,27 @@ pub struct KeepAlive {
 #[derive(Clone)]
 pub(super) struct Connection {
     requests: SendRequest<Bytes>,
-    pub(super) calls: Arc<Calls>,
+    pub(super) calls: Arc<OpenCalls>,
 }
 
 /// The open calls of a connection.
-pub(super) struct Calls {
+pub(super) struct OpenCalls {
     open: AtomicUsize,
     /// Told when a call ends.
     ready: Arc<Notify>,
 }
 
 /// Counts a call as long as it is open.
-pub(in crate::grpc) struct Call(pub(super) Arc<Calls>);
+pub(in crate::grpc) struct OpenCallGuard(pub(super) Arc<OpenCalls>);
 
-impl Call {
-    fn new(calls: &Arc<Calls>) -> Self {
+impl OpenCallGuard {
+    fn new(calls: &Arc<OpenCalls>) -> Self {
         calls.open.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(calls))
     }
 }
 
-impl Drop for Call {
+impl Drop for OpenCallGuard {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
         self.0.ready.notify_one();
@@ -79,8 +79,8 @@ impl Connection {
     }
 
     /// Counts the call until it ends.
-    pub(super) fn enter(self) -> (SendRequest<Bytes>, Call) {
-        (self.requests, Call::new(&self.calls))
+    pub(super) fn start_call(self) -> (SendRequest<Bytes>, OpenCallGuard) {
+        (self.requests, OpenCallGuard::new(&self.calls))
     }
 }
 
@@ -90,7 +90,7 @@ impl Connection {
 /// The endpoint cannot be reached, does not speak TLS or HTTP/2, or does not answer.
 pub(super) async fn open(
     endpoint: &Endpoint,
-    dial: &Dial,
+    dial: &DialOptions,
     ready: &Arc<Notify>,
 ) -> io::Result<(Connection, impl Future<Output = ()> + use<>)> {
     let late = |_| io::Error::other("i/o timeout");
@@ -112,17 +112,17 @@ pub(super) async fn open(
         run_buffered::<_, _, io::Error>(&socket, connection.as_mut()).await
     });
     // The system accepts connections also for a process that hangs.
-    let greeted = tokio::select! {
+    let pong = tokio::select! {
         ended = &mut serving => {
             return Err(ended.err().unwrap_or_else(|| io::Error::other("connection closed")));
         }
-        greeted = timeout(DIAL_TIMEOUT, pings.ping(Ping::opaque())) => greeted,
+        pong = timeout(DIAL_TIMEOUT, pings.ping(Ping::opaque())) => pong,
     };
-    greeted.map_err(late)?.map_err(io::Error::other)?;
+    pong.map_err(late)?.map_err(io::Error::other)?;
     if requests.current_max_send_streams() == 0 {
         return Err(io::Error::other("the server allows no calls"));
     }
-    let calls = Arc::new(Calls { open: AtomicUsize::new(0), ready: Arc::clone(ready) });
+    let calls = Arc::new(OpenCalls { open: AtomicUsize::new(0), ready: Arc::clone(ready) });
     let (counted, keep_alive) = (Arc::clone(&calls), dial.keep_alive);
     let serving = async move {
         let is_busy = move || counted.open.load(Ordering::Relaxed) > 0;
@@ -132,7 +132,7 @@ pub(super) async fn open(
                     tracing::debug!(%error, "a connection to the cluster ended");
                 }
             }
-            () = end_of_pings(pings, keep_alive, is_busy) => {
+            () = run_keepalive(pings, keep_alive, is_busy) => {
                 tracing::warn!("a server does not answer pings; the connection is closed");
             }
         }
@@ -141,7 +141,7 @@ pub(super) async fn open(
 }
 
 /// Ends when the server has not answered a ping in time.
-async fn end_of_pings(mut pings: PingPong, keep_alive: KeepAlive, is_busy: impl Fn() -> bool) {
+async fn run_keepalive(mut pings: PingPong, keep_alive: KeepAlive, is_busy: impl Fn() -> bool) {
     if keep_alive.interval.is_zero() {
         return pending().await;
     }

@@ -11,42 +11,48 @@ use prost::Message;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::Received;
-use super::connection::Call;
-use crate::grpc::message::{Cutter, frame};
+use super::UpstreamResponse;
+use super::connection::OpenCallGuard;
+use crate::grpc::message::{MessageDecoder, frame};
 
-pub(in crate::grpc) struct Duplex {
+pub(in crate::grpc) struct BidiStream {
     body: SendStream<Bytes>,
-    answer: Answer,
-    cutter: Cutter,
-    pub(super) call: Call,
+    state: ResponseState,
+    decoder: MessageDecoder,
+    pub(super) call: OpenCallGuard,
     /// Changes when the member has no leader and another one has.
-    must_move: watch::Receiver<()>,
+    failover: watch::Receiver<()>,
 }
 
-enum Answer {
+enum ResponseState {
     /// The head comes with the first message.
-    Awaited(ResponseFuture),
-    Begun(Received),
+    AwaitingHeaders(ResponseFuture),
+    Streaming(UpstreamResponse),
 }
 
 /// How a call ended.
 #[derive(Debug)]
-pub(in crate::grpc) enum Ended {
+pub(in crate::grpc) enum StreamEnd {
     /// The connection was lost, or its member has no leader.
-    Lost,
+    Disconnected,
     /// The server ended it.
-    By(Status),
+    Status(Status),
 }
 
-impl Duplex {
+impl BidiStream {
     pub(super) fn new(
         response: ResponseFuture,
         body: SendStream<Bytes>,
-        call: Call,
-        must_move: watch::Receiver<()>,
+        call: OpenCallGuard,
+        failover: watch::Receiver<()>,
     ) -> Self {
-        Self { body, answer: Answer::Awaited(response), cutter: Cutter::default(), call, must_move }
+        Self {
+            body,
+            state: ResponseState::AwaitingHeaders(response),
+            decoder: MessageDecoder::default(),
+            call,
+            failover,
+        }
     }
 
     /// Sends a message. If the call has ended, [`Self::next`] says so.
@@ -58,41 +64,43 @@ impl Duplex {
     ///
     /// # Errors
     /// The call has ended.
-    pub(in crate::grpc) async fn next(&mut self, limit: usize) -> Result<Bytes, Ended> {
-        let mut must_move = self.must_move.clone();
+    pub(in crate::grpc) async fn next(&mut self, limit: usize) -> Result<Bytes, StreamEnd> {
+        let mut failover = self.failover.clone();
         tokio::select! {
             biased;
             next = poll_fn(|cx| self.poll_next(cx, limit)) => next,
-            Ok(()) = must_move.changed() => Err(Ended::Lost),
+            Ok(()) = failover.changed() => Err(StreamEnd::Disconnected),
         }
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, Ended>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, StreamEnd>> {
         loop {
-            let received = match &mut self.answer {
-                Answer::Begun(received) => received,
-                Answer::Awaited(response) => {
+            let received = match &mut self.state {
+                ResponseState::Streaming(received) => received,
+                ResponseState::AwaitingHeaders(response) => {
                     let Ok(response) = ready!(Pin::new(response).poll(cx)) else {
-                        return Poll::Ready(Err(Ended::Lost));
+                        return Poll::Ready(Err(StreamEnd::Disconnected));
                     };
-                    let received = Received::new(response, None);
-                    if let Some(status) = received.only_status() {
-                        return Poll::Ready(Err(Ended::By(status)));
+                    let received = UpstreamResponse::new(response, None);
+                    if let Some(status) = received.trailers_only_status() {
+                        return Poll::Ready(Err(StreamEnd::Status(status)));
                     }
-                    self.answer = Answer::Begun(received);
+                    self.state = ResponseState::Streaming(received);
                     continue;
                 }
             };
-            match self.cutter.next(limit) {
+            match self.decoder.next(limit) {
                 Ok(Some(message)) => return Poll::Ready(Ok(message)),
                 Ok(None) => {}
-                Err(status) => return Poll::Ready(Err(Ended::By(status))),
+                Err(status) => return Poll::Ready(Err(StreamEnd::Status(status))),
             }
             match ready!(received.poll_data(cx)) {
-                Some(Ok(data)) => self.cutter.push(&data),
-                Some(Err(_)) if received.is_lost() => return Poll::Ready(Err(Ended::Lost)),
-                Some(Err(status)) => return Poll::Ready(Err(Ended::By(status))),
-                None => return Poll::Ready(Err(Ended::By(Status::ok("")))),
+                Some(Ok(data)) => self.decoder.push(&data),
+                Some(Err(_)) if received.is_lost() => {
+                    return Poll::Ready(Err(StreamEnd::Disconnected));
+                }
+                Some(Err(status)) => return Poll::Ready(Err(StreamEnd::Status(status))),
+                None => return Poll::Ready(Err(StreamEnd::Status(Status::ok("")))),
             }
         }
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use http::HeaderValue;
 use tokio::time::{sleep, timeout};
 
-use super::link::Link;
-use super::{CallSlot, Received, Upstream, own_headers};
+use super::link::EndpointPool;
+use super::{CallSlot, Upstream, UpstreamResponse, default_headers};
 use crate::grpc::message::frame;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
@@ -22,10 +22,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// A member that does not answer in this time counts as one without a leader.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many failed probes in a row, the streams fail over. A single probe may fail because of an election.
-const STREAMS_MOVE_AFTER: u32 = 2;
+const FAILOVER_THRESHOLD: u32 = 2;
 
 /// Probes the endpoints until the proxy ends. With a single endpoint there is no choice, and no probe.
-pub(super) async fn watch(upstream: Weak<Upstream>) {
+pub(super) async fn monitor(upstream: Weak<Upstream>) {
     loop {
         sleep(INTERVAL).await;
         let Some(links) = upstream.upgrade().map(|upstream| upstream.links.borrow().clone()) else {
@@ -40,17 +40,17 @@ pub(super) async fn watch(upstream: Weak<Upstream>) {
         for probe in probes {
             any_has_leader |= probe.await.unwrap_or(false);
         }
-        for link in links.iter().filter(|link| link.failed_probes.get() >= STREAMS_MOVE_AFTER) {
+        for link in links.iter().filter(|link| link.failed_probes.get() >= FAILOVER_THRESHOLD) {
             if any_has_leader {
-                link.streams_move.send_replace(());
+                link.failover.send_replace(());
             }
         }
     }
 }
 
 /// Returns whether the endpoint has shown that it has a leader.
-async fn probe(link: Rc<Link>) -> bool {
-    let Some(slot) = CallSlot::of(&link) else { return false };
+async fn probe(link: Rc<EndpointPool>) -> bool {
+    let Some(slot) = CallSlot::try_acquire(&link) else { return false };
     let has_leader = timeout(TIMEOUT, has_leader(slot)).await.unwrap_or(Some(false));
     let failed = link.failed_probes.get();
     match has_leader {
@@ -70,14 +70,14 @@ async fn probe(link: Rc<Link>) -> bool {
 
 /// None if the connection is lost.
 async fn has_leader(mut slot: CallSlot) -> Option<bool> {
-    let mut headers = own_headers();
+    let mut headers = default_headers();
     headers.insert("hasleader", HeaderValue::from_static("true"));
     headers.insert(etched_net::grpc::FITNESS_PROBE, HeaderValue::from_static("true"));
-    let (response, mut body) = slot.begin(PATH, &headers).await.ok()?;
+    let (response, mut body) = slot.send_headers(PATH, &headers).await.ok()?;
     // A server that has refused the call already does not read the message.
     let _ = body.send_data(frame(&[]), true);
-    let mut received = Received::new(response.await.ok()?, None);
-    if let Some(status) = received.only_status() {
+    let mut received = UpstreamResponse::new(response.await.ok()?, None);
+    if let Some(status) = received.trailers_only_status() {
         return Some(![NO_LEADER, LEARNER].contains(&status.message()));
     }
     // The server would count a response that is not read as a cancelled call.

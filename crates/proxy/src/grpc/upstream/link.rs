@@ -15,37 +15,37 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::Dial;
-use super::connection::{self, Calls, Connection};
+use super::DialOptions;
+use super::connection::{self, Connection, OpenCalls};
 
 /// Pauses between two attempts to connect with an endpoint.
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_LAST: Duration = Duration::from_secs(3);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
-pub(super) struct Link {
+pub(super) struct EndpointPool {
     pub(super) address: String,
     endpoint: Endpoint,
     connections: RefCell<Vec<Connection>>,
     /// Probes in a row that have found no leader.
     pub(super) failed_probes: Cell<u32>,
     /// Tells the open streams to go on at another endpoint.
-    pub(super) streams_move: watch::Sender<()>,
+    pub(super) failover: watch::Sender<()>,
     /// Told when another connection may be needed.
-    wanted: Notify,
+    needs_connection: Notify,
     /// Connects until the endpoint is removed.
     task: RefCell<Option<AbortHandle>>,
 }
 
-impl Link {
+impl EndpointPool {
     /// Connects as long as the endpoint is not removed. `ready` is told of new connections and of calls that end.
-    pub(super) fn start(address: &str, dial: &Rc<Dial>, ready: &Arc<Notify>) -> Rc<Self> {
+    pub(super) fn start(address: &str, dial: &Rc<DialOptions>, ready: &Arc<Notify>) -> Rc<Self> {
         let link = Rc::new(Self {
             address: address.to_owned(),
-            endpoint: Endpoint::read(address, dial.secure),
+            endpoint: Endpoint::parse(address, dial.secure),
             connections: RefCell::default(),
             failed_probes: Cell::new(0),
-            streams_move: watch::Sender::new(()),
-            wanted: Notify::new(),
+            failover: watch::Sender::new(()),
+            needs_connection: Notify::new(),
             task: RefCell::default(),
         });
         let connecting = Rc::clone(&link).connect(Rc::clone(dial), Arc::clone(ready));
@@ -59,16 +59,16 @@ impl Link {
         let connections = self.connections.borrow();
         let found = connections.iter().find(|connection| connection.has_capacity()).cloned();
         if found.is_none() {
-            self.wanted.notify_one();
+            self.needs_connection.notify_one();
         }
         found
     }
 
     /// Opens no more calls on the connection that `calls` belongs to.
-    pub(super) fn retire(&self, calls: &Arc<Calls>) {
+    pub(super) fn retire(&self, calls: &Arc<OpenCalls>) {
         let is_other = |connection: &Connection| !Arc::ptr_eq(&connection.calls, calls);
         self.connections.borrow_mut().retain(is_other);
-        self.wanted.notify_one();
+        self.needs_connection.notify_one();
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -79,11 +79,11 @@ impl Link {
         self.connections.borrow().iter().any(Connection::has_capacity)
     }
 
-    async fn connect(self: Rc<Self>, dial: Rc<Dial>, ready: Arc<Notify>) {
-        let mut pause = RETRY_FIRST;
+    async fn connect(self: Rc<Self>, dial: Rc<DialOptions>, ready: Arc<Notify>) {
+        let mut backoff = BACKOFF_MIN;
         loop {
             while self.has_capacity() {
-                self.wanted.notified().await;
+                self.needs_connection.notified().await;
             }
             match connection::open(&self.endpoint, &dial, &ready).await {
                 Ok((connection, serving)) => {
@@ -95,7 +95,7 @@ impl Link {
                     });
                     self.connections.borrow_mut().push(connection);
                     ready.notify_waiters();
-                    pause = RETRY_FIRST;
+                    backoff = BACKOFF_MIN;
                 }
                 Err(error) => {
                     let address = &self.endpoint.authority;
@@ -106,8 +106,8 @@ impl Link {
                     );
                 }
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_LAST);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! call ──> pick: the next connection with capacity, to a member with a leader ──> h2 ──> server
 //!            ^ waits for one
-//! Link, one for each endpoint: connects, and connects again when a connection opens no more calls
+//! EndpointPool, one for each endpoint: connects, and connects again when a connection opens no more calls
 //! ```
 //! Calls wait until an endpoint can be reached, as in etcd's proxy: the client decides how long. A call that the server
 //! surely has not seen is sent again, and so is a call that only reads.
@@ -29,14 +29,14 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tonic::Status;
 
-use connection::Call;
 pub use connection::KeepAlive;
-pub(super) use duplex::{Duplex, Ended};
-use link::Link;
-pub(super) use received::Received;
+use connection::OpenCallGuard;
+pub(super) use duplex::{BidiStream, StreamEnd};
+use link::EndpointPool;
+pub(super) use received::UpstreamResponse;
 
 /// How the servers are reached.
-pub(super) struct Dial {
+pub(super) struct DialOptions {
     pub(super) tls: etched_tls::Client,
     /// Endpoints without a scheme have TLS.
     pub(super) secure: bool,
@@ -44,9 +44,9 @@ pub(super) struct Dial {
 }
 
 pub(super) struct Upstream {
-    dial: Rc<Dial>,
-    links: RefCell<Vec<Rc<Link>>>,
-    turn: Cell<usize>,
+    dial: Rc<DialOptions>,
+    links: RefCell<Vec<Rc<EndpointPool>>>,
+    round_robin: Cell<usize>,
     /// Notified when a connection may have capacity for a call.
     ready: Arc<Notify>,
 }
@@ -54,30 +54,30 @@ pub(super) struct Upstream {
 /// Capacity for one call on a connection.
 struct CallSlot {
     requests: SendRequest<Bytes>,
-    call: Call,
-    link: Rc<Link>,
+    call: OpenCallGuard,
+    link: Rc<EndpointPool>,
 }
 
 /// Why a call has no response.
-enum Lost {
+enum CallError {
     /// The server has not seen the call.
-    Unseen,
+    NotProcessed,
     /// The connection was lost, and the server may have done what was asked.
-    Perhaps(Status),
+    MaybeProcessed(Status),
     /// Only this call has failed, and would fail again.
-    Surely(Status),
+    Permanent(Status),
 }
 
 impl Upstream {
-    pub(super) fn new(dial: Dial, endpoints: &[String]) -> Rc<Self> {
+    pub(super) fn new(dial: DialOptions, endpoints: &[String]) -> Rc<Self> {
         let upstream = Rc::new(Self {
             dial: Rc::new(dial),
             links: RefCell::default(),
-            turn: Cell::new(0),
+            round_robin: Cell::new(0),
             ready: Arc::default(),
         });
         upstream.set_endpoints(endpoints);
-        tokio::task::spawn_local(leaders::watch(Rc::downgrade(&upstream)));
+        tokio::task::spawn_local(leaders::monitor(Rc::downgrade(&upstream)));
         upstream
     }
 
@@ -93,7 +93,7 @@ impl Upstream {
         });
         for address in endpoints {
             if !links.iter().any(|link| link.address == *address) {
-                links.push(Link::start(address, &self.dial, &self.ready));
+                links.push(EndpointPool::start(address, &self.dial, &self.ready));
             }
         }
     }
@@ -104,16 +104,16 @@ impl Upstream {
 
     /// The address of the next endpoint in turn.
     pub(super) fn next_endpoint(&self) -> Option<String> {
-        let (links, turn) = (self.links.borrow(), self.next_turn());
-        Some(links.get(turn % links.len().max(1))?.address.clone())
+        let (links, round_robin) = (self.links.borrow(), self.next_index());
+        Some(links.get(round_robin % links.len().max(1))?.address.clone())
     }
 
-    fn next_turn(&self) -> usize {
-        self.turn.replace(self.turn.get().wrapping_add(1))
+    fn next_index(&self) -> usize {
+        self.round_robin.replace(self.round_robin.get().wrapping_add(1))
     }
 
     /// Connects as calls do, but for other protocols than gRPC.
-    pub(super) fn dial(&self) -> &Dial {
+    pub(super) fn dial(&self) -> &DialOptions {
         &self.dial
     }
 
@@ -131,18 +131,19 @@ impl Upstream {
     fn find_slot(&self) -> Option<CallSlot> {
         let links = self.links.borrow();
         let find = |needs_leader: bool| {
-            let in_turn = (0..links.len()).map(|_| &links[self.next_turn() % links.len()]);
+            let in_turn = (0..links.len()).map(|_| &links[self.next_index() % links.len()]);
             in_turn
                 .filter(|link| !needs_leader || link.failed_probes.get() == 0)
-                .find_map(CallSlot::of)
+                .find_map(CallSlot::try_acquire)
         };
         // If an endpoint with a leader only lacks a free stream, it soon has another connection.
-        let is_usable = |link: &Rc<Link>| link.failed_probes.get() == 0 && link.is_connected();
+        let is_usable =
+            |link: &Rc<EndpointPool>| link.failed_probes.get() == 0 && link.is_connected();
         find(links.iter().any(is_usable))
     }
 
     /// Opens no more calls on the connection of this stream, because its server does not respond.
-    pub(super) fn avoid(&self, stream: &Duplex) {
+    pub(super) fn retire_connection(&self, stream: &BidiStream) {
         self.links.borrow().iter().for_each(|link| link.retire(&stream.call.0));
     }
 
@@ -155,12 +156,14 @@ impl Upstream {
         path: &str,
         headers: &HeaderMap,
         frame: Bytes,
-    ) -> Result<Received, Status> {
+    ) -> Result<UpstreamResponse, Status> {
         loop {
             match self.attempt(path, headers, frame.clone()).await {
                 Ok(received) => return Ok(received),
-                Err(Lost::Surely(status)) => return Err(status),
-                Err(Lost::Perhaps(status)) if !only_reads(path) => return Err(status),
+                Err(CallError::Permanent(status)) => return Err(status),
+                Err(CallError::MaybeProcessed(status)) if !is_read_only(path) => {
+                    return Err(status);
+                }
                 // A server may refuse calls for a moment.
                 Err(_) => sleep(Duration::from_millis(1)).await,
             }
@@ -172,12 +175,12 @@ impl Upstream {
         path: &str,
         headers: &HeaderMap,
         frame: Bytes,
-    ) -> Result<Received, Lost> {
+    ) -> Result<UpstreamResponse, CallError> {
         let mut slot = self.pick().await;
-        let (response, mut body) = slot.begin(path, headers).await?;
-        body.send_data(frame, true).map_err(|error| lost(&error))?;
-        let response = response.await.map_err(|error| lost(&error))?;
-        Ok(Received::new(response, Some(slot.call)))
+        let (response, mut body) = slot.send_headers(path, headers).await?;
+        body.send_data(frame, true).map_err(|error| classify_error(&error))?;
+        let response = response.await.map_err(|error| classify_error(&error))?;
+        Ok(UpstreamResponse::new(response, Some(slot.call)))
     }
 
     /// Gets a plain document over a connection for calls, which is possible with TLS.
@@ -216,11 +219,11 @@ impl Upstream {
     }
 
     /// Opens a call with many messages.
-    pub(super) async fn open(&self, path: &str, headers: &HeaderMap) -> Duplex {
+    pub(super) async fn open(&self, path: &str, headers: &HeaderMap) -> BidiStream {
         loop {
             let mut slot = self.pick().await;
-            if let Ok((response, body)) = slot.begin(path, headers).await {
-                return Duplex::new(response, body, slot.call, slot.link.streams_move.subscribe());
+            if let Ok((response, body)) = slot.send_headers(path, headers).await {
+                return BidiStream::new(response, body, slot.call, slot.link.failover.subscribe());
             }
             sleep(Duration::from_millis(1)).await;
         }
@@ -228,18 +231,18 @@ impl Upstream {
 }
 
 impl CallSlot {
-    fn of(link: &Rc<Link>) -> Option<Self> {
-        let (requests, call) = link.connection()?.enter();
+    fn try_acquire(link: &Rc<EndpointPool>) -> Option<Self> {
+        let (requests, call) = link.connection()?.start_call();
         Some(Self { requests, call, link: Rc::clone(link) })
     }
 
     /// Sends the head of a call.
-    async fn begin(
+    async fn send_headers(
         &mut self,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<(ResponseFuture, SendStream<Bytes>), Lost> {
-        let mut request = self.link.request(path).map_err(Lost::Surely)?;
+    ) -> Result<(ResponseFuture, SendStream<Bytes>), CallError> {
+        let mut request = self.link.request(path).map_err(CallError::Permanent)?;
         *request.headers_mut() = headers.clone();
         self.send(request, false).await
     }
@@ -249,18 +252,18 @@ impl CallSlot {
         &mut self,
         request: Request<()>,
         is_end: bool,
-    ) -> Result<(ResponseFuture, SendStream<Bytes>), Lost> {
+    ) -> Result<(ResponseFuture, SendStream<Bytes>), CallError> {
         if poll_fn(|cx| self.requests.poll_ready(cx)).await.is_err() {
             self.link.retire(&self.call.0);
-            return Err(Lost::Unseen);
+            return Err(CallError::NotProcessed);
         }
         let sent = self.requests.send_request(request, is_end);
-        sent.map_err(|error| Lost::Surely(Status::internal(error.to_string())))
+        sent.map_err(|error| CallError::Permanent(Status::internal(error.to_string())))
     }
 }
 
 /// The headers of a call that the proxy makes itself.
-pub(super) fn own_headers() -> HeaderMap {
+pub(super) fn default_headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -269,27 +272,27 @@ pub(super) fn own_headers() -> HeaderMap {
 
 /// The headers of a client that the server gets. The proxy unpacks compressed messages, and the server should not compress its
 /// answers.
-pub(super) fn passed_headers(headers: &HeaderMap) -> HeaderMap {
-    const OF_CONNECTION: [&str; 4] =
+pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
+    const HOP_BY_HOP: [&str; 4] =
         ["host", "content-length", "grpc-encoding", "grpc-accept-encoding"];
     let mut headers = headers.clone();
-    for name in OF_CONNECTION {
+    for name in HOP_BY_HOP {
         headers.remove(name);
     }
     headers
 }
 
 /// What became of a call whose connection failed.
-fn lost(error: &h2::Error) -> Lost {
+fn classify_error(error: &h2::Error) -> CallError {
     let refused = error.reason() == Some(Reason::REFUSED_STREAM);
     // The server names the last call that it has seen, and the library fails the others with this error.
     if refused || (error.is_go_away() && error.is_remote()) {
-        return Lost::Unseen;
+        return CallError::NotProcessed;
     }
     if error.is_reset() {
-        return Lost::Surely(interrupted(error));
+        return CallError::Permanent(interrupted(error));
     }
-    Lost::Perhaps(interrupted(error))
+    CallError::MaybeProcessed(interrupted(error))
 }
 
 /// The status of a call whose connection was lost.
@@ -301,7 +304,7 @@ pub(super) fn interrupted(error: &h2::Error) -> Status {
 }
 
 /// Whether a call changes nothing, so that it may be sent twice.
-fn only_reads(path: &str) -> bool {
+fn is_read_only(path: &str) -> bool {
     const READS: [&str; 7] = [
         "/etcdserverpb.KV/Range",
         "/etcdserverpb.KV/RangeStream",

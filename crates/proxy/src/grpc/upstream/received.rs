@@ -10,34 +10,34 @@ use h2::RecvStream;
 use http::{HeaderMap, Response, StatusCode};
 use tonic::{Code, Status};
 
-use super::connection::Call;
+use super::connection::OpenCallGuard;
 use super::interrupted;
-use crate::grpc::message::Cutter;
+use crate::grpc::message::MessageDecoder;
 
 /// The body of a response, and its head.
-pub(in crate::grpc) struct Received {
+pub(in crate::grpc) struct UpstreamResponse {
     pub(in crate::grpc) headers: HeaderMap,
     status: StatusCode,
     stream: RecvStream,
     /// The connection was lost: the server did not end the call.
     is_lost: bool,
     /// None if the owner of this response holds the guard.
-    _call: Option<Call>,
+    _call: Option<OpenCallGuard>,
 }
 
-impl Received {
-    pub(super) fn new(response: Response<RecvStream>, call: Option<Call>) -> Self {
+impl UpstreamResponse {
+    pub(super) fn new(response: Response<RecvStream>, call: Option<OpenCallGuard>) -> Self {
         let (head, stream) = response.into_parts();
         Self { headers: head.headers, status: head.status, stream, is_lost: false, _call: call }
     }
 
     /// The status of a trailers-only response, or of an HTTP error.
-    pub(in crate::grpc) fn only_status(&self) -> Option<Status> {
+    pub(in crate::grpc) fn trailers_only_status(&self) -> Option<Status> {
         if self.status != StatusCode::OK {
             let text = format!("unexpected HTTP status code received from server: {}", self.status);
             return Some(Status::unavailable(text));
         }
-        self.headers.contains_key("grpc-status").then(|| status_in(&self.headers))
+        self.headers.contains_key("grpc-status").then(|| parse_status(&self.headers))
     }
 
     /// Whether the last error was that of the connection, and not the server's.
@@ -45,7 +45,7 @@ impl Received {
         self.is_lost
     }
 
-    fn lose(&mut self, error: &h2::Error) -> Status {
+    fn on_connection_error(&mut self, error: &h2::Error) -> Status {
         self.is_lost = true;
         interrupted(error)
     }
@@ -61,15 +61,15 @@ impl Received {
                 let _ = self.stream.flow_control().release_capacity(data.len());
                 Poll::Ready(Some(Ok(data)))
             }
-            Some(Err(error)) => Poll::Ready(Some(Err(self.lose(&error)))),
+            Some(Err(error)) => Poll::Ready(Some(Err(self.on_connection_error(&error)))),
             None => {
                 let trailers = ready!(self.stream.poll_trailers(cx));
                 let status = match trailers {
-                    Ok(Some(trailers)) => status_in(&trailers),
+                    Ok(Some(trailers)) => parse_status(&trailers),
                     Ok(None) => {
                         Status::internal("server closed the stream without sending trailers")
                     }
-                    Err(error) => self.lose(&error),
+                    Err(error) => self.on_connection_error(&error),
                 };
                 Poll::Ready((status.code() != Code::Ok).then_some(Err(status)))
             }
@@ -77,20 +77,20 @@ impl Received {
     }
 }
 
-impl Received {
+impl UpstreamResponse {
     /// The only message of a response.
     ///
     /// # Errors
     /// The status of the server, or that of a lost connection.
-    pub(in crate::grpc) async fn only_message(mut self, limit: usize) -> Result<Bytes, Status> {
-        if let Some(status) = self.only_status() {
+    pub(in crate::grpc) async fn unary_message(mut self, limit: usize) -> Result<Bytes, Status> {
+        if let Some(status) = self.trailers_only_status() {
             return Err(status);
         }
-        let mut cutter = Cutter::default();
+        let mut decoder = MessageDecoder::default();
         while let Some(data) = poll_fn(|cx| self.poll_data(cx)).await {
-            cutter.push(&data?);
+            decoder.push(&data?);
             // Refuses a long message before all of it has come.
-            if let Some(message) = cutter.next(limit)? {
+            if let Some(message) = decoder.next(limit)? {
                 // The status comes behind the message.
                 while let Some(data) = poll_fn(|cx| self.poll_data(cx)).await {
                     data?;
@@ -102,7 +102,7 @@ impl Received {
     }
 }
 
-impl ChunkSource for Received {
+impl ChunkSource for UpstreamResponse {
     fn poll_chunk(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -112,7 +112,7 @@ impl ChunkSource for Received {
 }
 
 /// The status that these headers or trailers have.
-fn status_in(headers: &HeaderMap) -> Status {
+fn parse_status(headers: &HeaderMap) -> Status {
     Status::from_header_map(headers)
         .unwrap_or_else(|| Status::internal("server closed the stream without sending trailers"))
 }

@@ -18,38 +18,38 @@ use tonic::{Code, Status};
 
 use super::PATH;
 use super::group::{EventSource, Hub, Watcher};
-use super::own_stream::{OwnStream, next_answer};
-use super::progress::Call;
-use super::response::{NO_WATCHER, Response, number};
+use super::own_stream::{OwnStream, next_response};
+use super::progress::PendingProgress;
+use super::response::{NO_WATCHER, Response, encode_watch_id};
 use super::shared_stream::SharedStream;
 use crate::grpc::message::decode;
-use crate::grpc::outlet::Outlet;
-use crate::grpc::requests::Requests;
-use crate::grpc::rights::Rights;
-use crate::grpc::upstream::Ended;
+use crate::grpc::outlet::ResponseSender;
+use crate::grpc::requests::RequestReader;
+use crate::grpc::stream_key::StreamKey;
+use crate::grpc::upstream::StreamEnd;
 
 /// Watches that the server has not answered. With more, no further request is read.
 const REQUESTED_MAX: usize = 256;
 /// Pause before a lost stream is opened again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// What etcd says when a client chooses a number that it uses already.
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 pub(super) struct Client {
     hub: Rc<Hub>,
     headers: HeaderMap,
-    rights: Rights,
-    outlet: Outlet,
+    rights: StreamKey,
+    outlet: ResponseSender,
     watchers: HashMap<i64, Rc<Watcher>>,
     /// The next number that the client has not chosen itself.
     next_id: i64,
     /// The stream for watchers that do not share.
     own_stream: Option<OwnStream>,
     /// Watchers that come back from their groups.
-    returning: mpsc::UnboundedReceiver<i64>,
-    returns: mpsc::UnboundedSender<i64>,
-    progress: Option<Rc<Call>>,
-    moves: Rc<Cell<u64>>,
+    detached_rx: mpsc::UnboundedReceiver<i64>,
+    detached_tx: mpsc::UnboundedSender<i64>,
+    progress: Option<Rc<PendingProgress>>,
+    generation: Rc<Cell<u64>>,
     /// Whether the last response was a fragment that others follow.
     in_fragments: bool,
     /// The header with the newest revision on the stream for single watchers.
@@ -58,35 +58,35 @@ pub(super) struct Client {
 
 enum Step {
     Request(Result<Option<Bytes>, Status>),
-    Answer(Result<Bytes, Ended>),
-    Return(i64),
+    Response(Result<Bytes, StreamEnd>),
+    Detached(i64),
     HasCapacity,
 }
 
 impl Client {
-    pub(super) fn new(hub: Rc<Hub>, mut headers: HeaderMap, outlet: Outlet) -> Self {
+    pub(super) fn new(hub: Rc<Hub>, mut headers: HeaderMap, outlet: ResponseSender) -> Self {
         // The client ends its stream itself. Other streams are for several clients.
         headers.remove("grpc-timeout");
         let (returns, returning) = mpsc::unbounded_channel();
         Self {
-            rights: Rights::of(&headers),
+            rights: StreamKey::from_headers(&headers),
             hub,
             headers,
             outlet,
             watchers: HashMap::new(),
             next_id: 0,
             own_stream: None,
-            returning,
-            returns,
+            detached_rx: returning,
+            detached_tx: returns,
             progress: None,
-            moves: Rc::default(),
+            generation: Rc::default(),
             in_fragments: false,
             last: ResponseHeader::default(),
         }
     }
 
     /// Serves the stream until the client or the server ends it.
-    pub(super) async fn run(mut self, mut reader: Requests) {
+    pub(super) async fn run(mut self, mut reader: RequestReader) {
         let outlet = self.outlet.clone();
         tokio::select! {
             () = outlet.closed() => {}
@@ -97,19 +97,19 @@ impl Client {
         }
     }
 
-    async fn serve(&mut self, reader: &mut Requests) -> Status {
-        let (mut has_requests, limit) = (true, self.hub.answer_bytes_max);
+    async fn serve(&mut self, reader: &mut RequestReader) -> Status {
+        let (mut has_requests, limit) = (true, self.hub.response_bytes_max);
         loop {
             let is_full = self.outlet.is_full();
             let requested =
                 self.own_stream.as_ref().map_or(0, |own_stream| own_stream.requested.len());
             let step = tokio::select! {
-                has_capacity = self.outlet.capacity(), if is_full => {
+                has_capacity = self.outlet.wait_for_capacity(), if is_full => {
                     if !has_capacity { return Status::cancelled("context canceled") }
                     Step::HasCapacity
                 }
-                Some(id) = self.returning.recv() => Step::Return(id),
-                answer = next_answer(&mut self.own_stream, limit), if !is_full => Step::Answer(answer),
+                Some(id) = self.detached_rx.recv() => Step::Detached(id),
+                response = next_response(&mut self.own_stream, limit), if !is_full => Step::Response(response),
                 request = reader.next(), if has_requests && !is_full && requested < REQUESTED_MAX => {
                     Step::Request(request)
                 }
@@ -119,10 +119,10 @@ impl Client {
             }
             let done = match step {
                 Step::HasCapacity => Ok(()),
-                Step::Return(id) => self.take_back(id).await,
-                Step::Answer(Ok(message)) => self.take(message),
-                Step::Answer(Err(ended)) => self.resume(ended).await,
-                Step::Request(Ok(Some(message))) => self.ask(&message).await,
+                Step::Detached(id) => self.on_detached(id).await,
+                Step::Response(Ok(message)) => self.on_response(message),
+                Step::Response(Err(ended)) => self.resume(ended).await,
+                Step::Request(Ok(Some(message))) => self.on_request(&message).await,
                 // The client has no more requests, and still gets events.
                 Step::Request(Ok(None)) => {
                     has_requests = false;
@@ -133,13 +133,13 @@ impl Client {
             if let Err(status) = done {
                 return status;
             }
-            if self.progress.as_ref().is_some_and(|call| call.is_void()) {
-                self.ask_progress();
+            if self.progress.as_ref().is_some_and(|call| call.is_stale()) {
+                self.request_progress();
             }
         }
     }
 
-    async fn ask(&mut self, message: &Bytes) -> Result<(), Status> {
+    async fn on_request(&mut self, message: &Bytes) -> Result<(), Status> {
         self.outlet.received(message);
         match decode::<WatchRequest>(message)?.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.add(request).await,
@@ -148,7 +148,7 @@ impl Client {
                 Ok(())
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.ask_progress();
+                self.request_progress();
                 Ok(())
             }
             None => Ok(()),
@@ -165,7 +165,7 @@ impl Client {
             }
             id => id,
         };
-        self.hub.namespace.watch(&mut request);
+        self.hub.namespace.prefix_watch(&mut request);
         let group = self.hub.group(&request, &self.rights);
         if let Some(group) = &group {
             group.enter();
@@ -174,11 +174,11 @@ impl Client {
             id,
             request,
             source: Cell::new(EventSource::Own(0)),
-            next: Cell::new(0),
+            next_revision: Cell::new(0),
             outlet: self.outlet.clone(),
             group,
-            returns: self.returns.clone(),
-            moves: Rc::clone(&self.moves),
+            detached_tx: self.detached_tx.clone(),
+            generation: Rc::clone(&self.generation),
         };
         self.watchers.insert(id, Rc::new(watcher));
         self.create(id, true).await
@@ -194,7 +194,7 @@ impl Client {
     }
 
     fn refuse_duplicate(&self) {
-        let answer = WatchResponse {
+        let response = WatchResponse {
             header: Some(self.last_header()),
             watch_id: NO_WATCHER,
             created: true,
@@ -202,18 +202,18 @@ impl Client {
             cancel_reason: DUPLICATE.to_owned(),
             ..Default::default()
         };
-        self.outlet.push(&[], &answer.encode_to_vec().into());
+        self.outlet.push(&[], &response.encode_to_vec().into());
     }
 
     /// Creates a watch for this watcher alone. Unless the client awaits the response, it resumes after the last sent event.
     async fn create(&mut self, id: i64, is_awaited: bool) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(&id).cloned() else { return Ok(()) };
-        self.moves.set(self.moves.get() + 1);
+        self.generation.set(self.generation.get() + 1);
         let mut request = watcher.request.clone();
         // Progress notifications advance the watcher's revision when there are no events.
         request.progress_notify = true;
         if !is_awaited {
-            request.start_revision = watcher.next.get();
+            request.start_revision = watcher.next_revision.get();
         }
         if self.own_stream.is_none() {
             let stream = self.hub.upstream.open(PATH, &self.headers).await;
@@ -225,9 +225,9 @@ impl Client {
     }
 
     /// Creates a watch for a watcher that has left its group.
-    async fn take_back(&mut self, id: i64) -> Result<(), Status> {
+    async fn on_detached(&mut self, id: i64) -> Result<(), Status> {
         // It may have been cancelled, and the number may be that of another watcher now.
-        self.moves.set(self.moves.get() + 1);
+        self.generation.set(self.generation.get() + 1);
         let returns = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
         match self.watchers.get(&id).is_some_and(returns) {
             true => self.create(id, false).await,
@@ -250,8 +250,8 @@ impl Client {
 
     fn confirm_cancel(&self, id: i64) {
         let header = Some(self.last_header());
-        let answer = WatchResponse { header, watch_id: id, canceled: true, ..Default::default() };
-        self.outlet.push(&[], &answer.encode_to_vec().into());
+        let response = WatchResponse { header, watch_id: id, canceled: true, ..Default::default() };
+        self.outlet.push(&[], &response.encode_to_vec().into());
     }
 
     fn remove(&mut self, id: i64) {
@@ -264,25 +264,25 @@ impl Client {
         match &watcher.group {
             Some(group) => {
                 group.leave(watcher);
-                self.hub.clean(group);
+                self.hub.remove_if_empty(group);
             }
             None => watcher.source.set(EventSource::Cancelled),
         }
     }
 
     /// Takes a response of the stream for single watchers.
-    fn take(&mut self, message: Bytes) -> Result<(), Status> {
-        let response = Response::read(message, &self.hub.namespace)?;
+    fn on_response(&mut self, message: Bytes) -> Result<(), Status> {
+        let response = Response::parse(message, &self.hub.namespace)?;
         if response.revision() >= self.last.revision {
-            self.last = response.head();
+            self.last = response.decode_header();
         }
         // The parts of one response follow each other.
         self.in_fragments = response.fragment;
         if response.created {
-            return self.take_created(&response);
+            return self.on_created(&response);
         }
         if response.watch_id == NO_WATCHER && response.is_progress() {
-            self.take_progress(&response);
+            self.on_progress(&response);
             return Ok(());
         }
         let Some(own_stream) = &mut self.own_stream else { return Ok(()) };
@@ -301,17 +301,17 @@ impl Client {
         let Some(watcher) = self.watcher_at(response.watch_id, id) else { return Ok(()) };
         match response.events {
             Some((_, last)) => {
-                watcher.next.set(last + 1);
+                watcher.next_revision.set(last + 1);
                 self.push(id, &response);
             }
             None => {
-                watcher.next.set(watcher.next.get().max(response.revision() + 1));
+                watcher.next_revision.set(watcher.next_revision.get().max(response.revision() + 1));
                 if watcher.request.progress_notify {
                     self.push(id, &response);
                 }
             }
         }
-        self.share(&watcher);
+        self.try_coalesce(&watcher);
         Ok(())
     }
 
@@ -322,12 +322,12 @@ impl Client {
         (watcher.source.get() == EventSource::Own(number)).then(|| Rc::clone(watcher))
     }
 
-    fn take_created(&mut self, response: &Response) -> Result<(), Status> {
+    fn on_created(&mut self, response: &Response) -> Result<(), Status> {
         let Some(own_stream) = &mut self.own_stream else { return Ok(()) };
         let Some((number, id, is_awaited)) = own_stream.requested.pop_front() else {
             return Ok(());
         };
-        own_stream.created = response.revision();
+        own_stream.created_revision = response.revision();
         if response.canceled {
             own_stream.ids.remove(&number);
             if !is_awaited {
@@ -352,23 +352,23 @@ impl Client {
         if let Some(watcher) = self.watcher_at(number, id) {
             if is_awaited {
                 let start = watcher.request.start_revision;
-                watcher.next.set(if start == 0 { response.revision() + 1 } else { start });
+                watcher.next_revision.set(if start == 0 { response.revision() + 1 } else { start });
             }
-            self.share(&watcher);
+            self.try_coalesce(&watcher);
         }
         if let Some(own_stream) = &mut self.own_stream
-            && own_stream.owes_progress
+            && own_stream.is_progress_pending
             && own_stream.requested.is_empty()
         {
-            own_stream.ask_progress();
+            own_stream.request_progress();
         }
         Ok(())
     }
 
     /// Lets a watcher join its group, and then cancels its own watch.
-    fn share(&mut self, watcher: &Rc<Watcher>) {
+    fn try_coalesce(&mut self, watcher: &Rc<Watcher>) {
         let EventSource::Own(watch_id) = watcher.source.get() else { return };
-        self.hub.offer(watcher, &self.rights);
+        self.hub.try_coalesce(watcher, &self.rights);
         if watcher.source.get() == EventSource::Shared
             && let Some(own_stream) = &mut self.own_stream
         {
@@ -383,20 +383,24 @@ impl Client {
         let is_unused = |own_stream: &mut OwnStream| {
             own_stream.ids.is_empty() && own_stream.requested.is_empty()
         };
-        if self.own_stream.take_if(is_unused).is_some_and(|own_stream| own_stream.owes_progress) {
+        if self
+            .own_stream
+            .take_if(is_unused)
+            .is_some_and(|own_stream| own_stream.is_progress_pending)
+        {
             // Now only the groups can answer.
-            self.ask_progress();
+            self.request_progress();
         }
     }
 
     fn push(&self, id: i64, response: &Response) {
         let mut field = Vec::new();
-        number(id, &mut field);
+        encode_watch_id(id, &mut field);
         self.outlet.push(&field, &response.rest);
     }
 
     /// Asks all streams with watchers of this client how far they are.
-    fn ask_progress(&mut self) {
+    fn request_progress(&mut self) {
         let mut shared_streams: Vec<Rc<SharedStream>> = Vec::new();
         for watcher in self.watchers.values().filter(|one| one.source.get() == EventSource::Shared)
         {
@@ -409,28 +413,29 @@ impl Client {
         }
         let streams = shared_streams.len() + usize::from(self.own_stream.is_some());
         let watchers = self.watchers.values().cloned().collect();
-        let call = Rc::new(Call::new(streams, self.outlet.clone(), watchers, &self.moves));
-        shared_streams.iter().for_each(|shared_stream| shared_stream.ask_progress(&call));
+        let call =
+            Rc::new(PendingProgress::new(streams, self.outlet.clone(), watchers, &self.generation));
+        shared_streams.iter().for_each(|shared_stream| shared_stream.request_progress(&call));
         if let Some(own_stream) = &mut self.own_stream {
-            own_stream.ask_progress();
+            own_stream.request_progress();
         }
         self.progress = Some(call);
     }
 
-    fn take_progress(&mut self, response: &Response) {
+    fn on_progress(&mut self, response: &Response) {
         let Some(own_stream) = &mut self.own_stream else { return };
-        if own_stream.counts_all(response.revision())
-            && std::mem::take(&mut own_stream.owes_progress)
+        if own_stream.covers_all_watches(response.revision())
+            && std::mem::take(&mut own_stream.is_progress_pending)
             && let Some(call) = &self.progress
         {
-            call.answer(response.head());
+            call.on_response(response.decode_header());
         }
     }
 
     /// Continues after the end of the stream for single watchers, unless the server had a reason that the client has to know.
-    async fn resume(&mut self, ended: Ended) -> Result<(), Status> {
-        if let Ended::By(status) = ended
-            && !is_passing(&status)
+    async fn resume(&mut self, ended: StreamEnd) -> Result<(), Status> {
+        if let StreamEnd::Status(status) = ended
+            && !is_transient(&status)
         {
             return Err(status);
         }
@@ -439,7 +444,7 @@ impl Client {
             // The rest of these events cannot be asked for.
             return Err(Status::unavailable("the connection to the server was lost"));
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
         let awaited = |number: i64| {
             own_stream.requested.iter().any(|(other, _, waits)| *other == number && *waits)
         };
@@ -463,7 +468,7 @@ impl Client {
 }
 
 /// Whether another server, or the same one later, can continue. A client that needs a leader has to know that there is none.
-fn is_passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     let code = status.code();
     matches!(code, Code::Ok | Code::Unavailable | Code::Cancelled)
         && !status.message().contains("no leader")

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb::WatchCreateRequest;
 use tokio::sync::mpsc;
 
-use super::response::{Response, number};
+use super::response::{Response, encode_watch_id};
 use super::shared_stream::SharedStream;
 use crate::grpc::metrics::Metrics;
 use crate::grpc::namespace::Namespace;
-use crate::grpc::outlet::Outlet;
-use crate::grpc::rights::Rights;
+use crate::grpc::outlet::ResponseSender;
+use crate::grpc::stream_key::StreamKey;
 use crate::grpc::upstream::Upstream;
 
 /// How long a group waits after it has lost its shared watch. The reason may last.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 
 /// All groups.
 pub(in crate::grpc) struct Hub {
@@ -27,14 +27,14 @@ pub(in crate::grpc) struct Hub {
     pub(super) metrics: Arc<Metrics>,
     pub(super) namespace: Arc<Namespace>,
     /// Longest response of a server.
-    pub(super) answer_bytes_max: usize,
-    groups: RefCell<HashMap<Scope, Rc<Group>>>,
-    shared_streams: RefCell<HashMap<Rights, Rc<SharedStream>>>,
+    pub(super) response_bytes_max: usize,
+    groups: RefCell<HashMap<GroupKey, Rc<Group>>>,
+    shared_streams: RefCell<HashMap<StreamKey, Rc<SharedStream>>>,
 }
 
 /// What the watchers of a group have in common.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) struct Scope {
+pub(super) struct GroupKey {
     key: Bytes,
     range_end: Bytes,
     filters: Vec<i32>,
@@ -60,14 +60,14 @@ pub(super) struct Watcher {
     pub(super) request: WatchCreateRequest,
     pub(super) source: Cell<EventSource>,
     /// The client has all events before this revision.
-    pub(super) next: Cell<i64>,
-    pub(super) outlet: Outlet,
+    pub(super) next_revision: Cell<i64>,
+    pub(super) outlet: ResponseSender,
     /// None for a watcher that does not share, because it wants large responses in fragments.
     pub(super) group: Option<Rc<Group>>,
     /// Tells the client that this watcher needs a watch of its own.
-    pub(super) returns: mpsc::UnboundedSender<i64>,
+    pub(super) detached_tx: mpsc::UnboundedSender<i64>,
     /// How often a watcher of this client changed its source.
-    pub(super) moves: Rc<Cell<u64>>,
+    pub(super) generation: Rc<Cell<u64>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,19 +80,19 @@ enum State {
 }
 
 pub(super) struct Group {
-    scope: Scope,
+    scope: GroupKey,
     state: Cell<State>,
     /// The members have all events before this revision.
-    next: Cell<i64>,
+    next_revision: Cell<i64>,
     /// The same, but it also moves on when there are no events.
     reached: Cell<i64>,
     /// May contain watchers that have left.
     members: RefCell<Vec<Rc<Watcher>>>,
-    shared: Cell<usize>,
-    own_stream: Cell<usize>,
+    shared_count: Cell<usize>,
+    unshared_count: Cell<usize>,
     shared_stream: RefCell<Option<Rc<SharedStream>>>,
     /// When the last shared watch was lost.
-    lost: Cell<Option<Instant>>,
+    lost_at: Cell<Option<Instant>>,
 }
 
 impl Hub {
@@ -100,24 +100,28 @@ impl Hub {
         upstream: &Rc<Upstream>,
         metrics: &Arc<Metrics>,
         namespace: &Arc<Namespace>,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> Rc<Self> {
         Rc::new(Self {
             upstream: Rc::clone(upstream),
             metrics: Arc::clone(metrics),
             namespace: Arc::clone(namespace),
-            answer_bytes_max,
+            response_bytes_max,
             groups: RefCell::default(),
             shared_streams: RefCell::default(),
         })
     }
 
     /// The group for a new watcher.
-    pub(super) fn group(&self, request: &WatchCreateRequest, rights: &Rights) -> Option<Rc<Group>> {
+    pub(super) fn group(
+        &self,
+        request: &WatchCreateRequest,
+        rights: &StreamKey,
+    ) -> Option<Rc<Group>> {
         if request.fragment {
             return None;
         }
-        let scope = Scope {
+        let scope = GroupKey {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             filters: request.filters.clone(),
@@ -130,11 +134,13 @@ impl Hub {
     }
 
     /// Lets a watcher join its group if it has all events that the group has. Two watchers without a shared watch get one.
-    pub(super) fn offer(self: &Rc<Self>, watcher: &Rc<Watcher>, rights: &Rights) {
+    pub(super) fn try_coalesce(self: &Rc<Self>, watcher: &Rc<Watcher>, rights: &StreamKey) {
         let Some(group) = &watcher.group else { return };
         match group.state.get() {
-            State::Shared if group.next.get() <= watcher.next.get() => group.join(watcher),
-            State::Unshared if group.own_stream.get() > 1 && group.may_start() => {
+            State::Shared if group.next_revision.get() <= watcher.next_revision.get() => {
+                group.join(watcher)
+            }
+            State::Unshared if group.unshared_count.get() > 1 && group.may_start() => {
                 group.state.set(State::Starting);
                 let shared_stream = self.shared_stream(rights);
                 *group.shared_stream.borrow_mut() = Some(Rc::clone(&shared_stream));
@@ -144,7 +150,7 @@ impl Hub {
         }
     }
 
-    fn shared_stream(self: &Rc<Self>, rights: &Rights) -> Rc<SharedStream> {
+    fn shared_stream(self: &Rc<Self>, rights: &StreamKey) -> Rc<SharedStream> {
         let mut shared_streams = self.shared_streams.borrow_mut();
         let shared_stream = shared_streams.entry(rights.clone());
         Rc::clone(
@@ -152,12 +158,12 @@ impl Hub {
         )
     }
 
-    pub(super) fn remove_shared_stream(&self, rights: &Rights) {
+    pub(super) fn remove_shared_stream(&self, rights: &StreamKey) {
         self.shared_streams.borrow_mut().remove(rights);
     }
 
     /// Removes the group if it has no watchers.
-    pub(super) fn clean(&self, group: &Group) {
+    pub(super) fn remove_if_empty(&self, group: &Group) {
         let mut groups = self.groups.borrow_mut();
         let is_current = groups.get(&group.scope).is_some_and(|one| std::ptr::eq(&**one, group));
         if is_current && group.is_empty() {
@@ -166,41 +172,41 @@ impl Hub {
     }
 
     /// How many watches the servers do not have thanks to the groups.
-    pub(in crate::grpc) fn saved(&self) -> usize {
+    pub(in crate::grpc) fn coalesced_watchers(&self) -> usize {
         let groups = self.groups.borrow();
-        groups.values().map(|group| group.shared.get().saturating_sub(1)).sum()
+        groups.values().map(|group| group.shared_count.get().saturating_sub(1)).sum()
     }
 }
 
 impl Group {
-    pub(super) fn new(scope: Scope) -> Self {
+    pub(super) fn new(scope: GroupKey) -> Self {
         Self {
             scope,
             state: Cell::new(State::Unshared),
-            next: Cell::new(0),
+            next_revision: Cell::new(0),
             reached: Cell::new(0),
             members: RefCell::default(),
-            shared: Cell::new(0),
-            own_stream: Cell::new(0),
+            shared_count: Cell::new(0),
+            unshared_count: Cell::new(0),
             shared_stream: RefCell::default(),
-            lost: Cell::new(None),
+            lost_at: Cell::new(None),
         }
     }
 
     /// A new watcher begins with a stream of its own.
     pub(super) fn enter(&self) {
-        self.own_stream.set(self.own_stream.get() + 1);
+        self.unshared_count.set(self.unshared_count.get() + 1);
     }
 
     /// A watcher was cancelled. The shared watch ends with the last one.
     pub(super) fn leave(self: &Rc<Self>, watcher: &Watcher) {
         match watcher.source.replace(EventSource::Cancelled) {
-            EventSource::Own(_) => self.own_stream.set(self.own_stream.get() - 1),
+            EventSource::Own(_) => self.unshared_count.set(self.unshared_count.get() - 1),
             EventSource::Cancelled => return,
             EventSource::Shared => {
-                self.shared.set(self.shared.get() - 1);
+                self.shared_count.set(self.shared_count.get() - 1);
                 let mut members = self.members.borrow_mut();
-                if members.len() > 16 + 2 * self.shared.get() {
+                if members.len() > 16 + 2 * self.shared_count.get() {
                     members.retain(|member| member.source.get() == EventSource::Shared);
                 }
             }
@@ -215,26 +221,26 @@ impl Group {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.shared.get() + self.own_stream.get() == 0
+        self.shared_count.get() + self.unshared_count.get() == 0
     }
 
     pub(super) fn join(&self, watcher: &Rc<Watcher>) {
         watcher.source.set(EventSource::Shared);
-        watcher.moves.set(watcher.moves.get() + 1);
-        self.own_stream.set(self.own_stream.get() - 1);
-        self.shared.set(self.shared.get() + 1);
+        watcher.generation.set(watcher.generation.get() + 1);
+        self.unshared_count.set(self.unshared_count.get() - 1);
+        self.shared_count.set(self.shared_count.get() + 1);
         self.members.borrow_mut().push(Rc::clone(watcher));
     }
 
     /// Detaches a watcher from the group. Its own watch resumes after the last event that its client has.
-    fn part(&self, watcher: &Watcher) {
+    fn detach(&self, watcher: &Watcher) {
         watcher.source.set(EventSource::Own(0));
-        watcher.moves.set(watcher.moves.get() + 1);
-        watcher.next.set(watcher.next.get().max(self.reached.get()));
-        self.shared.set(self.shared.get() - 1);
-        self.own_stream.set(self.own_stream.get() + 1);
+        watcher.generation.set(watcher.generation.get() + 1);
+        watcher.next_revision.set(watcher.next_revision.get().max(self.reached.get()));
+        self.shared_count.set(self.shared_count.get() - 1);
+        self.unshared_count.set(self.unshared_count.get() + 1);
         // A client that is gone has no use for it.
-        let _ = watcher.returns.send(watcher.id);
+        let _ = watcher.detached_tx.send(watcher.id);
     }
 
     /// The stream with the shared watch, if the watcher is on it.
@@ -244,7 +250,7 @@ impl Group {
 
     /// What the server is asked for.
     pub(super) fn request(&self) -> WatchCreateRequest {
-        let Scope { key, range_end, filters, prev_kv, .. } = self.scope.clone();
+        let GroupKey { key, range_end, filters, prev_kv, .. } = self.scope.clone();
         // The watch starts at the current revision, so every progress response of the stream is valid for the group.
         WatchCreateRequest {
             key,
@@ -258,23 +264,23 @@ impl Group {
 
     /// The shared watch is there, and begins behind `revision`. Watchers join when they are offered again.
     pub(super) fn started(&self, revision: i64) {
-        self.next.set(revision + 1);
+        self.next_revision.set(revision + 1);
         self.reached.set(revision + 1);
         self.state.set(State::Shared);
     }
 
     fn may_start(&self) -> bool {
-        self.lost.get().is_none_or(|lost| lost.elapsed() > RESTART_PAUSE)
+        self.lost_at.get().is_none_or(|lost| lost.elapsed() > RESTART_BACKOFF)
     }
 
     /// The shared watch was lost.
     pub(super) fn dissolve(&self) {
-        self.lost.set(Some(Instant::now()));
+        self.lost_at.set(Some(Instant::now()));
         self.state.set(State::Unshared);
         *self.shared_stream.borrow_mut() = None;
         for member in self.members.take() {
             if member.source.get() == EventSource::Shared {
-                self.part(&member);
+                self.detach(&member);
             }
         }
     }
@@ -282,48 +288,48 @@ impl Group {
     /// Gives the members a response of the shared watch. Returns how many got it.
     pub(super) fn deliver(&self, response: &Response) -> usize {
         let Some((first, last)) = response.events else {
-            self.reach(response.revision());
-            return self.tell_progress(response);
+            self.advance_to(response.revision());
+            return self.notify_progress(response);
         };
         let (mut field, mut count) = (Vec::new(), 0);
         self.members.borrow_mut().retain(|member| {
             if member.source.get() != EventSource::Shared {
                 return false;
             }
-            let next = member.next.get();
+            let next = member.next_revision.get();
             if next > last {
                 return true;
             }
             let part = (next > first).then(|| response.since(next));
-            number(member.id, &mut field);
-            if !member.outlet.offer(&field, part.as_ref().unwrap_or(&response.rest)) {
-                self.part(member);
+            encode_watch_id(member.id, &mut field);
+            if !member.outlet.try_push(&field, part.as_ref().unwrap_or(&response.rest)) {
+                self.detach(member);
                 return false;
             }
-            member.next.set(last + 1);
+            member.next_revision.set(last + 1);
             count += 1;
             true
         });
-        self.next.set(last + 1);
+        self.next_revision.set(last + 1);
         self.reached.set(self.reached.get().max(last + 1));
         count
     }
 
     /// The members have all events up to this revision.
-    pub(super) fn reach(&self, revision: i64) {
+    pub(super) fn advance_to(&self, revision: i64) {
         self.reached.set(self.reached.get().max(revision + 1));
     }
 
-    fn tell_progress(&self, response: &Response) -> usize {
+    fn notify_progress(&self, response: &Response) -> usize {
         let (mut field, mut count) = (Vec::new(), 0);
         for member in self.members.borrow().iter() {
             let is_asked =
                 member.request.progress_notify && member.source.get() == EventSource::Shared;
             // The member that served this watcher before may have been further. A client must not go back.
-            if is_asked && member.next.get() <= response.revision() + 1 {
-                number(member.id, &mut field);
+            if is_asked && member.next_revision.get() <= response.revision() + 1 {
+                encode_watch_id(member.id, &mut field);
                 // A client with a full outlet learns it from the events.
-                count += usize::from(member.outlet.offer(&field, &response.rest));
+                count += usize::from(member.outlet.try_push(&field, &response.rest));
             }
         }
         count

@@ -27,9 +27,9 @@ use std::rc::Rc;
 use etched_net::grpc::{self, Body, Encoding};
 use http::{HeaderMap, Response};
 
-use super::answer::Counting;
-use super::outlet::{Backlog, Outlet};
-use crate::grpc::requests::Requests;
+use super::forward::CallGuard;
+use super::outlet::{Backlog, ResponseSender};
+use crate::grpc::requests::RequestReader;
 use client::Client;
 
 pub(super) use group::Hub;
@@ -41,12 +41,12 @@ pub(super) fn serve(
     hub: &Rc<Hub>,
     backlog: &Backlog,
     headers: HeaderMap,
-    reader: Requests,
+    reader: RequestReader,
     encoding: Encoding,
-    count: Counting,
+    count: CallGuard,
 ) -> Response<Body> {
-    let (outlet, answer) = Outlet::new(encoding == Encoding::Gzip, count, backlog);
+    let (outlet, response) = ResponseSender::new(encoding == Encoding::Gzip, count, backlog);
     let client = Client::new(Rc::clone(hub), headers, outlet);
     tokio::task::spawn_local(client.run(reader));
-    grpc::stream(answer, encoding, None)
+    grpc::stream(response, encoding, None)
 }

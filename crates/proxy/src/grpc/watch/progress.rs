@@ -15,73 +15,73 @@ use prost::Message as _;
 
 use super::group::{EventSource, Watcher};
 use super::response::NO_WATCHER;
-use crate::grpc::outlet::Outlet;
+use crate::grpc::outlet::ResponseSender;
 
-pub(super) struct Call {
+pub(super) struct PendingProgress {
     /// Streams that have not answered.
-    left: Cell<usize>,
+    remaining: Cell<usize>,
     lowest: RefCell<Option<ResponseHeader>>,
-    outlet: Outlet,
+    outlet: ResponseSender,
     /// All of this client.
     watchers: Vec<Rc<Watcher>>,
     /// How often watchers of this client have come or changed their streams, now and when the call began.
-    moves: Rc<Cell<u64>>,
-    moves_before: u64,
+    generation: Rc<Cell<u64>>,
+    start_generation: u64,
 }
 
-impl Call {
+impl PendingProgress {
     pub(super) fn new(
         streams: usize,
-        outlet: Outlet,
+        outlet: ResponseSender,
         watchers: Vec<Rc<Watcher>>,
-        moves: &Rc<Cell<u64>>,
+        generation: &Rc<Cell<u64>>,
     ) -> Self {
         Self {
-            left: Cell::new(streams),
+            remaining: Cell::new(streams),
             lowest: RefCell::default(),
             outlet,
             watchers,
-            moves: Rc::clone(moves),
-            moves_before: moves.get(),
+            generation: Rc::clone(generation),
+            start_generation: generation.get(),
         }
     }
 
     /// Whether the client still waits, and the streams have to be asked again.
-    pub(super) fn is_void(&self) -> bool {
-        self.left.get() > 0 && self.moves.get() != self.moves_before
+    pub(super) fn is_stale(&self) -> bool {
+        self.remaining.get() > 0 && self.generation.get() != self.start_generation
     }
 
     /// Takes the response of one stream. The last one completes the response to the client.
-    pub(super) fn answer(&self, header: ResponseHeader) {
+    pub(super) fn on_response(&self, header: ResponseHeader) {
         // One of them is between two streams. When it arrives, the streams are asked again.
         let is_between = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
-        if self.left.get() == 0 || self.is_void() || self.watchers.iter().any(is_between) {
+        if self.remaining.get() == 0 || self.is_stale() || self.watchers.iter().any(is_between) {
             return;
         }
         let mut lowest = self.lowest.borrow_mut();
         if lowest.as_ref().is_none_or(|lowest| header.revision < lowest.revision) {
             *lowest = Some(header);
         }
-        self.left.set(self.left.get() - 1);
-        if self.left.get() == 0
+        self.remaining.set(self.remaining.get() - 1);
+        if self.remaining.get() == 0
             && let Some(header) = lowest.take()
         {
-            self.tell(header);
+            self.respond(header);
         }
     }
 
-    fn tell(&self, header: ResponseHeader) {
+    fn respond(&self, header: ResponseHeader) {
         let watchers =
             self.watchers.iter().filter(|watcher| watcher.source.get() != EventSource::Cancelled);
         let (ready, ahead): (Vec<_>, Vec<_>) =
-            watchers.partition(|watcher| watcher.next.get() <= header.revision + 1);
+            watchers.partition(|watcher| watcher.next_revision.get() <= header.revision + 1);
         let ids = match ahead.is_empty() {
             true => vec![NO_WATCHER],
             false => ready.iter().map(|watcher| watcher.id).collect(),
         };
         for watch_id in ids {
-            let answer = WatchResponse { header: Some(header), watch_id, ..Default::default() };
-            self.outlet.push(&[], &answer.encode_to_vec().into());
+            let response = WatchResponse { header: Some(header), watch_id, ..Default::default() };
+            self.outlet.push(&[], &response.encode_to_vec().into());
         }
     }
 }

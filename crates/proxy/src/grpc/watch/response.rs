@@ -46,48 +46,48 @@ impl Response {
     ///
     /// # Errors
     /// The bytes are no such answer.
-    pub(super) fn read(message: Bytes, namespace: &Namespace) -> Result<Self, Status> {
-        let message = if namespace.exists() {
+    pub(super) fn parse(message: Bytes, namespace: &Namespace) -> Result<Self, Status> {
+        let message = if namespace.is_enabled() {
             let mut decoded: WatchResponse = decode(&message)?;
-            namespace.events(&mut decoded.events);
+            namespace.strip_events(&mut decoded.events);
             decoded.encode_to_vec().into()
         } else {
             message
         };
-        Self::cut(&message).ok_or_else(|| Status::internal("the server sent a malformed answer"))
+        Self::split(&message).ok_or_else(|| Status::internal("the server sent a malformed answer"))
     }
 
-    fn cut(message: &Bytes) -> Option<Self> {
+    fn split(message: &Bytes) -> Option<Self> {
         let mut response = Self::default();
-        let (mut left, mut number) = (message.clone(), None);
+        let (mut buf, mut number) = (message.clone(), None);
         let mut last_event = None;
-        while left.has_remaining() {
-            let start = message.len() - left.len();
-            let (tag, wire) = decode_key(&mut left).ok()?;
+        while buf.has_remaining() {
+            let start = message.len() - buf.len();
+            let (tag, wire) = decode_key(&mut buf).ok()?;
             match (tag, wire) {
                 (WATCH_ID, WireType::Varint) => {
-                    response.watch_id = decode_varint(&mut left).ok()? as i64;
-                    number = Some(start..message.len() - left.len());
+                    response.watch_id = decode_varint(&mut buf).ok()? as i64;
+                    number = Some(start..message.len() - buf.len());
                 }
-                (CREATED, WireType::Varint) => {
-                    response.created = decode_varint(&mut left).ok()? > 0
-                }
+                (CREATED, WireType::Varint) => response.created = decode_varint(&mut buf).ok()? > 0,
                 (CANCELED, WireType::Varint) => {
-                    response.canceled = decode_varint(&mut left).ok()? > 0;
+                    response.canceled = decode_varint(&mut buf).ok()? > 0;
                 }
                 (FRAGMENT, WireType::Varint) => {
-                    response.fragment = decode_varint(&mut left).ok()? > 0;
+                    response.fragment = decode_varint(&mut buf).ok()? > 0;
                 }
-                (HEADER, WireType::LengthDelimited) => response.header = part(&mut left)?,
+                (HEADER, WireType::LengthDelimited) => {
+                    response.header = take_length_delimited(&mut buf)?
+                }
                 (EVENTS, WireType::LengthDelimited) => {
-                    let event = part(&mut left)?;
+                    let event = take_length_delimited(&mut buf)?;
                     if response.events.is_none() {
                         let first = revision(event.clone())?;
                         response.events = Some((first, first));
                     }
                     last_event = Some(event);
                 }
-                _ => skip_field(wire, tag, &mut left, DecodeContext::default()).ok()?,
+                _ => skip_field(wire, tag, &mut buf, DecodeContext::default()).ok()?,
             }
         }
         if let (Some((_, last)), Some(event)) = (&mut response.events, last_event) {
@@ -99,10 +99,10 @@ impl Response {
 
     /// The revision of the store in the header.
     pub(super) fn revision(&self) -> i64 {
-        self.head().revision
+        self.decode_header().revision
     }
 
-    pub(super) fn head(&self) -> ResponseHeader {
+    pub(super) fn decode_header(&self) -> ResponseHeader {
         ResponseHeader::decode(self.header.clone()).unwrap_or_default()
     }
 
@@ -129,7 +129,7 @@ fn without(message: &Bytes, part: Range<usize>) -> Bytes {
 }
 
 /// The field with the number of a watcher, to be put before the rest of a response.
-pub(super) fn number(watch_id: i64, out: &mut Vec<u8>) {
+pub(super) fn encode_watch_id(watch_id: i64, out: &mut Vec<u8>) {
     out.clear();
     if watch_id != 0 {
         encode_key(WATCH_ID, WireType::Varint, out);
@@ -138,14 +138,14 @@ pub(super) fn number(watch_id: i64, out: &mut Vec<u8>) {
 }
 
 /// The bytes of a message or text inside a message.
-fn part(from: &mut Bytes) -> Option<Bytes> {
+fn take_length_delimited(from: &mut Bytes) -> Option<Bytes> {
     let length = usize::try_from(decode_varint(from).ok()?).ok()?;
     (length <= from.len()).then(|| from.split_to(length))
 }
 
 /// The revision of an event.
 fn revision(event: Bytes) -> Option<i64> {
-    let kv = field(event, KV, WireType::LengthDelimited, part)??;
+    let kv = field(event, KV, WireType::LengthDelimited, take_length_delimited)??;
     Some(field(kv, MOD_REVISION, WireType::Varint, |from| decode_varint(from).ok())?? as i64)
 }
 
@@ -172,7 +172,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(watch_id: i64, revisions: &[i64]) -> WatchResponse {
+    fn watch_response(watch_id: i64, revisions: &[i64]) -> WatchResponse {
         let event = |revision: &i64| Event {
             kv: Some(KeyValue { key: "n/k".into(), mod_revision: *revision, ..Default::default() }),
             ..Default::default()
@@ -185,45 +185,45 @@ mod tests {
         }
     }
 
-    fn read(answer: &WatchResponse, namespace: &str) -> Response {
-        let message = answer.encode_to_vec().into();
-        Response::read(message, &Namespace::new(namespace)).expect("an answer")
+    fn read(response: &WatchResponse, namespace: &str) -> Response {
+        let message = response.encode_to_vec().into();
+        Response::parse(message, &Namespace::new(namespace)).expect("an answer")
     }
 
     #[test]
     fn an_answer_gets_the_number_of_another_watcher() {
         for (from, to) in [(0, 7), (7, 0), (1 << 40, -1), (3, 4)] {
-            let response = read(&answer(from, &[5, 8]), "");
+            let response = read(&watch_response(from, &[5, 8]), "");
             assert_eq!((response.watch_id, response.events), (from, Some((5, 8))));
             assert_eq!(response.revision(), 9);
             let mut whole = Vec::new();
-            number(to, &mut whole);
+            encode_watch_id(to, &mut whole);
             whole.extend_from_slice(&response.rest);
-            assert_eq!(WatchResponse::decode(&whole[..]), Ok(answer(to, &[5, 8])));
+            assert_eq!(WatchResponse::decode(&whole[..]), Ok(watch_response(to, &[5, 8])));
         }
     }
 
     #[test]
     fn events_before_a_revision_can_be_left_out() {
-        let response = read(&answer(0, &[5, 8, 8]), "");
-        assert_eq!(WatchResponse::decode(response.since(6)), Ok(answer(0, &[8, 8])));
+        let response = read(&watch_response(0, &[5, 8, 8]), "");
+        assert_eq!(WatchResponse::decode(response.since(6)), Ok(watch_response(0, &[8, 8])));
     }
 
     #[test]
     fn keys_lose_the_namespace() {
-        let response = read(&answer(0, &[5]), "n/");
+        let response = read(&watch_response(0, &[5]), "n/");
         let whole = WatchResponse::decode(response.rest).expect("an answer");
         assert_eq!(whole.events[0].kv.as_ref().expect("a pair").key, "k");
     }
 
     #[test]
     fn damaged_answers_are_refused() {
-        let message = answer(3, &[5, 8]).encode_to_vec();
+        let message = watch_response(3, &[5, 8]).encode_to_vec();
         for length in 1..message.len() {
             let part = Bytes::copy_from_slice(&message[..length]);
             // It must not panic. Some beginnings are answers themselves.
-            let _ = Response::read(part, &Namespace::default());
+            let _ = Response::parse(part, &Namespace::default());
         }
-        assert!(Response::read(Bytes::from_static(b"\xff"), &Namespace::default()).is_err());
+        assert!(Response::parse(Bytes::from_static(b"\xff"), &Namespace::default()).is_err());
     }
 }

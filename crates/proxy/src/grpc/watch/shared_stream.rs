@@ -16,16 +16,16 @@ use tokio::task::yield_now;
 
 use super::PATH;
 use super::group::{Group, Hub};
-use super::progress::Call;
+use super::progress::PendingProgress;
 use super::response::{NO_WATCHER, Response};
-use crate::grpc::rights::Rights;
-use crate::grpc::upstream::Duplex;
+use crate::grpc::stream_key::StreamKey;
+use crate::grpc::upstream::BidiStream;
 
 /// After a response for at least this many clients, the task yields so that they can send it.
-const TURN_CLIENTS: usize = 16;
+const YIELD_THRESHOLD: usize = 16;
 
 pub(super) struct SharedStream {
-    asked: mpsc::UnboundedSender<PendingRequest>,
+    pending: mpsc::UnboundedSender<PendingRequest>,
     /// The header of the last response.
     last: RefCell<ResponseHeader>,
 }
@@ -34,13 +34,13 @@ enum PendingRequest {
     Start(Rc<Group>),
     Stop(Rc<Group>),
     /// How far the watches are.
-    Progress(Weak<Call>),
+    Progress(Weak<PendingProgress>),
 }
 
 impl SharedStream {
-    pub(super) fn new(hub: Rc<Hub>, rights: Rights) -> Rc<Self> {
-        let (asked, requests) = mpsc::unbounded_channel();
-        let shared_stream = Rc::new(Self { asked, last: RefCell::default() });
+    pub(super) fn new(hub: Rc<Hub>, rights: StreamKey) -> Rc<Self> {
+        let (pending, requests) = mpsc::unbounded_channel();
+        let shared_stream = Rc::new(Self { pending, last: RefCell::default() });
         tokio::task::spawn_local(run(Rc::downgrade(&shared_stream), hub, rights, requests));
         shared_stream
     }
@@ -48,17 +48,17 @@ impl SharedStream {
     // The task may have ended. Then the group is about to dissolve, or needs nothing any more.
 
     pub(super) fn start(&self, group: &Rc<Group>) {
-        if self.asked.send(PendingRequest::Start(Rc::clone(group))).is_err() {
+        if self.pending.send(PendingRequest::Start(Rc::clone(group))).is_err() {
             group.dissolve();
         }
     }
 
     pub(super) fn stop(&self, group: &Rc<Group>) {
-        let _ = self.asked.send(PendingRequest::Stop(Rc::clone(group)));
+        let _ = self.pending.send(PendingRequest::Stop(Rc::clone(group)));
     }
 
-    pub(super) fn ask_progress(&self, call: &Rc<Call>) {
-        let _ = self.asked.send(PendingRequest::Progress(Rc::downgrade(call)));
+    pub(super) fn request_progress(&self, call: &Rc<PendingProgress>) {
+        let _ = self.pending.send(PendingRequest::Progress(Rc::downgrade(call)));
     }
 
     pub(super) fn last_header(&self) -> ResponseHeader {
@@ -69,21 +69,21 @@ impl SharedStream {
 /// The watches of a shared stream.
 struct Watches {
     hub: Rc<Hub>,
-    stream: Duplex,
+    stream: BidiStream,
     /// By their numbers.
     groups: HashMap<i64, Rc<Group>>,
     /// Numbers of requested watches, in the order of the responses.
     requested: VecDeque<i64>,
     /// The last number. 0 would let the server choose.
-    number: i64,
-    calls: Vec<Weak<Call>>,
+    last_watch_id: i64,
+    calls: Vec<Weak<PendingProgress>>,
 }
 
 async fn run(
     shared_stream: Weak<SharedStream>,
     hub: Rc<Hub>,
-    rights: Rights,
-    mut asked: mpsc::UnboundedReceiver<PendingRequest>,
+    rights: StreamKey,
+    mut pending: mpsc::UnboundedReceiver<PendingRequest>,
 ) {
     let stream = hub.upstream.open(PATH, &rights.headers()).await;
     let mut watches = Watches {
@@ -91,40 +91,40 @@ async fn run(
         stream,
         groups: HashMap::new(),
         requested: VecDeque::new(),
-        number: 0,
+        last_watch_id: 0,
         calls: Vec::new(),
     };
     loop {
-        let answer = tokio::select! {
-            request = asked.recv() => match request {
+        let response = tokio::select! {
+            request = pending.recv() => match request {
                 Some(request) => {
-                    watches.ask(request);
+                    watches.on_request(request);
                     // The last group has gone: the stream is not needed.
                     if watches.groups.is_empty() { break } else { continue }
                 }
                 None => break,
             },
-            answer = watches.stream.next(hub.answer_bytes_max) => answer,
+            response = watches.stream.next(hub.response_bytes_max) => response,
         };
-        let read = answer.map(|message| Response::read(message, &hub.namespace));
+        let read = response.map(|message| Response::parse(message, &hub.namespace));
         let Ok(Ok(response)) = read else { break };
         if let Some(shared_stream) = shared_stream.upgrade() {
-            *shared_stream.last.borrow_mut() = response.head();
+            *shared_stream.last.borrow_mut() = response.decode_header();
         }
-        if watches.take(&response) >= TURN_CLIENTS {
+        if watches.on_response(&response) >= YIELD_THRESHOLD {
             yield_now().await;
         }
     }
     // New groups get a new stream.
     hub.remove_shared_stream(&rights);
-    watches.dissolve(asked).await;
+    watches.dissolve(pending).await;
 }
 
 impl Watches {
     /// Ends the groups, and those that were about to come.
-    async fn dissolve(self, mut asked: mpsc::UnboundedReceiver<PendingRequest>) {
-        asked.close();
-        while let Some(request) = asked.recv().await {
+    async fn dissolve(self, mut pending: mpsc::UnboundedReceiver<PendingRequest>) {
+        pending.close();
+        while let Some(request) = pending.recv().await {
             if let PendingRequest::Start(group) = request {
                 group.dissolve();
             }
@@ -132,14 +132,14 @@ impl Watches {
         self.groups.into_values().for_each(|group| group.dissolve());
     }
 
-    fn ask(&mut self, asked: PendingRequest) {
-        let request = match asked {
+    fn on_request(&mut self, pending: PendingRequest) {
+        let request = match pending {
             PendingRequest::Start(group) => {
-                self.number += 1;
+                self.last_watch_id += 1;
                 let mut request = group.request();
-                request.watch_id = self.number;
-                self.groups.insert(self.number, group);
-                self.requested.push_back(self.number);
+                request.watch_id = self.last_watch_id;
+                self.groups.insert(self.last_watch_id, group);
+                self.requested.push_back(self.last_watch_id);
                 RequestUnion::CreateRequest(request)
             }
             PendingRequest::Stop(group) => {
@@ -158,7 +158,7 @@ impl Watches {
     }
 
     /// Gives a response to those whom it concerns, and returns how many they are.
-    fn take(&mut self, response: &Response) -> usize {
+    fn on_response(&mut self, response: &Response) -> usize {
         let number = match response.created {
             true => self.requested.pop_front().unwrap_or_default(),
             false => response.watch_id,
@@ -177,14 +177,14 @@ impl Watches {
             return 0;
         }
         if response.watch_id == NO_WATCHER {
-            self.groups.values().for_each(|group| group.reach(response.revision()));
+            self.groups.values().for_each(|group| group.advance_to(response.revision()));
             let calls = std::mem::take(&mut self.calls);
             let calls = calls.iter().filter_map(Weak::upgrade);
-            return calls.map(|call| call.answer(response.head())).count();
+            return calls.map(|call| call.on_response(response.decode_header())).count();
         }
         let Some(group) = self.groups.get(&response.watch_id) else { return 0 };
         let clients = group.deliver(response);
-        self.hub.metrics.shared_events(clients);
+        self.hub.metrics.record_coalesced(clients);
         clients
     }
 }

@@ -10,28 +10,32 @@ use etched_net::grpc::{ChunkSource as _, Method};
 use etched_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use tokio::sync::mpsc;
 
-use super::group::{EventSource, Group, Scope, Watcher};
-use super::progress::Call;
+use super::group::{EventSource, Group, GroupKey, Watcher};
+use super::progress::PendingProgress;
 use super::response::NO_WATCHER;
-use crate::grpc::answer::Counting;
-use crate::grpc::message::{Cutter, decode};
-use crate::grpc::outlet::{Answer, Backlog, Outlet};
+use crate::grpc::forward::CallGuard;
+use crate::grpc::message::{MessageDecoder, decode};
+use crate::grpc::outlet::{Backlog, ResponseReceiver, ResponseSender};
 
-fn outlet() -> (Outlet, Answer) {
-    Outlet::new(false, Counting::start(&Arc::default(), Method::Watch, None), &Backlog::default())
+fn outlet() -> (ResponseSender, ResponseReceiver) {
+    ResponseSender::new(
+        false,
+        CallGuard::start(&Arc::default(), Method::Watch, None),
+        &Backlog::default(),
+    )
 }
 
 /// A watcher that has all events before `next`.
-fn watcher(id: i64, next: i64, source: EventSource, outlet: &Outlet) -> Rc<Watcher> {
+fn watcher(id: i64, next: i64, source: EventSource, outlet: &ResponseSender) -> Rc<Watcher> {
     Rc::new(Watcher {
         id,
         request: WatchCreateRequest::default(),
         source: Cell::new(source),
-        next: Cell::new(next),
+        next_revision: Cell::new(next),
         outlet: outlet.clone(),
         group: None,
-        returns: mpsc::unbounded_channel().0,
-        moves: Rc::default(),
+        detached_tx: mpsc::unbounded_channel().0,
+        generation: Rc::default(),
     })
 }
 
@@ -40,73 +44,73 @@ fn header(revision: i64) -> ResponseHeader {
 }
 
 /// The numbers and revisions that a client was told.
-fn told(answer: &mut Answer) -> Vec<(i64, i64)> {
-    let (mut cutter, mut told) = (Cutter::default(), Vec::new());
+fn told(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
+    let (mut cutter, mut told) = (MessageDecoder::default(), Vec::new());
     while let Poll::Ready(Some(Ok(data))) =
-        Pin::new(&mut *answer).poll_chunk(&mut Context::from_waker(Waker::noop()))
+        Pin::new(&mut *response).poll_chunk(&mut Context::from_waker(Waker::noop()))
     {
         cutter.push(&data);
     }
     while let Ok(Some(message)) = cutter.next(usize::MAX) {
-        let answer: WatchResponse = decode(&message).expect("an answer");
-        told.push((answer.watch_id, answer.header.expect("a header").revision));
+        let response: WatchResponse = decode(&message).expect("an answer");
+        told.push((response.watch_id, response.header.expect("a header").revision));
     }
     told
 }
 
 #[test]
 fn the_lowest_progress_of_all_streams_counts() {
-    let (outlet, mut answer) = outlet();
+    let (outlet, mut response) = outlet();
     let watchers = vec![
         watcher(1, 900, EventSource::Shared, &outlet),
         watcher(2, 1001, EventSource::Own(1), &outlet),
         watcher(3, 5000, EventSource::Cancelled, &outlet),
     ];
-    let call = Call::new(2, outlet, watchers, &Rc::default());
-    call.answer(header(1002));
-    assert_eq!(told(&mut answer), []);
-    call.answer(header(1000));
-    call.answer(header(1003));
-    assert_eq!(told(&mut answer), [(NO_WATCHER, 1000)]);
+    let call = PendingProgress::new(2, outlet, watchers, &Rc::default());
+    call.on_response(header(1002));
+    assert_eq!(told(&mut response), []);
+    call.on_response(header(1000));
+    call.on_response(header(1003));
+    assert_eq!(told(&mut response), [(NO_WATCHER, 1000)]);
 }
 
 #[test]
 fn a_watcher_is_not_told_of_less_progress_than_its_events_show() {
-    let (outlet, mut answer) = outlet();
+    let (outlet, mut response) = outlet();
     let watchers = vec![
         watcher(1, 900, EventSource::Shared, &outlet),
         watcher(2, 1003, EventSource::Own(1), &outlet),
     ];
-    let call = Call::new(2, outlet, watchers, &Rc::default());
-    call.answer(header(1000));
-    call.answer(header(1002));
-    assert_eq!(told(&mut answer), [(1, 1000)]);
+    let call = PendingProgress::new(2, outlet, watchers, &Rc::default());
+    call.on_response(header(1000));
+    call.on_response(header(1002));
+    assert_eq!(told(&mut response), [(1, 1000)]);
 }
 
 #[test]
 fn progress_waits_for_a_watcher_that_is_between_two_streams() {
-    let (outlet, mut answer) = outlet();
+    let (outlet, mut response) = outlet();
     let moves = Rc::new(Cell::new(0));
     let late = watcher(1, 900, EventSource::Own(0), &outlet);
-    let call = Call::new(1, outlet, vec![Rc::clone(&late)], &moves);
-    call.answer(header(1000));
-    assert_eq!(told(&mut answer), []);
+    let call = PendingProgress::new(1, outlet, vec![Rc::clone(&late)], &moves);
+    call.on_response(header(1000));
+    assert_eq!(told(&mut response), []);
     // It arrives.
     late.source.set(EventSource::Own(1));
     moves.set(1);
-    assert!(call.is_void(), "the streams are asked again");
+    assert!(call.is_stale(), "the streams are asked again");
 }
 
 #[test]
 fn a_member_that_leaves_its_group_continues_where_the_shared_watch_began() {
-    let (outlet, _answer) = outlet();
-    let group = Group::new(Scope::default());
+    let (outlet, _response) = outlet();
+    let group = Group::new(GroupKey::default());
     group.enter();
     // The server said this before it created the shared watch, and the events from 41 on are still to come.
-    group.reach(50);
+    group.advance_to(50);
     group.started(40);
     let member = watcher(1, 41, EventSource::Own(1), &outlet);
     group.join(&member);
     group.dissolve();
-    assert_eq!((member.source.get(), member.next.get()), (EventSource::Own(0), 41));
+    assert_eq!((member.source.get(), member.next_revision.get()), (EventSource::Own(0), 41));
 }

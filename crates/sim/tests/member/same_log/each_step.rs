@@ -2,7 +2,7 @@
 //! [`defragment`](etched_member::store::flush::defragment) do it for a copy of the store's file.
 
 use bytes::Bytes;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_consensus::Entry;
 use etched_member::raft::stepped::Error;
 use etched_member::state::config::Config;
@@ -23,23 +23,23 @@ const FLOOR: i64 = 1 + 3 * KEYS;
 /// A log that ends with a compaction.
 fn log() -> Leader {
     let mut leader = Leader::new();
-    let mut requests: Vec<(Field, Vec<u8>)> = Vec::new();
+    let mut requests: Vec<(RequestKind, Vec<u8>)> = Vec::new();
     for round in 0..5 {
         for number in 0..KEYS {
             let key = Bytes::from(format!("key{number}"));
             requests.push(if (round + number) % 4 == 1 && round > 0 {
                 let delete = pb::DeleteRangeRequest { key, ..Default::default() };
-                (Field::DeleteRange, delete.encode_to_vec())
+                (RequestKind::DeleteRange, delete.encode_to_vec())
             } else {
                 let put =
                     pb::PutRequest { key, value: vec![b'v'; 99].into(), ..Default::default() };
-                (Field::Put, put.encode_to_vec())
+                (RequestKind::Put, put.encode_to_vec())
             });
         }
     }
     let compaction = pb::CompactionRequest { revision: FLOOR, physical: true };
-    requests.push((Field::Compaction, compaction.encode_to_vec()));
-    let entry = |((field, body), index): ((Field, Vec<u8>), u64)| Entry {
+    requests.push((RequestKind::Compaction, compaction.encode_to_vec()));
+    let entry = |((field, body), index): ((RequestKind, Vec<u8>), u64)| Entry {
         term: 1,
         index,
         data: raft_request::encode(index, field, &body),
@@ -73,7 +73,7 @@ fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> 
         member.flush()?;
     }
     member.flush()?;
-    Ok(facts::of(&member.shared, true))
+    Ok(facts::collect(&member.shared, true))
 }
 
 /// What a member has that lacks only the compaction.
@@ -81,7 +81,7 @@ fn before(leader: &Leader) -> SimDisk {
     let disk = SimDisk::new();
     let mut member = start(&disk).expect("an empty disk");
     hear(&mut member, leader, leader.last() - 1).expect("a working disk");
-    member.end().expect("a working disk");
+    member.stop().expect("a working disk");
     disk.restart(Loss::Process);
     disk
 }

@@ -13,7 +13,7 @@ use etched_wal::{Entry, EntryKind};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_cluster::member::Member;
 
 const KEYS: [&[u8]; 9] = [b"a", b"b", b"bb", b"c", b"d", b"d\0", b"e", b"\0", b"\xff\xff"];
@@ -50,7 +50,7 @@ impl Entries {
         }
         if self.rng.chance(50) {
             let many = self.many();
-            batch.push(self.of("root", Field::Txn, &many));
+            batch.push(self.for_user("root", RequestKind::Txn, &many));
         }
         if self.rng.chance(50) {
             self.guard(&mut batch);
@@ -89,15 +89,16 @@ impl Entries {
     }
 
     /// A request of somebody whose rights are those of today.
-    fn of(&mut self, user: &str, field: Field, message: &impl Message) -> Entry {
+    fn for_user(&mut self, user: &str, field: RequestKind, message: &impl Message) -> Entry {
         let caller = Caller { username: user.to_owned(), revision: 1 << 30 };
-        let data = raft_request::encode_for(self.index, &caller, field, &message.encode_to_vec());
+        let data =
+            raft_request::encode_with_caller(self.index, &caller, field, &message.encode_to_vec());
         self.entry(EntryKind::Normal, data)
     }
 
-    fn of_anybody(&mut self, field: Field, message: &impl Message) -> Entry {
+    fn for_any_user(&mut self, field: RequestKind, message: &impl Message) -> Entry {
         let user = self.pick(&USERS);
-        self.of(user, field, message)
+        self.for_user(user, field, message)
     }
 
     /// Ends all alarms, and lets everybody in.
@@ -106,10 +107,10 @@ impl Entries {
             for alarm in [pb::AlarmType::Nospace as i32, pb::AlarmType::Corrupt as i32] {
                 let action = pb::alarm_request::AlarmAction::Deactivate as i32;
                 let off = pb::AlarmRequest { action, member_id, alarm };
-                batch.push(self.of("root", Field::Alarm, &off));
+                batch.push(self.for_user("root", RequestKind::Alarm, &off));
             }
         }
-        batch.push(self.of("root", Field::AuthDisable, &pb::AuthDisableRequest {}));
+        batch.push(self.for_user("root", RequestKind::AuthDisable, &pb::AuthDisableRequest {}));
     }
 
     /// Asks from now on who somebody is, with users who may do something.
@@ -121,16 +122,16 @@ impl Entries {
                 hashed_password: "aGFzaA==".to_owned(),
                 ..Default::default()
             };
-            batch.push(self.of("root", Field::AuthUserAdd, &user));
+            batch.push(self.for_user("root", RequestKind::AuthUserAdd, &user));
             let add = pb::AuthRoleAddRequest { name: role.clone() };
-            batch.push(self.of("root", Field::AuthRoleAdd, &add));
+            batch.push(self.for_user("root", RequestKind::AuthRoleAdd, &add));
             let perm = Some(self.permission());
             let may = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm };
-            batch.push(self.of("root", Field::AuthRoleGrantPermission, &may));
+            batch.push(self.for_user("root", RequestKind::AuthRoleGrantPermission, &may));
             let grant = pb::AuthUserGrantRoleRequest { user: name, role };
-            batch.push(self.of("root", Field::AuthUserGrantRole, &grant));
+            batch.push(self.for_user("root", RequestKind::AuthUserGrantRole, &grant));
         }
-        batch.push(self.of("root", Field::AuthEnable, &pb::AuthEnableRequest {}));
+        batch.push(self.for_user("root", RequestKind::AuthEnable, &pb::AuthEnableRequest {}));
     }
 
     /// Puts so many keys that a sweep has more than one step.
@@ -152,15 +153,15 @@ impl Entries {
         match self.rng.below_u64(100) {
             0..40 => {
                 let put = self.put(true);
-                self.of_anybody(Field::Put, &put)
+                self.for_any_user(RequestKind::Put, &put)
             }
             40..46 => {
                 let delete = self.delete();
-                self.of_anybody(Field::DeleteRange, &delete)
+                self.for_any_user(RequestKind::DeleteRange, &delete)
             }
             46..64 => {
                 let (txn, _) = self.txn(3, false);
-                self.of_anybody(Field::Txn, &txn)
+                self.for_any_user(RequestKind::Txn, &txn)
             }
             64..75 => self.lease(),
             75..79 => self.compaction(),
@@ -257,7 +258,7 @@ impl Entries {
             _ => self.floor + 1 + self.below((self.revision - self.floor).max(1)),
         };
         let request = pb::CompactionRequest { revision, physical: self.rng.chance(50) };
-        self.of("root", Field::Compaction, &request)
+        self.for_user("root", RequestKind::Compaction, &request)
     }
 
     fn lease(&mut self) -> Entry {
@@ -265,9 +266,9 @@ impl Entries {
         match self.rng.below_u64(10) {
             0..6 => {
                 let ttl = self.pick(&[-1, 0, 10, 3600, 7200, 9_000_000_000, 9_000_000_001]);
-                self.of_anybody(Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl })
+                self.for_any_user(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl })
             }
-            6..8 => self.of_anybody(Field::LeaseRevoke, &pb::LeaseRevokeRequest { id }),
+            6..8 => self.for_any_user(RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id }),
             _ => {
                 let point = |_| {
                     let (id, remaining_ttl) = (self.pick(&LEASES), self.below(5000) - 1);
@@ -275,7 +276,7 @@ impl Entries {
                 };
                 let checkpoints = (0..4).map(point).collect();
                 let request = pb::LeaseCheckpointRequest { checkpoints };
-                self.of_anybody(Field::LeaseCheckpoint, &request)
+                self.for_any_user(RequestKind::LeaseCheckpoint, &request)
             }
         }
     }
@@ -284,7 +285,7 @@ impl Entries {
     fn alarm(&mut self) -> Entry {
         let (action, alarm) = (self.pick(&[0, 1, 2, 2, 2]), self.rng.below_u64(3) as i32);
         let request = pb::AlarmRequest { action, member_id: self.rng.below_u64(2), alarm };
-        self.of_anybody(Field::Alarm, &request)
+        self.for_any_user(RequestKind::Alarm, &request)
     }
 
     fn users(&mut self) -> Entry {
@@ -295,32 +296,44 @@ impl Entries {
             0 => {
                 let options = Some(authpb::UserAddOptions { no_password: self.rng.chance(50) });
                 let user = pb::AuthUserAddRequest { name, password, hashed_password, options };
-                self.of("root", Field::AuthUserAdd, &user)
+                self.for_user("root", RequestKind::AuthUserAdd, &user)
             }
-            1 => self.of("root", Field::AuthUserDelete, &pb::AuthUserDeleteRequest { name }),
+            1 => self.for_user(
+                "root",
+                RequestKind::AuthUserDelete,
+                &pb::AuthUserDeleteRequest { name },
+            ),
             2 => {
                 let change = pb::AuthUserChangePasswordRequest { name, password, hashed_password };
-                self.of("root", Field::AuthUserChangePassword, &change)
+                self.for_user("root", RequestKind::AuthUserChangePassword, &change)
             }
             3 => {
                 let grant = pb::AuthUserGrantRoleRequest { user: name, role };
-                self.of("root", Field::AuthUserGrantRole, &grant)
+                self.for_user("root", RequestKind::AuthUserGrantRole, &grant)
             }
             4 => {
                 let revoke = pb::AuthUserRevokeRoleRequest { name, role };
-                self.of("root", Field::AuthUserRevokeRole, &revoke)
+                self.for_user("root", RequestKind::AuthUserRevokeRole, &revoke)
             }
-            5 => self.of("root", Field::AuthRoleAdd, &pb::AuthRoleAddRequest { name: role }),
-            6 => self.of("root", Field::AuthRoleDelete, &pb::AuthRoleDeleteRequest { role }),
+            5 => self.for_user(
+                "root",
+                RequestKind::AuthRoleAdd,
+                &pb::AuthRoleAddRequest { name: role },
+            ),
+            6 => self.for_user(
+                "root",
+                RequestKind::AuthRoleDelete,
+                &pb::AuthRoleDeleteRequest { role },
+            ),
             7 => {
                 let perm = Some(self.permission());
                 let may = pb::AuthRoleGrantPermissionRequest { name: role, perm };
-                self.of("root", Field::AuthRoleGrantPermission, &may)
+                self.for_user("root", RequestKind::AuthRoleGrantPermission, &may)
             }
             _ => {
                 let (key, range_end) = (self.key(), self.end());
                 let may_not = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-                self.of("root", Field::AuthRoleRevokePermission, &may_not)
+                self.for_user("root", RequestKind::AuthRoleRevokePermission, &may_not)
             }
         }
     }
@@ -331,11 +344,11 @@ impl Entries {
             0 => {
                 let enabled = self.rng.chance(50);
                 let set = membershippb::DowngradeInfoSetRequest { enabled, ver };
-                self.of("", Field::DowngradeInfoSet, &set)
+                self.for_user("", RequestKind::DowngradeInfoSet, &set)
             }
             1 => {
                 let set = membershippb::ClusterVersionSetRequest { ver };
-                self.of("", Field::ClusterVersionSet, &set)
+                self.for_user("", RequestKind::ClusterVersionSet, &set)
             }
             _ => {
                 let client_urls = vec![format!("http://127.0.0.{}:1", self.rng.below_u64(9))];
@@ -344,7 +357,7 @@ impl Entries {
                     member_id: self.pick(&STRANGERS),
                     member_attributes: Some(attributes),
                 };
-                self.of("", Field::ClusterMemberAttrSet, &set)
+                self.for_user("", RequestKind::ClusterMemberAttrSet, &set)
             }
         }
     }
@@ -362,8 +375,11 @@ impl Entries {
             ..Member::default()
         };
         let promotes = kind == AddNode && self.rng.chance(50);
-        let context =
-            if promotes { etched_cluster::conf_change::promotion(node_id) } else { member.json() };
+        let context = if promotes {
+            etched_cluster::conf_change::promotion_context(node_id)
+        } else {
+            member.json()
+        };
         let change = ConfChange { id: self.index, kind, node_id, context };
         self.entry(EntryKind::ConfChange, change.encode())
     }
@@ -372,8 +388,8 @@ impl Entries {
     fn odd(&mut self) -> Entry {
         let (put, grant) = (self.put(false), pb::LeaseGrantRequest { id: 3, ttl: 7000 });
         let (put, grant) = (
-            raft_request::encode_message(1, Field::Put, &put),
-            raft_request::encode_message(2, Field::LeaseGrant, &grant),
+            raft_request::encode_message(1, RequestKind::Put, &put),
+            raft_request::encode_message(2, RequestKind::LeaseGrant, &grant),
         );
         let mut data = BytesMut::new();
         match self.rng.below_u64(4) {

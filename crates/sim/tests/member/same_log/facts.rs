@@ -23,11 +23,11 @@ pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
 
 /// All that follows from the log alone. What waits has to be in the store's file; `is_swept` says that nothing is left there
 /// of what was compacted.
-pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
+pub(super) fn collect(shared: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
     buckets::write_to(&shared.store.view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
-    of_keys(shared, &mut facts);
+    collect_keys(shared, &mut facts);
     check_snapshot(shared, is_swept);
     let lessor = shared.lessor();
     for id in lessor.leases() {
@@ -60,10 +60,13 @@ fn check_snapshot(shared: &MemberState, is_swept: bool) {
 }
 
 /// What is read and hashed now, and at some of the older revisions that can be read.
-fn of_keys(shared: &MemberState, facts: &mut Facts) {
+fn collect_keys(shared: &MemberState, facts: &mut Facts) {
     let reader = &shared.reader;
     let (floor, current) = (reader.compact_revision(), reader.current_revision());
-    facts.insert("revisions".to_owned(), format!("{floor} to {current}, {}", reader.keys()).into());
+    facts.insert(
+        "revisions".to_owned(),
+        format!("{floor} to {current}, {}", reader.key_count()).into(),
+    );
     let hash = reader.hash_now(&|| true).expect("whole records");
     facts.insert("hash now".to_owned(), format!("{hash:?}").into());
     let apart = (current - floor) as usize / 4 + 1;

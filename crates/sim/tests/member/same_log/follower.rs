@@ -206,7 +206,7 @@ impl Follower {
     fn end(&mut self) {
         let member = self.member.take().expect("it has started");
         self.happened.half_swept += u64::from(member.is_sweeping());
-        if let Err(error) = member.end() {
+        if let Err(error) = member.stop() {
             self.must_have_crashed(&error);
         }
         self.disk.restart(any_loss(&mut self.rng));
@@ -219,7 +219,7 @@ impl Follower {
             return self.end();
         }
         let member = self.member.take().expect("it has started");
-        match member.end() {
+        match member.stop() {
             Ok(()) if !self.disk.has_crashed() => self.start(received),
             ended => {
                 ended.unwrap_or_else(|error| self.must_have_crashed(&error));
@@ -269,7 +269,7 @@ impl Follower {
     /// What it holds when it has applied the whole log.
     pub(super) fn facts(&mut self, leader: &Leader) -> Facts {
         self.stand(leader, leader.last());
-        facts::of(&self.member().shared, false)
+        facts::collect(&self.member().shared, false)
     }
 
     /// The same when it has ended its compactions too.
@@ -283,6 +283,6 @@ impl Follower {
         for _ in 0..2 {
             self.survives(SteppedMember::flush);
         }
-        facts::of(&self.member().shared, true)
+        facts::collect(&self.member().shared, true)
     }
 }

@@ -36,8 +36,9 @@ pub(super) struct Leader {
 
 impl Leader {
     pub(super) fn new() -> Self {
-        let begins = InitialCluster::of_new(&config(FOLLOWERS)).expect("a whole configuration");
-        let first = begins.first.len() as u64;
+        let begins =
+            InitialCluster::for_new_cluster(&config(FOLLOWERS)).expect("a whole configuration");
+        let first = begins.initial_members.len() as u64;
         Self { id: begins.member_id, first, entries: Vec::new() }
     }
 

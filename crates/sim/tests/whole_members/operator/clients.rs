@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::PutRequest;
@@ -32,7 +32,7 @@ pub(super) fn has(shared: &MemberState, key: &str) -> bool {
 pub(super) async fn put(shared: &MemberState, key: &str) -> bool {
     let request = PutRequest { key: key.to_owned().into(), ..Default::default() }.encode_to_vec();
     shared
-        .propose(NoCredentials, Field::Put, &request)
+        .propose(NoCredentials, RequestKind::Put, &request)
         .await
         .is_ok_and(|outcome| outcome.result.is_ok())
 }

@@ -12,12 +12,12 @@ use etched_member::cluster::leader::PROMOTE;
 use etched_member::cluster::member_changes;
 use etched_member::peers;
 use etched_member::peers::send_snapshot::announced_mark;
-use etched_member::peers::state::ask::CLUSTER_ID;
-use etched_member::peers::state::calls::{Calls, Pending, Pieces};
+use etched_member::peers::state::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
+use etched_member::peers::state::client::CLUSTER_ID;
 use etched_member::peers::state::network::Network;
 use etched_member::raft::state::event::Event;
-use etched_member::repair::running::serve::{self, Answer};
-use etched_member::repair::standby::Pages;
+use etched_member::repair::running::serve::{self, RepairResponse};
+use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::repair::state::protocol::{MARK, STATUS};
 use etched_member::repair::state::refusal::Refusal;
 use etched_member::state::clock;
@@ -37,7 +37,7 @@ use crate::snapshots::{self, Body};
 /// What listens at a peer URL.
 #[derive(Clone)]
 pub(super) enum Listener {
-    Standby(Arc<Pages>),
+    Standby(Arc<StandbyEndpoints>),
     Member(Rc<Peer>),
 }
 
@@ -78,14 +78,14 @@ type Call = (String, Request<Bytes>, oneshot::Sender<Response<Bytes>>);
 #[derive(Clone)]
 pub(super) struct Dialer(mpsc::UnboundedSender<Call>);
 
-impl Calls for Dialer {
-    fn ask<'a>(
+impl PeerHttp for Dialer {
+    fn request<'a>(
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
         _: bool,
         wait: Duration,
-    ) -> Pending<'a, Bytes> {
+    ) -> ResponseFuture<'a, Bytes> {
         let (sender, response) = oneshot::channel();
         let _ = self.0.send((url.to_owned(), request, sender));
         Box::pin(async move {
@@ -102,9 +102,9 @@ impl Calls for Dialer {
         url: &'a str,
         request: Request<Bytes>,
         idle: Duration,
-    ) -> Pending<'a, Pieces> {
+    ) -> ResponseFuture<'a, ChunkReceiver> {
         Box::pin(async move {
-            Ok(self.ask(url, request, false, idle).await?.map(|body| {
+            Ok(self.request(url, request, false, idle).await?.map(|body| {
                 let (sender, pieces) = mpsc::channel(2);
                 sender
                     .try_send(Some(body))
@@ -189,7 +189,7 @@ impl Wires {
                 )
             };
             if to.shared.cluster().removed.contains(&own.member_id) {
-                own.leave();
+                own.stop_as_removed();
             } else if own.peers.active_since(member.id).is_none()
                 && accepts(&to.shared, own)
                 && accepts(own, &to.shared)
@@ -260,7 +260,7 @@ impl Wires {
             Listener::Member(peer) => {
                 let (shared, alive) = (Arc::clone(&peer.shared), Rc::downgrade(&peer));
                 drop(peer);
-                answer(&shared, request).await.filter(|_| alive.strong_count() > 0)?
+                respond(&shared, request).await.filter(|_| alive.strong_count() > 0)?
             }
         };
         sleep(self.delay).await;
@@ -268,7 +268,7 @@ impl Wires {
     }
 }
 
-async fn answer(shared: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
+async fn respond(shared: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
     let response = Response::builder().header(CLUSTER_ID, format!("{:x}", shared.cluster_id));
     let path = request.uri().path();
     if let Some(id) = path.strip_prefix(PROMOTE) {
@@ -286,11 +286,11 @@ async fn answer(shared: &Arc<MemberState>, request: Request<Bytes>) -> Option<Re
             )
             .into(),
         ),
-        _ => match serve::answer(shared, None, path, request.body()).await {
-            Ok(Answer::Json(json)) => response.body(json.into()),
-            Ok(Answer::Store(mut rows)) => {
+        _ => match serve::handle(shared, None, path, request.body()).await {
+            Ok(RepairResponse::Json(json)) => response.body(json.into()),
+            Ok(RepairResponse::Store(mut rows)) => {
                 let mut body = Vec::new();
-                while let Some(part) = rows.parts.recv().await {
+                while let Some(part) = rows.chunks.recv().await {
                     body.extend(part.ok()?);
                 }
                 response.header(MARK, rows.mark).body(body.into())

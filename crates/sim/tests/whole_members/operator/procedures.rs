@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
 use etched_bolt::Database;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::restore::{Restore, RestoreDisk};
-use etched_member::repair::state::damage::Kind;
+use etched_member::repair::state::damage::DamageKind;
 use etched_proto::etcdserverpb::LeaseGrantRequest;
 use etched_sim::SimDisk;
 use etched_wal::disk::Disk as _;
@@ -336,7 +336,7 @@ async fn diverge(site: &mut Site, order: &[usize]) {
     victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
     let grant = LeaseGrantRequest { id, ttl: 9000 }.encode_to_vec();
     site.repeat(order[1], "grant", async |shared| {
-        shared.propose(NoCredentials, Field::LeaseGrant, &grant).await.ok()
+        shared.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await.ok()
     })
     .await;
     let repair = site
@@ -344,7 +344,7 @@ async fn diverge(site: &mut Site, order: &[usize]) {
             shared.repair.past_repairs.get(before).cloned()
         })
         .await;
-    assert_eq!(repair.kind, Kind::Divergence);
+    assert_eq!(repair.kind, DamageKind::Divergence);
 }
 
 /// The members have run a release that keeps no history.

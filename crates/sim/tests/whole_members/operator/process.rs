@@ -12,11 +12,13 @@ use etched_datadir::load::OpenedFile;
 use etched_member::leases;
 use etched_member::lifecycle::{Cause, StopReason, Transition};
 use etched_member::network_thread;
-use etched_member::peers::Links;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::NetworkSetup;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::stepped::{SteppedMember, Thread};
-use etched_member::repair::standby::{Briefing, Machine, Pages, Start, check_opened};
+use etched_member::repair::standby::{
+    StandbyEndpoints, StandbyHost, Start, StartContext, check_opened,
+};
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::{self, running_cluster};
@@ -48,17 +50,17 @@ pub(super) struct Process {
     pub(super) stop: watch::Receiver<bool>,
 }
 
-impl Machine for Process {
+impl StandbyHost for Process {
     fn client(&self) -> &PeerClient {
         &self.client
     }
 
-    fn listen(&self, pages: Arc<Pages>) -> Result<(), StartError> {
+    fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError> {
         self.wires.listen(self.url(), Listener::Standby(pages));
         Ok(())
     }
 
-    fn gives_up(&self) -> bool {
+    fn should_stop(&self) -> bool {
         *self.stop.borrow()
     }
 
@@ -82,7 +84,7 @@ impl Host for Process {
         &self,
         start: &mut Start<'_, SimDisk>,
         _: &Config,
-    ) -> Result<Briefing, StartError> {
+    ) -> Result<StartContext, StartError> {
         let briefing = start.prepare(self).await;
         self.wires.close(self.url());
         briefing
@@ -92,7 +94,7 @@ impl Host for Process {
         &self,
         config: &Config,
         received: &ReceivedSnapshots,
-        Briefing { joined, survey }: Briefing,
+        StartContext { joined, survey }: StartContext,
     ) -> Result<(Member, Streams), StartError> {
         let Self { disk, client, .. } = self;
         let had_log = etched_wal::exists(disk, &config.paths().wal)?;
@@ -100,18 +102,18 @@ impl Host for Process {
             joined.or_else(|| InitialCluster::for_restart(config))
         } else if config.initial_cluster_state == ClusterState::New {
             running_cluster::refuse_running_cluster(config, client).await?;
-            Some(InitialCluster::of_new(config)?)
+            Some(InitialCluster::for_new_cluster(config)?)
         } else {
             Some(running_cluster::join(config, client).await?)
         };
         let (storage, _) = open_storage(config, disk, &self.open_store(), received)?;
         let unix_time = Duration::from_hours(1) + clock::since(self.wires.began);
         let streams = Streams::default();
-        let process = bootstrap::Process {
-            links: Links::Other(Box::new(streams.clone())),
+        let process = bootstrap::Environment {
+            links: NetworkSetup::Other(Box::new(streams.clone())),
             unix_time,
             seed: Some(self.seed),
-            ..bootstrap::Process::new(client.clone(), 1)
+            ..bootstrap::Environment::new(client.clone(), 1)
         };
         let tokens = TokenProvider::new(&config.auth).expect("simple tokens");
         let parts = bootstrap::boot(
@@ -139,7 +141,7 @@ impl Host for Process {
             StopMode::Abort => drop(member),
             StopMode::Exit | StopMode::Restart => {
                 let shared = Arc::clone(&member.shared);
-                let ended = member.end();
+                let ended = member.stop();
                 assert!(ended.is_ok() || shared.store.damage().is_some(), "{ended:?}");
             }
         }
@@ -160,13 +162,13 @@ impl Host for Process {
     }
 
     fn is_cancelled(&self) -> bool {
-        self.gives_up()
+        self.should_stop()
     }
 }
 
 impl Process {
     pub(super) async fn live(mut self) {
-        while !self.gives_up() {
+        while !self.should_stop() {
             let (disk, config) = (self.disk.clone(), self.config.clone());
             match Box::pin(Supervisor::new(&self, disk, config, None, false).run()).await {
                 Exit::Stopped | Exit::Removed => {}
@@ -175,7 +177,7 @@ impl Process {
             }
             self.config.force_new_cluster = false;
             self.close();
-            sleep(Duration::from_secs(u64::from(!self.gives_up()))).await;
+            sleep(Duration::from_secs(u64::from(!self.should_stop()))).await;
         }
     }
 
@@ -209,11 +211,11 @@ impl Process {
             }
             for thread in THREADS.into_iter().chain([Thread::Raft]) {
                 if !member.must_restart() && member.has_work(thread) {
-                    member.turn(thread)?;
+                    member.run_once(thread)?;
                 }
             }
             self.wires.carry(&peer);
-            if self.gives_up() {
+            if self.should_stop() {
                 peer.shared.lifecycle.advance(Transition::Stop(StopReason::Requested));
             }
             if peer.shared.lifecycle.phase().stop_reason().is_some() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_fuzz::Rng;
 use etched_member::cluster::member_changes;
-use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::state::client::PeerClient;
 use etched_member::repair::running::promote;
 use etched_member::state::clock;
 use etched_member::state::config::{Config, Feature};
@@ -202,7 +202,7 @@ impl Site {
     /// The names of the files that repairs have set aside on a machine.
     pub(super) fn set_aside(&self, at: usize) -> Vec<String> {
         let mut names =
-            self.machines[at].disk.list(Path::new(crate::host::FOLDER)).unwrap_or_default();
+            self.machines[at].disk.list(Path::new(crate::host::DIRECTORY)).unwrap_or_default();
         names.retain(|name| name.contains(".damaged-"));
         names
     }
@@ -225,7 +225,7 @@ impl Site {
                 "m{at} has not gone back"
             );
             assert_eq!(
-                shared.reader.keys() as i64 + 1,
+                shared.reader.key_count() as i64 + 1,
                 shared.reader.current_revision(),
                 "m{at} has a write twice"
             );

@@ -23,21 +23,21 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::phase_bound::end_when;
-use crate::state::{Api, RequestCount};
+use crate::state::{Api, ClientCounters};
 use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 
 use audited::AuditedCall;
 
 /// Counts the end of a call once. If the call is dropped before its end, the client has cancelled it.
-pub(super) struct Ending {
+pub(super) struct CallGuard {
     shared: Arc<Api>,
     method: Method,
     code: Code,
-    client: RequestCount,
+    client: ClientCounters,
     /// None with the default settings. Boxed, because the future of a call should be small.
     details: Option<Box<Details>>,
     /// Whether a stream of the call ends when there has been no leader for too long.
-    pub(super) wants_leader: bool,
+    pub(super) requires_leader: bool,
 }
 
 struct Details {
@@ -47,13 +47,13 @@ struct Details {
     audited: Option<RefCell<AuditedCall>>,
 }
 
-impl Ending {
+impl CallGuard {
     /// `sender` is called only if there is an audit log.
     pub(super) fn new(
         shared: &Arc<Api>,
         method: Method,
         wants_leader: bool,
-        client: &RequestCount,
+        client: &ClientCounters,
         sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
         let (shared, began, client) = (Arc::clone(shared), shared.stopwatch(), client.clone());
@@ -63,7 +63,14 @@ impl Ending {
         });
         let details =
             (began.is_some() || audited.is_some()).then(|| Box::new(Details { began, audited }));
-        Self { shared, method, code: Code::Cancelled, client, details, wants_leader }
+        Self {
+            shared,
+            method,
+            code: Code::Cancelled,
+            client,
+            details,
+            requires_leader: wants_leader,
+        }
     }
 
     fn audited(&self) -> Option<&RefCell<AuditedCall>> {
@@ -78,8 +85,8 @@ impl Ending {
     }
 
     /// Called with the only request of the call.
-    pub(super) fn received(&self, request: &Bytes) {
-        self.shared.received(self.method, request.len());
+    pub(super) fn on_request(&self, request: &Bytes) {
+        self.shared.record_received(self.method, request.len());
         self.client.add_received(request.len());
         if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
             call.borrow_mut().received(&self.shared.member, audit, request);
@@ -87,28 +94,28 @@ impl Ending {
     }
 
     /// Called with the only answer of the call, before it is compressed.
-    pub(super) fn answered(&self, result: &Result<Framed, Status>) {
-        let Ok(answer) = result else { return };
-        self.client.add_sent(answer.len());
+    pub(super) fn on_response(&self, result: &Result<Framed, Status>) {
+        let Ok(response) = result else { return };
+        self.client.add_sent(response.len());
         if self.audited().is_some() {
-            self.audit(Some(Ok(&answer.summary())));
+            self.audit(Some(Ok(&response.summary())));
         }
     }
 
     /// Called at the end of a call that fails.
     pub(super) fn fail(self, status: &Status) {
         self.audit(Some(Err(status)));
-        self.with(status.code());
+        self.finish(status.code());
     }
 
     /// Called when a watch stream begins.
-    pub(super) fn watching(&self, stream: &Arc<Stream>) -> Watching {
+    pub(super) fn on_watch_stream(&self, stream: &Arc<Stream>) -> WatchAudit {
         self.client.add_stream(stream);
-        Watching { address: self.audited().and_then(|call| call.borrow().address()) }
+        WatchAudit { address: self.audited().and_then(|call| call.borrow().address()) }
     }
 
     /// Called at the end of the call.
-    pub(super) fn with(mut self, code: Code) {
+    pub(super) fn finish(mut self, code: Code) {
         self.code = code;
     }
 
@@ -124,33 +131,33 @@ impl Ending {
             self.audit(Some(Ok(&Bytes::new())));
         }
         let mut response = grpc::stream(source, encoding, deadline);
-        if self.wants_leader {
+        if self.requires_leader {
             let lacks_leader = |phase: Phase| phase.has(Impairment::NoLeader);
             response =
                 end_when(&self.shared.member.lifecycle, lacks_leader, Error::NoLeader, response);
         }
         response.map(|body| match body {
-            Body::Stream(source) => Body::Stream(Box::pin(Counted { source, ending: self })),
+            Body::Stream(source) => Body::Stream(Box::pin(GuardedStream { source, guard: self })),
             other => other,
         })
     }
 }
 
-impl Drop for Ending {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.audit(None);
         let began = self.details.as_ref().and_then(|details| details.began);
-        self.shared.handled(self.method, self.code, began);
+        self.shared.record_handled(self.method, self.code, began);
     }
 }
 
 /// Logs the watches of a stream that are refused. The stream goes on after them.
-pub(super) struct Watching {
+pub(super) struct WatchAudit {
     address: Option<SocketAddr>,
 }
 
-impl Watching {
-    pub(super) fn refused(
+impl WatchAudit {
+    pub(super) fn log_refusal(
         &self,
         shared: &MemberState,
         credentials: &Credentials,
@@ -161,7 +168,7 @@ impl Watching {
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let request = pb::WatchRequest { request_union }.encode_to_vec().into();
         let origin = audited::origin(shared, credentials, self.address);
-        audit.end(
+        audit.on_call_end(
             &origin,
             Method::Watch.path(),
             Some(&request),
@@ -170,24 +177,24 @@ impl Watching {
     }
 }
 
-struct Counted {
+struct GuardedStream {
     source: Pin<Box<dyn ChunkSource>>,
-    ending: Ending,
+    guard: CallGuard,
 }
 
-impl ChunkSource for Counted {
+impl ChunkSource for GuardedStream {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let chunk = ready!(self.source.as_mut().poll_chunk(cx));
         match &chunk {
-            Some(Ok(bytes)) => self.ending.client.add_sent(bytes.len()),
+            Some(Ok(bytes)) => self.guard.client.add_sent(bytes.len()),
             Some(Err(status)) => {
-                self.ending.audit(Some(Err(status)));
-                self.ending.code = status.code();
+                self.guard.audit(Some(Err(status)));
+                self.guard.code = status.code();
             }
-            None => self.ending.code = Code::Ok,
+            None => self.guard.code = Code::Ok,
         }
         Poll::Ready(chunk)
     }

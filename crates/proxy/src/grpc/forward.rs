@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_net::grpc::{ChunkSource, Method, MethodCounters, PREFIX, too_large};
+use etched_net::grpc::{ChunkSource, Method, MethodCounters, PREFIX_LEN, too_large};
 use tonic::{Code, Status};
 
 use super::message_log::MessageLog;
-use super::upstream::Received;
+use super::upstream::UpstreamResponse;
 
-pub(super) struct Passing {
-    received: Received,
-    follower: MessageBoundaries,
-    count: Counting,
+pub(super) struct ForwardedBody {
+    received: UpstreamResponse,
+    boundaries: MessageBoundaries,
+    count: CallGuard,
 }
 
 /// Counts the messages of a call and its end, also if the client does not wait for it.
-pub(super) struct Counting {
+pub(super) struct CallGuard {
     methods: Arc<MethodCounters>,
     method: Method,
     /// Where the messages go too, if the settings say so.
@@ -26,7 +26,7 @@ pub(super) struct Counting {
     is_ended: bool,
 }
 
-impl Counting {
+impl CallGuard {
     pub(super) fn start(
         methods: &Arc<MethodCounters>,
         method: Method,
@@ -66,27 +66,28 @@ impl Counting {
     }
 }
 
-impl Drop for Counting {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
 }
 
-impl Passing {
-    pub(super) fn new(received: Received, limit: usize, count: Counting) -> Self {
-        let follower = MessageBoundaries { limit, prefix: [0; PREFIX], begun: 0, left: 0 };
-        Self { received, follower, count }
+impl ForwardedBody {
+    pub(super) fn new(received: UpstreamResponse, limit: usize, count: CallGuard) -> Self {
+        let boundaries =
+            MessageBoundaries { limit, prefix: [0; PREFIX_LEN], prefix_len: 0, remaining: 0 };
+        Self { received, boundaries, count }
     }
 }
 
-impl ChunkSource for Passing {
+impl ChunkSource for ForwardedBody {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let this = &mut *self;
         let chunk = match ready!(this.received.poll_data(cx)) {
-            Some(Ok(data)) => this.follower.pass(&data).map(|messages| {
+            Some(Ok(data)) => this.boundaries.advance(&data).map(|messages| {
                 this.count.methods.sent(this.count.method, messages);
                 data
             }),
@@ -107,10 +108,10 @@ impl ChunkSource for Passing {
 struct MessageBoundaries {
     limit: usize,
     /// What has come of the next message's prefix.
-    prefix: [u8; PREFIX],
-    begun: usize,
+    prefix: [u8; PREFIX_LEN],
+    prefix_len: usize,
     /// Bytes that the message still lacks.
-    left: usize,
+    remaining: usize,
 }
 
 impl MessageBoundaries {
@@ -118,22 +119,22 @@ impl MessageBoundaries {
     ///
     /// # Errors
     /// One of them is too long.
-    fn pass(&mut self, mut data: &[u8]) -> Result<u64, Status> {
+    fn advance(&mut self, mut data: &[u8]) -> Result<u64, Status> {
         let mut messages = 0;
         while !data.is_empty() {
-            let skipped = self.left.min(data.len());
-            self.left -= skipped;
+            let skipped = self.remaining.min(data.len());
+            self.remaining -= skipped;
             data = &data[skipped..];
-            let count = (PREFIX - self.begun).min(data.len());
-            self.prefix[self.begun..][..count].copy_from_slice(&data[..count]);
-            self.begun += count;
+            let count = (PREFIX_LEN - self.prefix_len).min(data.len());
+            self.prefix[self.prefix_len..][..count].copy_from_slice(&data[..count]);
+            self.prefix_len += count;
             data = &data[count..];
-            if self.begun == PREFIX {
+            if self.prefix_len == PREFIX_LEN {
                 let [_, length @ ..] = self.prefix;
-                (self.begun, self.left) = (0, u32::from_be_bytes(length) as usize);
+                (self.prefix_len, self.remaining) = (0, u32::from_be_bytes(length) as usize);
                 messages += 1;
-                if self.left > self.limit {
-                    return Err(too_large(self.left, self.limit));
+                if self.remaining > self.limit {
+                    return Err(too_large(self.remaining, self.limit));
                 }
             }
         }
@@ -149,11 +150,15 @@ mod tests {
     fn messages_are_counted_wherever_their_bytes_are_cut() {
         let data = b"\0\0\0\0\x02ab\0\0\0\0\0\0\0\0\0\x01c";
         for size in 1..=data.len() {
-            let mut follower =
-                MessageBoundaries { limit: 2, prefix: [0; PREFIX], begun: 0, left: 0 };
-            let counts = data.chunks(size).map(|part| follower.pass(part).expect("short"));
+            let mut boundaries = MessageBoundaries {
+                limit: 2,
+                prefix: [0; PREFIX_LEN],
+                prefix_len: 0,
+                remaining: 0,
+            };
+            let counts = data.chunks(size).map(|part| boundaries.advance(part).expect("short"));
             assert_eq!(counts.sum::<u64>(), 3, "parts of {size}");
-            assert!(follower.pass(b"\0\0\0\0\x03").is_err());
+            assert!(boundaries.advance(b"\0\0\0\0\x03").is_err());
         }
     }
 }

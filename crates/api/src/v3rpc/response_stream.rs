@@ -19,7 +19,7 @@ const WAITING_MAX: usize = 16;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// The body of the stream: chunks, and then possibly a status that ends it.
-pub(super) struct Answers {
+pub(super) struct ResponseStream {
     shared: Arc<Api>,
     method: Method,
     receiver: mpsc::Receiver<Result<Chunk, Status>>,
@@ -39,9 +39,9 @@ pub(super) struct Sender {
 }
 
 /// The client is gone.
-pub(super) struct Gone;
+pub(super) struct Disconnected;
 
-impl Answers {
+impl ResponseStream {
     /// Makes the two ends of a stream: for the task, and for the response.
     pub(super) fn new(shared: Arc<Api>, method: Method) -> (Sender, Self) {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
@@ -52,38 +52,38 @@ impl Answers {
 
 impl Sender {
     /// Adds a message. It is sent with the next [`Self::flush`], or when there are enough for a chunk.
-    pub(super) async fn push(&mut self, message: &impl Wire) -> Result<(), Gone> {
+    pub(super) async fn push(&mut self, message: &impl Wire) -> Result<(), Disconnected> {
         push_frame(message, &mut self.chunk.framed);
         self.chunk.messages += 1;
         if self.chunk.framed.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
     }
 
     /// Sends a message that has its prefix.
-    pub(super) async fn send_framed(&mut self, message: Bytes) -> Result<(), Gone> {
+    pub(super) async fn send_framed(&mut self, message: Bytes) -> Result<(), Disconnected> {
         self.chunk.framed.unsplit(message.into());
         self.chunk.messages += 1;
         self.flush().await
     }
 
     /// Sends all added messages.
-    pub(super) async fn flush(&mut self) -> Result<(), Gone> {
+    pub(super) async fn flush(&mut self) -> Result<(), Disconnected> {
         if self.chunk.messages == 0 {
             return Ok(());
         }
         let chunk = std::mem::take(&mut self.chunk);
-        self.sender.send(Ok(chunk)).await.map_err(|_| Gone)
+        self.sender.send(Ok(chunk)).await.map_err(|_| Disconnected)
     }
 }
 
 /// Runs `work` until it ends, the client leaves or `stopped` is ready. An error becomes the status of the stream.
 pub(super) async fn run(
     work: impl AsyncFnOnce(&mut Sender) -> Result<(), Status>,
-    mut answers: Sender,
+    mut responses: Sender,
     stopped: impl Future<Output = ()>,
 ) {
-    let to = answers.sender.clone();
+    let to = responses.sender.clone();
     let end = tokio::select! {
-        end = work(&mut answers) => end,
+        end = work(&mut responses) => end,
         // The client is gone.
         () = to.closed() => return,
         () = stopped => Err(Error::Stopped.into()),
@@ -94,7 +94,7 @@ pub(super) async fn run(
     }
 }
 
-impl ChunkSource for Answers {
+impl ChunkSource for ResponseStream {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -102,7 +102,7 @@ impl ChunkSource for Answers {
         let next = ready!(self.receiver.poll_recv(cx));
         Poll::Ready(next.map(|next| {
             next.map(|chunk| {
-                self.shared.sent(self.method, chunk.messages, chunk.framed.len());
+                self.shared.record_sent(self.method, chunk.messages, chunk.framed.len());
                 chunk.framed.freeze()
             })
         }))

@@ -6,41 +6,41 @@ use etched_exposition::Family;
 use parking_lot::Mutex;
 
 use crate::lifecycle::{Phase, Transition, WaitReason};
-use crate::repair::state::callers::Callers;
-use crate::repair::state::damage::Finding;
+use crate::repair::state::callers::UnknownPeers;
+use crate::repair::state::damage::DataFault;
 use crate::repair::state::files::PastRepair;
 use crate::repair::state::protocol::{Standby, Status};
 use crate::repair::state::repair_state::{metrics, render_free_space};
 use crate::repair::state::ticket::Ticket;
 
 /// The state that the rounds of standby share with the listeners.
-pub struct Pages {
+pub struct StandbyEndpoints {
     pub(super) standby: Mutex<Standby>,
     phase: Mutex<Phase>,
     past_repairs: Vec<PastRepair>,
     free_bytes: AtomicU64,
-    pub callers: Callers,
+    pub callers: UnknownPeers,
 }
 
-impl Pages {
+impl StandbyEndpoints {
     pub(super) fn new(
         standby: Standby,
-        finding: Option<&Finding>,
+        finding: Option<&DataFault>,
         past_repairs: Vec<PastRepair>,
     ) -> Self {
         let transition = finding.map(|finding| match finding {
-            Finding::Damage(damage) => Transition::Repair(damage.kind),
-            Finding::OlderCopy(_) => Transition::Wait(WaitReason::OlderCopy),
-            Finding::OtherHistory { .. } => Transition::Wait(WaitReason::OtherHistory),
-            Finding::Outvoted(_) => Transition::Wait(WaitReason::Outvoted),
-            Finding::FullDisk(_) => Transition::Wait(WaitReason::FullDisk),
+            DataFault::Damage(damage) => Transition::Repair(damage.kind),
+            DataFault::OlderCopy(_) => Transition::Wait(WaitReason::OlderCopy),
+            DataFault::OtherHistory { .. } => Transition::Wait(WaitReason::OtherHistory),
+            DataFault::Outvoted(_) => Transition::Wait(WaitReason::Outvoted),
+            DataFault::FullDisk(_) => Transition::Wait(WaitReason::FullDisk),
         });
         Self {
             standby: Mutex::new(standby),
             phase: Mutex::new(transition.into_iter().fold(Phase::Starting, Phase::next)),
             past_repairs,
             free_bytes: u64::MAX.into(),
-            callers: Callers::default(),
+            callers: UnknownPeers::default(),
         }
     }
 

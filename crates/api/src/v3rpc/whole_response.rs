@@ -15,53 +15,58 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::Wire;
-use etched_watch::{Overflow as _, Overflowed};
+use etched_watch::{SpillStore as _, SpilledBytes};
 use tonic::Status;
 
-use super::blocking::{on_read_pool, read_bytes};
+use super::blocking::{on_read_pool, on_read_pool_with_cost};
+use super::chunked::{self, Sender};
 use super::estimate::Estimate;
-use super::pieces::{self, Sender};
-use super::reply::{read_error, reply};
+use super::reply::{read_error, respond};
 use crate::state::Api;
-use crate::state::memory::{HOLD, MemoryPool, SMALL_BYTES, Share};
-use etched_net::grpc::{Framed, PREFIX};
-use etched_net::origin::{CallerId, Origin};
+use crate::state::memory::{MemoryPermit, MemoryPool, PERMIT_TTL, SMALL_BYTES};
+use etched_net::grpc::{Framed, PREFIX_LEN};
+use etched_net::origin::{CallContext, CallerId};
 
 /// The extra time that a slow client gets if its response cannot be spilled to disk. After it, the call fails if others
 /// wait.
-const LAST_HOLD: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Memory for a response that is not made yet.
-pub(super) enum Reserved {
+pub(super) enum Reservation {
     /// The connection is expected to get it in one piece.
-    OnePiece(Option<Share>),
-    Pieces(Share),
+    Whole(Option<MemoryPermit>),
+    Chunked(MemoryPermit),
 }
 
-impl Reserved {
+impl Reservation {
     /// Reserves memory for a response of about `bytes`, if that is possible without waiting.
-    pub(super) fn at_once(api: &Api, caller: CallerId, bytes: usize) -> Option<Self> {
+    pub(super) fn try_acquire(api: &Api, caller: CallerId, bytes: usize) -> Option<Self> {
         if bytes <= SMALL_BYTES {
-            return Some(Self::OnePiece(None));
+            return Some(Self::Whole(None));
         }
-        let fits = bytes <= api.memory.one_piece_max(caller);
-        fits.then(|| Self::OnePiece(Some(api.memory.unsent.share_now(caller, bytes))))
+        let fits = bytes <= api.memory.unchunked_bytes_max(caller);
+        fits.then(|| Self::Whole(Some(api.memory.unsent.force_acquire(caller, bytes))))
     }
 
     /// Waits for the memory of a response of about `bytes`.
-    pub(super) async fn of(api: &Api, caller: CallerId, pool: &MemoryPool, bytes: usize) -> Self {
-        match Self::at_once(api, caller, bytes) {
+    pub(super) async fn acquire(
+        api: &Api,
+        caller: CallerId,
+        pool: &MemoryPool,
+        bytes: usize,
+    ) -> Self {
+        match Self::try_acquire(api, caller, bytes) {
             Some(reserved) => reserved,
             // The records and the encoded response exist at the same time.
-            None => Self::Pieces(pool.share(caller, bytes.saturating_mul(2)).await),
+            None => Self::Chunked(pool.acquire(caller, bytes.saturating_mul(2)).await),
         }
     }
 
     /// Converts the reservation to a permit for sending `bytes` in chunks. `bytes` may differ from the estimate.
-    pub(super) fn into_share(self, api: &Api, caller: CallerId, bytes: usize) -> Share {
+    pub(super) fn into_permit(self, api: &Api, caller: CallerId, bytes: usize) -> MemoryPermit {
         match self {
-            Self::OnePiece(_) => api.memory.reads.share_now(caller, bytes),
-            Self::Pieces(mut share) => {
+            Self::Whole(_) => api.memory.reads.force_acquire(caller, bytes),
+            Self::Chunked(mut share) => {
                 share.resize(bytes);
                 share
             }
@@ -84,11 +89,11 @@ pub(super) async fn check_size(
     estimate: Estimate,
     request: impl FnOnce() -> pb::TxnRequest,
 ) -> Result<(), Status> {
-    if exceeded_limit(api, estimate.answer).is_none() {
+    if exceeded_limit(api, estimate.response_bytes).is_none() {
         return Ok(());
     }
     let (reading, request) = (Arc::clone(api), request());
-    let measure = move || reading.member.reader.answer_bytes(&request).map_err(read_error);
+    let measure = move || reading.member.reader.txn_response_bytes(&request).map_err(read_error);
     match exceeded_limit(api, on_read_pool(caller, measure).await?) {
         None => Ok(()),
         Some(limit) => Err(Status::resource_exhausted(format!(
@@ -109,41 +114,41 @@ pub(super) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
 /// The response is larger than a message may be.
 pub(super) async fn send(
     api: Arc<Api>,
-    origin: Origin,
-    mut reserved: Reserved,
-    answer: impl Wire + Send + 'static,
+    origin: CallContext,
+    mut reserved: Reservation,
+    response: impl Wire + Send + 'static,
 ) -> Result<Framed, Status> {
-    if let Reserved::OnePiece(share) = &mut reserved {
+    if let Reservation::Whole(share) = &mut reserved {
         // From here on, the actual response is counted instead of the reservation.
         *share = None;
     }
-    let (bytes, Origin { caller, compresses, .. }) = (answer.wire_len(), origin);
-    if bytes <= SMALL_BYTES || bytes <= api.memory.one_piece_max(caller) {
-        return reply(&answer);
+    let (bytes, CallContext { caller, compresses, .. }) = (response.wire_len(), origin);
+    if bytes <= SMALL_BYTES || bytes <= api.memory.unchunked_bytes_max(caller) {
+        return respond(&response);
     }
-    let share = reserved.into_share(&api, caller, 2 * bytes);
+    let share = reserved.into_permit(&api, caller, 2 * bytes);
     let encode = move || {
-        let message = reply(&answer)?;
-        drop(answer);
+        let message = respond(&response)?;
+        drop(response);
         Ok((if compresses { message.gzip()? } else { message }, share))
     };
-    let (message, share) = read_bytes(caller, bytes, encode).await?;
+    let (message, share) = on_read_pool_with_cost(caller, bytes, encode).await?;
     send_message(api, share, message.into_bytes()).await
 }
 
 /// Sends a framed message. The result is always [`Framed::Large`], which is not compressed again.
 pub(super) async fn send_message(
     api: Arc<Api>,
-    share: Share,
+    share: MemoryPermit,
     mut message: Bytes,
 ) -> Result<Framed, Status> {
     let sending = Arc::clone(&api);
     let send = |to: Sender| async move {
-        to.send(Bytes::copy_from_slice(&message[..PREFIX])).await?;
-        message.advance(PREFIX);
+        to.send(Bytes::copy_from_slice(&message[..PREFIX_LEN])).await?;
+        message.advance(PREFIX_LEN);
         send_all(&sending, &to, share, message).await
     };
-    pieces::message(&api.memory, send).await
+    chunked::message(&api.memory, send).await
 }
 
 /// Sends bytes that cannot be made again.
@@ -153,14 +158,14 @@ pub(super) async fn send_message(
 pub(super) async fn send_all(
     api: &Arc<Api>,
     to: &Sender,
-    share: Share,
+    share: MemoryPermit,
     data: Bytes,
 ) -> Result<(), Status> {
     let Some((mut rest, mut share)) = send_or_spill(api, to, share, data).await? else {
         return Ok(());
     };
-    share.hold_for(LAST_HOLD);
-    to.send_until(&mut rest, |_| share.is_due()).await?;
+    share.set_ttl(GRACE_PERIOD);
+    to.send_until(&mut rest, |_| share.must_release()).await?;
     if rest.is_empty() {
         return Ok(());
     }
@@ -176,18 +181,18 @@ pub(super) async fn send_all(
 pub(super) async fn send_or_spill(
     api: &Arc<Api>,
     to: &Sender,
-    mut share: Share,
+    mut share: MemoryPermit,
     mut data: Bytes,
-) -> Result<Option<(Bytes, Share)>, Status> {
+) -> Result<Option<(Bytes, MemoryPermit)>, Status> {
     share.resize(data.len());
-    share.hold_for(HOLD);
-    to.send_held(&mut data, &share).await?;
+    share.set_ttl(PERMIT_TTL);
+    to.send_with_permit(&mut data, &share).await?;
     if data.is_empty() {
         return Ok(None);
     }
     let (spill, rest, bytes) = (api.spill.clone(), data.clone(), data.len());
     let (caller, write) = (share.caller(), move || Ok(spill.write(bytes, &|at| rest.slice(at))));
-    match read_bytes(caller, bytes, write).await? {
+    match on_read_pool_with_cost(caller, bytes, write).await? {
         Ok(spilled) => {
             drop((data, share));
             send_spilled(to, caller, spilled.into(), bytes).await.map(|()| None)
@@ -202,18 +207,18 @@ pub(super) async fn send_or_spill(
 async fn send_spilled(
     to: &Sender,
     caller: CallerId,
-    spilled: Arc<dyn Overflowed>,
+    spilled: Arc<dyn SpilledBytes>,
     bytes: usize,
 ) -> Result<(), Status> {
     let mut at = 0;
     while at < bytes {
         to.ready().await?;
-        let (spilled, most) = (Arc::clone(&spilled), to.piece_bytes());
-        let piece = read_bytes(caller, most, move || Ok(spilled.read(at, most))).await?.map_err(
-            |error| {
+        let (spilled, most) = (Arc::clone(&spilled), to.chunk_bytes());
+        let piece = on_read_pool_with_cost(caller, most, move || Ok(spilled.read(at, most)))
+            .await?
+            .map_err(|error| {
                 Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
-            },
-        )?;
+            })?;
         at += piece.len();
         to.send(piece).await?;
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_audit::{Audit, Origin, Outcome, may_change};
+use etched_audit::{Audit, Origin, Outcome, is_always_logged};
 use etched_authentication::Credentials;
 use etched_member::state::member::MemberState;
 use tonic::{Code, Status};
@@ -38,9 +38,9 @@ impl AuditedCall {
     }
 
     pub(super) fn received(&mut self, shared: &MemberState, audit: &Audit, request: &Bytes) {
-        if may_change(self.method.path()) {
+        if is_always_logged(self.method.path()) {
             let origin = origin(shared, &self.credentials, self.address);
-            audit.begin(&origin, self.method.path(), request);
+            audit.on_call_start(&origin, self.method.path(), request);
             self.origin = Some(origin);
         }
         self.request = Some(request.clone());
@@ -58,8 +58,10 @@ impl AuditedCall {
         }
         let has_begun = self.origin.is_some();
         let outcome = match result {
-            Some(Ok(answer)) if has_begun => Outcome::Done(answer),
-            Some(Err(status)) if has_begun && is_open(status) => Outcome::Unknown(status.message()),
+            Some(Ok(response)) if has_begun => Outcome::Done(response),
+            Some(Err(status)) if has_begun && is_outcome_unknown(status) => {
+                Outcome::Unknown(status.message())
+            }
             Some(Err(status)) if self.is_refusal(status) => Outcome::Refused(status.message()),
             None if has_begun => Outcome::Unknown(CANCELLED),
             _ => return,
@@ -67,7 +69,7 @@ impl AuditedCall {
         let origin = self.origin.take();
         let origin =
             origin.unwrap_or_else(|| self::origin(shared, &self.credentials, self.address));
-        audit.end(&origin, self.method.path(), self.request.as_ref(), outcome);
+        audit.on_call_end(&origin, self.method.path(), self.request.as_ref(), outcome);
     }
 
     /// It is no refusal if the client gives up, or if a stream ends with the server.
@@ -85,11 +87,11 @@ pub(super) fn origin(
     credentials: &Credentials,
     address: Option<SocketAddr>,
 ) -> Origin {
-    Origin { user: shared.auth.name_of(credentials, || shared.now()), address }
+    Origin { user: shared.auth.caller_name(credentials, || shared.now()), address }
 }
 
 /// Whether a write that ends with this status may still be applied. Locks and elections give these errors another code.
-fn is_open(status: &Status) -> bool {
+fn is_outcome_unknown(status: &Status) -> bool {
     let open = [
         Error::Timeout,
         Error::TimeoutLeaderFail,

@@ -10,16 +10,16 @@ use axum::routing::get;
 use etched_exposition::Family;
 use tokio::net::TcpListener;
 
-use super::writing::Writing;
+use super::writing::ActiveTimeline;
 use crate::names::now;
 
 const METRICS_TYPE: &str = "text/plain; version=0.0.4";
 
 /// A number that other tasks read.
 #[derive(Debug, Default)]
-pub(super) struct Figure(AtomicI64);
+pub(super) struct Metric(AtomicI64);
 
-impl Figure {
+impl Metric {
     pub(super) fn add(&self, more: i64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
@@ -34,21 +34,21 @@ impl Figure {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Figures {
-    pub(super) bases: Figure,
-    pub(super) errors: Figure,
-    pub(super) gaps: Figure,
-    pub(super) losses: Figure,
-    pub(super) clock_steps: Figure,
-    started: Figure,
+pub(super) struct Metrics {
+    pub(super) bases: Metric,
+    pub(super) errors: Metric,
+    pub(super) gaps: Metric,
+    pub(super) losses: Metric,
+    pub(super) clock_steps: Metric,
+    started: Metric,
     /// Everything before this time is stored; 0 if this run has not stored anything.
-    stored_until: Figure,
-    revision: Figure,
+    stored_until: Metric,
+    revision: Metric,
 }
 
-impl Figures {
+impl Metrics {
     /// Notes how far the backup is.
-    pub(super) fn note(&self, writing: &Writing) {
+    pub(super) fn update(&self, writing: &ActiveTimeline) {
         if !writing.writer.has_changes() && writing.bases.revision().is_some() {
             self.stored_until.set(writing.writer.until());
             self.revision.set(writing.writer.end().main - 1);
@@ -108,7 +108,7 @@ impl Figures {
 }
 
 /// Serves `/metrics` in the background.
-pub(super) async fn serve(address: &str, figures: Arc<Figures>) -> io::Result<()> {
+pub(super) async fn serve(address: &str, figures: Arc<Metrics>) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
     figures.started.set(now());
     let metrics = get(move || async move { ([(CONTENT_TYPE, METRICS_TYPE)], figures.render()) });

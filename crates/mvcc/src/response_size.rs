@@ -14,8 +14,8 @@ use crate::range::needed_bytes;
 use crate::shared::{Core, Snapshot};
 use crate::txn::{Branch, Op};
 
-/// See [`Reader::answer_bytes`](crate::Reader::answer_bytes).
-pub(crate) fn of_txn(
+/// See [`Reader::txn_response_bytes`](crate::Reader::txn_response_bytes).
+pub(crate) fn txn_response_bytes(
     core: &Core,
     snapshot: &Snapshot,
     request: &TxnRequest,

@@ -12,11 +12,11 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use super::calls::{Calls, Pieces};
+use super::calls::{ChunkReceiver, PeerHttp};
 
 /// Most requests of a member that wait for their responses at the same time. Each needs a file descriptor, and clients can
 /// cause many of them.
-const WAITING_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Header with the cluster id of the sender.
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
@@ -24,9 +24,9 @@ pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 /// Connects to other members.
 #[derive(Clone)]
 pub struct PeerClient {
-    calls: Arc<dyn Calls>,
+    calls: Arc<dyn PeerHttp>,
     /// One for each request that may wait.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// None only for requests that ask who is at a URL.
     recipient: Option<Recipient>,
     /// Whether a URL that does not respond is logged.
@@ -49,7 +49,7 @@ pub struct PeerRequest {
     pub content_type: Option<&'static str>,
     pub body: Bytes,
     /// Whether the member may get the request twice.
-    pub(crate) repeatable: bool,
+    pub(crate) idempotent: bool,
 }
 
 impl PeerRequest {
@@ -60,7 +60,7 @@ impl PeerRequest {
             headers: HeaderMap::new(),
             content_type: None,
             body: Bytes::new(),
-            repeatable: false,
+            idempotent: false,
         }
     }
 
@@ -92,10 +92,10 @@ pub struct PeerResponse {
 }
 
 impl PeerClient {
-    pub fn new(calls: impl Calls + 'static) -> Self {
+    pub fn new(calls: impl PeerHttp + 'static) -> Self {
         Self {
             calls: Arc::new(calls),
-            turns: Arc::new(Semaphore::new(WAITING_MAX)),
+            permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             recipient: None,
             warns: true,
         }
@@ -107,7 +107,7 @@ impl PeerClient {
     }
 
     /// The same for a sender that has no raft streams yet; see [`Recipient::needs_proof`].
-    pub(crate) fn before_streams(
+    pub(crate) fn for_unverified_recipient(
         &self,
         cluster_id: u64,
         member_id: u64,
@@ -123,28 +123,29 @@ impl PeerClient {
 
     /// Lets requests use at most an eighth of this many open files.
     #[must_use]
-    pub fn within(self, descriptors: u64) -> Self {
-        let turns = (descriptors / 8).clamp(1, WAITING_MAX as u64) as usize;
-        Self { turns: Arc::new(Semaphore::new(turns)), ..self }
+    pub fn with_fd_limit(self, descriptors: u64) -> Self {
+        let permits = (descriptors / 8).clamp(1, IN_FLIGHT_MAX as u64) as usize;
+        Self { permits: Arc::new(Semaphore::new(permits)), ..self }
     }
 
-    /// Sends a request to the member at `url`, and waits for the response, at most for `wait`.
+    /// Sends a request to the member at `url`, and waits for the response, at most for `timeout`.
     ///
     /// # Errors
     /// Why there is no response.
-    pub async fn ask(
+    pub async fn request(
         &self,
         url: &str,
-        question: PeerRequest,
-        wait: Duration,
+        peer_request: PeerRequest,
+        timeout: Duration,
     ) -> Result<PeerResponse, Error> {
-        let request = question.to_http(self.recipient.clone())?;
-        let until = Instant::now() + wait;
-        let _turn =
-            timeout_at(until, self.turns.acquire()).await.map_err(|_| Error::Timeout("a turn"))?;
-        let wait = until.saturating_duration_since(Instant::now());
-        let answer = self.calls.ask(url, request, question.repeatable, wait).await?;
-        let (head, body) = answer.into_parts();
+        let request = peer_request.to_http(self.recipient.clone())?;
+        let deadline = Instant::now() + timeout;
+        let _permit = timeout_at(deadline, self.permits.acquire())
+            .await
+            .map_err(|_| Error::Timeout("a turn"))?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let response = self.calls.request(url, request, peer_request.idempotent, timeout).await?;
+        let (head, body) = response.into_parts();
         Ok(PeerResponse { status: head.status, headers: head.headers, body })
     }
 
@@ -157,7 +158,7 @@ impl PeerClient {
         urls: &[String],
         request: &PeerRequest,
         idle: Duration,
-    ) -> Result<Response<Pieces>, Error> {
+    ) -> Result<Response<ChunkReceiver>, Error> {
         let mut response = Err(Error::Url("no valid URLs given".to_owned()));
         for url in urls {
             response =
@@ -170,15 +171,15 @@ impl PeerClient {
     }
 
     /// Sends a request to each of `urls` until one of them responds. None if none does.
-    pub(crate) async fn ask_any(
+    pub(crate) async fn request_any(
         &self,
         urls: &[String],
-        question: &PeerRequest,
-        wait: Duration,
+        peer_request: &PeerRequest,
+        timeout: Duration,
     ) -> Option<PeerResponse> {
         for url in urls {
-            match self.ask(url, question.clone(), wait).await {
-                Ok(told) => return Some(told),
+            match self.request(url, peer_request.clone(), timeout).await {
+                Ok(peer_response) => return Some(peer_response),
                 Err(_) if !self.warns => {}
                 Err(error) => {
                     tracing::warn!(address = url, error = %error, "failed to reach the peer URL");
@@ -219,18 +220,19 @@ mod tests {
                 while !head[..read].ends_with(b"body") {
                     read += stream.read(&mut head[read..]).await.expect("a request");
                 }
-                let answer = b"HTTP/1.1 412 No\r\nX-A: b\r\nContent-Length: 2\r\n\r\nno";
-                stream.write_all(answer).await.expect("taken");
+                let response = b"HTTP/1.1 412 No\r\nX-A: b\r\nContent-Length: 2\r\n\r\nno";
+                stream.write_all(response).await.expect("taken");
                 String::from_utf8_lossy(&head[..read]).into_owned()
             };
             let peer_client = PeerClient::default();
-            let mut question = PeerRequest::post("/leases", Bytes::from_static(b"body"));
-            question.content_type = Some("application/protobuf");
+            let mut peer_request = PeerRequest::post("/leases", Bytes::from_static(b"body"));
+            peer_request.content_type = Some("application/protobuf");
             let urls = [nobody, somebody];
-            let (asked, told) = tokio::join!(serve, peer_client.ask_any(&urls, &question, WAIT));
-            let told = told.expect("an answer");
-            assert_eq!((told.status.as_u16(), &told.body[..]), (412, &b"no"[..]));
-            assert_eq!(told.headers["x-a"], "b");
+            let (asked, peer_response) =
+                tokio::join!(serve, peer_client.request_any(&urls, &peer_request, WAIT));
+            let peer_response = peer_response.expect("an answer");
+            assert_eq!((peer_response.status.as_u16(), &peer_response.body[..]), (412, &b"no"[..]));
+            assert_eq!(peer_response.headers["x-a"], "b");
             assert!(asked.starts_with("POST /leases HTTP/1.1\r\n"), "{asked}");
             assert!(asked.contains("content-type: application/protobuf\r\n"), "{asked}");
         });
@@ -240,12 +242,14 @@ mod tests {
     fn a_member_does_not_wait_for_the_requests_of_another_in_its_process() {
         run(async {
             let (busy, other) = (PeerClient::default(), PeerClient::default());
-            let _turns = busy.turns.acquire_many(WAITING_MAX as u32).await.expect("all of them");
+            let _turns =
+                busy.permits.acquire_many(IN_FLIGHT_MAX as u32).await.expect("all of them");
             // The first one has no turn. The second one finds out that the URL has no port.
             let ask = async |client: &PeerClient| {
-                let question = PeerRequest::get("/version");
-                let answer = client.ask("http://127.0.0.1", question, Duration::from_millis(1));
-                matches!(answer.await, Err(Error::Timeout("a turn")))
+                let peer_request = PeerRequest::get("/version");
+                let response =
+                    client.request("http://127.0.0.1", peer_request, Duration::from_millis(1));
+                matches!(response.await, Err(Error::Timeout("a turn")))
             };
             assert_eq!((ask(&busy).await, ask(&other).await), (true, false));
         });
@@ -257,11 +261,13 @@ mod tests {
             let peer_client = PeerClient::default();
             for url in ["", "http:/x", "ftp://127.0.0.1:1", "http://127.0.0.1"] {
                 assert!(
-                    peer_client.ask(url, PeerRequest::get("/version"), WAIT).await.is_err(),
+                    peer_client.request(url, PeerRequest::get("/version"), WAIT).await.is_err(),
                     "{url}"
                 );
             }
-            assert!(peer_client.ask_any(&[], &PeerRequest::get("/version"), WAIT).await.is_none());
+            assert!(
+                peer_client.request_any(&[], &PeerRequest::get("/version"), WAIT).await.is_none()
+            );
         });
     }
 }

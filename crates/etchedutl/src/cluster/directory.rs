@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use rcgen::DnType;
 
-use super::certificates::{self, Facts, Name, Pair};
-use super::files::{self, PUBLIC, SECRET, failed, failure};
+use super::certificates::{self, CertInfo, CertPaths, Name};
+use super::files::{self, PUBLIC_MODE, SECRET_MODE, failure, io_error};
 use super::plan::{Client, FORMAT, Member, Plan, ROOT};
 use super::settings::{self, PASSWORD};
 use crate::Failure;
@@ -28,7 +28,7 @@ const PLAN: &str = "cluster.json";
 const CLIENT: &str = "client";
 const PEER: &str = "peer";
 
-pub(super) struct Folder {
+pub(super) struct ClusterDir {
     pub(super) plan: Plan,
     /// The days of the certificates that this command makes, if they are not those of the plan.
     pub(super) days: Option<u16>,
@@ -37,19 +37,19 @@ pub(super) struct Folder {
     _lock: File,
 }
 
-impl Folder {
+impl ClusterDir {
     /// Makes the CAs and root's password in a new or empty directory.
     pub(super) fn create(path: &Path, plan: Plan) -> Result<Self, Failure> {
         plan.check()?;
-        files::make_folder(path)?;
-        let folder = Self { plan, days: None, path: path.to_owned(), _lock: lock(path)? };
-        if path.read_dir().map_err(failed(path))?.next().is_some() {
+        files::create_private_dir(path)?;
+        let directory = Self { plan, days: None, path: path.to_owned(), _lock: lock(path)? };
+        if path.read_dir().map_err(io_error(path))?.next().is_some() {
             return Err(failure(path, "the folder is not empty; choose another one with --dir"));
         }
-        folder.make_authorities(folder.plan.signing_ca)?;
-        let password = certificates::random_text()? + "\n";
-        files::write(&folder.of_client(ROOT).join(PASSWORD), SECRET, &password)?;
-        Ok(folder)
+        directory.create_cas(directory.plan.signing_ca)?;
+        let password = certificates::random_hex()? + "\n";
+        files::write(&directory.client_dir(ROOT).join(PASSWORD), SECRET_MODE, &password)?;
+        Ok(directory)
     }
 
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
@@ -70,22 +70,22 @@ impl Folder {
         Ok(Self { plan, days: None, path: path.to_owned(), _lock: lock })
     }
 
-    pub(super) fn of_member(&self, name: &str) -> PathBuf {
+    pub(super) fn member_dir(&self, name: &str) -> PathBuf {
         self.path.join("members").join(name)
     }
 
-    pub(super) fn of_client(&self, name: &str) -> PathBuf {
+    pub(super) fn client_dir(&self, name: &str) -> PathBuf {
         if name == ROOT { self.path.join("admin") } else { self.path.join("clients").join(name) }
     }
 
-    fn authority(&self, kind: &str, number: u32) -> Pair {
-        Pair::new(&self.path.join("ca"), &format!("{kind}-{number}"))
+    fn authority(&self, kind: &str, number: u32) -> CertPaths {
+        CertPaths::new(&self.path.join("ca"), &format!("{kind}-{number}"))
     }
 
-    pub(super) fn make_authorities(&self, number: u32) -> Result<(), Failure> {
+    pub(super) fn create_cas(&self, number: u32) -> Result<(), Failure> {
         [CLIENT, PEER].into_iter().try_for_each(|kind| {
             let name = format!("{kind} CA {number}");
-            certificates::make_authority(&self.authority(kind, number), &name, self.plan.days)
+            certificates::create_ca(&self.authority(kind, number), &name, self.plan.days)
         })
     }
 
@@ -100,61 +100,61 @@ impl Folder {
             self.save_client(&client, renews(&client.name))?;
         }
         for (name, text) in settings::procedures(&self.plan) {
-            files::write(&self.path.join(name), PUBLIC, &text)?;
+            files::write(&self.path.join(name), PUBLIC_MODE, &text)?;
         }
         let text = serde_json::to_string_pretty(&self.plan).expect("it has only texts and numbers");
-        files::write(&self.path.join(PLAN), PUBLIC, &(text + "\n"))
+        files::write(&self.path.join(PLAN), PUBLIC_MODE, &(text + "\n"))
     }
 
     fn save_member(&self, member: &Member, renews: bool) -> Result<(), Failure> {
-        let folder = self.of_member(&member.name);
+        let directory = self.member_dir(&member.name);
         // No client can have a name with a space, so a member is never taken for a user.
         let common_name = format!("member {}", member.name);
         for (kind, name, bundle) in [(CLIENT, "server", "ca.crt"), (PEER, "peer", "peer-ca.crt")] {
-            let pair = Pair::new(&folder, name);
+            let pair = CertPaths::new(&directory, name);
             if renews || !pair.exists() {
                 self.issue(kind, &pair, (DnType::CommonName, &common_name), hosts(member, kind))?;
             }
-            self.write_trusted(kind, &folder.join(bundle))?;
+            self.write_ca_bundle(kind, &directory.join(bundle))?;
         }
         let mut names =
             vec!["ca.crt", "peer-ca.crt", "server.key", "peer.key", "server.crt", "peer.crt"];
         // Only a new store needs the password, so the administrator may have deleted it since.
-        let password = self.of_client(ROOT).join(PASSWORD);
+        let password = self.client_dir(ROOT).join(PASSWORD);
         if !member.joins && files::exists(&password) {
-            files::write(&folder.join(PASSWORD), SECRET, &files::read(&password)?)?;
+            files::write(&directory.join(PASSWORD), SECRET_MODE, &files::read(&password)?)?;
             names.push(PASSWORD);
         }
-        let variables = settings::of_member(&self.plan, member);
-        files::write(&folder.join("etched.env"), PUBLIC, &variables)?;
-        let read = |name| files::read(&folder.join(name)).map(|text| (name, text));
+        let variables = settings::member_env(&self.plan, member);
+        files::write(&directory.join("etched.env"), PUBLIC_MODE, &variables)?;
+        let read = |name| files::read(&directory.join(name)).map(|text| (name, text));
         let contents: Vec<_> = names.into_iter().map(read).collect::<Result<_, _>>()?;
         files::write(
-            &folder.join("install.sh"),
-            SECRET,
+            &directory.join("install.sh"),
+            SECRET_MODE,
             &settings::installer(&contents, &variables),
         )
     }
 
     fn save_client(&self, client: &Client, renews: bool) -> Result<(), Failure> {
-        let folder = self.of_client(&client.name);
-        let folder = std::path::absolute(&folder).map_err(failed(&folder))?;
-        let (pair, trusted) = (Pair::new(&folder, "client"), folder.join("ca.crt"));
+        let directory = self.client_dir(&client.name);
+        let directory = std::path::absolute(&directory).map_err(io_error(&directory))?;
+        let (pair, trusted) = (CertPaths::new(&directory, "client"), directory.join("ca.crt"));
         if renews || !pair.exists() {
             // A common name would be taken for a user. Warnings of an expiry also find the name in the other place.
             let place =
                 if client.is_user { DnType::CommonName } else { DnType::OrganizationalUnitName };
             self.issue(CLIENT, &pair, (place, &client.name), Vec::new())?;
         }
-        self.write_trusted(CLIENT, &trusted)?;
-        let variables = settings::of_client(&self.plan, &trusted, &pair);
-        files::write(&folder.join("etcdctl.env"), PUBLIC, &variables)
+        self.write_ca_bundle(CLIENT, &trusted)?;
+        let variables = settings::client_env(&self.plan, &trusted, &pair);
+        files::write(&directory.join("etcdctl.env"), PUBLIC_MODE, &variables)
     }
 
     fn issue(
         &self,
         kind: &str,
-        pair: &Pair,
+        pair: &CertPaths,
         name: Name<'_>,
         hosts: Vec<String>,
     ) -> Result<(), Failure> {
@@ -162,20 +162,21 @@ impl Folder {
         certificates::issue(&authority, pair, name, hosts, self.days.unwrap_or(self.plan.days))
     }
 
-    fn write_trusted(&self, kind: &str, path: &Path) -> Result<(), Failure> {
+    fn write_ca_bundle(&self, kind: &str, path: &Path) -> Result<(), Failure> {
         let read = |number| files::read(&self.authority(kind, number).certificate);
         let text: String = self.plan.trusted().into_iter().map(read).collect::<Result<_, _>>()?;
-        files::write(path, PUBLIC, &text)
+        files::write(path, PUBLIC_MODE, &text)
     }
 
     /// Moves the files of a former member or client away, so that a new one of that name gets new keys.
-    pub(super) fn put_away(&self, name: &str) -> Result<(), Failure> {
+    pub(super) fn archive(&self, name: &str) -> Result<(), Failure> {
         let removed = self.path.join("removed");
-        files::make_folder(&removed)?;
-        for from in [self.of_member(name), self.of_client(name)].iter().filter(|from| from.exists())
+        files::create_private_dir(&removed)?;
+        for from in
+            [self.member_dir(name), self.client_dir(name)].iter().filter(|from| from.exists())
         {
-            let to = removed.join(format!("{name}-{}", &certificates::random_text()?[..8]));
-            std::fs::rename(from, to).map_err(failed(from))?;
+            let to = removed.join(format!("{name}-{}", &certificates::random_hex()?[..8]));
+            std::fs::rename(from, to).map_err(io_error(from))?;
         }
         Ok(())
     }
@@ -185,26 +186,29 @@ impl Folder {
         self.pairs().into_iter().map(|pair| pair.key).filter(|key| !files::exists(key)).collect()
     }
 
-    fn pairs(&self) -> Vec<Pair> {
+    fn pairs(&self) -> Vec<CertPaths> {
         let mut pairs = Vec::new();
         for number in self.plan.trusted() {
             pairs.extend([CLIENT, PEER].map(|kind| self.authority(kind, number)));
         }
         for member in &self.plan.members {
             pairs.extend(
-                ["server", "peer"].map(|name| Pair::new(&self.of_member(&member.name), name)),
+                ["server", "peer"].map(|name| CertPaths::new(&self.member_dir(&member.name), name)),
             );
         }
         pairs.extend(
-            self.plan.all_clients().map(|one| Pair::new(&self.of_client(&one.name), "client")),
+            self.plan
+                .all_clients()
+                .map(|one| CertPaths::new(&self.client_dir(&one.name), "client")),
         );
         pairs
     }
 
     /// The expiry and the path of each certificate in use, the earliest first.
     pub(super) fn expiries(&self) -> Result<Vec<(Timestamp, String)>, Failure> {
-        let read = |Pair { certificate, .. }| {
-            Facts::read(&certificate).map(|facts| (facts.expiry, certificate.display().to_string()))
+        let read = |CertPaths { certificate, .. }| {
+            CertInfo::read(&certificate)
+                .map(|facts| (facts.expiry, certificate.display().to_string()))
         };
         let mut all: Vec<_> = self.pairs().into_iter().map(read).collect::<Result<_, _>>()?;
         all.sort();
@@ -226,10 +230,10 @@ fn hosts(member: &Member, kind: &str) -> Vec<String> {
 }
 
 fn lock(path: &Path) -> Result<File, Failure> {
-    let folder = File::open(path).map_err(failed(path))?;
-    match folder.try_lock() {
+    let directory = File::open(path).map_err(io_error(path))?;
+    match directory.try_lock() {
         Err(TryLockError::WouldBlock) => Err(failure(path, "another command is using the folder")),
         // Some network file systems cannot lock a directory.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(directory),
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, RequestKind};
 use etched_lease::{CHECKPOINTS_PER_PROPOSAL, Lessor, RenewError};
 use etched_metrics::Metrics;
 use etched_proto::etcdserverpb as pb;
@@ -16,7 +16,7 @@ use crate::raft::state::event::Event;
 use crate::state::member::MemberState;
 
 /// The longest pause before an uncertain renewal is made again.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Renews leases, and returns the result for each.
 ///
@@ -25,7 +25,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(100);
 pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
     let mut with_checkpoint = Vec::new();
     for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        let (mut lessor, now) = (lessor(&shared.leases).await, shared.now());
+        let (mut lessor, now) = (lock_lessor(&shared.leases).await, shared.now());
         for id in part {
             match lessor.renew(*id, now) {
                 Ok(renewed) if renewed.clear_checkpoint => with_checkpoint.push(*id),
@@ -40,7 +40,7 @@ pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
     // A former leader must not confirm that a lease still exists.
     let changing = shared.confirm_leader().await?;
     // The TTL in a response counts from now, so the leases are renewed once more.
-    let mut lessor = lessor(&shared.leases).await;
+    let mut lessor = lock_lessor(&shared.leases).await;
     let renew = |id: &i64| {
         let renewed = renew_confirmed(&shared.lifecycle, &shared.metrics, &mut lessor, *id)?;
         Ok(renewed.filter(|_| changing.binary_search(id).is_err()))
@@ -81,13 +81,13 @@ pub async fn renew_one(shared: &MemberState, id: i64) -> Result<i64, Error> {
             return Ok(ttl);
         }
         // After the pause, the lease may be granted or its checkpoint cleared.
-        let _ = tokio::time::timeout(AGAIN_AFTER, revoked).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, revoked).await;
     }
 }
 
 /// Locks the lessor without blocking this thread for long, because it may have to send heartbeats. Apply holds the
 /// lessor for long while it revokes a lease with very many keys.
-pub(super) async fn lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
+pub(super) async fn lock_lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
     const WAIT: Duration = Duration::from_millis(1);
     loop {
         if let Some(lessor) = leases.lessor.try_lock_for(WAIT) {
@@ -103,6 +103,6 @@ fn clear_checkpoints(shared: &MemberState, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
     let (id, request) =
         (shared.raft.ids.next(), pb::LeaseCheckpointRequest { checkpoints: cleared.collect() });
-    let data = raft_request::encode_message(id, Field::LeaseCheckpoint, &request);
+    let data = raft_request::encode_message(id, RequestKind::LeaseCheckpoint, &request);
     shared.raft.mailbox().send(Event::Propose { id, data, waiter: None });
 }

@@ -4,20 +4,20 @@
 use http::{HeaderMap, HeaderValue};
 
 use super::loops::{add_visited, visited};
-use super::upstream::own_headers;
+use super::upstream::default_headers;
 
 const NEEDS_LEADER: &str = "hasleader";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub(super) struct Rights {
+pub(super) struct StreamKey {
     token: Option<HeaderValue>,
     pub(super) needs_leader: bool,
     visited: Vec<HeaderValue>,
 }
 
-impl Rights {
+impl StreamKey {
     /// Those of a client with these headers.
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
         let token = headers.get("token").or_else(|| headers.get("authorization"));
         let needs_leader = headers.get(NEEDS_LEADER).is_some_and(|value| value == "true");
         Self { token: token.cloned(), needs_leader, visited: visited(headers) }
@@ -25,7 +25,7 @@ impl Rights {
 
     /// The headers of a stream with these rights.
     pub(super) fn headers(&self) -> HeaderMap {
-        let mut headers = own_headers();
+        let mut headers = default_headers();
         if let Some(token) = &self.token {
             headers.insert("token", token.clone());
         }

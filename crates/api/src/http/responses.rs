@@ -5,30 +5,33 @@ use http::header::{ALLOW, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 
 use etched_net::grpc::Body;
-use etched_net::plain::{set_type, text};
+use etched_net::plain::{set_content_type, text};
 
 /// Go's response to the path of a directory without its slash at the end.
-pub(super) fn to_folder<B>(request: &Request<B>, folder: &'static str) -> Response<Body> {
-    redirect(request, folder)
+pub(super) fn redirect_to_directory<B>(
+    request: &Request<B>,
+    directory: &'static str,
+) -> Response<Body> {
+    redirect(request, directory)
 }
 
 /// Sends the client to another path.
 pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-    let place = format!("{path}{query}");
+    let location = format!("{path}{query}");
     let mut response = Response::new(Body::Empty);
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        let shown = place.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;");
+        let shown = location.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;");
         let link = format!("<a href=\"{shown}\">Temporary Redirect</a>.\n\n");
         response = Response::new(Body::text(link));
-        set_type(&mut response, "text/html; charset=utf-8");
+        set_content_type(&mut response, "text/html; charset=utf-8");
     }
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     // A query may have bytes that a header cannot have.
-    let place = HeaderValue::from_bytes(place.as_bytes());
-    let place = place.or_else(|_| HeaderValue::from_bytes(path.as_bytes()));
-    let place = place.unwrap_or(HeaderValue::from_static("/"));
-    response.headers_mut().insert(LOCATION, place);
+    let location = HeaderValue::from_bytes(location.as_bytes());
+    let location = location.or_else(|_| HeaderValue::from_bytes(path.as_bytes()));
+    let location = location.unwrap_or(HeaderValue::from_static("/"));
+    response.headers_mut().insert(LOCATION, location);
     response
 }
 
@@ -64,12 +67,12 @@ pub(super) fn vars() -> String {
 
 pub(super) fn get_only<B>(
     request: &Request<B>,
-    answer: impl FnOnce() -> Response<Body>,
+    response: impl FnOnce() -> Response<Body>,
 ) -> Response<Body> {
-    not_get(request).unwrap_or_else(answer)
+    reject_non_get(request).unwrap_or_else(response)
 }
 
-pub(super) fn not_get<B>(request: &Request<B>) -> Option<Response<Body>> {
+pub(super) fn reject_non_get<B>(request: &Request<B>) -> Option<Response<Body>> {
     if request.method() == Method::GET {
         return None;
     }
@@ -80,6 +83,6 @@ pub(super) fn not_get<B>(request: &Request<B>) -> Option<Response<Body>> {
 
 pub(super) fn json(body: String) -> Response<Body> {
     let mut response = Response::new(Body::text(body));
-    set_type(&mut response, "application/json");
+    set_content_type(&mut response, "application/json");
     response
 }

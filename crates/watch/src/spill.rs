@@ -22,13 +22,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHasher};
 
-use crate::event::{field_len, put_field_head};
+use crate::event::{field_len, put_field_header};
 
 /// A response up to this size stays in its outbox, for any number of streams.
 const SMALL_BYTES: usize = 16 << 10;
 
 /// The place for responses that do not fit into the memory. Its calls may block.
-pub trait Overflow: Debug + Send + Sync {
+pub trait SpillStore: Debug + Send + Sync {
     /// Stores `bytes` bytes, which `part` supplies range by range.
     ///
     /// # Errors
@@ -37,35 +37,35 @@ pub trait Overflow: Debug + Send + Sync {
         &self,
         bytes: usize,
         part: &dyn Fn(Range<usize>) -> Bytes,
-    ) -> io::Result<Box<dyn Overflowed>>;
+    ) -> io::Result<Box<dyn SpilledBytes>>;
 }
 
-/// Bytes in the [`Overflow`], until this is dropped.
-pub trait Overflowed: Debug + Send + Sync {
-    /// Reads at least one byte and up to `most` bytes from position `at`.
+/// Bytes in the [`SpillStore`], until this is dropped.
+pub trait SpilledBytes: Debug + Send + Sync {
+    /// Reads at least one byte and up to `max_len` bytes from position `at`.
     ///
     /// # Errors
     /// The disk fails.
-    fn read(&self, at: usize, most: usize) -> io::Result<Bytes>;
+    fn read(&self, at: usize, max_len: usize) -> io::Result<Bytes>;
 }
 
 /// The limits of the large responses of all streams, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct ShelfLimits {
+pub struct SpillLimits {
     /// A response is large if it has more than this, divided by the number of streams.
     pub outboxes: usize,
-    /// Above this, the oldest responses move to the [`Overflow`]. If it is full, they stay in memory.
+    /// Above this, the oldest responses move to the [`SpillStore`]. If it is full, they stay in memory.
     pub budget: usize,
 }
 
 /// See the module. The hub and each outbox have one reference.
 #[derive(Debug)]
-pub(super) struct Shelf {
-    limits: ShelfLimits,
-    overflow: Box<dyn Overflow>,
+pub(super) struct SpillBuffer {
+    limits: SpillLimits,
+    store: Box<dyn SpillStore>,
     entries: Arc<Mutex<Entries>>,
-    /// Whether it has grown beyond its budget since [`Self::make_room`].
-    needs_room: AtomicBool,
+    /// Whether it has grown beyond its budget since [`Self::spill_excess`].
+    needs_spill: AtomicBool,
 }
 
 /// The responses that are in memory.
@@ -95,29 +95,29 @@ pub(super) struct Handle {
     entries: Arc<Mutex<Entries>>,
     number: u64,
     /// Set before the entry is removed.
-    overflowed: OnceLock<Box<dyn Overflowed>>,
+    spilled: OnceLock<Box<dyn SpilledBytes>>,
 }
 
 /// The bytes of the field `WatchResponse.events` that a client has not got yet.
 #[derive(Debug, Clone)]
-pub struct ShelvedEvents {
+pub struct SpillableEvents {
     pub(super) handle: Arc<Handle>,
     pub(super) range: Range<usize>,
     /// The number of events in the whole message.
     pub count: usize,
 }
 
-impl Shelf {
-    pub(super) fn new(limits: ShelfLimits, overflow: Box<dyn Overflow>) -> Self {
-        Self { limits, overflow, entries: Arc::default(), needs_room: AtomicBool::new(false) }
+impl SpillBuffer {
+    pub(super) fn new(limits: SpillLimits, store: Box<dyn SpillStore>) -> Self {
+        Self { limits, store, entries: Arc::default(), needs_spill: AtomicBool::new(false) }
     }
 
     /// Whether a response of this size belongs here.
-    pub(super) fn takes(self: &Arc<Self>, bytes: usize) -> bool {
+    pub(super) fn accepts(self: &Arc<Self>, bytes: usize) -> bool {
         bytes > SMALL_BYTES && bytes > self.limits.outboxes / Arc::strong_count(self)
     }
 
-    pub(super) fn add(&self, events: &[Bytes]) -> Arc<Handle> {
+    pub(super) fn insert(&self, events: &[Bytes]) -> Arc<Handle> {
         let address = |event: &Bytes| event.as_ptr_range();
         let mut hasher = FxHasher::default();
         events.iter().for_each(|event| address(event).hash(&mut hasher));
@@ -129,32 +129,32 @@ impl Shelf {
             return handle;
         }
         entries.last_number += 1;
-        let (number, overflowed) = (entries.last_number, OnceLock::new());
-        let handle = Arc::new(Handle { entries: Arc::clone(&self.entries), number, overflowed });
+        let (number, spilled) = (entries.last_number, OnceLock::new());
+        let handle = Arc::new(Handle { entries: Arc::clone(&self.entries), number, spilled });
         let entry = Entry::new(events, addresses, Arc::downgrade(&handle));
         entries.bytes += entry.memory();
         entries.by_addresses.insert(addresses, number);
         entries.all.insert(number, Arc::new(entry));
-        self.needs_room.fetch_or(entries.bytes > self.limits.budget, Ordering::Relaxed);
+        self.needs_spill.fetch_or(entries.bytes > self.limits.budget, Ordering::Relaxed);
         handle
     }
 
-    pub(super) fn needs_room(&self) -> bool {
-        self.needs_room.load(Ordering::Relaxed)
+    pub(super) fn needs_spill(&self) -> bool {
+        self.needs_spill.load(Ordering::Relaxed)
     }
 
     /// Moves responses to the overflow until the rest fits. The newest one stays, even if it is larger than the budget.
-    pub(super) fn make_room(&self) {
-        if !self.needs_room.swap(false, Ordering::Relaxed) {
+    pub(super) fn spill_excess(&self) {
+        if !self.needs_spill.swap(false, Ordering::Relaxed) {
             return;
         }
         let newest = self.entries.lock().last_number;
         while let Some((number, entry)) = self.oldest_in_excess(newest) {
             if let Some(handle) = entry.handle.upgrade() {
-                let written = self.overflow.write(entry.length, &|range| entry.copy(range));
+                let written = self.store.write(entry.length, &|range| entry.copy(range));
                 // Closing its stream would free nothing, because the client would ask for the same events again.
                 let Ok(written) = written else { return };
-                handle.overflowed.get_or_init(|| written);
+                handle.spilled.get_or_init(|| written);
             }
             self.entries.lock().remove(number);
         }
@@ -196,7 +196,7 @@ impl Entry {
         let (mut out, mut head) = (Vec::with_capacity(range.len()), Vec::new());
         for event in &self.events[first..] {
             head.clear();
-            put_field_head(event, &mut head);
+            put_field_header(event, &mut head);
             for part in [&head[..], event] {
                 let rest = part.get(skip..).unwrap_or_default();
                 out.extend_from_slice(&rest[..rest.len().min(range.len() - out.len())]);
@@ -216,7 +216,7 @@ impl Drop for Handle {
     }
 }
 
-impl ShelvedEvents {
+impl SpillableEvents {
     /// The number of bytes that are left.
     pub fn remaining(&self) -> usize {
         self.range.len()
@@ -227,21 +227,21 @@ impl ShelvedEvents {
         self.range.start += bytes;
     }
 
-    /// The first bytes, up to `most`, if they are in memory.
-    pub fn copy(&self, most: usize) -> Option<Bytes> {
+    /// The first bytes, up to `max_len`, if they are in memory.
+    pub fn copy(&self, max_len: usize) -> Option<Bytes> {
         let entry = Arc::clone(self.handle.entries.lock().all.get(&self.handle.number)?);
-        Some(entry.copy(self.range.start..self.range.start + most.min(self.remaining())))
+        Some(entry.copy(self.range.start..self.range.start + max_len.min(self.remaining())))
     }
 
     /// As [`Self::copy`], but this may wait for the disk.
     ///
     /// # Errors
     /// The events cannot be read. The stream has to fail, because it must not skip them.
-    pub fn read(&self, most: usize) -> io::Result<Bytes> {
-        if let Some(piece) = self.copy(most) {
+    pub fn read(&self, max_len: usize) -> io::Result<Bytes> {
+        if let Some(piece) = self.copy(max_len) {
             return Ok(piece);
         }
-        let overflowed = self.handle.overflowed.get().expect("set before the entry is removed");
-        overflowed.read(self.range.start, most.min(self.remaining()))
+        let spilled = self.handle.spilled.get().expect("set before the entry is removed");
+        spilled.read(self.range.start, max_len.min(self.remaining()))
     }
 }

@@ -11,7 +11,7 @@ use etched_bolt::{Database, Source, etcd};
 use crate::format::Auth;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct SnapshotInfo {
     /// The snapshot has all changes up to here, and maybe later ones.
     pub(crate) revision: i64,
     /// Earlier revisions are compacted.
@@ -19,9 +19,9 @@ pub(crate) struct Held {
     pub(crate) auth: Auth,
 }
 
-impl Held {
+impl SnapshotInfo {
     /// Inspects a snapshot. If it lacks the revision `wanted`, a binary search finds its last revision.
-    pub(crate) fn of(source: impl Source, wanted: i64) -> Result<Self, etched_bolt::Error> {
+    pub(crate) fn read(source: impl Source, wanted: i64) -> Result<Self, etched_bolt::Error> {
         let database = Database::open(source)?;
         let row = |bucket: &str, key: &[u8]| match database.root().bucket(bucket.as_bytes())? {
             Some(bucket) => bucket.get(key),
@@ -30,14 +30,14 @@ impl Held {
         let mut floor = 1;
         for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
             let at =
-                row(etcd::META, name.as_bytes())?.and_then(|bytes| etcd::Revision::read(&bytes));
+                row(etcd::META, name.as_bytes())?.and_then(|bytes| etcd::Revision::parse(&bytes));
             floor = at.map_or(floor, |at| at.main.max(floor));
         }
         // Each revision after the floor has a first change.
         let has = |main| {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
             let mut get = |tombstone| {
-                row(etcd::KEY, etcd::Revision { main, sub: 0, tombstone }.bytes(&mut buffer))
+                row(etcd::KEY, etcd::Revision { main, sub: 0, tombstone }.encode(&mut buffer))
             };
             Ok::<_, etched_bolt::Error>(get(false)?.is_some() || get(true)?.is_some())
         };
@@ -61,16 +61,16 @@ impl Held {
 }
 
 /// Some pages of a snapshot that is not on this machine. A read of other bytes fails and is noted, so that the caller can
-/// fetch them and try again. [`Held::of`] needs about ten pages.
+/// fetch them and try again. [`SnapshotInfo::read`] needs about ten pages.
 #[derive(Default)]
-pub(crate) struct Pages {
+pub(crate) struct PageCache {
     pub(crate) length: u64,
     /// By offset and length.
     pub(crate) fetched: RefCell<HashMap<(u64, usize), Vec<u8>>>,
-    pub(crate) wanted: Cell<Option<(u64, usize)>>,
+    pub(crate) missing: Cell<Option<(u64, usize)>>,
 }
 
-impl Source for Pages {
+impl Source for PageCache {
     fn length(&self) -> io::Result<u64> {
         Ok(self.length)
     }
@@ -82,7 +82,7 @@ impl Source for Pages {
             return Ok(());
         }
         if offset.saturating_add(buffer.len() as u64) <= self.length {
-            self.wanted.set(self.wanted.get().or(Some(range)));
+            self.missing.set(self.missing.get().or(Some(range)));
         }
         Err(io::ErrorKind::UnexpectedEof.into())
     }

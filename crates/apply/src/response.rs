@@ -3,16 +3,16 @@
 use etched_cluster::member::Member;
 use etched_proto::authpb::Permission;
 use etched_proto::etcdserverpb::AlarmMember;
-use etched_proto::raw::{DeleteRangeReply, PutReply, TxnReply};
+use etched_proto::raw::{RawDeleteRangeResponse, RawPutResponse, RawTxnResponse};
 
 use crate::error::Error;
 
 /// The response to an applied entry.
 #[derive(Debug)]
-pub enum Answer {
-    Put(PutReply),
-    DeleteRange(DeleteRangeReply),
-    Txn(TxnReply),
+pub enum ApplyResponse {
+    Put(RawPutResponse),
+    DeleteRange(RawDeleteRangeResponse),
+    Txn(RawTxnResponse),
     LeaseGranted {
         id: i64,
         ttl: i64,
@@ -22,7 +22,7 @@ pub enum Answer {
         physical: bool,
     },
     Alarms(Vec<AlarmMember>),
-    Auth(Box<AuthAnswer>),
+    Auth(Box<AuthResponse>),
     /// The members after a membership change.
     Members(Vec<Member>),
     /// Done, without further data.
@@ -32,13 +32,13 @@ pub enum Answer {
 /// The result of a proposal: its response, and the revision of the store after it.
 #[derive(Debug)]
 pub struct Outcome {
-    pub result: Result<Answer, Error>,
+    pub result: Result<ApplyResponse, Error>,
     pub revision: i64,
 }
 
 /// The response to a request about users and roles.
 #[derive(Debug, PartialEq, Eq)]
-pub enum AuthAnswer {
+pub enum AuthResponse {
     /// Whether authentication is on, and the revision.
     Status { enabled: bool, revision: u64 },
     /// A login. `assigned` is the simple token. A signed token is made later and contains `revision`.

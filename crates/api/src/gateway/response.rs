@@ -12,25 +12,25 @@ use http_body::Body as _;
 use tonic::Status;
 
 use super::error;
-use etched_net::grpc::{Body, ChunkSource, PREFIX};
+use etched_net::grpc::{Body, ChunkSource, PREFIX_LEN};
 
 /// Converts the response of a unary method.
 ///
 /// # Errors
 /// The status of the call, if it is an error.
-pub(super) async fn object(
-    answer: Response<Body>,
+pub(super) async fn unary(
+    response: Response<Body>,
     message: MessageId,
 ) -> Result<Response<Body>, Status> {
-    let mut messages = Messages::new(answer);
+    let mut messages = Messages::new(response);
     let first = std::future::poll_fn(|cx| messages.poll_data(cx)).await?;
     let mut first = first.ok_or_else(|| Status::internal("etched: an answer without a message"))?;
-    if first.len() < PREFIX {
+    if first.len() < PREFIX_LEN {
         return Err(malformed(Malformed));
     }
-    let left = announced(&first).checked_sub(first.len() - PREFIX);
+    let left = message_len(&first).checked_sub(first.len() - PREFIX_LEN);
     let left = left.ok_or_else(|| malformed(Malformed))?;
-    first.advance(PREFIX);
+    first.advance(PREFIX_LEN);
     let mut encoder = Encoder::new(message, Escape::Plain);
     let mut out = Vec::new();
     encoder.push(&first, &mut out).map_err(malformed)?;
@@ -39,18 +39,24 @@ pub(super) async fn object(
         Body::text(out)
     } else {
         let begun = Some(Bytes::from(out));
-        Body::Chunks(Box::pin(Pieces { messages, begun, encoder: Some(encoder), left }))
+        Body::Chunks(Box::pin(ChunkedJson {
+            messages,
+            first_chunk: begun,
+            encoder: Some(encoder),
+            left,
+        }))
     };
-    Ok(found(body))
+    Ok(ok_response(body))
 }
 
 /// Converts the response of a streaming method. Waits for the first line or for the end.
-pub(super) async fn lines(answer: Response<Body>, message: MessageId) -> Response<Body> {
-    let mut lines = Lines { messages: Messages::new(answer), rest: BytesMut::new(), message };
+pub(super) async fn streaming(response: Response<Body>, message: MessageId) -> Response<Body> {
+    let mut lines = Lines { messages: Messages::new(response), rest: BytesMut::new(), message };
     match std::future::poll_fn(|cx| lines.poll_line(cx)).await {
-        Ok(Some(first)) => {
-            found(Body::Chunks(Box::pin(PrefixedLines { first: Some(first), lines: Some(lines) })))
-        }
+        Ok(Some(first)) => ok_response(Body::Chunks(Box::pin(PrefixedLines {
+            first: Some(first),
+            lines: Some(lines),
+        }))),
         Ok(None) => Response::new(chunked(Bytes::new())),
         Err(status) => {
             let mut response = Response::new(chunked(error_line(&status)));
@@ -62,7 +68,7 @@ pub(super) async fn lines(answer: Response<Body>, message: MessageId) -> Respons
 }
 
 /// A success with a message.
-fn found(body: Body) -> Response<Body> {
+fn ok_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = StatusCode::OK;
     set_type(response.headers_mut());
@@ -90,27 +96,27 @@ fn malformed(_: Malformed) -> Status {
 }
 
 /// Length of the message that begins with this prefix.
-fn announced(first: &[u8]) -> usize {
-    (&first[1..PREFIX]).get_u32() as usize
+fn message_len(first: &[u8]) -> usize {
+    (&first[1..PREFIX_LEN]).get_u32() as usize
 }
 
 /// The data of a gRPC response, and its status.
 struct Messages {
     body: Body,
     /// The status, if it was in the headers.
-    early: Option<Status>,
+    header_status: Option<Status>,
 }
 
 impl Messages {
-    fn new(answer: Response<Body>) -> Self {
-        let early = Status::from_header_map(answer.headers());
-        Self { body: answer.into_body(), early }
+    fn new(response: Response<Body>) -> Self {
+        let early = Status::from_header_map(response.headers());
+        Self { body: response.into_body(), header_status: early }
     }
 
     /// The next bytes. None at the successful end.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        if let Some(status) = self.early.take() {
-            return Poll::Ready(ended(status));
+        if let Some(status) = self.header_status.take() {
+            return Poll::Ready(end_of_stream(status));
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         Poll::Ready(match frame.and_then(Result::ok).map(http_body::Frame::into_data) {
@@ -118,7 +124,7 @@ impl Messages {
             Some(Ok(data)) => Ok(Some(data)),
             Some(Err(frame)) => {
                 let status = frame.trailers_ref().and_then(Status::from_header_map);
-                ended(
+                end_of_stream(
                     status.unwrap_or_else(|| Status::unknown("etched: an answer without a status")),
                 )
             }
@@ -126,26 +132,26 @@ impl Messages {
     }
 }
 
-fn ended(status: Status) -> Result<Option<Bytes>, Status> {
+fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code() == tonic::Code::Ok { Ok(None) } else { Err(status) }
 }
 
 /// The JSON object of a large response, whose message comes in pieces.
-struct Pieces {
+struct ChunkedJson {
     messages: Messages,
-    begun: Option<Bytes>,
+    first_chunk: Option<Bytes>,
     /// None after the last piece.
     encoder: Option<Encoder>,
     /// Bytes of the message that have not arrived.
     left: usize,
 }
 
-impl ChunkSource for Pieces {
+impl ChunkSource for ChunkedJson {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
-        if let Some(begun) = self.begun.take() {
+        if let Some(begun) = self.first_chunk.take() {
             return Poll::Ready(Some(Ok(begun)));
         }
         let Some(mut encoder) = self.encoder.take() else { return Poll::Ready(None) };
@@ -198,11 +204,11 @@ impl Lines {
 
     /// Takes out a message, if it is complete.
     fn take_message(&mut self) -> Option<BytesMut> {
-        if self.rest.len() < PREFIX || self.rest.len() - PREFIX < announced(&self.rest) {
+        if self.rest.len() < PREFIX_LEN || self.rest.len() - PREFIX_LEN < message_len(&self.rest) {
             return None;
         }
-        let length = announced(&self.rest);
-        self.rest.advance(PREFIX);
+        let length = message_len(&self.rest);
+        self.rest.advance(PREFIX_LEN);
         Some(self.rest.split_to(length))
     }
 
@@ -264,7 +270,7 @@ mod tests {
         }
     }
 
-    fn answer(chunks: impl IntoIterator<Item = Chunk>) -> Response<Body> {
+    fn grpc_response(chunks: impl IntoIterator<Item = Chunk>) -> Response<Body> {
         grpc::stream(Given(chunks.into_iter().collect()), grpc::Encoding::Identity, None)
     }
 
@@ -310,7 +316,12 @@ mod tests {
         for size in [1, 4, 7, wire.len()] {
             let chunks = wire.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
             let found = run(async {
-                text(lines(answer(chunks), id("etcdserverpb.PutResponse")).await.into_body()).await
+                text(
+                    streaming(grpc_response(chunks), id("etcdserverpb.PutResponse"))
+                        .await
+                        .into_body(),
+                )
+                .await
             });
             assert_eq!(found, Ok([line(1), line(2), line(3)].concat()), "pieces of {size}");
         }
@@ -325,13 +336,13 @@ mod tests {
             r#""grpc_code":14,"http_code":503,"http_status":"Service Unavailable"}}"#,
             "\n"
         );
-        let before = run(lines(answer([gone()]), message));
+        let before = run(streaming(grpc_response([gone()]), message));
         assert_eq!(before.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(run(text(before.into_body())), Ok(error.to_owned()));
-        let after = run(lines(answer([Ok(put(1)), gone()]), message));
+        let after = run(streaming(grpc_response([Ok(put(1)), gone()]), message));
         assert_eq!(after.status(), StatusCode::OK);
         assert!(run(text(after.into_body())).is_ok_and(|text| text.ends_with(error)));
-        let empty = run(lines(answer([]), message));
+        let empty = run(streaming(grpc_response([]), message));
         assert_eq!((empty.status(), empty.headers().len()), (StatusCode::OK, 0));
         assert_eq!(run(text(empty.into_body())), Ok(String::new()));
     }
@@ -342,13 +353,13 @@ mod tests {
         let message = id("etcdserverpb.RangeResponse");
         for size in [10, 100, 999, wire.len()] {
             let chunks = wire.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-            let response = run(object(answer(chunks), message)).expect("an answer");
+            let response = run(unary(grpc_response(chunks), message)).expect("an answer");
             assert_eq!(run(text(response.into_body())).as_ref(), Ok(&json), "pieces of {size}");
         }
         let half = || Ok(wire.slice(..700));
         let failed = Err(Status::out_of_range("compacted"));
         for end in [vec![half(), failed], vec![half()], vec![half(), Ok(wire.clone())]] {
-            let response = run(object(answer(end), message)).expect("a beginning");
+            let response = run(unary(grpc_response(end), message)).expect("a beginning");
             let cut = run(text(response.into_body())).expect_err("no whole answer");
             assert!(json.starts_with(&cut) && cut.len() > 300, "{cut}");
         }
@@ -357,7 +368,7 @@ mod tests {
     #[test]
     fn the_status_of_a_unary_method_is_its_answer() {
         let failed = grpc::error(&Status::not_found("100% gone"));
-        let status = run(object(failed, id("etcdserverpb.PutResponse"))).err().expect("a status");
+        let status = run(unary(failed, id("etcdserverpb.PutResponse"))).err().expect("a status");
         assert_eq!((status.code(), status.message()), (tonic::Code::NotFound, "100% gone"));
     }
 }

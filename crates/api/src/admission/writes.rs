@@ -16,17 +16,17 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::Outcome;
 use etched_authentication::HasCredentials;
 use etched_budgets::Budgets;
-use etched_member::network_thread::deadlines::{Elapsed, within};
+use etched_member::network_thread::deadlines::{Elapsed, with_deadline};
 use etched_member::state::member::MemberState;
 use tokio::time::Instant;
 
-use super::{Claim, Rule, Turn, Turns, Used, Verdict};
-use etched_net::origin::Origin;
+use super::{AdmissionDecision, AdmissionPolicy, Demand, FairSemaphore, Permit, Usage};
+use etched_net::origin::CallContext;
 
 /// The fixed cost of an entry. Work is measured in bytes.
 const ENTRY_COST: usize = 8 << 10;
@@ -34,15 +34,15 @@ const ENTRY_COST: usize = 8 << 10;
 const WINDOW: usize = 2 << 20;
 /// The approximate time that a server needs for one window of work.
 const WINDOW_TIME: Duration = Duration::from_millis(5);
-/// A caller may have this many writes of up to [`FREE_COST`] in flight without using the window.
-const FREE_WRITES: usize = 8;
-const FREE_COST: usize = 32 << 10;
+/// A caller may have this many writes of up to [`EXEMPT_COST_MAX`] in flight without using the window.
+const EXEMPT_WRITES_MAX: usize = 8;
+const EXEMPT_COST_MAX: usize = 32 << 10;
 /// The interval between two measurements, in multiples of the duration of a write. It is at least
-/// [`MEASURE_PAUSE_MIN`].
-const MEASURE_PAUSES: u32 = 25;
-const MEASURE_PAUSE_MIN: Duration = Duration::from_millis(250);
+/// [`MEASURE_INTERVAL_MIN`].
+const MEASURE_INTERVAL_FACTOR: u32 = 25;
+const MEASURE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// How often writes that wait for the flusher check again.
-const FLUSHER_CHECK: Duration = Duration::from_millis(2);
+const FLUSHER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Memory of a small write that waits. If such writes use up the budget for requests, further ones of busy callers are
 /// refused.
 const WAITING_BYTES: usize = 8 << 10;
@@ -85,19 +85,19 @@ impl Window {
     }
 
     /// Whether the window has to become empty, so that one write can be measured.
-    fn measures(&self) -> bool {
+    fn is_measurement_due(&self) -> bool {
         self.was_full && Instant::now() >= self.next_measurement
     }
 
     /// Called for each write that has an outcome. `was_first` says that it found the window empty.
-    fn note(&mut self, cost: usize, was_first: bool, began: Instant) {
+    fn record_outcome(&mut self, cost: usize, was_first: bool, began: Instant) {
         (self.last_outcome, self.busy_since) = (Instant::now(), None);
         let took = self.last_outcome - began;
         // The first write of a full window has the others in its batch.
-        if was_first && (!self.was_full || self.measures()) {
+        if was_first && (!self.was_full || self.is_measurement_due()) {
             self.was_full = false;
             self.next_measurement =
-                self.last_outcome + (took * MEASURE_PAUSES).max(MEASURE_PAUSE_MIN);
+                self.last_outcome + (took * MEASURE_INTERVAL_FACTOR).max(MEASURE_INTERVAL_MIN);
             if cost <= WINDOW {
                 self.durations = [Some(took), self.durations[0], self.durations[1]];
             }
@@ -106,39 +106,40 @@ impl Window {
     }
 }
 
-impl Rule for Window {
-    fn judge(&mut self, claim: Claim, used: Used) -> Verdict {
-        if used.by_all == 0 {
+impl AdmissionPolicy for Window {
+    fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision {
+        if used.total == 0 {
             self.busy_since.get_or_insert_with(Instant::now);
         }
-        self.was_full |= used.by_all >= self.size();
-        if used.by_all >= self.size() || used.by_all > 0 && self.measures() {
-            Verdict::Stop
+        self.was_full |= used.total >= self.size();
+        if used.total >= self.size() || used.total > 0 && self.is_measurement_due() {
+            AdmissionDecision::Stop
         } else if claim.adds_data && (self.flusher_is_behind)() {
-            Verdict::Skip
+            AdmissionDecision::Skip
         } else {
-            Verdict::Admit
+            AdmissionDecision::Admit
         }
     }
 
-    fn is_free(&self, claim: Claim, running: usize) -> bool {
-        claim.cost <= FREE_COST && running < FREE_WRITES
+    fn is_exempt(&self, claim: Demand, running: usize) -> bool {
+        claim.cost <= EXEMPT_COST_MAX && running < EXEMPT_WRITES_MAX
     }
 }
 
 /// The queue for the proposals of a member.
 #[derive(Clone)]
-pub(crate) struct Writes {
+pub(crate) struct ProposalQueue {
     member: Arc<MemberState>,
-    turns: Turns<Window>,
+    semaphore: FairSemaphore<Window>,
 }
 
-impl Writes {
+impl ProposalQueue {
     pub(crate) fn new(member: Arc<MemberState>) -> Self {
         let watched = Arc::clone(&member);
-        let turns =
-            Turns::new(Window::new(member.raft.budgets, move || watched.flusher_is_behind()));
-        Self { member, turns }
+        let turns = FairSemaphore::new(Window::new(member.raft.budgets, move || {
+            watched.flusher_is_behind()
+        }));
+        Self { member, semaphore: turns }
     }
 
     /// Waits for a permit, and proposes a request. `work` is what apply has to read and delete for it, in bytes.
@@ -147,76 +148,79 @@ impl Writes {
     /// Those of [`MemberState::propose`]; [`Error::TooManyRequests`].
     pub(crate) async fn propose(
         &self,
-        mut origin: Origin,
+        mut origin: CallContext,
         credentials: impl HasCredentials,
-        field: Field,
+        field: RequestKind,
         body: &[u8],
         work: usize,
     ) -> Result<Outcome, Error> {
         let cost = (ENTRY_COST + body.len()).saturating_add(work).min(u32::MAX as usize);
-        let adds_data = matches!(field, Field::Put | Field::Txn | Field::LeaseGrant);
-        let claim = Claim { adds_data, ..Claim::of(cost) };
-        let turn = match self.turns.try_take(origin.caller, claim) {
-            Some(turn) => turn,
+        let adds_data =
+            matches!(field, RequestKind::Put | RequestKind::Txn | RequestKind::LeaseGrant);
+        let claim = Demand { adds_data, ..Demand::from_bytes(cost) };
+        let permit = match self.semaphore.try_acquire(origin.caller, claim) {
+            Some(permit) => permit,
             // Boxed, because the future of a write should be small.
             None => Box::pin(self.wait(&mut origin, claim)).await?,
         };
         let (mut proposed, began) =
-            (Proposed { member: &self.member, turn: Some(turn) }, Instant::now());
+            (ProposalGuard { member: &self.member, permit: Some(permit) }, Instant::now());
         let outcome = if origin.waits_since.is_none() {
             self.member.propose(credentials, field, body).await
         } else {
             let proposing = Box::pin(self.member.propose(credentials, field, body));
-            Box::pin(self.in_time(&mut origin, proposing)).await.flatten()
+            Box::pin(self.with_deadline(&mut origin, proposing)).await.flatten()
         };
         let is_refused = matches!(
             outcome,
             Err(Error::InvalidAuthToken | Error::RequestTooLarge | Error::Stopped)
         );
-        if let (Some(turn), Ok(_)) =
-            (proposed.turn.take_if(|_| outcome.is_ok() || is_refused), &outcome)
+        if let (Some(permit), Ok(_)) =
+            (proposed.permit.take_if(|_| outcome.is_ok() || is_refused), &outcome)
         {
-            self.turns.0.lock().rule.note(cost, turn.admission.was_first, began);
+            self.semaphore.0.lock().policy.record_outcome(cost, permit.admission.was_idle, began);
         }
         outcome
     }
 
-    async fn wait(&self, origin: &mut Origin, claim: Claim) -> Result<Turn<Window>, Error> {
-        if self.turns.has_too_many(origin.caller, self.member.raft.budgets.requests / WAITING_BYTES)
+    async fn wait(&self, origin: &mut CallContext, claim: Demand) -> Result<Permit<Window>, Error> {
+        if self
+            .semaphore
+            .has_too_many_waiters(origin.caller, self.member.raft.budgets.requests / WAITING_BYTES)
         {
             return Err(Error::TooManyRequests);
         }
-        let queued = self.turns.take(origin.caller, claim);
-        if !std::mem::replace(&mut self.turns.0.lock().rule.checks_flusher, true) {
-            tokio::task::spawn_local(check_flusher(self.turns.clone()));
+        let queued = self.semaphore.acquire(origin.caller, claim);
+        if !std::mem::replace(&mut self.semaphore.0.lock().policy.checks_flusher, true) {
+            tokio::task::spawn_local(check_flusher(self.semaphore.clone()));
         }
-        self.in_time(origin, queued).await
+        self.with_deadline(origin, queued).await
     }
 
     /// Waits for something that a write needs, until [`Self::deadline`] fails.
-    pub(crate) async fn in_time<T>(
+    pub(crate) async fn with_deadline<T>(
         &self,
-        origin: &mut Origin,
+        origin: &mut CallContext,
         event: impl Future<Output = T>,
     ) -> Result<T, Error> {
         let mut event = pin!(event);
         loop {
-            if let Ok(event) = within(Some(self.deadline(origin)?), event.as_mut()).await {
+            if let Ok(event) = with_deadline(Some(self.deadline(origin)?), event.as_mut()).await {
                 return Ok(event);
             }
         }
     }
 
     /// Waits until this member has all committed writes. Earlier waits count for the timeout, unless writes succeeded.
-    pub(crate) async fn catch_up(&self, origin: &mut Origin) -> Result<(), Error> {
+    pub(crate) async fn catch_up(&self, origin: &mut CallContext) -> Result<(), Error> {
         let since = origin.begin_waiting();
-        let progress = since.max(self.turns.0.lock().rule.last_outcome);
+        let progress = since.max(self.semaphore.0.lock().policy.last_outcome);
         let deadline = Some(progress + self.member.config.request_timeout());
         loop {
-            match within(deadline, self.member.wait_for_linearizable_read()).await {
+            match with_deadline(deadline, self.member.wait_for_linearizable_read()).await {
                 Ok(result @ (Ok(()) | Err(Error::Stopped))) => return result,
                 Ok(Err(Error::LeaderChanged)) => {}
-                _ => return Err(self.timeout(since)),
+                _ => return Err(self.timeout_error(since)),
             }
         }
     }
@@ -225,52 +229,52 @@ impl Writes {
     ///
     /// # Errors
     /// The write has waited for the request timeout, and no write has completed in that time.
-    pub(crate) fn deadline(&self, origin: &mut Origin) -> Result<Instant, Error> {
-        let (since, queue, now) = (origin.begin_waiting(), self.turns.0.lock(), Instant::now());
-        let is_idle = queue.used(origin.caller).by_all == 0;
-        let progress = if is_idle { now } else { queue.rule.last_outcome };
-        let stuck_since = queue.rule.busy_since.unwrap_or(progress);
+    pub(crate) fn deadline(&self, origin: &mut CallContext) -> Result<Instant, Error> {
+        let (since, queue, now) = (origin.begin_waiting(), self.semaphore.0.lock(), Instant::now());
+        let is_idle = queue.used(origin.caller).total == 0;
+        let progress = if is_idle { now } else { queue.policy.last_outcome };
+        let stuck_since = queue.policy.busy_since.unwrap_or(progress);
         drop(queue);
         let deadline = since.max(stuck_since) + self.member.config.request_timeout();
-        if now < deadline { Ok(deadline) } else { Err(self.timeout(since)) }
+        if now < deadline { Ok(deadline) } else { Err(self.timeout_error(since)) }
     }
 
     /// etcd's error for a write that has had no outcome `since` some time.
-    fn timeout(&self, since: Instant) -> Error {
+    fn timeout_error(&self, since: Instant) -> Error {
         self.member.proposal_outcome(Err(Elapsed), since.into_std()).err().unwrap_or(Error::Timeout)
     }
 }
 
 /// Checks the queue again for as long as writes wait, because the flusher sends no event here.
-async fn check_flusher(turns: Turns<Window>) {
+async fn check_flusher(turns: FairSemaphore<Window>) {
     loop {
-        tokio::time::sleep(FLUSHER_CHECK).await;
+        tokio::time::sleep(FLUSHER_POLL_INTERVAL).await;
         let mut queue = turns.0.lock();
         queue.admit();
         if queue.waiting() == 0 {
-            return queue.rule.checks_flusher = false;
+            return queue.policy.checks_flusher = false;
         }
     }
 }
 
 /// Holds the permit of a proposal that has no outcome yet.
-struct Proposed<'a> {
+struct ProposalGuard<'a> {
     member: &'a Arc<MemberState>,
-    turn: Option<Turn<Window>>,
+    permit: Option<Permit<Window>>,
 }
 
-impl Drop for Proposed<'_> {
+impl Drop for ProposalGuard<'_> {
     /// The client no longer waits, but the proposal may still be in flight. So the permit is held until the member has
     /// processed it. Otherwise clients with short deadlines could have any number of proposals in flight.
     fn drop(&mut self) {
-        let Some(turn) = self.turn.take().filter(|turn| turn.size() > 0) else { return };
+        let Some(permit) = self.permit.take().filter(|permit| permit.size() > 0) else { return };
         let member = Arc::clone(self.member);
         tokio::task::spawn_local(async move {
             // The first round may end before the proposal is committed.
             for _ in 0..2 {
                 while member.wait_for_raft_thread().await == Err(Error::Timeout) {}
             }
-            drop(turn);
+            drop(permit);
         });
     }
 }
@@ -284,30 +288,32 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::turns::CallerId;
+    use crate::admission::CallerId;
 
     const BUSY: CallerId = CallerId::Connection(1);
     const QUIET: CallerId = CallerId::Connection(2);
-    const SMALL: Claim = Claim { adds_data: true, ..Claim::of(ENTRY_COST) };
+    const SMALL: Demand = Demand { adds_data: true, ..Demand::from_bytes(ENTRY_COST) };
 
     #[test]
     fn one_long_write_is_under_way_at_a_time_and_small_ones_pass() {
-        let (turns, long) =
-            (Turns::new(Window::new(Budgets::default(), || false)), Claim::of(40 << 20));
-        let first = turns.try_take(BUSY, long).expect("the window is empty");
-        assert!(turns.try_take(QUIET, long).is_none());
-        assert!(turns.try_take(QUIET, SMALL).is_some());
+        let (turns, long) = (
+            FairSemaphore::new(Window::new(Budgets::default(), || false)),
+            Demand::from_bytes(40 << 20),
+        );
+        let first = turns.try_acquire(BUSY, long).expect("the window is empty");
+        assert!(turns.try_acquire(QUIET, long).is_none());
+        assert!(turns.try_acquire(QUIET, SMALL).is_some());
         drop(first);
-        assert!(turns.try_take(QUIET, long).is_some());
+        assert!(turns.try_acquire(QUIET, long).is_some());
     }
 
     #[test]
     fn while_the_flusher_is_behind_only_deletions_and_a_few_small_writes_pass() {
-        let turns = Turns::new(Window::new(Budgets::default(), || true));
-        let passed: Vec<_> = std::iter::from_fn(|| turns.try_take(BUSY, SMALL)).collect();
-        assert_eq!(passed.len(), FREE_WRITES);
-        let _waits = turns.take(BUSY, SMALL);
-        let _deletion = turns.take(QUIET, Claim::of(1 << 20));
+        let turns = FairSemaphore::new(Window::new(Budgets::default(), || true));
+        let passed: Vec<_> = std::iter::from_fn(|| turns.try_acquire(BUSY, SMALL)).collect();
+        assert_eq!(passed.len(), EXEMPT_WRITES_MAX);
+        let _waits = turns.acquire(BUSY, SMALL);
+        let _deletion = turns.acquire(QUIET, Demand::from_bytes(1 << 20));
         assert_eq!(turns.0.lock().waiting(), 1);
     }
 
@@ -318,13 +324,13 @@ mod tests {
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
         LocalSet::new().block_on(&runtime, async {
             let (turns, start) =
-                (Turns::new(Window::new(Budgets::default(), || false)), Instant::now());
+                (FairSemaphore::new(Window::new(Budgets::default(), || false)), Instant::now());
             let state = Rc::new(Cell::new((0, Duration::ZERO, start)));
             for _ in 0..2000 {
                 let (turns, state) = (turns.clone(), Rc::clone(&state));
                 tokio::task::spawn_local(async move {
                     loop {
-                        let turn = turns.take(BUSY, SMALL).await;
+                        let permit = turns.acquire(BUSY, SMALL).await;
                         let (began, (count, mut longest, free_at)) = (Instant::now(), state.get());
                         let done_at = free_at.max(began) + Duration::from_micros(200);
                         if began - start > Duration::from_secs(10) {
@@ -332,7 +338,11 @@ mod tests {
                         }
                         state.set((count + 1, longest, done_at));
                         tokio::time::sleep_until(done_at + distance).await;
-                        turns.0.lock().rule.note(SMALL.cost, turn.admission.was_first, began);
+                        turns.0.lock().policy.record_outcome(
+                            SMALL.cost,
+                            permit.admission.was_idle,
+                            began,
+                        );
                     }
                 });
             }

@@ -8,23 +8,23 @@ use std::task::{Context, Poll, ready};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use etched_net::origin::CallerId;
 use etched_proto::raw::Wire as _;
-use etched_watch::{ShelvedEvents, ShelvedReply};
+use etched_watch::{SpillableEvents, SpillableResponse};
 use tonic::Status;
 
-use super::blocking::read_bytes;
+use super::blocking::on_read_pool_with_cost;
 
-type Reading = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
+type ReadFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
 /// The rest of one message.
 pub(super) struct ShelvedMessage {
     /// The bytes before the events. They go with the first piece, so that a failure to read it can be a status.
     head: Option<BytesMut>,
-    pub(super) events: ShelvedEvents,
-    reading: Option<Reading>,
+    pub(super) events: SpillableEvents,
+    reading: Option<ReadFuture>,
 }
 
 impl ShelvedMessage {
-    pub(super) fn new((response, events): ShelvedReply) -> Self {
+    pub(super) fn new((response, events): SpillableResponse) -> Self {
         let mut head = BytesMut::new();
         head.put_u8(0);
         head.put_u32((response.wire_len() + events.remaining()) as u32);
@@ -37,7 +37,7 @@ impl ShelvedMessage {
     }
 
     /// The next piece, of about `bytes`.
-    pub(super) fn poll_piece(
+    pub(super) fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
         caller: CallerId,
@@ -60,8 +60,8 @@ impl ShelvedMessage {
     }
 }
 
-fn read(events: ShelvedEvents, caller: CallerId, bytes: usize) -> Reading {
-    Box::pin(read_bytes(caller, bytes, move || {
+fn read(events: SpillableEvents, caller: CallerId, bytes: usize) -> ReadFuture {
+    Box::pin(on_read_pool_with_cost(caller, bytes, move || {
         events.read(bytes).map_err(|error| {
             Status::unavailable(format!("etched: cannot read large events back: {error}"))
         })

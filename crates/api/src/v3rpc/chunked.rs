@@ -13,81 +13,86 @@ use etched_apply::error::Error;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::state::memory::{Memory, SMALL_BYTES, Share, TICK};
+use crate::state::memory::{Memory, MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 use etched_net::grpc::{ChunkSource, Framed};
 
-const PIECE_BYTES_MAX: usize = 256 << 10;
+const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// A chunk is a response's fair share of the read memory, divided by this.
-const PIECES_PART: usize = 64;
+const CHUNK_MEMORY_DIVISOR: usize = 64;
 /// A client has stalled if it takes nothing in this many ticks.
 const STALL_TICKS: u32 = 3;
 
-type Piece = Result<Bytes, Status>;
+type ChunkResult = Result<Bytes, Status>;
 
 /// The end for the task that makes the response.
 pub(super) struct Sender {
-    pieces: mpsc::Sender<Piece>,
+    pieces: mpsc::Sender<ChunkResult>,
     senders: Weak<()>,
     pool_bytes: usize,
 }
 
 /// The end for the connection.
 pub(super) struct Receiver {
-    pieces: mpsc::Receiver<Piece>,
+    pieces: mpsc::Receiver<ChunkResult>,
     _counted: Arc<()>,
 }
 
 impl Receiver {
-    pub(super) fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
+    pub(super) fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<ChunkResult>> {
         self.pieces.poll_recv(cx)
     }
 }
 
 impl Sender {
     /// The memory for reads, divided by the number of responses that are in flight.
-    pub(super) fn equal_part(&self) -> usize {
+    pub(super) fn fair_share_bytes(&self) -> usize {
         self.pool_bytes / self.senders.strong_count().saturating_sub(1).max(1)
     }
 
-    pub(super) fn piece_bytes(&self) -> usize {
-        (self.equal_part() / PIECES_PART).clamp(SMALL_BYTES, PIECE_BYTES_MAX)
+    pub(super) fn chunk_bytes(&self) -> usize {
+        (self.fair_share_bytes() / CHUNK_MEMORY_DIVISOR).clamp(SMALL_BYTES, CHUNK_BYTES_MAX)
     }
 
     /// Waits until the client can accept a chunk. The caller must not hold a permit that others may wait for.
     pub(super) async fn ready(&self) -> Result<(), Status> {
-        self.pieces.reserve().await.map(drop).map_err(|_| gone())
+        self.pieces.reserve().await.map(drop).map_err(|_| cancelled())
     }
 
     /// Sends a piece, and waits as [`Self::ready`] does.
     pub(super) async fn send(&self, piece: Bytes) -> Result<(), Status> {
-        self.pieces.send(Ok(piece)).await.map_err(|_| gone())
+        self.pieces.send(Ok(piece)).await.map_err(|_| cancelled())
     }
 
     /// Sends `data` until it is empty or the permit must be released. That is the case if others wait, and the client
     /// has stalled or the permit has expired.
-    pub(super) async fn send_held(&self, data: &mut Bytes, share: &Share) -> Result<(), Status> {
-        let gives_up = |ticks| share.is_due() || ticks >= STALL_TICKS && share.is_wanted();
-        self.send_until(data, gives_up).await
+    pub(super) async fn send_with_permit(
+        &self,
+        data: &mut Bytes,
+        share: &MemoryPermit,
+    ) -> Result<(), Status> {
+        let should_stop =
+            |ticks| share.must_release() || ticks >= STALL_TICKS && share.has_waiters();
+        self.send_until(data, should_stop).await
     }
 
-    /// Sends `data` until it is empty, or `gives_up` is true for the ticks since the last piece.
+    /// Sends `data` until it is empty, or `should_stop` is true for the ticks since the last piece.
     pub(super) async fn send_until(
         &self,
         data: &mut Bytes,
-        gives_up: impl Fn(u32) -> bool,
+        should_stop: impl Fn(u32) -> bool,
     ) -> Result<(), Status> {
         while !data.is_empty() {
             let (mut reserve, mut ticks) = (pin!(self.pieces.reserve()), 0);
             let permit = loop {
-                if gives_up(ticks) {
+                if should_stop(ticks) {
                     return Ok(());
                 }
-                match tokio::time::timeout(TICK, reserve.as_mut()).await {
-                    Ok(permit) => break permit.map_err(|_| gone())?,
+                match tokio::time::timeout(POLL_INTERVAL, reserve.as_mut()).await {
+                    Ok(permit) => break permit.map_err(|_| cancelled())?,
                     Err(_) => ticks += 1,
                 }
             };
-            let length = data.len().div_ceil(data.len().div_ceil(self.piece_bytes()));
+            let length = data.len().div_ceil(data.len().div_ceil(self.chunk_bytes()));
             permit.send(Ok(Bytes::copy_from_slice(&data[..length])));
             data.advance(length);
         }
@@ -127,19 +132,21 @@ where
 {
     let mut pieces = spawn(memory, sending);
     match pieces.pieces.recv().await {
-        Some(first) => first.map(|first| Framed::pieces(first, |left| Rest { pieces, left })),
+        Some(first) => {
+            first.map(|first| Framed::chunked(first, |left| RemainingChunks { pieces, left }))
+        }
         None => Err(Error::Stopped.into()),
     }
 }
 
 /// The pieces of a message after the first.
-struct Rest {
+struct RemainingChunks {
     pieces: Receiver,
     /// Bytes that are not sent yet. If the stream ends before, it ends with an error.
     left: usize,
 }
 
-impl ChunkSource for Rest {
+impl ChunkSource for RemainingChunks {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -155,7 +162,7 @@ impl ChunkSource for Rest {
 }
 
 /// The status if the client has left.
-fn gone() -> Status {
+fn cancelled() -> Status {
     Status::cancelled("context canceled")
 }
 
@@ -166,8 +173,8 @@ mod tests {
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::state::memory::{HOLD, MemoryPool};
-    use crate::turns::CallerId;
+    use crate::admission::CallerId;
+    use crate::state::memory::{MemoryPool, PERMIT_TTL};
 
     const CALLER: CallerId = CallerId::Connection(1);
 
@@ -191,12 +198,13 @@ mod tests {
             let (pool, (pieces, from)) = (MemoryPool::new(1), mpsc::channel(1));
             let to = Sender { pieces, senders: Weak::new(), pool_bytes: 0 };
             let (share, mut data) =
-                (pool.share(CALLER, 1).await, Bytes::from(vec![0; 3 * SMALL_BYTES]));
-            let sending = tokio::time::timeout(2 * HOLD, to.send_held(&mut data, &share));
+                (pool.acquire(CALLER, 1).await, Bytes::from(vec![0; 3 * SMALL_BYTES]));
+            let sending =
+                tokio::time::timeout(2 * PERMIT_TTL, to.send_with_permit(&mut data, &share));
             assert!(sending.await.is_err(), "nobody waits");
-            let mut other = pin!(pool.share(CALLER, 1));
-            assert!(tokio::time::timeout(TICK, other.as_mut()).await.is_err());
-            to.send_held(&mut data, &share).await.expect("a client");
+            let mut other = pin!(pool.acquire(CALLER, 1));
+            assert!(tokio::time::timeout(POLL_INTERVAL, other.as_mut()).await.is_err());
+            to.send_with_permit(&mut data, &share).await.expect("a client");
             assert_eq!(data.len(), 2 * SMALL_BYTES);
             drop(share);
             other.await;
@@ -209,11 +217,11 @@ mod tests {
     fn a_message_that_ends_too_soon_is_an_error() {
         run(async {
             let memory = Memory::new(etched_budgets::Budgets::default());
-            let answer = message(&memory, |to| async move {
+            let response = message(&memory, |to| async move {
                 to.send(prefix(3)).await?;
                 to.send(Bytes::from_static(&[1, 2])).await
             });
-            let (_, rest) = answer.await.expect("it begins well").into_parts();
+            let (_, rest) = response.await.expect("it begins well").into_parts();
             let mut rest = rest.expect("more to come");
             assert_eq!(next(&mut rest).await.expect("two bytes").expect("two bytes").len(), 2);
             assert!(next(&mut rest).await.expect("not the end").is_err());
@@ -228,12 +236,12 @@ mod tests {
             let alive = Arc::new(());
             let held = Arc::clone(&alive);
             let memory = Memory::new(etched_budgets::Budgets::default());
-            let answer = message(&memory, |to| async move {
+            let response = message(&memory, |to| async move {
                 let _held = held;
                 to.send(prefix(9)).await?;
                 std::future::pending().await
             });
-            drop(answer.await.expect("it begins well"));
+            drop(response.await.expect("it begins well"));
             while Arc::strong_count(&alive) > 1 {
                 tokio::task::yield_now().await;
             }

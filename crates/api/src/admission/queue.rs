@@ -14,7 +14,7 @@ use etched_net::origin::CallerId;
 
 /// What a request needs.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Claim {
+pub(crate) struct Demand {
     /// Its part of the capacity while it runs.
     pub(crate) size: usize,
     /// Its work, in bytes or in their equivalent. This decides the order.
@@ -23,23 +23,23 @@ pub(crate) struct Claim {
     pub(crate) adds_data: bool,
 }
 
-impl Claim {
+impl Demand {
     /// A claim whose size is its cost.
-    pub(crate) const fn of(bytes: usize) -> Self {
+    pub(crate) const fn from_bytes(bytes: usize) -> Self {
         Self { size: bytes, cost: bytes, adds_data: false }
     }
 }
 
 /// The sizes of the admitted and running requests.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Used {
-    pub(crate) by_all: usize,
+pub(crate) struct Usage {
+    pub(crate) total: usize,
     pub(crate) by_caller: usize,
 }
 
 /// What happens to the request that is next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum AdmissionDecision {
     Admit,
     /// It waits, and the next caller is tried.
     Skip,
@@ -48,12 +48,12 @@ pub(crate) enum Verdict {
 }
 
 /// Decides how much may run at the same time.
-pub(crate) trait Rule: Send + 'static {
-    fn judge(&mut self, claim: Claim, used: Used) -> Verdict;
+pub(crate) trait AdmissionPolicy: Send + 'static {
+    fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision;
 
     /// Whether a request runs at once without using capacity. Its caller has no waiting requests, and `running` running
     /// ones.
-    fn is_free(&self, _claim: Claim, _running: usize) -> bool {
+    fn is_exempt(&self, _claim: Demand, _running: usize) -> bool {
         false
     }
 }
@@ -63,13 +63,13 @@ pub(crate) trait Rule: Send + 'static {
 pub(super) struct Admission {
     pub(super) size: usize,
     /// Whether no capacity was in use when it was admitted.
-    pub(super) was_first: bool,
+    pub(super) was_idle: bool,
 }
 
 #[derive(Debug)]
 struct Request {
     number: u64,
-    claim: Claim,
+    claim: Demand,
     waker: Option<Waker>,
     admission: Option<Admission>,
 }
@@ -83,9 +83,9 @@ struct Caller {
     running: usize,
     used: usize,
     /// The virtual time at which its admitted requests are done.
-    done_at: u64,
+    virtual_finish: u64,
     /// Its key in [`FairQueue::next`].
-    place: Option<Position>,
+    position: Option<Position>,
 }
 
 /// The tag and number of the first waiting request of a caller.
@@ -94,19 +94,19 @@ type Position = (u64, u64, CallerId);
 /// See the module.
 #[derive(Debug)]
 pub(super) struct FairQueue<R> {
-    pub(super) rule: R,
+    pub(super) policy: R,
     callers: HashMap<CallerId, Caller>,
     next: BTreeSet<Position>,
-    time: u64,
+    virtual_time: u64,
     used: usize,
     waiting: usize,
-    numbers: u64,
+    last_number: u64,
 }
 
-impl<R: Rule> FairQueue<R> {
+impl<R: AdmissionPolicy> FairQueue<R> {
     pub(super) fn new(rule: R) -> Self {
         let (callers, next) = Default::default();
-        Self { rule, callers, next, time: 0, used: 0, waiting: 0, numbers: 0 }
+        Self { policy: rule, callers, next, virtual_time: 0, used: 0, waiting: 0, last_number: 0 }
     }
 
     /// Number of requests that wait.
@@ -114,25 +114,27 @@ impl<R: Rule> FairQueue<R> {
         self.waiting
     }
 
-    pub(super) fn used(&self, id: CallerId) -> Used {
-        Used { by_all: self.used, by_caller: self.callers.get(&id).map_or(0, |caller| caller.used) }
+    pub(super) fn used(&self, id: CallerId) -> Usage {
+        Usage { total: self.used, by_caller: self.callers.get(&id).map_or(0, |caller| caller.used) }
     }
 
-    pub(super) fn waiting_of(&self, id: CallerId) -> usize {
+    pub(super) fn waiting_by_caller(&self, id: CallerId) -> usize {
         self.callers.get(&id).map_or(0, |caller| caller.requests.len())
     }
 
     /// Lets a request run at once, unless it would pass another one or the rule is against it.
-    pub(super) fn try_run(&mut self, id: CallerId, claim: Claim) -> Option<Admission> {
+    pub(super) fn try_run(&mut self, id: CallerId, claim: Demand) -> Option<Admission> {
         let known = self.callers.get(&id);
         if known.is_some_and(|caller| !caller.requests.is_empty()) {
             return None;
         }
         let (running, by_caller) = known.map_or((0, 0), |caller| (caller.running, caller.used));
-        let used = Used { by_all: self.used, by_caller };
-        if self.rule.is_free(claim, running) {
+        let used = Usage { total: self.used, by_caller };
+        if self.policy.is_exempt(claim, running) {
             Some(self.run(id, 0))
-        } else if self.next.is_empty() && self.rule.judge(claim, used) == Verdict::Admit {
+        } else if self.next.is_empty()
+            && self.policy.decide(claim, used) == AdmissionDecision::Admit
+        {
             Some(self.run(id, claim.size))
         } else {
             None
@@ -141,7 +143,7 @@ impl<R: Rule> FairQueue<R> {
 
     /// Lets a request run, whatever the rule says.
     pub(super) fn run(&mut self, id: CallerId, size: usize) -> Admission {
-        let admission = Admission { size, was_first: self.used == 0 };
+        let admission = Admission { size, was_idle: self.used == 0 };
         let caller = self.callers.entry(id).or_default();
         caller.running += 1;
         caller.used += size;
@@ -150,14 +152,14 @@ impl<R: Rule> FairQueue<R> {
     }
 
     /// Adds a request. Returns its number.
-    pub(super) fn push(&mut self, id: CallerId, claim: Claim) -> u64 {
-        self.numbers += 1;
+    pub(super) fn push(&mut self, id: CallerId, claim: Demand) -> u64 {
+        self.last_number += 1;
         self.waiting += 1;
-        let request = Request { number: self.numbers, claim, waker: None, admission: None };
+        let request = Request { number: self.last_number, claim, waker: None, admission: None };
         self.callers.entry(id).or_default().requests.push_back(request);
         self.update(id);
         self.admit();
-        self.numbers
+        self.last_number
     }
 
     /// Lets a request run if it is admitted and the first of its caller. Otherwise `waker` is woken when it may be.
@@ -180,9 +182,9 @@ impl<R: Rule> FairQueue<R> {
         if let Some(admission) = request.admission {
             (caller.admitted, caller.running) = (caller.admitted - 1, caller.running + 1);
             caller.wake_first();
-            return self.end(id, admission.size);
+            return self.release(id, admission.size);
         }
-        if let Some(place) = caller.place.take_if(|place| place.1 == number) {
+        if let Some(place) = caller.position.take_if(|place| place.1 == number) {
             self.next.remove(&place);
         }
         self.waiting -= 1;
@@ -202,12 +204,12 @@ impl<R: Rule> FairQueue<R> {
     pub(super) fn charge(&mut self, id: CallerId, cost: usize) {
         let callers = self.callers.len() as u64;
         let caller = self.callers.get_mut(&id).expect("its request runs");
-        caller.done_at = caller.done_at.max(self.time) + cost as u64;
-        self.time += cost as u64 / callers;
+        caller.virtual_finish = caller.virtual_finish.max(self.virtual_time) + cost as u64;
+        self.virtual_time += cost as u64 / callers;
     }
 
     /// Ends a running request.
-    pub(super) fn end(&mut self, id: CallerId, size: usize) {
+    pub(super) fn release(&mut self, id: CallerId, size: usize) {
         let caller = self.callers.get_mut(&id).expect("its request runs");
         caller.running -= 1;
         caller.used -= size;
@@ -223,17 +225,17 @@ impl<R: Rule> FairQueue<R> {
             let callers = self.next.len() as u64 + 1;
             let caller = self.callers.get_mut(&id).expect("its request waits");
             let request = &mut caller.requests[caller.admitted];
-            let Claim { size, cost, .. } = request.claim;
-            request.admission = Some(Admission { size, was_first: self.used == 0 });
+            let Demand { size, cost, .. } = request.claim;
+            request.admission = Some(Admission { size, was_idle: self.used == 0 });
             if let Some(waker) = request.waker.take() {
                 waker.wake();
             }
             caller.admitted += 1;
             caller.used += size;
-            (caller.done_at, caller.place) = (caller.done_at.max(tag), None);
+            (caller.virtual_finish, caller.position) = (caller.virtual_finish.max(tag), None);
             self.used += size;
             self.waiting -= 1;
-            self.time += (cost as u64).div_ceil(callers);
+            self.virtual_time += (cost as u64).div_ceil(callers);
             self.update(id);
         }
     }
@@ -241,11 +243,11 @@ impl<R: Rule> FairQueue<R> {
     fn choose(&mut self) -> Option<Position> {
         for place in &self.next {
             let caller = &self.callers[&place.2];
-            let used = Used { by_all: self.used, by_caller: caller.used };
-            match self.rule.judge(caller.requests[caller.admitted].claim, used) {
-                Verdict::Admit => return Some(*place),
-                Verdict::Skip => {}
-                Verdict::Stop => break,
+            let used = Usage { total: self.used, by_caller: caller.used };
+            match self.policy.decide(caller.requests[caller.admitted].claim, used) {
+                AdmissionDecision::Admit => return Some(*place),
+                AdmissionDecision::Skip => {}
+                AdmissionDecision::Stop => break,
             }
         }
         None
@@ -255,9 +257,9 @@ impl<R: Rule> FairQueue<R> {
     fn update(&mut self, id: CallerId) {
         let caller = self.callers.get_mut(&id).expect("it had a request");
         match caller.requests.get(caller.admitted) {
-            Some(request) if caller.place.is_none() => {
-                let tag = caller.done_at.max(self.time) + request.claim.cost as u64;
-                self.next.insert(*caller.place.insert((tag, request.number, id)));
+            Some(request) if caller.position.is_none() => {
+                let tag = caller.virtual_finish.max(self.virtual_time) + request.claim.cost as u64;
+                self.next.insert(*caller.position.insert((tag, request.number, id)));
             }
             None if caller.admitted + caller.running == 0 => drop(self.callers.remove(&id)),
             _ => {}
@@ -288,9 +290,9 @@ mod tests {
     /// So many requests run at the same time.
     struct AtOnce(usize);
 
-    impl Rule for AtOnce {
-        fn judge(&mut self, _: Claim, used: Used) -> Verdict {
-            if used.by_all < self.0 { Verdict::Admit } else { Verdict::Stop }
+    impl AdmissionPolicy for AtOnce {
+        fn decide(&mut self, _: Demand, used: Usage) -> AdmissionDecision {
+            if used.total < self.0 { AdmissionDecision::Admit } else { AdmissionDecision::Stop }
         }
     }
 
@@ -304,22 +306,22 @@ mod tests {
 
         fn push(&mut self, caller: u64, cost: usize, count: usize) {
             for _ in 0..count {
-                let claim = Claim { size: 1, ..Claim::of(cost) };
+                let claim = Demand { size: 1, ..Demand::from_bytes(cost) };
                 self.1.push((caller, self.0.push(CallerId::Connection(caller), claim)));
             }
         }
 
         /// Runs the next request to its end, and returns its caller.
         fn serve(&mut self) -> u64 {
-            self.0.rule.0 = 1;
+            self.0.policy.0 = 1;
             self.0.admit();
-            self.0.rule.0 = 0;
+            self.0.policy.0 = 0;
             let runs = |(caller, number): &(u64, u64)| {
                 self.0.poll(CallerId::Connection(*caller), *number, Waker::noop()).is_some()
             };
             let at = self.1.iter().position(runs).expect("a request is admitted");
             let (caller, _) = self.1.remove(at);
-            self.0.end(CallerId::Connection(caller), 1);
+            self.0.release(CallerId::Connection(caller), 1);
             caller
         }
     }
@@ -361,10 +363,10 @@ mod tests {
     #[test]
     fn requests_of_a_caller_begin_in_order_however_their_tasks_wake_up() {
         let (mut queue, id) = (FairQueue::new(AtOnce(0)), CallerId::User(1));
-        let [first, second, third] = [1; 3].map(|size| queue.push(id, Claim::of(size)));
-        queue.rule.0 = 10;
+        let [first, second, third] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
+        queue.policy.0 = 10;
         queue.admit();
-        assert!(queue.try_run(id, Claim::of(1)).is_none());
+        assert!(queue.try_run(id, Demand::from_bytes(1)).is_none());
         assert!(queue.poll(id, third, Waker::noop()).is_none());
         assert!(queue.poll(id, first, Waker::noop()).is_some());
         queue.cancel(id, second);
@@ -374,7 +376,7 @@ mod tests {
     #[test]
     fn nothing_stays_of_requests_that_were_cancelled() {
         let (mut queue, id) = (FairQueue::new(AtOnce(1)), CallerId::User(1));
-        let [admitted, next, last] = [1; 3].map(|size| queue.push(id, Claim::of(size)));
+        let [admitted, next, last] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
         for number in [next, admitted, last] {
             queue.cancel(id, number);
         }
