@@ -53,7 +53,7 @@ pub struct HashingWriter<W> {
 
 impl<W> std::fmt::Debug for HashingWriter<W> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Hashed").finish_non_exhaustive()
+        formatter.debug_struct("HashingWriter").finish_non_exhaustive()
     }
 }
 

@@ -62,7 +62,7 @@ impl ClientConfig {
 impl fmt::Debug for ClientConfig {
     /// Leaves out the password.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Access").field("endpoints", &self.endpoints).finish_non_exhaustive()
+        out.debug_struct("ClientConfig").field("endpoints", &self.endpoints).finish_non_exhaustive()
     }
 }
 

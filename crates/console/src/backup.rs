@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! place ──> View ──┬──> RevisionTable: all keys at one revision ──┬──> tables in temporary files ──> responses
-//!                  └──> KeyChanges: all changes of one key ──────┘
+//!                  └──> KeyChanges: all changes of one key ───────┘
 //! ```
 //! A view reads a whole snapshot. So one is read at a time, on a thread of its own, and the last few results are kept.
 //! They stay true, because a revision never changes.

@@ -48,7 +48,7 @@ struct LoadedConfig {
 
 impl std::fmt::Debug for LoadedConfig {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("Current")
+        out.write_str("LoadedConfig")
     }
 }
 

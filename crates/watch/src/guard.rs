@@ -23,6 +23,6 @@ pub struct PermissionCheck(pub Box<DenyFn>);
 
 impl fmt::Debug for PermissionCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Guard")
+        f.write_str("PermissionCheck")
     }
 }

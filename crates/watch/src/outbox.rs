@@ -105,7 +105,7 @@ pub(super) enum Events {
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: Limits,
-    shelf: Option<Arc<SpillBuffer>>,
+    spill_buffer: Option<Arc<SpillBuffer>>,
     state: Mutex<State>,
 }
 
@@ -131,8 +131,8 @@ pub(super) struct Drained {
 }
 
 impl Outbox {
-    pub(super) fn new(limits: Limits, shelf: Option<Arc<SpillBuffer>>) -> Self {
-        Self { limits, shelf, state: Mutex::default() }
+    pub(super) fn new(limits: Limits, spill_buffer: Option<Arc<SpillBuffer>>) -> Self {
+        Self { limits, spill_buffer, state: Mutex::default() }
     }
 
     /// Queues an item, even if the stream is full.
@@ -234,12 +234,14 @@ impl Outbox {
         }
         let cost = item.cost();
         state.events += item.events();
-        match (item, &self.shelf) {
-            (Item::Events { watch_id, revision, fragment, events }, Some(shelf))
-                if shelf.accepts(cost) =>
+        match (item, &self.spill_buffer) {
+            (Item::Events { watch_id, revision, fragment, events }, Some(spill_buffer))
+                if spill_buffer.accepts(cost) =>
             {
                 let limit = if fragment { self.limits.fragment_bytes } else { usize::MAX };
-                for item in make_spillable(shelf, watch_id, revision, events.as_slice(), limit) {
+                for item in
+                    make_spillable(spill_buffer, watch_id, revision, events.as_slice(), limit)
+                {
                     state.bytes += item.cost();
                     state.queue.push_back(item);
                 }
@@ -381,7 +383,7 @@ fn split(response: RawWatchResponse, limit: usize, out: &mut Vec<RawWatchRespons
 
 /// Puts events into the spill buffer, and returns their messages, each below `limit` bytes.
 fn make_spillable(
-    shelf: &SpillBuffer,
+    spill_buffer: &SpillBuffer,
     watch_id: i64,
     revision: i64,
     events: &[Bytes],
@@ -389,7 +391,7 @@ fn make_spillable(
 ) -> impl Iterator<Item = Item> {
     /// The header is not known yet. The fields before the events have at most this many bytes.
     const HEAD_BYTES_MAX: usize = 64;
-    let (handle, mut end) = (shelf.insert(events), 0);
+    let (handle, mut end) = (spill_buffer.insert(events), 0);
     fragments(events, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(events, fragment)| {
         let range = end..end + events.iter().map(field_len).sum::<usize>();
         end = range.end;

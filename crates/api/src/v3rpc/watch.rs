@@ -31,7 +31,7 @@ use tonic::Status;
 use super::call::{Call, decode_streamed};
 use super::intake;
 use super::watch_chunks::Chunks;
-use super::watch_spilled::ShelvedMessage;
+use super::watch_spilled::SpillableMessage;
 use crate::state::Api;
 use etched_net::grpc::{
     Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method, gzip_chunk,
@@ -74,7 +74,7 @@ pub(super) fn watch(
         ticker: tokio::task::spawn_local(ticker),
         requests_ended: false,
         chunks: Chunks::default(),
-        shelved: None,
+        spillable: None,
         caller: call.origin.caller,
         delay: None,
         encoding,
@@ -153,7 +153,7 @@ struct WatchResponses {
     requests_ended: bool,
     chunks: Chunks,
     /// It comes after `chunks`. Boxed, because an idle stream should be small.
-    shelved: Option<Box<ShelvedMessage>>,
+    spillable: Option<Box<SpillableMessage>>,
     caller: CallerId,
     /// Set while a failpoint holds `chunks` back.
     delay: Option<Pin<Box<Sleep>>>,
@@ -172,14 +172,14 @@ impl ChunkSource for WatchResponses {
             this.shared.member.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
-        if this.chunks.is_empty() && this.shelved.is_none() {
+        if this.chunks.is_empty() && this.spillable.is_none() {
             let (header, out, mut last) =
                 (this.shared.member.header(0), &mut this.chunks.replies, None);
             if !ready!(this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last)) {
                 // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
             }
-            this.shelved = last.map(|reply| Box::new(ShelvedMessage::new(reply)));
+            this.spillable = last.map(|reply| Box::new(SpillableMessage::new(reply)));
             let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);
             this.delay = delay.map(|time| Box::pin(tokio::time::sleep(time)));
         }
@@ -191,7 +191,8 @@ impl ChunkSource for WatchResponses {
     }
 
     fn is_inside_message(&self) -> bool {
-        self.chunks.is_inside_message() || self.shelved.as_ref().is_some_and(|rest| rest.is_begun())
+        self.chunks.is_inside_message()
+            || self.spillable.as_ref().is_some_and(|rest| rest.is_begun())
     }
 
     fn compresses(&self) -> bool {
@@ -219,9 +220,9 @@ impl WatchResponses {
         let started = Instant::now();
         let part = self.shared.memory.events / self.shared.watch_streams.load(Ordering::Relaxed);
         let bytes = part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
-        let shelved = self.shelved.as_mut().filter(|_| self.chunks.is_empty());
-        let compresses = self.encoding == Encoding::Gzip && shelved.is_none();
-        let (chunk, replies, events) = match shelved {
+        let spillable = self.spillable.as_mut().filter(|_| self.chunks.is_empty());
+        let compresses = self.encoding == Encoding::Gzip && spillable.is_none();
+        let (chunk, replies, events) = match spillable {
             Some(message) => {
                 let replies = usize::from(!message.is_begun());
                 (ready!(message.poll_chunk(cx, self.caller, bytes))?, replies, message.events.count)
@@ -229,7 +230,7 @@ impl WatchResponses {
             // Only whole messages can be compressed.
             None => self.chunks.next(if compresses { usize::MAX } else { bytes }),
         };
-        self.shelved.take_if(|message| message.events.remaining() == 0);
+        self.spillable.take_if(|message| message.events.remaining() == 0);
         if replies > 0 {
             self.observe_duration(started.elapsed().as_secs_f64(), events);
         }

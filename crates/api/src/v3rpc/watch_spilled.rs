@@ -1,4 +1,4 @@
-//! Sends a watch reply whose events are on the hub's shelf, in chunks.
+//! Sends a watch response whose events are in the hub's spill buffer, in chunks.
 //!
 //! Such a message is never compressed, because each stream would need a copy of it. gRPC allows this for any message.
 
@@ -16,14 +16,14 @@ use super::blocking::on_read_pool_with_cost;
 type ReadFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
 /// The rest of one message.
-pub(super) struct ShelvedMessage {
+pub(super) struct SpillableMessage {
     /// The bytes before the events. They go with the first piece, so that a failure to read it can be a status.
     head: Option<BytesMut>,
     pub(super) events: SpillableEvents,
     reading: Option<ReadFuture>,
 }
 
-impl ShelvedMessage {
+impl SpillableMessage {
     pub(super) fn new((response, events): SpillableResponse) -> Self {
         let mut head = BytesMut::new();
         head.put_u8(0);

@@ -2,7 +2,7 @@
 //! deletion, lists of leases and their keys, and compressed responses.
 //!
 //! ```text
-//! estimate ──> share of the budget, in turn ──> answer ──> pieces ──as fast as the client takes──> HTTP/2 stream
+//! estimate ──> permit from the memory pool ──> response ──> chunks ──as fast as the client takes──> HTTP/2 stream
 //!                                                            └──slow client, and others wait──> file ──^
 //! ```
 //! The permit is acquired before the response is built, and for a write before it is proposed. Such a response cannot

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! watch ───────────────events──> ActiveTimeline ──a piece each second──> Repository
-//! snapshot ────────────base────────────────────────────────────────^
-//! members, alarms, users ──state when it has changed───────────────'
+//! snapshot ────────────base────────────────────────────────────────────────^
+//! members, alarms, users ──state when it has changed───────────────────────'
 //! ```
 //! The loop here owns the watch. Bases, states and merges of small pieces are other tasks, so that they never delay a
 //! change. A lost connection is replaced, and the next watch begins after the last collected change. While the repository

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! client ──> serve ──renew──> RenewalStream ── one request for each lease ──> server
-//!               ^────────────── the response, for all who wait for it ───┘
+//!               ^────────────── the response, for all who wait for it ─┘
 //! ```
 //! A server renews the leases of one stream one after the other, so there are several streams, and a lease has its own among them.
 //!

@@ -88,8 +88,8 @@ impl CatchUp {
         history: &dyn EventStore,
         budget: &Budget,
     ) -> Result<RoundOutcome, RecordsError> {
-        if let Some(shelf) = self.hub.shared.shelf.get() {
-            shelf.spill_excess();
+        if let Some(spill_buffer) = self.hub.shared.spill_buffer.get() {
+            spill_buffer.spill_excess();
         }
         let begun = self.hub.lock().begin_round(budget);
         let Some(mut round) = begun else {

@@ -56,7 +56,7 @@ pub(super) struct Shared {
     inner: Mutex<Inner>,
     signal: Mutex<Signal>,
     signaled: Condvar,
-    shelf: OnceLock<Arc<SpillBuffer>>,
+    spill_buffer: OnceLock<Arc<SpillBuffer>>,
 }
 
 /// Wakes the catch-up thread.
@@ -121,7 +121,7 @@ impl Hub {
             inner: Mutex::new(inner),
             signal: Mutex::default(),
             signaled: Condvar::new(),
-            shelf: OnceLock::new(),
+            spill_buffer: OnceLock::new(),
         };
         let hub = Self { shared: Arc::new(shared) };
         (hub.clone(), CatchUp::new(hub))
@@ -134,13 +134,15 @@ impl Hub {
 
     /// Limits the memory for the large responses of [`Self::open_stream_with_spill`]. Only the first call has an effect.
     pub fn enable_spill(&self, limits: SpillLimits, overflow: impl SpillStore + 'static) {
-        self.shared.shelf.get_or_init(|| Arc::new(SpillBuffer::new(limits, Box::new(overflow))));
+        self.shared
+            .spill_buffer
+            .get_or_init(|| Arc::new(SpillBuffer::new(limits, Box::new(overflow))));
     }
 
     /// Like [`Self::open_stream`], for a client that might stop reading. Its responses come from
     /// [`Stream::poll_with_spill`].
     pub fn open_stream_with_spill(&self, limits: Limits) -> Stream {
-        self.open(Outbox::new(limits, self.shared.shelf.get().cloned()))
+        self.open(Outbox::new(limits, self.shared.spill_buffer.get().cloned()))
     }
 
     fn open(&self, outbox: Outbox) -> Stream {
@@ -295,7 +297,7 @@ impl Hub {
     }
 
     fn needs_spill(&self) -> bool {
-        self.shared.shelf.get().is_some_and(|shelf| shelf.needs_spill())
+        self.shared.spill_buffer.get().is_some_and(|spill_buffer| spill_buffer.needs_spill())
     }
 
     /// Wakes the catch-up thread if it has something to do.
