@@ -109,32 +109,8 @@ func TestEachAlertNamesASectionThatHelps(t *testing.T) {
 	}
 }
 
-// promtool is Prometheus's program that checks rules. If it is missing, the one in Debian's package is unpacked, not
-// installed: that would start a server.
-func promtool(t *testing.T) string {
-	t.Helper()
-	if path, err := exec.LookPath("promtool"); err == nil {
-		return path
-	}
-	folder, err := filepath.Abs("../../target/compat/prometheus")
-	require.NoError(t, err)
-	program := filepath.Join(folder, "promtool")
-	if _, err := os.Stat(program); err == nil {
-		return program
-	}
-	require.NoError(t, os.MkdirAll(folder, 0o755))
-	get := "apt-get download -qq prometheus"
-	unpack := "dpkg -x prometheus_*.deb unpacked && mv unpacked/usr/bin/promtool . && rm -r unpacked *.deb"
-	command := exec.Command("sh", "-c", "{ "+get+" || { apt-get update -qq && "+get+"; }; } && "+unpack)
-	command.Dir = folder
-	if output, err := command.CombinedOutput(); err != nil {
-		t.Skipf("[needs promtool] Debian's package prometheus cannot be had: %v\n%s", err, output)
-	}
-	return program
-}
-
 func TestTheAlertsFireWhenTheirTestsSaySo(t *testing.T) {
-	program := promtool(t)
+	program := Promtool(t)
 	for _, arguments := range [][]string{{"check", "rules", "alerts.yaml"}, {"test", "rules", "alerts.test.yaml"}} {
 		command := exec.Command(program, arguments...)
 		command.Dir = monitoringFolder

@@ -25,9 +25,10 @@ type Authority struct {
 	// Certificate is that of the authority.
 	Certificate *x509.Certificate
 
-	folder string
-	key    *ecdsa.PrivateKey
-	serial int64
+	folder   string
+	key      *ecdsa.PrivateKey
+	serial   int64
+	lifetime time.Duration
 }
 
 // Pair is a certificate with its key.
@@ -39,7 +40,13 @@ type Pair struct {
 // NewAuthority makes a CA with files in a new folder.
 func NewAuthority(t testing.TB) *Authority {
 	t.Helper()
-	a := &Authority{folder: t.TempDir()}
+	return NewAuthorityFor(t, 24*time.Hour)
+}
+
+// NewAuthorityFor makes a CA that lasts for so long, as do the certificates that it signs.
+func NewAuthorityFor(t testing.TB, lifetime time.Duration) *Authority {
+	t.Helper()
+	a := &Authority{folder: t.TempDir(), lifetime: lifetime}
 	template := a.template("ca")
 	template.IPAddresses = nil
 	template.IsCA, template.BasicConstraintsValid = true, true
@@ -125,7 +132,7 @@ func (a *Authority) template(commonName string) *x509.Certificate {
 	a.serial++
 	return &x509.Certificate{
 		SerialNumber: big.NewInt(a.serial), Subject: pkix.Name{CommonName: commonName},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(a.lifetime),
 		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 		KeyUsage:    x509.KeyUsageDigitalSignature,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
