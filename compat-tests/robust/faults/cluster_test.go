@@ -63,7 +63,7 @@ type cluster struct {
 }
 
 func startCluster(t *testing.T, r row, v variant, together *barrier) *cluster {
-	c := &cluster{t: t, row: r, variant: v, together: together, authority: harness.NewAuthority(t)}
+	c := &cluster{t: t, row: r, variant: v, together: together, authority: newAuthority(t)}
 	var initial []string
 	for _, name := range []string{"m1", "m2", "m3"} {
 		m := c.newMember(name)

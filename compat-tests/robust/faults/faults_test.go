@@ -54,6 +54,8 @@ var variants = []variant{
 func TestMain(m *testing.M) {
 	disks.BecomeIfAsked()
 	if !harness.HasOwnNetwork() && harness.InOwnNetwork("true").Run() == nil {
+		// The new network reaches no packages. A test that needs the program reports its absence.
+		_, _ = harness.InstallPromtool()
 		os.Exit(runInOwnNetwork())
 	}
 	os.Exit(m.Run())
@@ -62,7 +64,9 @@ func TestMain(m *testing.M) {
 func TestFaults(t *testing.T) {
 	harness.Needs(t, "namespaces", "ip", "tc", "nft", "nsenter", "$ETCD3_PYTHON")
 	harness.NeedsEtched(t)
+	harness.Promtool(t)
 	createBridges(t)
+	defer diagnoses.save(t)
 	debug.SetGCPercent(400)
 	go machine.observe(t.Context())
 	all, chosen := rows(), chosenVariants(t)
@@ -88,15 +92,19 @@ func playAndJudge(t *testing.T, r row, chosen []variant) line {
 	l := line{row: r}
 	for limit := setting(t, "ETCHED_FAULTS_PLAYS", 3); l.plays < limit; {
 		l.add(playVariants(t, r, chosen))
-		if len(l.complaints) == 0 || t.Failed() {
+		left := slices.Concat(l.complaints, diagnoses.complaints(r))
+		if len(left) == 0 || t.Failed() {
 			break
 		}
-		t.Logf("play %d has %d complaints, such as: %v", l.plays, len(l.complaints), l.complaints[0])
+		t.Logf("play %d has %d complaints, such as: %v", l.plays, len(left), left[0])
 	}
 	for _, one := range l.complaints {
 		t.Error(one)
 	}
 	l.hasFailed = t.Failed()
+	for _, one := range diagnoses.complaints(r) {
+		t.Error(one)
+	}
 	return l
 }
 
@@ -131,10 +139,12 @@ func play(t *testing.T, r row, v variant, together *barrier) []cell {
 	together.wait()
 
 	c.faultBegan = time.Now()
+	o := startOperator(c)
 	r.inject(c)
+	o.startAsking()
 	c.waitUntil(faultSpan)
 
-	r.heal(c)
+	o.heal()
 	c.waitUntilAllServe()
 	time.Sleep(aftermath)
 	cells := w.finish()
@@ -144,6 +154,7 @@ func play(t *testing.T, r row, v variant, together *barrier) []cell {
 	if lost := cells[goAll].lostLeases; lost > 0 && !r.isBeyondHelp && !machine.stalled(c.faultBegan, time.Now()) {
 		c.violation("clients with all endpoints have lost %d leases", lost)
 	}
+	o.finish()
 	return cells
 }
 

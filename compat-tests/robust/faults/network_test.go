@@ -43,6 +43,7 @@ func run(t *testing.T, input string, command ...string) {
 
 func createBridges(t *testing.T) {
 	require.True(t, harness.HasOwnNetwork(), "the bridges would be those of the whole machine")
+	t.Cleanup(func() { run(t, "link delete dev clients\nlink delete dev peers\n", "ip", "-batch", "-") })
 	// A bridge without a hardware address borrows that of a port, and changes it when ports come and go.
 	run(t, `link set dev lo up
 		link add name clients address 02:00:00:00:00:01 up type bridge

@@ -1,0 +1,155 @@
+package faults
+
+// An operator watches etched with default settings while the clients run, and ends the fault as `status` advises.
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// namingDeadline is the time for a finding to come, and also the time for it to go.
+const namingDeadline = 30 * time.Second
+
+type operator struct {
+	c *cluster
+	// term is nil in the variants that nobody watches.
+	term *terminal
+	diagnosis
+	watching    context.Context
+	endWatching context.CancelFunc
+	watchers    sync.WaitGroup
+	// named is closed when a report has named the fault.
+	named    chan struct{}
+	commands sync.WaitGroup
+}
+
+func startOperator(c *cluster) *operator {
+	o := &operator{c: c, named: make(chan struct{})}
+	if c.variant.name != onEtched {
+		return o
+	}
+	o.term, o.symptoms, o.began, o.target = newTerminal(c), symptomsOfRow(c.t, c.row), c.faultBegan, c.target.name
+	faulty := c.members[:1]
+	if o.faulty != nil {
+		faulty = o.faulty(c)
+	}
+	for _, m := range faulty {
+		o.faultyNames = append(o.faultyNames, m.name)
+	}
+	o.watching, o.endWatching = context.WithCancel(c.t.Context())
+	c.t.Cleanup(func() { o.watchers.Wait(); o.commands.Wait() })
+	o.watchers.Go(func() { o.scrapes = keepScraping(o.watching, c.members) })
+	return o
+}
+
+// startAsking repeats `status` from the time when the fault is complete.
+func (o *operator) startAsking() {
+	if o.term == nil {
+		return
+	}
+	o.injected = time.Now()
+	o.watchers.Go(func() {
+		for goesOn := true; goesOn; goesOn = pause(o.watching, time.Second) {
+			report := o.term.status(o.watching)
+			if o.watching.Err() != nil {
+				return
+			}
+			o.reports = append(o.reports, report)
+			if o.advised != nil || !o.isNamedBy(report, o.faultyNames) {
+				continue
+			}
+			o.advised, o.namedAfter = o.rightFindings(report), report.ended.Sub(o.began)
+			close(o.named)
+			// These commands change nothing. Later they would prolong the fault, or have nothing to wait for.
+			if o.cure == byWaiting || o.cure == byOperator {
+				o.commands.Go(o.runCommands)
+			}
+		}
+	})
+}
+
+// rightFindings returns those that name a member.
+func (o *operator) rightFindings(report statusReport) []finding {
+	return slices.DeleteFunc(slices.Clone(report.Findings), func(f finding) bool { return f.Member == "" || !o.isRight(f, o.faultyNames) })
+}
+
+func (o *operator) runCommands() {
+	for _, f := range o.advised {
+		if !strings.Contains(f.Advice, o.cause) {
+			o.c.t.Errorf("the advice of %s does not name the cause %q: %s", f.ID, o.cause, f.Advice)
+		}
+		if err := o.term.runAdvice(f); err != nil {
+			o.c.t.Error(err)
+		}
+	}
+	if o.cure == byWaiting {
+		o.probesAfterWait = scrapeMembers(o.c.t.Context(), o.c.members[:1]).probes[o.target]
+	}
+}
+
+// heal ends the fault. If that has no name yet, all variants keep it until the deadline.
+func (o *operator) heal() {
+	c := o.c
+	if o.term != nil {
+		if o.lasts() {
+			select {
+			case <-o.named:
+			case <-time.After(time.Until(o.began.Add(namingDeadline))):
+			}
+		}
+		o.endWatching()
+		o.watchers.Wait()
+	}
+	c.together.wait()
+	switch {
+	case o.advised != nil && o.cure == byCommand:
+		// A stopped member stays away for as long as in the other variants.
+		time.Sleep(time.Until(c.target.stopped.Add(faultSpan)))
+		o.runCommands()
+		o.term.actAsSystemd()
+	case o.remedy != nil:
+		o.remedy(c)
+	default:
+		c.row.heal(c)
+	}
+	if o.term != nil {
+		o.watchers.Go(o.awaitHealth)
+	}
+}
+
+// awaitHealth waits until `status` has no finding, and all probes pass.
+func (o *operator) awaitHealth() {
+	ctx, healed := o.c.t.Context(), time.Now()
+	for o.isGone = false; !o.isGone && time.Since(healed) < namingDeadline && ctx.Err() == nil; {
+		o.last = o.term.status(ctx)
+		o.isGone, o.goneAfter = o.last.isQuiet() && len(o.rightFindings(o.last)) == 0, time.Since(healed)
+		for _, codes := range scrapeMembers(ctx, o.c.members).probes {
+			o.isGone = o.isGone && codes == allProbesPass
+		}
+	}
+}
+
+// finish runs after the clients have ended.
+func (o *operator) finish() {
+	if o.term == nil {
+		return
+	}
+	o.watchers.Wait()
+	o.commands.Wait()
+	if o.cure == byRestart && o.advised != nil && o.isGone {
+		o.c.row.inject(o.c)
+		o.advised = o.rightFindings(o.term.status(o.c.t.Context()))
+		require.NotEmpty(o.c.t, o.advised, "the second fault is named")
+		o.runCommands()
+		o.term.actAsSystemd()
+		o.awaitHealth()
+	}
+	evaluateAlerts(o.c.t, o.scrapes)
+	o.c.save("monitor.log", o.timeline())
+	diagnoses.add(o.c.row, o.columns(), o.judge())
+}
