@@ -2,12 +2,15 @@ package faults
 
 import (
 	"context"
+	"crypto/rand"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"etched.local/compat-tests/harness"
@@ -30,20 +33,25 @@ func TestLoadCompactionAndBackupGiveNoFinding(t *testing.T) {
 	c.must("the backup has begun", func(ctx context.Context) error {
 		return term.runAdvice(finding{Command: "etchedutl backup verify --from backup"})
 	})
+	for _, m := range c.members {
+		w.streams.Go(func() {
+			for n := 0; pause(w.streaming, 5*time.Millisecond); n++ {
+				_, _ = m.admin.Put(w.streaming, fmt.Sprint("load/", n%100), strings.Repeat(rand.Text(), 40))
+			}
+		})
+	}
+	revision := w.pulseAt(time.Now())
 	var quiet []*scrape
 	for deadline := time.Now().Add(stepDeadline); len(quiet) < rounds; {
 		require.True(t, time.Now().Before(deadline), "no %d quiet rounds in a row:\n%s", rounds, term.transcript.Tail(20))
 		reports := make(chan statusReport, 1)
 		w.streams.Go(func() { reports <- term.status(w.streaming) })
-		writeBulk(c)
 		c.must("the compaction", func(ctx context.Context) error {
-			response, err := c.target.admin.Put(ctx, "compacted", "")
-			if err == nil {
-				// The backup and the watches may still need the newest revisions.
-				_, err = c.target.admin.Compact(ctx, response.Header.Revision-400, clientv3.WithCompactPhysical())
-			}
-			return err
+			_, err := c.target.admin.Compact(ctx, revision, clientv3.WithCompactPhysical())
+			return unless(err, rpctypes.ErrCompacted)
 		})
+		// The backup and the watches get one round to pass this revision.
+		revision = w.pulseAt(time.Now())
 		s, report := scrapeMembers(t.Context(), c.members), <-reports
 		for _, f := range report.Findings {
 			require.True(t, strings.HasSuffix(f.ID, "-slow") || machine.stalled(report.began, report.ended), "%+v", f)

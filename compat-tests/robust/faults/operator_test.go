@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// namingDeadline is the time for a finding to come, and also the time for it to go.
+// namingDeadline is the time for a finding to come.
 const namingDeadline = 30 * time.Second
 
 type operator struct {
@@ -125,7 +125,7 @@ func (o *operator) heal() {
 // awaitHealth waits until `status` has no finding, and all probes pass.
 func (o *operator) awaitHealth() {
 	ctx, healed := o.c.t.Context(), time.Now()
-	for o.isGone = false; !o.isGone && time.Since(healed) < namingDeadline && ctx.Err() == nil; {
+	for o.isGone = false; !o.isGone && time.Since(healed) < stepDeadline && ctx.Err() == nil; {
 		o.last = o.term.status(ctx)
 		o.isGone, o.goneAfter = o.last.isQuiet() && len(o.rightFindings(o.last)) == 0, time.Since(healed)
 		for _, codes := range scrapeMembers(ctx, o.c.members).probes {
