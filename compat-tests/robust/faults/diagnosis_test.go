@@ -41,7 +41,7 @@ func (d *diagnosis) window() []*scrape {
 
 func (d *diagnosis) judge() []complaint {
 	all := slices.Concat(d.judgeReports(), d.judgeScrapes())
-	if d.cure != tooBrief && (d.advised == nil || d.namedAfter > namingDeadline) {
+	if d.cure != tooBrief && (d.advised == nil || d.began.Add(d.namedAfter).Sub(d.injected) > namingDeadline) {
 		all = append(all, complaint{"status does not name the fault in time", fmt.Sprint(d.findings, " at ", d.faultyNames)})
 	}
 	if d.probesAfterWait != "" && d.probesAfterWait != allProbesPass {
@@ -133,7 +133,9 @@ func (d *diagnosis) columns() []string {
 		status = fmt.Sprintf("%s, after %.0f s", describe(d.advised), d.namedAfter.Seconds())
 	}
 	for _, f := range d.advised {
-		commands = append(commands, "`"+f.Command+"`")
+		if d.cure != tooBrief {
+			commands = append(commands, "`"+f.Command+"`")
+		}
 	}
 	if d.isGone {
 		gone = fmt.Sprintf("%.0f s", d.goneAfter.Seconds())

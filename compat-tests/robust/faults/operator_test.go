@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// namingDeadline is the time for a finding to come.
+// namingDeadline is the time for a finding to come, after the fault is complete.
 const namingDeadline = 30 * time.Second
 
 type operator struct {
@@ -44,15 +44,21 @@ func startOperator(c *cluster) *operator {
 	o.watching, o.endWatching = context.WithCancel(c.t.Context())
 	c.t.Cleanup(func() { o.watchers.Wait(); o.commands.Wait() })
 	o.watchers.Go(func() { o.scrapes = keepScraping(o.watching, c.members) })
+	if o.cure == tooBrief {
+		o.keepAsking()
+	}
 	return o
 }
 
-// startAsking repeats `status` from the time when the fault is complete.
+// startAsking is called when the fault is complete. A brief one is over by then, so `status` runs from its beginning.
 func (o *operator) startAsking() {
-	if o.term == nil {
-		return
-	}
 	o.injected = time.Now()
+	if o.term != nil && o.cure != tooBrief {
+		o.keepAsking()
+	}
+}
+
+func (o *operator) keepAsking() {
 	o.watchers.Go(func() {
 		for goesOn := true; goesOn; goesOn = pause(o.watching, time.Second) {
 			report := o.term.status(o.watching)
@@ -96,10 +102,12 @@ func (o *operator) runCommands() {
 func (o *operator) heal() {
 	c := o.c
 	if o.term != nil {
-		if o.lasts() {
+		if o.cure != tooBrief {
+			// On a slow machine, the injection can take most of the fault's span.
+			time.Sleep(time.Until(o.injected.Add(4*scrapeInterval + scrapeTimeout)))
 			select {
 			case <-o.named:
-			case <-time.After(time.Until(o.began.Add(namingDeadline))):
+			case <-time.After(time.Until(o.injected.Add(namingDeadline))):
 			}
 		}
 		o.endWatching()

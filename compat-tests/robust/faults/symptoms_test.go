@@ -24,7 +24,7 @@ const (
 	byRestart  cure = "the command, in a second play"
 	byWaiting  cure = "the member itself"
 	byOperator cure = "the test, which removes the named cause"
-	// tooBrief may end within one observation of `status`, so it need not be named.
+	// tooBrief may end within one observation of `status`, so it need not be named, and no advice is run.
 	tooBrief cure = "it ends within seconds"
 )
 
@@ -66,7 +66,7 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 	case "cut-off", "cannot-receive", "cannot-send", "restart-firewall":
 		return cutOff
 	case "cut-from-one":
-		return symptoms{findings: ids("member-cut-off link-broken"), cure: byOperator, cause: "firewall",
+		return symptoms{findings: ids("member-cut-off link-broken"), alert: "EtcdLinkBroken", cure: byOperator, cause: "firewall",
 			faulty: func(c *cluster) []*member { return c.members[:2] }}
 	case "packet-loss":
 		return symptoms{findings: ids("link-slow"), cure: byOperator, cause: "lost packets"}
@@ -88,7 +88,7 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 		return symptoms{findings: ids("member-down member-cut-off member-catching-up"), cure: tooBrief}
 	case "all-start-apart":
 		return symptoms{findings: ids("member-down member-cut-off member-catching-up"), cure: tooBrief,
-			faulty: func(c *cluster) []*member { return c.members }}
+			faulty: func(c *cluster) []*member { return c.others[1:] }}
 	}
 	t.Fatalf("the row %s has no symptoms", r.name)
 	return symptoms{}
