@@ -23,7 +23,10 @@ import (
 
 type finding struct{ ID, Member, Peer, Advice, Command string }
 
+type memberState struct{ Name, State string }
+
 type statusReport struct {
+	Members      []memberState
 	Findings     []finding
 	exitCode     int
 	began, ended time.Time
@@ -40,7 +43,11 @@ func isOverloaded() bool {
 
 // unexplained returns the findings that the load of the machine does not explain.
 func (r statusReport) unexplained() []finding {
-	return slices.DeleteFunc(slices.Clone(r.Findings), func(f finding) bool { return r.isOverloaded && strings.HasSuffix(f.ID, "-slow") })
+	return slices.DeleteFunc(slices.Clone(r.Findings), func(f finding) bool {
+		// A member in this state has not responded at all.
+		isSilent := slices.Contains(r.Members, memberState{f.Member, "slow"})
+		return r.isOverloaded && strings.HasSuffix(f.ID, "-slow") && !isSilent
+	})
 }
 
 // isQuiet is whether the report says healthy, or has only findings that the load explains.
