@@ -113,6 +113,15 @@ impl<'c> State<'c> {
             (Some(Failure::Refused), _) => Self::Down,
             _ if has_exited => Self::Down,
             (None, _) if !probe.url.is_empty() && probe.age < HANG => Self::Unseen,
+            // The port of a restarted member is bound, but silent until the member has caught up.
+            (None, _)
+                if probe.is_connected
+                    && is_heard
+                    && probe.scrape().is_none()
+                    && cluster.leader() != Some(id) =>
+            {
+                Self::CatchingUp
+            }
             (None, _) if probe.is_connected && is_heard => Self::Slow,
             _ if is_heard || is_doubtful => Self::Unseen,
             // Without a leader no link carries heartbeats, and etcd stays connected to a frozen member.

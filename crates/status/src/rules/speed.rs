@@ -58,7 +58,9 @@ fn slow_disk(member: &Member) -> Option<Finding> {
 fn pauses(probe: &Probe, calls: &Calls, margin: Duration, parts: u32) -> Option<String> {
     let pauses = calls.pauses(margin);
     let (sum, all) = (pauses.iter().sum::<Duration>(), probe.age + probe.own_delay);
-    (pauses.len() >= PAUSES_MIN && sum >= probe.own_delay + all / parts).then(|| {
+    // Few pauses fit into the observation if they are so long that no read completes.
+    let needed = if probe.reads.succeed() { PAUSES_MIN } else { 2 };
+    (pauses.len() >= needed && sum >= probe.own_delay + all / parts).then(|| {
         format!(
             "paused {} times, for {:.1} of {:.1} s",
             pauses.len(),
@@ -99,7 +101,7 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     };
     let fewest = followers.iter().chain(&leader).map(|it| count(it)).min().unwrap_or(0);
     // The leader is the common end of all links.
-    let are_all_slow = followers.iter().all(|it| count(it) >= PAUSES_MIN);
+    let are_all_slow = followers.iter().all(|it| count(it) > 0);
     let common = leader.first().copied().filter(|_| are_all_slow);
     let findings = followers.iter().copied().filter(|it| count(it) >= PAUSES_MIN).filter_map(|member| {
         // A load delays all members alike, so fewer pauses are enough if another member has hardly any.
