@@ -222,7 +222,7 @@ impl WindowedRange {
     fn unpin_if_expired(&mut self) {
         if self.began.elapsed() >= PIN_TIMEOUT {
             self.range_mut().unpin();
-        } else if self.api.member.is_compaction_awaited() {
+        } else if self.api.member.may_compact_under_readers() {
             self.range_mut().release_compaction();
         }
     }

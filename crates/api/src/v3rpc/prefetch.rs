@@ -9,14 +9,18 @@ use etched_mvcc::Revision;
 use etched_proto::etcdserverpb as pb;
 use pb::compare::CompareTarget;
 use pb::request_op::Request as Op;
+use tokio::sync::Semaphore;
 
 use super::blocking::AbortOnDrop;
 use crate::state::Api;
 
-/// The limit of the blocking threads of a network thread. So many of its writes can wait for the disk at a time.
+/// The limit of the blocking threads of a network thread.
 pub const BLOCKING_THREADS: usize = 32;
-/// After this time, the write is proposed anyway. That also limits the queue for those threads.
+/// After this time, the write is proposed anyway.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Limits the prefetches of the process, also while the disk hangs. Further writes wait for a permit.
+static RUNNING: Semaphore = Semaphore::const_new(16);
 
 pub(super) async fn run(shared: &Api, request: &pb::TxnRequest) {
     let mut keys = Vec::new();
@@ -26,9 +30,15 @@ pub(super) async fn run(shared: &Api, request: &pb::TxnRequest) {
         keys.iter().filter_map(|key| shared.member.reader.stored_revision(key, current)).collect();
     if !revisions.is_empty() {
         let reader = shared.member.reader.clone();
-        let mut task =
-            AbortOnDrop(tokio::task::spawn_blocking(move || reader.prefetch(&revisions)));
-        let _ = tokio::time::timeout(WAIT_MAX, &mut task.0).await;
+        let prefetch = async {
+            let permit = RUNNING.acquire().await;
+            let mut task = AbortOnDrop(tokio::task::spawn_blocking(move || {
+                reader.prefetch(&revisions);
+                drop(permit);
+            }));
+            let _ = (&mut task.0).await;
+        };
+        let _ = tokio::time::timeout(WAIT_MAX, prefetch).await;
     }
 }
 

@@ -286,8 +286,16 @@ impl MemberState {
         outcome
     }
 
+    /// Whether a paused reader should let a physical compaction go on. Its view keeps the old pages, so that would free no
+    /// space on a full volume.
+    pub fn may_compact_under_readers(&self) -> bool {
+        self.is_compaction_awaited()
+            && !self.store.flush.has_little_space()
+            && !self.store.disk.file_is_full()
+    }
+
     /// Whether a client of this member waits for a physical compaction that is applied.
-    pub fn is_compaction_awaited(&self) -> bool {
+    fn is_compaction_awaited(&self) -> bool {
         self.raft.status.removals_awaited.load(Ordering::Relaxed) > 0
     }
 

@@ -21,7 +21,7 @@ const PIECE_RUNS_MAX: u32 = 32;
 const PIECE_BLOCKS_MAX: u32 = 128;
 /// A piece that takes so long has met a limit of the disk.
 const THROTTLED_PIECE: Duration = Duration::from_millis(25);
-const THROTTLED_TIME: Duration = Duration::from_mins(10);
+const THROTTLED_TIME: Duration = Duration::from_secs(30);
 /// A throttled disk gets at most 1,250 operations and 60 MB a second.
 const THROTTLED_RUN: Duration = Duration::from_micros(800);
 const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
@@ -161,7 +161,10 @@ pub(super) fn write_range(file: RawFd, bytes: Range<u64>) -> io::Result<()> {
     }
     let error = io::Error::last_os_error();
     // A sandbox may refuse the call. Then the sync writes these pages.
-    if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) {
+    if matches!(
+        error.raw_os_error(),
+        Some(libc::ENOSYS | libc::EPERM | libc::EACCES | libc::EINVAL)
+    ) {
         Ok(())
     } else {
         Err(error)
