@@ -49,7 +49,7 @@ pub struct ConnectionInfo {
     pub remote: Option<SocketAddr>,
     /// Counts the requests of its client.
     pub requests: ClientCounters,
-    /// Finds the callers of its calls.
+    /// Maps each call to the caller whose queue and memory it uses.
     pub origins: CallerResolver,
     /// The calls that were sent to other members.
     pub redirects: Redirects,
@@ -148,7 +148,7 @@ impl Call {
         let result = self.log_outcome(request, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
-            // It was compressed within its permit of the memory.
+            // It was compressed under its memory permit.
             (message, Encoding::Gzip) if message.is_large() => Ok(message),
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
             (message, Encoding::Gzip) => Box::pin(self.compress(message)).await,

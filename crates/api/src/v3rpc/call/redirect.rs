@@ -35,8 +35,10 @@ const HANDSHAKE_DELAY: Duration = Duration::from_millis(750);
 const HOLD: Duration = Duration::from_millis(100);
 /// The same for a call whose attempts can be recognised.
 const SHORT_HOLD: Duration = Duration::from_millis(10);
-/// A call is admitted when it has been coming back for this time. With a choice, that needs about 20 unlucky attempts.
+/// A call is admitted when it has been coming back for this time.
 const ADMIT_AFTER: Duration = Duration::from_millis(500);
+/// It also needs this many attempts, because those of a slow or distant client may come here a few times by chance.
+const ATTEMPTS_MIN: u32 = 10;
 /// Equal requests are attempts of one call if their deadlines lie in one interval of this length.
 const DEADLINE_PRECISION: Duration = Duration::from_millis(125);
 /// The next attempt of a call comes within this time, also from far away.
@@ -84,8 +86,8 @@ pub struct Redirects(RefCell<Attempts>);
 
 #[derive(Debug, Default)]
 struct Attempts {
-    /// The first and the last attempt of each call, by a hash of its request and its deadline.
-    calls: HashMap<u64, (Instant, Instant)>,
+    /// The first and the last attempt of each call, and their number, by a hash of its request and its deadline.
+    calls: HashMap<u64, (Instant, Instant, u32)>,
     /// All attempts so far.
     count: u64,
     /// The end of a delayed handshake, or else the first attempt.
@@ -111,14 +113,14 @@ impl Attempts {
         let is_recent = |last: Instant| now - last < ATTEMPT_GAP_MAX;
         self.count += 1;
         if self.count.is_multiple_of(64) {
-            self.calls.retain(|_, (_, last)| is_recent(*last));
+            self.calls.retain(|_, (_, last, _)| is_recent(*last));
         }
-        let known = self.calls.remove(&key).filter(|(_, last)| is_recent(*last));
-        let first = known.map_or(now, |(first, _)| first);
-        let is_admitted = now - first >= ADMIT_AFTER;
+        let known = self.calls.remove(&key).filter(|(_, last, _)| is_recent(*last));
+        let (first, count) = known.map_or((now, 1), |(first, _, count)| (first, count + 1));
+        let is_admitted = now - first >= ADMIT_AFTER && count >= ATTEMPTS_MIN;
         // Equal calls that began together share an entry, so it outlasts the first admission.
-        if now - first < ADMIT_AFTER + HOLD && self.calls.len() < CALLS_MAX {
-            self.calls.insert(key, (first, now));
+        if (!is_admitted || now - first < ADMIT_AFTER + HOLD) && self.calls.len() < CALLS_MAX {
+            self.calls.insert(key, (first, now, count));
         }
         is_admitted
     }
@@ -278,7 +280,7 @@ mod tests {
     #[test]
     fn a_call_that_keeps_coming_back_is_admitted() {
         assert_eq!(first_admitted(35, 0), Some(15));
-        assert_eq!(first_admitted(200, 0), Some(3));
+        assert_eq!(first_admitted(200, 0), Some(9));
     }
 
     #[test]
