@@ -70,7 +70,7 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
         let finding = Finding::new("no-leader", Critical, "No member that answers has a leader.");
         return Some(finding.evidence(sentences([asked].into_iter().chain(links))).advise(
             "An election takes a few seconds. If this stays, check that the members run, the network between their peer URLs, \
-             and their disks.",
+             and their disks. If the table lacks a member, name all members in --endpoints.",
             WAIT,
         ));
     }

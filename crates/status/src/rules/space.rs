@@ -45,9 +45,13 @@ fn no_space(finding: Finding, probe: &Probe) -> Finding {
     };
     let finding = finding.evidence(format!("{} This is reported by {}.", usage(probe), probe.url));
     match probe.is_etched() {
-        true => finding
-            .advise(format!("{advice} The alarm ends by itself when there is space."), command),
-        false => finding.advise(advice, format!("{command} && etcdctl alarm disarm")),
+        true => finding.advise(
+            format!(
+                "{advice} If the alarm stays although there is space, run etcdctl alarm disarm."
+            ),
+            command,
+        ),
+        false => finding.advise(advice, format!("{command}; etcdctl alarm disarm")),
     }
 }
 

@@ -14,7 +14,9 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
         let login = cluster.probes.iter().find_map(|probe| probe.login_error.as_deref());
         let reason = match cluster.probes.iter().any(Probe::is_proxy) {
             true => "a gRPC proxy hides them. Give the URL of a member in --endpoints",
-            false => login.unwrap_or("no voting member has listed them"),
+            false => login.unwrap_or(
+                "no voting member has listed them. Give the URL of a voter in --endpoints",
+            ),
         };
         essential.insert(0, format!("The names and URLs of the members: {reason}."));
     }
