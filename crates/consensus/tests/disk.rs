@@ -264,7 +264,8 @@ fn a_leader_whose_disk_hangs_hands_over() {
     group.propose(1, "a");
     group.run();
     let began = group.now;
-    for _ in 0..19 {
+    // A second until the append is late, and an election timeout.
+    for _ in 0..10 + ELECTION_TICKS {
         assert!(group.at(1).node.is_leader(), "after {:?}", group.now - began);
         group.tick(1);
         group.run();

@@ -65,7 +65,7 @@ fn bash_is_offered_what_can_come() {
     let offered = |words: &[&str]| offered(&directory, words).join(" ");
     assert_eq!(
         offered(&["etchedutl", ""]),
-        "backup cluster completion console defrag hashkv help migrate recover snapshot version"
+        "backup cluster completion console defrag hashkv help migrate recover snapshot status version"
     );
     assert_eq!(offered(&["etchedutl", "h"]), "hashkv help");
     assert_eq!(offered(&["etchedutl", "snapshot", ""]), "restore status");

@@ -514,6 +514,10 @@ async fn a_member_that_waits_for_a_person_claims_no_repair() {
         assert_has(&metrics, &format!("\netched_repair_in_progress {repairs}\n"));
         assert_has(&metrics, "\netcd_server_has_leader 0\n");
         let asked = String::from_utf8(member.others.last_body().to_vec()).unwrap();
-        assert_eq!(asked.contains(&urls(1)[0]), repairs == 1, "{asked}");
+        assert_eq!(
+            asked.contains(&format!(r#""waiting":["{}"]"#, urls(1)[0])),
+            repairs == 1,
+            "{asked}"
+        );
     }
 }

@@ -332,11 +332,9 @@ mod tests {
             let (_stop, stopped) = watch::channel(false);
             run_periodic_checks(Arc::clone(&shared), stopped).await;
             end.wait_for(|ended| *ended).await.expect("the raft thread says so");
-            let missed = hash_now(&shared);
-            assert!(
-                matches!(&missed, Err(CheckError::Unreadable(line)) if line.contains(DB)),
-                "{missed:?}"
-            );
+            // Another hash would race with the stop.
+            let damage = shared.store.storage.damage();
+            assert!(damage.as_ref().is_some_and(|line| line.contains(DB)), "{damage:?}");
         });
     }
 }
