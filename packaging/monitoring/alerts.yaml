@@ -40,7 +40,7 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} runs, but does not serve.
           description: The labels of etched_member_state give the reason, and the member's log says what to do.
-          runbook: docs/OPERATIONS.md#the-state-of-a-member
+          runbook: docs/TROUBLESHOOTING.md#the-state-of-a-member
 
       # Clients notice nothing of a broken link between two followers, until the leader fails.
       - alert: EtcdLinkBroken
