@@ -14,8 +14,8 @@ func TestAFirstStartWarnsOfNoDefault(t *testing.T) {
 	t.Parallel()
 	s := Start(t, Etched, "--name=default", "--warning-apply-duration=1h")
 	for line := range strings.Lines(s.Log()) {
-		// Only the machine can cause this one.
-		if !strings.Contains(line, "slow fdatasync") {
+		// The machine causes the first one, and the variables of the test runner, such as ETCD_BIN, cause the second.
+		if !strings.Contains(line, "slow fdatasync") && !strings.Contains(line, "unrecognized environment variable") {
 			require.NotContains(t, line, `"level":"warn"`)
 		}
 	}
