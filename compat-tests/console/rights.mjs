@@ -74,7 +74,7 @@ const tests = {
     await page.getByRole("table", { name: "Members" }).waitFor();
     // The certificates of this test last one day, so their expiry is announced. Nothing else is wrong.
     const findings = page.getByRole("region", { name: "Health" }).locator("p");
-    const others = findings.filter({ hasNotText: /certificate of .* expires on/ });
+    const others = findings.filter({ hasNotText: /certificate .* expires on/ });
     await others.first().waitFor({ state: "detached" });
     await page.close();
     console.close();
