@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"strconv"
@@ -71,7 +72,8 @@ func TestFaults(t *testing.T) {
 	go machine.observe(t.Context())
 	all, chosen := rows(), chosenVariants(t)
 	lines := make([]line, len(all))
-	permits := make(chan struct{}, setting(t, "ETCHED_FAULTS_AT_ONCE", 2))
+	// A row needs nearly one CPU, and without spare time the machine itself makes calls slow.
+	permits := make(chan struct{}, setting(t, "ETCHED_FAULTS_AT_ONCE", max(1, runtime.NumCPU()/2)))
 	var running sync.WaitGroup
 	for at, r := range all {
 		permits <- struct{}{}

@@ -289,7 +289,7 @@ fn robust() -> Plan {
     packages.iter().fold(rounds, |plan, package| plan.with_go("compat-tests", package))
 }
 
-/// Two rows of the table, which play at the same time, and the tests of its verdict.
+/// Two rows of the table, and the tests of its verdict.
 fn faults_main() -> Plan {
     timed_parts(&["--only=./^(leader-cut-off|follower-restart-firewall)$", "faults"])
 }
