@@ -276,9 +276,9 @@ fn a_leader_whose_disk_stalls_for_a_second_under_load_goes_on_leading_and_acknow
 /// etcd issue 15247.
 #[test]
 fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer() {
-    // With this timeout, the leader does not hand over during the stall.
-    let election_timeout = Duration::from_secs(4);
-    let cluster = Cluster::start_as(&Config { election_timeout, ..Config::default() });
+    // No follower wants to lead, so the leader does not hand over during the stall.
+    let features = vec![Feature { name: "AvoidLeadership", beta: false, enabled: true }];
+    let cluster = Cluster::start_as(&Config { features, ..Config::default() });
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 2 };
     let mut granted = cluster.leader().propose(RequestKind::LeaseGrant, &grant);
     assert!(cluster.is_done(&mut granted, PATIENCE));
