@@ -354,7 +354,7 @@ const tests = {
     try {
       await show(page, "#/keys");
       await page.getByText(`Alarm NOSPACE of member ${BigInt(header.member_id).toString(16)}`).waitFor();
-      await page.getByText(process.env.SERVER === "etched" ? "ends by itself" : "etcdctl alarm disarm").waitFor();
+      await page.getByText(process.env.SERVER === "etched" ? "If the alarm stays" : "etcdctl alarm disarm").waitFor();
     } finally {
       await alarm("DEACTIVATE");
     }
