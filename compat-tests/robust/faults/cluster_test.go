@@ -70,7 +70,7 @@ func startCluster(t *testing.T, r row, v variant, together *barrier) *cluster {
 		c.members, initial = append(c.members, m), append(initial, name+"="+m.peerURL)
 	}
 	for _, m := range c.members {
-		m.command = slices.Concat([]string{harness.Binary(string(v.kind)), "--name", m.name, "--data-dir", m.dataDir,
+		m.command = slices.Concat([]string{v.program(), "--name", m.name, "--data-dir", m.dataDir,
 			"--listen-client-urls", m.clientURL, "--advertise-client-urls", m.clientURL, "--listen-metrics-urls", m.metricsURL,
 			"--listen-peer-urls", m.peerURL, "--initial-advertise-peer-urls", m.peerURL,
 			"--initial-cluster", strings.Join(initial, ","),
@@ -199,10 +199,10 @@ func (c *cluster) waitUntil(age time.Duration) {
 	c.together.wait()
 }
 
-// violation reports a broken promise. Those of etcd fail no test.
+// violation reports a broken promise. Those of etcd and of an earlier release fail no test.
 func (c *cluster) violation(format string, values ...any) {
 	c.t.Helper()
-	if c.variant.kind == harness.Etcd {
+	if c.variant.kind == harness.Etcd || c.variant.name == earlierRelease.name {
 		c.t.Logf(format, values...)
 	} else {
 		c.t.Errorf(format, values...)

@@ -4,7 +4,7 @@
 //
 // Each row is a subtest of TestFaults. These variables change a run:
 //
-//	ETCHED_FAULTS_VARIANTS  some of etcd,etched,redirect
+//	ETCHED_FAULTS_VARIANTS  some of etcd,old,etched,redirect; old is the program ETCHED_OLD_BIN, and is not judged
 //	ETCHED_FAULTS_AT_ONCE   the number of rows that play at a time
 //	ETCHED_FAULTS_PLAYS     how often a row plays at most; see verdict_test.go
 //	ETCHED_FAULTS_OUT       the directory for table.md and the logs, in place of target/faults
@@ -50,6 +50,16 @@ var variants = []variant{
 	{onEtcd, harness.Etcd, nil},
 	{onEtched, harness.Etched, nil},
 	{onRedirect, harness.Etched, []string{"--feature-gates=RedirectClients=true"}},
+}
+
+// earlierRelease plays only if it is named.
+var earlierRelease = variant{"old", harness.Etched, nil}
+
+func (v variant) program() string {
+	if v.name == earlierRelease.name {
+		return os.Getenv("ETCHED_OLD_BIN")
+	}
+	return harness.Binary(string(v.kind))
 }
 
 func TestMain(m *testing.M) {
@@ -166,6 +176,11 @@ func chosenVariants(t *testing.T) (chosen []variant) {
 		return variants
 	}
 	for name := range strings.SplitSeq(names, ",") {
+		if name == earlierRelease.name {
+			harness.Needs(t, "$ETCHED_OLD_BIN")
+			chosen = append(chosen, earlierRelease)
+			continue
+		}
 		at := slices.IndexFunc(variants, func(v variant) bool { return v.name == name })
 		require.NotEqual(t, -1, at, "ETCHED_FAULTS_VARIANTS: no variant is called %q", name)
 		chosen = append(chosen, variants[at])
