@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -144,15 +145,20 @@ func startApart(c *cluster) {
 	}
 }
 
-// starve lets the target run for 20 ms in every 400.
+// starvedMembers counts the calls of starve.
+var starvedMembers atomic.Int64
+
+// starve lets the target run for 20 ms in every 400. The variants take turns, or they would share these 20 ms.
 func starve(c *cluster) {
+	const period, turns = 400 * time.Millisecond, 4
+	offset := time.Duration(starvedMembers.Add(1)%turns) * period / turns
 	ctx, cancel := context.WithCancel(c.t.Context())
 	c.endStarving = cancel
 	starved := c.target.process
 	go func() {
 		for pause(ctx, 20*time.Millisecond) {
 			starved.Signal(syscall.SIGSTOP)
-			pause(ctx, 380*time.Millisecond)
+			pause(ctx, period-(time.Duration(time.Now().UnixNano())+offset)%period)
 			starved.Signal(syscall.SIGCONT)
 		}
 	}()
