@@ -144,6 +144,17 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EtcdRequestsFail"}', value: 1}]
 
+  - name: one member is starved, and another one has had a short burst of load
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x30}
+      - {series: 'etched_recent_tick_delay_seconds{job="etcd", instance="a"}', values: 0.3x30}
+      - {series: 'etched_recent_tick_delay_seconds{job="etcd", instance="b"}', values: 0x18 0.3x2 0x8}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="EtcdMemberStarved", instance="a"}', value: 1}]
+
   - name: the disk of one member is slow
     interval: 1m
     input_series:

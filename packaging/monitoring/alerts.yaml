@@ -119,6 +119,17 @@ groups:
             faster one.
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-slow
 
+      - alert: EtcdMemberStarved
+        expr: etched_recent_tick_delay_seconds > 0.075
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The timers of {{ $labels.instance }} fire {{ $value | humanizeDuration }} late.
+          description: >-
+            The member gets too little CPU time, so its clients wait. On its machine, look for a CPU limit, other busy
+            programs and swapping.
+          runbook: docs/FAILOVER.md#slow-networks-and-slow-disks
+
       # How full is it? etcd compares the size of its whole file with the quota; etched, which has no go_info, only its
       # data. For etched 0.1.1 and older, the bytes in use come nearest to that.
       - alert: EtcdSpaceLow

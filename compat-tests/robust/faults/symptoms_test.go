@@ -62,7 +62,7 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 	case "frozen":
 		return symptoms{findings: ids("member-hangs"), probes: absent, alert: down.alert, cure: byRestart}
 	case "starved":
-		return symptoms{findings: ids("member-slow"), cure: byOperator, cause: "CPU"}
+		return symptoms{findings: ids("member-slow"), alert: "EtcdMemberStarved", cure: byOperator, cause: "CPU"}
 	case "cut-off", "cannot-receive", "cannot-send", "restart-firewall":
 		return cutOff
 	case "cut-from-one":

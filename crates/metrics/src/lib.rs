@@ -10,6 +10,7 @@ mod make;
 mod operation;
 pub mod peers;
 pub mod received;
+pub mod recent;
 
 use std::collections::HashSet;
 use std::sync::OnceLock;
@@ -92,6 +93,8 @@ pub struct Metrics {
     pub wal_write: Histogram,
     pub wal_fsync: Histogram,
     pub log_times: log_times::LogTimes,
+    /// How late the ticks of raft come. They wait for no disk, so this shows a lack of CPU time.
+    pub tick_delays: recent::RecentDurations,
     /// Time of one commit of the store.
     pub backend_commit: Histogram,
     /// Time of making and sending a snapshot.
@@ -376,6 +379,7 @@ impl Metrics {
                 14,
             ),
             log_times: log_times::LogTimes::default(),
+            tick_delays: recent::RecentDurations::default(),
             wal_fsync: histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",

@@ -80,6 +80,8 @@ fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
         (&syncs("+"), "disk-slow m3"),
         (&syncs(""), ""),
         ("etched_wal_recent_sync_seconds 0.4", "disk-slow m3"),
+        ("etched_recent_tick_delay_seconds 0.3", "member-slow m3"),
+        ("etched_recent_tick_delay_seconds 0.02", ""),
         ("etched_disk_available_bytes 0", "disk-low m3"),
         ("etched_certificate_reload_failed{port=\"peer\"} 1", "certificate-refused m3"),
         ("etched_certificate_reload_failed{port=\"peer\"} 0", ""),
@@ -105,6 +107,8 @@ fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
     assert_eq!(found(&with_third(timed(3, &[150; 20], &[450; 7]))), "");
     assert_eq!(found(&with_third(timed(3, &[1, 1900], &[1, 1900]))), "");
     assert_eq!(found(&with_third(Probe { own_delay: SPAN / 2, ..timed(3, PAUSES, PAUSES) })), "");
+    let late = |id| serving(id, "etched_recent_tick_delay_seconds 0.1");
+    assert_eq!(found(&report("m", [1, 2, 3].map(late))), "");
     assert_eq!(found(&with_third(timed(3, PAUSES, PAUSES))), "member-slow m3");
     assert_eq!(found(&with_third(timed(3, &[1], PAUSES))), "link-slow m3");
     assert_eq!(found(&report("m", [1, 2, 3].map(|id| timed(id, &[1], PAUSES)))), "link-slow m1");

@@ -27,6 +27,10 @@ pub(super) fn render(text: &mut String, shared: &Api) {
         waiting,
     );
     shared.member.metrics.log_times.render(text, clock::now());
+    let delay = shared.member.metrics.tick_delays.median(clock::now()).unwrap_or_default();
+    let help = "The median delay of the last ticks of raft.";
+    Family::new(text, "etched_recent_tick_delay_seconds", "gauge", help)
+        .sample("", delay.as_secs_f64());
     let compacts = shared.member.config.auto_compaction != AutoCompaction::Off
         || shared.member.config.has(Gate::CompactNearQuota);
     let help = "Whether the settings of this member compact the history.";

@@ -189,6 +189,7 @@ impl<D: Disk> RaftThread<D> {
         self.check_leadership_after_pause();
         let interval = self.shared.config.heartbeat_interval;
         let late = now.saturating_duration_since(self.next_tick);
+        self.shared.metrics.tick_delays.observe(now, late);
         if late > interval && self.node.is_leader() {
             self.shared.metrics.heartbeat_send_failures.inc();
             tracing::warn!(

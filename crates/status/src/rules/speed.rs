@@ -14,6 +14,8 @@ use crate::text::{millis, printable, size};
 
 /// As in the alert `EtcdSlowDisk`.
 const SLOW_SYNC_SECONDS: f64 = 0.1;
+/// As in the alert `EtcdMemberStarved`.
+const LATE_TICK_SECONDS: f64 = 0.075;
 /// Fewer pauses may be one election or one compaction.
 const PAUSES_MIN: usize = 3;
 /// A client is busy from so many requests, or bytes, in a second.
@@ -27,8 +29,10 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
         matches!(state, State::Serving | State::Running | State::CatchingUp | State::Stalled)
     });
     let members: Vec<_> = members.into_iter().filter(|member| member.responds()).collect();
-    let mut findings: Vec<_> =
-        members.iter().filter_map(|it| starved(it).or_else(|| slow_disk(it))).collect();
+    let mut findings: Vec<_> = members
+        .iter()
+        .filter_map(|it| starved(it).or_else(|| late_ticks(it, &members)).or_else(|| slow_disk(it)))
+        .collect();
     // A slow member delays the reads of the others too, and so does a flood.
     let is_explained = !findings.is_empty();
     findings.extend(members.iter().filter_map(|member| flood(member, is_explained)));
@@ -76,6 +80,15 @@ fn starved(member: &Member) -> Option<Finding> {
         member,
         format!("Calls that need neither its disk nor another member {pauses}."),
     ))
+}
+
+/// etched measures its own delay. That shows starvation also if all calls are evenly slow, or none completes.
+fn late_ticks(member: &Member, all: &[&Member]) -> Option<Finding> {
+    let delay = |member: &Member| member.probe.value("etched_recent_tick_delay_seconds");
+    let seconds = delay(member).filter(|seconds| *seconds > LATE_TICK_SECONDS)?;
+    // The metric covers about two seconds. A burst of load of that length delays all members.
+    let stands_out = all.iter().any(|other| delay(other).unwrap_or(0.0) < seconds / 4.0);
+    stands_out.then(|| slow_member(member, format!("Its timers fire {} late.", millis(seconds))))
 }
 
 pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {

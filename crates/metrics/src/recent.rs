@@ -1,0 +1,32 @@
+//! The median of the last few durations. It shows the present state, which a histogram since the start does not.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// An older sample is overwritten.
+pub(crate) const SAMPLES_MAX: usize = 9;
+/// One long sample says little.
+const SAMPLES_MIN: usize = 3;
+/// Older samples do not count, so that an idle member forgets a fault that has passed.
+pub(crate) const AGE_MAX: Duration = Duration::from_secs(20);
+
+/// The time and the value of each sample, the newest first.
+#[derive(Debug, Default)]
+pub struct RecentDurations(Mutex<[Option<(Instant, Duration)>; SAMPLES_MAX]>);
+
+impl RecentDurations {
+    pub fn observe(&self, now: Instant, duration: Duration) {
+        let mut samples = self.0.lock();
+        samples.rotate_right(1);
+        samples[0] = Some((now, duration));
+    }
+
+    pub fn median(&self, now: Instant) -> Option<Duration> {
+        let samples = *self.0.lock();
+        let recent = samples.iter().flatten().filter(|(at, _)| now.duration_since(*at) < AGE_MAX);
+        let mut recent: Vec<_> = recent.map(|(_, duration)| *duration).collect();
+        recent.sort();
+        (recent.len() >= SAMPLES_MIN).then(|| recent[recent.len() / 2])
+    }
+}
