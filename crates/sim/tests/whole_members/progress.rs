@@ -195,7 +195,11 @@ fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
     let request = 2 * world.round_trip() + config.heartbeat_interval;
     let handover = 2 * config.election_timeout + 2 * request;
     let outage = match fault {
-        Fault::HangingLeaderLog => DISK_STALL_MAX + handover,
+        // An append is late after a second, and the leader then waits for one election timeout.
+        Fault::HangingLeaderLog => {
+            (Duration::from_secs(1) + config.election_timeout + request).min(DISK_STALL_MAX)
+                + handover
+        }
         Fault::HangingLeaderFlusher => DISK_STALL_MAX + handover + 4 * request,
         // Apply hangs at its first read, and the flusher may notice first.
         Fault::HangingLeaderStore => config.request_timeout() + handover + 4 * request,
