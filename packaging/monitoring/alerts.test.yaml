@@ -167,6 +167,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EtcdSlowDisk", instance="a"}', value: 1}]
 
+  - name: the pages of etched are half empty, and exceed the quota although its data do not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etched", instance="a"}', values: 1x30}
+      - {series: 'etcd_server_quota_backend_bytes{job="etched", instance="a"}', values: 1000x30}
+      - {series: 'etched_quota_used_bytes{job="etched", instance="a"}', values: 600x30}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etched", instance="a"}', values: 1100x30}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
+
   - name: the file of an etcd is nearly as large as the quota, though little of it is in use
     interval: 1m
     input_series:

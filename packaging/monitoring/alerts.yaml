@@ -148,8 +148,9 @@ groups:
 
       - alert: EtcdSpaceFillsUp
         expr: >-
-          predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[1h], 4 * 3600) > (etcd_server_quota_backend_bytes > 0)
-          and etcd_mvcc_db_total_size_in_use_in_bytes > 0.5 * etcd_server_quota_backend_bytes
+          (predict_linear(etched_quota_used_bytes[1h], 4 * 3600) or predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[1h], 4 * 3600))
+          > (etcd_server_quota_backend_bytes > 0)
+          and (etched_quota_used_bytes or etcd_mvcc_db_total_size_in_use_in_bytes) > 0.5 * etcd_server_quota_backend_bytes
         for: 15m
         labels: {severity: critical}
         annotations:
