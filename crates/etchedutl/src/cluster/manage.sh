@@ -336,11 +336,12 @@ require_tls() {
     status
 }
 
+case ${1:-} in '' | -h | --help) usage ;; esac
 trap finish EXIT
 trap 'exit 1' HUP INT TERM
 [ -s "$dir/members.txt" ] || fail "$dir is not a folder of etchedutl cluster."
 command -v etchedutl >/dev/null || fail "etchedutl is not installed."
-case ${1:-} in '' | start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
+case $1 in start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
 case $patience in *[!0-9]*) fail "ETCHED_WAIT must be a number of seconds." ;; esac
 case "$# $*" in
     '1 start') install_all start; status ;;
