@@ -109,7 +109,7 @@ func returnFaults() []row {
 		{name: "restart-snapshot", flags: shortLog, inject: behind, heal: unthrottle, confirm: hasSnapshot},
 		{name: "restart-firewall", inject: restartAfter(func(c *cluster) { c.filterLinks(drop, drop) }), heal: reconnect},
 		{name: "restart-wrong-certificate", inject: restartAfter(func(c *cluster) { c.target.certify(newAuthority(c.t)) }),
-			heal: func(c *cluster) { kill(c.target); c.target.certify(c.authority); c.target.start() }},
+			heal: func(c *cluster) { c.target.stop(); c.target.certify(c.authority); c.target.start() }},
 		{name: "snapshot-while-running", flags: shortLog, inject: fallBehind, heal: nothing, confirm: hasSnapshot},
 		{name: "repair", prepare: writeBulk, inject: restartAfter(damageStore), heal: endRepair,
 			confirm: func(c *cluster) { c.expectInLog("repairs itself", c.variant.kind == harness.Etched) }},

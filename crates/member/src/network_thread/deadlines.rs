@@ -1,7 +1,7 @@
 //! Deadlines of requests: one timer for all requests of a network thread.
 //!
 //! ```text
-//! Within::poll ──register──> TimerQueue (by deadline) ──first one is due──> run() ──> wakes the future
+//! Timeout::poll ─register──> TimerQueue (by deadline) ──first one is due──> run() ──> wakes the future
 //! ```
 //! A runtime timer per request would wake the thread's poller for nearly every request, because the newest timer is
 //! often the only one. Here, a request that completes in time only inserts and removes a map entry. The thread's timer
