@@ -296,6 +296,7 @@ pub(crate) async fn serve(
     stream: AcceptedStream,
     stop: watch::Receiver<bool>,
 ) {
+    let is_client = endpoint.service != Service::Http(PortKind::Peer);
     let info = |local, remote: Option<SocketAddr>| {
         let requests = shared.clients.counters_for(remote.map(|remote| remote.ip()));
         Rc::new(v3rpc::ConnectionInfo {
@@ -305,6 +306,7 @@ pub(crate) async fn serve(
             origins: etched_net::origin::CallerResolver::default(),
             redirects: v3rpc::Redirects::default(),
             stop,
+            drain_guard: is_client.then(|| shared.draining.subscribe()).into(),
         })
     };
     let result = match stream {
@@ -315,7 +317,7 @@ pub(crate) async fn serve(
                 let _ = stream.set_nodelay(true);
                 let _ = set_keepalive(&stream);
                 #[cfg(target_os = "linux")]
-                if endpoint.service != Service::Http(PortKind::Peer) {
+                if is_client {
                     crate::memory_limit::limit_socket(&stream, shared.member.raft.budgets.limit);
                 }
                 let remote = stream.peer_addr().ok().map(tcp::canonical);

@@ -47,6 +47,8 @@ pub struct Api {
     pub methods: MethodCounters,
     /// Counters of each client.
     pub clients: Clients,
+    /// Each client connection has a receiver, while a stop would wait for it.
+    pub draining: tokio::sync::watch::Sender<()>,
     certificate_expiries: Box<CertificateExpiries>,
 }
 
@@ -85,6 +87,7 @@ impl Api {
             hashes: Arc::new(Semaphore::new(PEER_HASHES_MAX)),
             methods: MethodCounters::new(),
             clients: Clients::default(),
+            draining: tokio::sync::watch::Sender::new(()),
             certificate_expiries: Box::new(Vec::new),
         }
     }

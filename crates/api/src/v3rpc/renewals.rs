@@ -36,7 +36,7 @@ use etched_net::origin::CallContext;
 
 /// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
 const BATCH_MAX: usize = 2048;
-/// At a stop, a stream still takes renewals for this time. Many clients open a stream for each renewal.
+/// At a stop, a stream still takes renewals for at least this time. Many clients open a stream for each renewal.
 const STOP_GRACE: Duration = Duration::from_millis(300);
 
 pub(super) fn keep_alive(
@@ -72,6 +72,9 @@ async fn run(
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
         sleep(STOP_GRACE).await;
+        // A slow client prolongs the stop, and a client without another endpoint must not lose its lease meanwhile.
+        connection.drain_guard.take();
+        shared.draining.closed().await;
     });
     while end.is_none() || !renewals.is_empty() {
         let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
@@ -79,9 +82,9 @@ async fn run(
         tokio::select! {
             biased;
             () = &mut stop, if end.is_none() => {
-                // Go's client repeats its renewals. Others get their responses first, as from etcd.
-                if client == Client::Go {
-                    return Err(Error::Stopped.into());
+                // Go's client repeats a redirected renewal. Others get their responses first, as from etcd.
+                if client == Client::Go && !renewals.is_empty() {
+                    return Err(Error::Redirect.into());
                 }
                 end = Some(Err(Error::Stopped.into()));
             }

@@ -1,5 +1,6 @@
 //! One gRPC call: its message, its deadline and its end.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -55,6 +56,8 @@ pub struct ConnectionInfo {
     pub redirects: Redirects,
     /// Becomes true when the server stops.
     pub stop: watch_channel::Receiver<bool>,
+    /// A receiver of [`Api::draining`]. None for a connection of another member.
+    pub drain_guard: Cell<Option<watch_channel::Receiver<()>>>,
 }
 
 /// Waits until the server stops.
