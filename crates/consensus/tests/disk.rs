@@ -301,6 +301,26 @@ fn a_leader_stays_while_all_disks_are_slow() {
 }
 
 #[test]
+fn a_leader_stays_while_its_appends_wait_behind_a_slow_sync() {
+    // Each sync takes three seconds, and covers only the appends from before its beginning.
+    let (mut group, mut syncing) = (Group::led_by(1, &[1, 2, 3]), [None; 3]);
+    for tick in 0..150 {
+        for (id, syncing) in (1..).zip(&mut syncing).filter(|_| tick == 0 || tick % 30 == 1) {
+            let member = group.at(id);
+            member.disk_works = false;
+            let next = member.appends.drain(..).next_back().map(|append| append.number);
+            if let Some(number) = std::mem::replace(syncing, next) {
+                member.node.persisted(number);
+            }
+        }
+        group.propose(1, "a");
+        group.tick(1);
+        group.run();
+        assert!(group.at(1).node.is_leader(), "{tick}");
+    }
+}
+
+#[test]
 fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_follows() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;

@@ -12,7 +12,7 @@ use super::Node;
 use super::fitness::{Fitness, TickInput, TransferDecision, TransferReason};
 use crate::message;
 
-/// A leader gives up if its oldest append is not on disk after this time.
+/// A leader gives up if appends wait, and its disk completes none for this time.
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
 /// An append that takes longer is late.
 const APPEND_LATE: Duration = Duration::from_secs(1);
@@ -28,6 +28,8 @@ pub(crate) struct Stall {
     overtaken_ticks: usize,
     /// Whether it has begun a transfer during these ticks. It takes no proposals during one, so it tries only once.
     has_tried: bool,
+    /// When the disk has last completed an append.
+    pub(crate) persisted_at: Duration,
 }
 
 impl Stall {
@@ -44,7 +46,9 @@ impl Node {
 
     /// Whether this leader has waited too long for its disk or its links, and other members could lead.
     pub(crate) fn check_stalled(&mut self) -> bool {
-        let stalls = (self.disk_wait_time() >= DISK_STALL_MAX || self.stall.is_cut_off)
+        // On a slow disk, an append also waits for the sync before its own.
+        let silence = self.disk_wait_time().min(self.now.saturating_sub(self.stall.persisted_at));
+        let stalls = (silence >= DISK_STALL_MAX || self.stall.is_cut_off)
             && self.is_leader()
             && !self.raw.raft.prs().is_singleton();
         if !stalls {
