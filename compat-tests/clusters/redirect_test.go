@@ -18,6 +18,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -114,6 +115,25 @@ func TestAMemberThatHasNotJoinedServesOnlyClientsWithoutAChoice(t *testing.T) {
 		watcher.Close()
 	}
 	require.True(t, hasRefused(lost, "Watch"))
+	for n := range 3 {
+		list, err := all.GetStream(soon(t), fmt.Sprint("k", n))
+		require.NoError(t, err)
+		_, err = clientv3.GetStreamToGetResponse(list)
+		require.NoError(t, err)
+	}
+	require.True(t, hasRefused(lost, "RangeStream"))
+	for c, isCurrent := range map[*clientv3.Client]bool{all: true, single: false} {
+		for range 3 {
+			snapshot, err := c.SnapshotWithVersion(soon(t))
+			require.NoError(t, err)
+			file, err := io.ReadAll(snapshot.Snapshot)
+			require.NoError(t, err)
+			require.Equal(t, isCurrent, strings.Contains(string(file), "counted"))
+		}
+	}
+	health, err := healthpb.NewHealthClient(lost.Dial(t)).Check(soon(t), &healthpb.HealthCheckRequest{})
+	require.NoError(t, err)
+	require.Equal(t, healthpb.HealthCheckResponse_NOT_SERVING, health.Status)
 }
 
 func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {

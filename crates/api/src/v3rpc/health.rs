@@ -1,5 +1,5 @@
-//! `grpc.health.v1.Health`: a server that answers is healthy, except during a defragmentation with the gate
-//! StopGRPCServiceOnDefrag.
+//! `grpc.health.v1.Health`: a server that answers is healthy, except before it has joined its cluster, and during a
+//! defragmentation with the gate StopGRPCServiceOnDefrag.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -56,7 +56,11 @@ const NOT_SERVING: i32 = 2;
 const SERVICE_UNKNOWN: i32 = 3;
 
 fn serving_status(phase: Phase) -> i32 {
-    if phase.has(Impairment::Defragmenting) { NOT_SERVING } else { SERVING }
+    if phase.has(Impairment::Unpublished) || phase.has(Impairment::Defragmenting) {
+        NOT_SERVING
+    } else {
+        SERVING
+    }
 }
 
 pub(super) async fn check(shared: Arc<Api>, request: CheckRequest) -> Result<Framed, Status> {

@@ -158,7 +158,7 @@ fn dispatch_with_credentials(
                 () = redirect::until_unfit(&call) => true,
             };
             if is_redirected {
-                return redirect::respond(call);
+                return call.finish(Err(Error::Redirect.into()));
             }
             dispatch(call.with_credentials(&credentials), request, credentials).await
         })

@@ -139,7 +139,7 @@ impl Call {
         let (body, origin, _intake) = self.read_unary_body(reader).await?;
         if redirect::applies(self) {
             // Boxed, because the future of a call should be small.
-            Box::pin(redirect::admit_unary(self, &body)).await?;
+            Box::pin(redirect::admit(self, &body)).await?;
         }
         let request = PendingRequest::begin(body.clone());
         let result = match handler(Arc::clone(&self.shared), origin, body).await {
@@ -206,12 +206,15 @@ impl Call {
             .await?
             .ok_or_else(|| Status::internal("unexpected EOF"))?;
         self.guard.on_request(&body);
-        let message = decode_streamed(self.method, body)?;
+        let message = decode_streamed(self.method, body.clone())?;
         if intake::next(&self.shared, self.origin, &mut reader).await?.is_some() {
             return Err(Status::internal(
                 "cardinality violation: received multiple request messages for \
                  non-client-streaming RPC",
             ));
+        }
+        if redirect::applies(self) {
+            redirect::admit(self, &body).await?;
         }
         Ok(message)
     }
@@ -257,7 +260,9 @@ impl Call {
             }
             Err(status) => {
                 self.guard.fail(&status);
-                grpc::error(&status)
+                let mut response = grpc::error(&status);
+                redirect::mark_refused_stream(self.method, &status, &mut response);
+                response
             }
         }
     }

@@ -43,6 +43,10 @@ const ATTEMPTS_MIN: u32 = 10;
 const DEADLINE_PRECISION: Duration = Duration::from_millis(125);
 /// The next attempt of a call comes within this time, also from far away.
 const ATTEMPT_GAP_MAX: Duration = Duration::from_millis(400);
+/// From nearby, it comes within this time. The equal calls of a loop that polls come later.
+const PROMPT_GAP_MAX: Duration = Duration::from_millis(100);
+/// When two different local reads were admitted in a row, those of the same connection are served at once for this time.
+const SERVE_LOCAL_READS_FOR: Duration = Duration::from_secs(3);
 /// Most refused calls that a connection remembers. Further ones are refused at each attempt.
 const CALLS_MAX: usize = 4096;
 
@@ -67,13 +71,13 @@ impl Client {
             Method::HealthCheck if headers.contains_key(FITNESS_PROBE) => Self::Probe,
             // These concern the member that gets them.
             Method::Status
-            | Method::Snapshot
             | Method::Hash
             | Method::HashKv
             | Method::Defragment
             | Method::MoveLeader
             | Method::HealthCheck
-            | Method::HealthList => Self::Other,
+            | Method::HealthList
+            | Method::HealthWatch => Self::Other,
             _ if head.client_version.is_some() && !head.through_gateway => Self::Go,
             _ => Self::Other,
         }
@@ -86,12 +90,25 @@ pub struct Redirects(RefCell<Attempts>);
 
 #[derive(Debug, Default)]
 struct Attempts {
-    /// The first and the last attempt of each call, and their number, by a hash of its request and its deadline.
-    calls: HashMap<u64, (Instant, Instant, u32)>,
+    /// The key is a hash of the request and its deadline.
+    calls: HashMap<u64, RefusedCall>,
+    /// The key of the last local read that kept coming back.
+    last_local_read: Option<u64>,
+    serves_local_reads_until: Option<Instant>,
     /// All attempts so far.
     count: u64,
     /// The end of a delayed handshake, or else the first attempt.
     since: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RefusedCall {
+    first_attempt: Instant,
+    last_attempt: Instant,
+    /// Each attempt in time adds one, and each late one subtracts one.
+    score: u32,
+    /// Only that of a stream.
+    deadline: Option<Instant>,
 }
 
 impl Redirects {
@@ -105,24 +122,64 @@ impl Redirects {
 }
 
 impl Attempts {
-    /// Records an attempt. Returns whether its call has been coming back for [`ADMIT_AFTER`].
-    fn record(&mut self, request: (&str, &[u8]), deadline: Option<Instant>, now: Instant) -> bool {
+    fn key(&mut self, request: (&str, &[u8]), deadline: Option<Instant>, now: Instant) -> u64 {
         let since = *self.since.get_or_insert(now);
         let interval = deadline.map(|at| (at - since).as_millis() / DEADLINE_PRECISION.as_millis());
-        let key = self.calls.hasher().hash_one((request, interval));
-        let is_recent = |last: Instant| now - last < ATTEMPT_GAP_MAX;
+        self.calls.hasher().hash_one((request, interval))
+    }
+
+    fn recent(&self, key: u64, now: Instant) -> Option<RefusedCall> {
+        self.calls.get(&key).copied().filter(|call| now - call.last_attempt < ATTEMPT_GAP_MAX)
+    }
+
+    /// Records an attempt. Returns whether its call has been coming back for [`ADMIT_AFTER`], mostly within `gap_max`.
+    fn record(&mut self, key: u64, gap_max: Duration, now: Instant) -> bool {
         self.count += 1;
         if self.count.is_multiple_of(64) {
-            self.calls.retain(|_, (_, last, _)| is_recent(*last));
+            self.calls.retain(|_, call| now - call.last_attempt < ATTEMPT_GAP_MAX);
         }
-        let known = self.calls.remove(&key).filter(|(_, last, _)| is_recent(*last));
-        let (first, count) = known.map_or((now, 1), |(first, _, count)| (first, count + 1));
-        let is_admitted = now - first >= ADMIT_AFTER && count >= ATTEMPTS_MIN;
+        let new = RefusedCall { first_attempt: now, last_attempt: now, score: 0, deadline: None };
+        let mut call = self.recent(key, now).unwrap_or(new);
+        let is_in_time = now - std::mem::replace(&mut call.last_attempt, now) < gap_max;
+        call.score = if is_in_time { call.score + 1 } else { call.score.saturating_sub(1) };
+        let age = now - call.first_attempt;
+        let is_admitted = age >= ADMIT_AFTER && call.score >= ATTEMPTS_MIN;
+        self.calls.remove(&key);
         // Equal calls that began together share an entry, so it outlasts the first admission.
-        if (!is_admitted || now - first < ADMIT_AFTER + HOLD) && self.calls.len() < CALLS_MAX {
-            self.calls.insert(key, (first, now, count));
+        if (!is_admitted || age < ADMIT_AFTER + HOLD) && self.calls.len() < CALLS_MAX {
+            self.calls.insert(key, call);
         }
         is_admitted
+    }
+
+    /// The same for a local read. An export from the last member would crawl if each of its pages had to keep coming back.
+    fn record_local_read(&mut self, key: u64, now: Instant) -> bool {
+        if self.serves_local_reads_until.is_some_and(|until| now < until) {
+            return true;
+        }
+        let is_admitted = self.record(key, ATTEMPT_GAP_MAX, now);
+        if is_admitted && self.last_local_read.replace(key).is_some_and(|last| last != key) {
+            self.serves_local_reads_until = Some(now + SERVE_LOCAL_READS_FOR);
+        }
+        is_admitted
+    }
+
+    /// Records a stream that gRPC repeats once. Returns whether this may be the repetition.
+    fn record_stream(
+        &mut self,
+        request: (&str, &[u8]),
+        deadline: Option<Instant>,
+        now: Instant,
+    ) -> bool {
+        let key = self.key(request, None, now);
+        let is_same_call =
+            |call: RefusedCall| deadline <= call.deadline.map(|at| at + 2 * SHORT_HOLD);
+        if self.recent(key, now).is_some_and(is_same_call) {
+            return true;
+        }
+        self.record(key, Duration::ZERO, now);
+        self.calls.entry(key).and_modify(|call| call.deadline = deadline);
+        false
     }
 
     /// Whether the only call of this connection has been waiting for the handshake, as that of etcdctl does.
@@ -161,8 +218,9 @@ fn misses_events(call: &Call) -> fn(Phase) -> bool {
 pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
     let member = &call.shared.member;
     let has_gate = member.config.has(Gate::RedirectClients);
-    // Other streaming calls are not repeated.
-    let is_repeated = !matches!(call.method, Method::RangeStream | Method::Observe);
+    // `admit` decides on these streams.
+    let is_repeated =
+        !matches!(call.method, Method::RangeStream | Method::Observe | Method::Snapshot);
     let is_unfit =
         |phase: Phase| phase.has(Impairment::Unpublished) || has_gate && phase.is_unfit();
     member
@@ -172,43 +230,63 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
     tokio::time::sleep(HOLD).await;
 }
 
-/// The response to a call that is redirected before its dispatch.
-pub(in crate::v3rpc) fn respond(call: Call) -> Response<Body> {
-    let is_stream = matches!(call.method, Method::Watch | Method::LeaseKeepAlive);
-    let mut response = call.finish(Err(Error::Redirect.into()));
-    if is_stream {
-        // After a status, the client would log in again. With two endpoints, the login would then always take the other
-        // member, and the stream this one. gRPC repeats a refused stream by itself.
+/// Lets gRPC itself repeat a redirected stream, once.
+///
+/// After a status, Go's client would give RangeStream and Observe up. For the others it would log in again. With two endpoints,
+/// the login would then always take the other member, and the stream this one.
+pub(super) fn mark_refused_stream(method: Method, status: &Status, response: &mut Response<Body>) {
+    use Method::{LeaseKeepAlive, Observe, RangeStream, Watch};
+    if matches!(method, Watch | LeaseKeepAlive | RangeStream | Observe)
+        && status.message() == Error::Redirect.status().1
+    {
         response.extensions_mut().insert(RefusedStream);
     }
-    response
 }
 
-/// Decides on a unary call for which [`applies`] holds.
-pub(super) async fn admit_unary(call: &Call, body: &Bytes) -> Result<(), Status> {
+/// Decides on a call with one request message, for which [`applies`] holds.
+pub(super) async fn admit(call: &Call, body: &Bytes) -> Result<(), Status> {
     if call.client == Client::Probe {
         return Err(Error::NoLeader.into());
     }
     let (is_local, now) = (is_local_read(call.method, body), Instant::now());
-    if is_local && call.shared.member.lifecycle.is_published() {
+    let is_published = call.shared.member.lifecycle.is_published();
+    if is_local && is_published {
         return Ok(());
     }
-    let attempts = &call.connection.redirects.0;
-    let persists = attempts.borrow_mut().record((call.method.path(), body), call.deadline, now);
-    if is_local {
-        if persists || call.deadline.is_some_and(|at| at - now < HOLD) {
-            return Ok(());
+    let (attempts, request) = (&call.connection.redirects.0, (call.method.path(), &body[..]));
+    if matches!(call.method, Method::RangeStream | Method::Observe) {
+        // A second refusal would fail the call.
+        if !attempts.borrow_mut().record_stream(request, call.deadline, now) {
+            return Err(Error::Redirect.into());
         }
-        let has_waited = || attempts.borrow().has_waited_for_handshake(now);
-        let refused = refuse(call, if has_waited() { HOLD } else { SHORT_HOLD }).await;
-        return if has_waited() { Ok(()) } else { refused };
+        return if is_local { Ok(()) } else { wait_until_published(call).await };
     }
+    let key = attempts.borrow_mut().key(request, call.deadline, now);
+    if is_local {
+        return admit_local_read(call, key, now).await;
+    }
+    let persists = attempts.borrow_mut().record(key, PROMPT_GAP_MAX, now);
     match call.deadline {
-        // Attempts without a deadline look like the calls of a loop, which would then hang here.
-        None => refuse(call, HOLD).await,
-        Some(_) if !persists => refuse(call, SHORT_HOLD).await,
-        Some(_) => wait_until_published(call).await,
+        // These attempts look like the calls of a fast loop. The gate says that clients have a choice.
+        None if is_published => refuse(call, HOLD).await,
+        _ if persists => wait_until_published(call).await,
+        _ => refuse(call, SHORT_HOLD).await,
     }
+}
+
+async fn admit_local_read(call: &Call, key: u64, now: Instant) -> Result<(), Status> {
+    let attempts = &call.connection.redirects.0;
+    let persists = match call.deadline {
+        Some(_) => attempts.borrow_mut().record_local_read(key, now),
+        // This may be a loop, which says nothing about the other reads.
+        None => attempts.borrow_mut().record(key, ATTEMPT_GAP_MAX, now),
+    };
+    if persists || call.deadline.is_some_and(|at| at - now < HOLD) {
+        return Ok(());
+    }
+    let has_waited = || attempts.borrow().has_waited_for_handshake(now);
+    let refused = refuse(call, if has_waited() { HOLD } else { SHORT_HOLD }).await;
+    if has_waited() { Ok(()) } else { refused }
 }
 
 /// Opens a stream of watches or renewals, unless another member should.
@@ -218,7 +296,7 @@ pub(in crate::v3rpc) fn stream(
 ) -> ResponseFuture {
     Box::pin(async move {
         if applies(&call) && refuse(&call, HOLD).await.is_err() {
-            return respond(call);
+            return call.finish(Err(Error::Redirect.into()));
         }
         let admitted = match call.method {
             // It would be silent, and its client would believe that nothing changes.
@@ -232,7 +310,15 @@ pub(in crate::v3rpc) fn stream(
         if (call.client, call.method) == (Client::Go, Method::Watch)
             && member.config.has(Gate::RedirectClients)
         {
-            return end_when(&member.lifecycle, misses_events(&call), Error::Redirect, open(call));
+            // A quiet watch resumes at its last event, which may be compacted. So a short pause must not move it.
+            let lasting = 2 * member.config.election_timeout;
+            return end_when(
+                &member.lifecycle,
+                misses_events(&call),
+                lasting,
+                Error::Redirect,
+                open(call),
+            );
         }
         open(call)
     })
@@ -256,12 +342,14 @@ async fn wait_until_published(call: &Call) -> Result<(), Status> {
 fn is_local_read(method: Method, body: &Bytes) -> bool {
     let body = body.clone();
     match method {
-        Method::Range => pb::RangeRequest::decode(body).is_ok_and(|range| range.serializable),
+        Method::Range | Method::RangeStream => {
+            pb::RangeRequest::decode(body).is_ok_and(|range| range.serializable)
+        }
         Method::Txn => pb::TxnRequest::decode(body).is_ok_and(|txn| check::is_serializable(&txn)),
         Method::MemberList => {
             pb::MemberListRequest::decode(body).is_ok_and(|list| !list.linearizable)
         }
-        Method::LeaseLeases => true,
+        Method::LeaseLeases | Method::Snapshot => true,
         _ => false,
     }
 }
@@ -274,18 +362,38 @@ mod tests {
     fn first_admitted(gap: u64, drift: u64) -> Option<u64> {
         let (mut attempts, start) = (Attempts::default(), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
-        (0..100).find(|n| attempts.record(("Put", b"k"), Some(at(60_000 + n * drift)), at(n * gap)))
+        (0..100).find(|n| {
+            let key = attempts.key(("Put", b"k"), Some(at(60_000 + n * drift)), at(n * gap));
+            attempts.record(key, PROMPT_GAP_MAX, at(n * gap))
+        })
     }
 
     #[test]
     fn a_call_that_keeps_coming_back_is_admitted() {
         assert_eq!(first_admitted(35, 0), Some(15));
-        assert_eq!(first_admitted(200, 0), Some(9));
+        assert_eq!(first_admitted(70, 0), Some(9));
     }
 
     #[test]
     fn the_equal_calls_of_a_loop_are_not_admitted() {
         assert_eq!(first_admitted(35, 35), None);
-        assert_eq!(first_admitted(500, 0), None);
+        assert_eq!(first_admitted(110, 0), None);
+    }
+
+    #[test]
+    fn local_reads_are_served_at_once_only_after_two_different_ones_came_back() {
+        let (mut attempts, mut now) = (Attempts::default(), Instant::now());
+        let mut refusals = |key, pause| {
+            now += pause;
+            (0..100).find(|_| {
+                now += Duration::from_millis(200);
+                attempts.record_local_read(key, now)
+            })
+        };
+        assert_eq!(
+            [1, 1, 1, 2, 3].map(|key| refusals(key, Duration::ZERO)),
+            [9, 9, 9, 9, 0].map(Some)
+        );
+        assert_eq!(refusals(4, SERVE_LOCAL_READS_FOR), Some(9));
     }
 }
