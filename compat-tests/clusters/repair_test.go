@@ -74,7 +74,7 @@ func page(s *Server, path string) string {
 func awaitVoter(t *testing.T, s *Server, kind string, repairs int) {
 	t.Helper()
 	defer func(began time.Time) { t.Logf("%s %d: it votes after %v", kind, repairs, time.Since(began)) }(time.Now())
-	Within(t, 90*time.Second, "a repaired voter", func() bool {
+	WithinSlowly(t, 90*time.Second, "a repaired voter", func() bool {
 		require.True(t, s.Alive(), "it has ended")
 		return strings.Contains(page(s, "/metrics"), fmt.Sprintf("etched_repairs_total{kind=%q} %d\n", kind, repairs)) &&
 			page(s, "/readyz") == "ok\n"

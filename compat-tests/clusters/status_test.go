@@ -52,7 +52,7 @@ func (c statusCommand) run(flags ...string) (report statusReport) {
 func (c statusCommand) await(what string, holds func(statusReport) bool) (report statusReport) {
 	c.t.Helper()
 	began := time.Now()
-	Within(c.t, 2*time.Minute, what, func() bool {
+	WithinSlowly(c.t, 2*time.Minute, what, func() bool {
 		// On a busy machine, each attempt gives the members more time.
 		report = c.run(fmt.Sprint("--command-timeout=", (time.Since(began) / 2).Round(time.Second)))
 		return holds(report)
@@ -88,7 +88,7 @@ func (c statusCommand) healthy() statusReport {
 // follow runs the command of a finding.
 func (f statusFinding) follow(t *testing.T, at *Server) {
 	t.Helper()
-	Within(t, time.Minute, f.Command, func() bool {
+	WithinSlowly(t, time.Minute, f.Command, func() bool {
 		command := exec.CommandContext(t.Context(), "sh", "-c", strings.ReplaceAll(f.Command, "etcdctl", `"$0"`), Binary("etcdctl"))
 		command.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+at.Client)
 		return command.Run() == nil

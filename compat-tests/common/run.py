@@ -207,7 +207,8 @@ class Bench:
 
     def __init__(self, built, server, logs, shape):
         self.suite, self.fixtures = build(built, shape.own, shape.proxy)
-        self.environment = {**without_etcd_variables(), **shape.environment}
+        # The suite starts etcdctl for each call. With a larger heap, it ends before its first garbage collection.
+        self.environment = {**without_etcd_variables(), **shape.environment, "GOGC": "400"}
         self.members = shape.members or 3
         self.logs = os.path.join(logs, shape.name)
         os.makedirs(self.logs, exist_ok=True)

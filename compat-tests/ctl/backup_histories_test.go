@@ -84,7 +84,7 @@ func (h *backupHistory) happen() {
 		h.Log(name)
 		faults[name]()
 		last := h.write()
-		harness.Within(h, 2*patience, "health after "+name, func() bool {
+		harness.WithinSlowly(h, 2*patience, "health after "+name, func() bool {
 			if h.holds() >= last {
 				return true
 			}

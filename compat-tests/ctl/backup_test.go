@@ -85,7 +85,7 @@ func (b backups) reaches(t *testing.T, from *Case) int64 {
 // stores waits until a revision is in the backup.
 func (b backups) stores(t *testing.T, revision int64) {
 	t.Helper()
-	harness.Within(t, patience, fmt.Sprintf("revision %d in the backup", revision), func() bool {
+	harness.WithinSlowly(t, patience, fmt.Sprintf("revision %d in the backup", revision), func() bool {
 		var status struct{ Revision int64 }
 		said, err := b.command("status", "--from", b.place, "--timeline", b.only, "-w", "json").Output()
 		return err == nil && json.Unmarshal(said, &status) == nil && status.Revision >= revision
@@ -237,7 +237,7 @@ func TestABackupInAnObjectStoreSurvivesItsFaults(t *testing.T) {
 	failures := strings.Count(running.stderr.String(), "; trying again")
 	store.setQuota("1")
 	putMegabytes(from, 2)
-	harness.Within(t, patience, "a refused piece", func() bool {
+	harness.WithinSlowly(t, patience, "a refused piece", func() bool {
 		store.shell("s3.bucket.quota.enforce -apply")
 		from.Put("full", "1")
 		return strings.Count(running.stderr.String(), "; trying again") > failures

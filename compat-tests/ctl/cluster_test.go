@@ -259,7 +259,7 @@ func TestMembersAreChangedByCommandsAlike(t *testing.T) {
 		add := func(args ...string) string {
 			c.Helper()
 			id := ""
-			harness.Within(c.T, 20*time.Second, "five seconds in which all were connected", func() bool {
+			harness.WithinSlowly(c.T, 20*time.Second, "five seconds in which all were connected", func() bool {
 				stdout, _, _ := execute(c.T, "etcdctl", append([]string{"--endpoints", all, "member", "add"}, args...)...)
 				found := named.FindStringSubmatch(stdout)
 				if found == nil {

@@ -126,7 +126,7 @@ func TestAClusterOfAnOlderEtcdBecomesOneOfEtchedAtOnce(t *testing.T) {
 		c := &three{T: t, Cluster: harness.StartCluster(t, []harness.Kind{kind, kind, kind})}
 		first, second, third := c.Members[0], c.Members[1], c.Members[2]
 		version := strings.TrimPrefix(string(kind), "etcd-") + ".0"
-		harness.Within(t, 20*time.Second, "the cluster's version is that of its members", func() bool {
+		harness.WithinSlowly(t, 20*time.Second, "the cluster's version is that of its members", func() bool {
 			return harness.Rows(t, second)["cluster"]["clusterVersion"] == version
 		})
 		c.lead(1)

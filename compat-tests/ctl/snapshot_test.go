@@ -39,8 +39,19 @@ func seedEveryBucket(c *Case) {
 	c.Put("large", strings.Repeat("x", 100_000))
 	harness.Call(c.Case, c.KV.Compact, &pb.CompactionRequest{Revision: 5, Physical: true})
 	c.Put("date", "again")
-	for i := range 600 {
-		c.Put("many"+strings.Repeat("/", i%7), "value")
+	// Concurrent puts share their syncs. They are equal, so each order gives the same history.
+	for batch := range 30 {
+		put, ctx := &pb.PutRequest{Key: []byte("many" + strings.Repeat("/", batch%7)), Value: []byte("value")}, c.Context()
+		results := make(chan error, 20)
+		for range cap(results) {
+			go func() {
+				_, err := c.KV.Put(ctx, put)
+				results <- err
+			}()
+		}
+		for range cap(results) {
+			require.NoError(c, <-results)
+		}
 	}
 }
 

@@ -219,7 +219,18 @@ func Eventually(t testing.TB, what string, holds func() bool) {
 // Within asks until the condition holds or this time is over. See Patience.
 func Within(t testing.TB, limit time.Duration, what string, holds func() bool) {
 	t.Helper()
-	for began := time.Now(); !holds(); time.Sleep(20 * time.Millisecond) {
+	poll(t, limit, 20*time.Millisecond, what, holds)
+}
+
+// WithinSlowly is Within for a lasting condition that is expensive to check, for example with a new process.
+func WithinSlowly(t testing.TB, limit time.Duration, what string, holds func() bool) {
+	t.Helper()
+	poll(t, limit, 250*time.Millisecond, what, holds)
+}
+
+func poll(t testing.TB, limit, interval time.Duration, what string, holds func() bool) {
+	t.Helper()
+	for began := time.Now(); !holds(); time.Sleep(interval) {
 		if time.Since(began) > Patience(limit) {
 			t.Fatalf("not within %v: %s", limit, what)
 		}

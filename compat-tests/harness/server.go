@@ -177,7 +177,7 @@ func NeedsEtched(t testing.TB) {
 func (s *Server) Pid() int { return s.process.Pid() }
 
 // Log is everything the last run wrote to its output.
-func (s *Server) Log() string { return s.log.Tail(1 << 20) }
+func (s *Server) Log() string { return strings.TrimRight(s.log.String(), "\n") }
 
 // URL of the client listener.
 func (s *Server) URL() string {

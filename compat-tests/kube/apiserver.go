@@ -48,7 +48,7 @@ func (a *Apiserver) AwaitReady(t testing.TB) {
 		select {
 		case <-a.done:
 			t.Fatalf("kube-apiserver ended: %v\n%s", a.cmd.ProcessState, a.LogTail(20))
-		case <-time.After(pollEvery):
+		case <-time.After(4 * pollEvery):
 		}
 		answer, err := a.Ask(context.Background(), http.MethodGet, "/readyz?verbose", nil)
 		if err == nil && answer.Code == http.StatusOK {

@@ -372,7 +372,7 @@ func (a *adm) move(store *process, to harness.Kind, commands string) *process {
 	if now := a.etcdctl(hashed...); now != hash {
 		a.Errorf("%s says %q, the server before it %q", to, now, hash)
 	}
-	harness.Within(a, Deadline, "the apiserver has its store again", func() bool {
+	harness.WithinSlowly(a, Deadline, "the apiserver has its store again", func() bool {
 		_, err := a.tryKubectl("get", "configmap", "kept")
 		return err == nil
 	})

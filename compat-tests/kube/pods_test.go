@@ -36,7 +36,7 @@ func TestAStoreOfTheChartGrowsFromOneMemberToThree(t *testing.T) {
 		p.awaitReady(1, 2)
 		p.put(client, "with "+podName(2))
 		require.Len(t, need(client.MemberList(p.context())).Members, 3)
-		harness.Within(t, Deadline, "the last key is in the backup", func() bool {
+		harness.WithinSlowly(t, Deadline, "the last key is in the backup", func() bool {
 			require.True(t, backup.alive(), "the backup has ended")
 			said, _ := exec.Command(harness.Binary("etchedutl"), "backup", "history", "with "+podName(2), "--from", filepath.Join(folder, "store")).Output()
 			return len(said) > 0

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"etched.local/compat-tests/harness"
 )
 
 // change is one write and what a watch must say of it.
@@ -180,13 +182,13 @@ func TestTheMetricsOfTheApiserverTellSizes(t *testing.T) { Plain.On(t, expectSiz
 
 func expectSizes(c *Case) {
 	store := c.StoreClient()
-	c.Eventually("the size that Status tells among the apiserver's metrics", func() bool {
+	harness.WithinSlowly(c, Deadline, "the size that Status tells among the apiserver's metrics", func() bool {
 		size := float64(need(store.Status(c.Context(), c.Store.Client)).DbSize)
 		// It may have grown since the apiserver asked.
 		told := c.Metric("apiserver_storage_size_bytes")
 		return told > 0 && told <= size && told >= size/2
 	})
-	c.Eventually("the number of namespaces", func() bool {
+	harness.WithinSlowly(c, Deadline, "the number of namespaces", func() bool {
 		counted := c.Metric("apiserver_resource_objects", `resource="namespaces"`)
 		return counted == float64(len(c.List("/api/v1/namespaces").Items))
 	})

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -17,6 +18,10 @@ const (
 	// requestTimeout ends a request that a killed program will not answer.
 	requestTimeout = 10 * time.Second
 	retryPause     = 20 * time.Millisecond
+	// Writers keep their full speed for this many writes after the awaited ones, so that a kill meets requests. Then
+	// they pause after each round, and leave the CPUs to an apiserver that starts.
+	surplusWrites = 100
+	surplusPause  = 200 * time.Millisecond
 )
 
 // ledger is what the apiservers acknowledged while something was killed.
@@ -29,6 +34,8 @@ type ledger struct {
 	// acked is each writer's last acknowledged value of its own object; sent the last one sent.
 	acked, sent []int
 	refusals    []string
+	// awaited is the number of acknowledged writes for which the test has waited last.
+	awaited atomic.Int64
 }
 
 func (l *ledger) locked(change func()) {
@@ -97,6 +104,9 @@ func (c *Case) write(ctx context.Context, l *ledger, writer int) {
 		}
 		if !own.advance() {
 			time.Sleep(retryPause) // there is nobody to answer; not a wait for anything
+		}
+		if int64(l.acknowledged()) > l.awaited.Load()+surplusWrites {
+			time.Sleep(surplusPause)
 		}
 	}
 }
@@ -168,6 +178,7 @@ func (o *ownObject) read() bool {
 func (c *Case) AwaitWrites(w *writing, more int) {
 	c.Helper()
 	until := w.acknowledged() + more
+	w.awaited.Store(int64(until))
 	c.Eventually(fmt.Sprintf("%d more writes", more), func() bool { return w.acknowledged() >= until })
 }
 

@@ -104,7 +104,8 @@ impl Contents {
             grown.truncate(len as usize);
             self.bytes = grown;
         } else if len as usize > self.bytes.len() {
-            self.bytes.resize(len as usize, 0);
+            // Without optimisation, `resize` writes each byte by itself.
+            self.bytes.append(&mut vec![0; len as usize - self.bytes.len()]);
         }
     }
 
