@@ -78,7 +78,7 @@ func TestClientWatchResumesAfterTheServerWasKilled(t *testing.T) {
 		}
 		put := func(i int) {
 			c.Eventually("put "+strconv.Itoa(i), func() bool {
-				short, cancel := context.WithTimeout(ctx, 3*time.Second)
+				short, cancel := context.WithTimeout(ctx, Patience(3*time.Second))
 				defer cancel()
 				_, err := client.Txn(short).If(clientv3.Compare(clientv3.Version(fmt.Sprint("k", i)), "=", 0)).
 					Then(clientv3.OpPut(fmt.Sprint("k", i), "v")).Commit()

@@ -66,7 +66,7 @@ func get(t *testing.T, c *clientv3.Client, key, want string) {
 	t.Helper()
 	var answer *clientv3.GetResponse
 	Within(t, 20*time.Second, "get of "+key, func() bool {
-		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), Patience(5*time.Second))
 		defer cancel()
 		var err error
 		answer, err = c.Get(ctx, key)

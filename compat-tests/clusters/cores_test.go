@@ -12,6 +12,8 @@ import (
 )
 
 // The pulse of a further thread rests while no lease is near its end.
+//
+//test:timed
 func TestManyCoresKeepALeaseWhoseRenewalWaitsOnAFurtherThread(t *testing.T) {
 	t.Parallel()
 	server := StartOnCores(t, 64)

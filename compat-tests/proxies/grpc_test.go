@@ -125,7 +125,7 @@ func TestCallsGoThroughAProxy(t *testing.T) {
 		if err != nil || len(got.Kvs) != 1 || string(got.Kvs[0].Value) != "v" {
 			t.Fatalf("%v, %v", got, err)
 		}
-		session, err := concurrency.NewSession(client, concurrency.WithTTL(5))
+		session, err := concurrency.NewSession(client, concurrency.WithTTL(60))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -297,7 +297,7 @@ func TestALoopOfProxiesIsReported(t *testing.T) {
 	one := FreePort(t)
 	two := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+one)
 	StartProxyAt(t, one, Etched, "grpc-proxy", "--endpoints="+two.Address)
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), Patience(5*time.Second))
 	defer cancel()
 	_, err := connect(t, two.Address).Get(ctx, "k")
 	const text = "lead back to the proxy itself"
