@@ -89,18 +89,20 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
 #[cfg(test)]
 mod tests {
+    use std::hint::black_box;
+
     use super::*;
 
     #[test]
     fn what_is_held_at_once_counts_and_what_came_before_does_not() {
-        let before = vec![0_u8; 1000];
+        let before = black_box(vec![0_u8; 1000]);
         let (kept, peak) = measure_peak(|| {
-            drop(vec![1_u8; 5000]);
-            vec![2_u8; 3000]
+            drop(black_box(vec![1_u8; 5000]));
+            black_box(vec![2_u8; 3000])
         });
         assert_eq!((peak, before.len(), kept.len()), (5000, 1000, 3000));
         let counted = allocated();
-        drop(vec![0_u8; 7]);
+        drop(black_box(vec![0_u8; 7]));
         assert_eq!(allocated(), Allocated { calls: counted.calls + 1, bytes: counted.bytes + 7 });
     }
 }

@@ -266,6 +266,8 @@ impl Drop for WatchdogGuard {
 
 #[cfg(test)]
 mod tests {
+    use std::hint::black_box;
+
     use super::*;
 
     fn target(name: &'static str) -> Target {
@@ -298,7 +300,7 @@ mod tests {
     fn memory_out_of_proportion_is_found() {
         let found = failure(|| {
             target("self-memory").memory(1000, 10).run(|input| {
-                drop(vec![0_u8; input.len() * input.len()]);
+                drop(black_box(vec![0_u8; input.len() * input.len()]));
                 0
             });
         });
