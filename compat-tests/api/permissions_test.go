@@ -133,7 +133,7 @@ func TestPermissionsAreSortedByGosExchanges(t *testing.T) {
 	for length := 13; length < 1000; length += 17 {
 		lists = append(lists, hostileKeys(length))
 	}
-	for range 20_000 {
+	for range GateOrAll(2000, 20_000) {
 		lists = append(lists, randomKeys(random))
 	}
 	var input bytes.Buffer

@@ -37,7 +37,7 @@ func overwrite(t *testing.T, server *Server, megabytes int) string {
 // them leaves no room for data in the first of these volumes, and two fit into the second.
 func TestASmallVolumeTakesAnyNumberOfOverwrites(t *testing.T) {
 	needsRoot(t)
-	for _, size := range []int{64, 130} {
+	for _, size := range GateOrAll([]int{64}, []int{64, 130}) {
 		t.Run(fmt.Sprintf("%d MB", size), func(t *testing.T) {
 			etcd, etched := EachAlone(t, func(t *testing.T, kind Kind) string {
 				dir := t.TempDir()

@@ -49,6 +49,8 @@ func load(t *testing.T, members []*Server, seed uint64, empties bool, stop <-cha
 				ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 				change(ctx, c, random, empties)
 				cancel()
+				// The other tests need the processors too.
+				time.Sleep(GateOrAll(10*time.Millisecond, 0))
 			}
 		})
 	}

@@ -73,7 +73,7 @@ func TestTheSizeInUseIsThatOfACopyFarBelowTheQuotaToo(t *testing.T) {
 func TestTheQuotaRefusesNoDataThatFitsIntoEtcds(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	for _, size := range []int{300, 1400, 2100, 6200, 100_000} {
+	for _, size := range GateOrAll([]int{300, 2100, 100_000}, []int{300, 1400, 2100, 6200, 100_000}) {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			t.Parallel()
 			const quota = 8_000_000

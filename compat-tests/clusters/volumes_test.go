@@ -350,7 +350,7 @@ func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
 	t.Parallel()
 	steps, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_VOLUME_STEPS"), "6"))
 	require.NoError(t, err)
-	for _, kinds := range [][]Kind{{Etched}, {Etched, Etched, Etched}} {
+	for _, kinds := range GateOrAll([][]Kind{threeEtched}, [][]Kind{{Etched}, threeEtched}) {
 		t.Run(fmt.Sprint(len(kinds)), func(t *testing.T) {
 			u := onVolumes(t, kinds, volumeBytes, Seed(t))
 			random := rand.New(rand.NewPCG(Seed(t), uint64(len(kinds))))

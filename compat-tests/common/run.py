@@ -2,7 +2,7 @@
 """Runs etcd's own black-box suite, go.etcd.io/etcd/tests/v3/common, on etched.
 
     run.py [--server PATH | --oracle] [--tls KIND] [--members N | --mixed] [--proxy] [--all] [--jobs N]
-           [--only REGEX] [--record] [--build] [-v]
+           [--only REGEX] [--short] [--record] [--build] [-v]
 
 The suite is compiled from the Go module beside this file (nothing of it is copied) and finds its
 three programs by name in one folder: `etcd` is the server under test, `etcdctl` and `etcdutl` are
@@ -65,6 +65,8 @@ OF_OWN_TLS = re.compile(r"^TestAuthority$")
 OF_THREE = re.compile(r"^Test(AuthMemberAdd|EndpointHashKV|KVGetNoQuorum)$")
 # They begin first, since the whole run takes at least as long as its longest test.
 LONGEST = ("TestMemberAdd", "TestMemberRemove", "TestVerifyHashKVAfterCompact")
+# With --short, only these tests also run on the cluster with generated certificates.
+KEEP_AUTO_TLS = ("TestKVPut", "TestMemberList", "TestWaitLeader_MemberStop", "TestWatch")
 TEST_TIMEOUT_SECONDS = 240
 STALL_SECONDS = 45
 RESULT = re.compile(r"^\s*--- (PASS|FAIL|SKIP): (.+) \(([0-9.]+)s\)$")
@@ -339,6 +341,7 @@ def options():
     parser.add_argument("--mixed", action="store_true", help="members of real etcd in every cluster")
     parser.add_argument("--proxy", action="store_true", help="clients use gRPC proxies")
     parser.add_argument("--all", action="store_true", help="do not apply skip.txt")
+    parser.add_argument("--short", action="store_true", help="few tests run again with generated certificates")
     parser.add_argument("--record", action="store_true", help="write cases.txt from this run")
     parser.add_argument("--jobs", type=int, default=4, help="tests at a time; they mostly wait")
     parser.add_argument("--only", default=".", help="regular expression over test functions")
@@ -362,6 +365,17 @@ def plan(tests, cases, rules):
         below[case.split("/")[0]].append(case)
     idle = {test for test in tests if below[test] and all(c in waiting for c in below[test])}
     return [test for test in tests if test not in idle], waiting
+
+
+def repetitions(cases: dict[str, str]) -> list[SkipRule]:
+    """The rules of --short. Each case that they leave out also runs with certificates from files."""
+    patterns = set()
+    for case in cases:
+        names = case.split("/")
+        twin = cases.get(case.replace(SECURE[1], SECURE[0]))
+        if SECURE[1] in names and names[0] not in KEEP_AUTO_TLS and twin == cases[case]:
+            patterns.add(names[0] + "/*" * (names.index(SECURE[1]) - 1) + "/" + SECURE[1])
+    return [SkipRule(f"{pattern} --short leaves them to `cargo xtask test all`") for pattern in sorted(patterns)]
 
 
 def for_shape(shape, tests, cases):
@@ -446,6 +460,8 @@ def main():
         if shape.name:
             tests, cases, left_out = for_shape(shape, tests, cases)
         rules = [] if opts.all else [SkipRule(line) for line in read_lines("skip.txt")]
+        if opts.short:
+            rules += repetitions(cases)
         chosen, waiting = plan(tests, cases, rules)
         skip = [rule.go_regex() for rule in rules] + shape.skip()
         outcomes = execute(bench, chosen, skip, opts.jobs)

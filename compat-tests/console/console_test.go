@@ -138,7 +138,7 @@ func onClusters(t *testing.T, sizes map[Kind]int, test func(t *testing.T, member
 }
 
 func TestThePageWorksInABrowser(t *testing.T) {
-	onClusters(t, map[Kind]int{Etcd: 1, Etched: 3}, func(t *testing.T, members []*Server) {
+	onClusters(t, map[Kind]int{Etcd: GateOrAll(0, 1), Etched: 3}, func(t *testing.T, members []*Server) {
 		var environment []string
 		if len(members) > 1 {
 			environment = append(environment, fmt.Sprintf("LAST_PID=%d", members[len(members)-1].Pid()))
@@ -162,7 +162,7 @@ func TestIncidentsAreSolvedFromThePage(t *testing.T) {
 }
 
 func TestABackupHasWhatIsCompacted(t *testing.T) {
-	onClusters(t, map[Kind]int{Etcd: 1, Etched: 1}, func(t *testing.T, members []*Server) {
+	onClusters(t, map[Kind]int{Etcd: GateOrAll(0, 1), Etched: 1}, func(t *testing.T, members []*Server) {
 		browse(t, "backup.mjs", members)
 	})
 }
@@ -176,12 +176,9 @@ func TestTheConsoleHasTheRightsOfItsUser(t *testing.T) {
 		"--cert-file", server.CertFile, "--key-file", server.KeyFile, "--trusted-ca-file", authority.File, "--client-cert-auth",
 		"--listen-client-urls=http://<client>,https://<client>", "--advertise-client-urls=https://<client>", "--bcrypt-cost=4",
 	}
-	for name, kinds := range map[string][]Kind{
-		"three members of etcd 3.5": {"etcd-3.5", "etcd-3.5", "etcd-3.5"},
-		"etcd 3.6":                  {"etcd-3.6"},
-		"etched":                    {Etched},
-	} {
-		t.Run(name, func(t *testing.T) {
+	clusters := [][]Kind{{Etched}, {"etcd-3.5", "etcd-3.5", "etcd-3.5"}, {"etcd-3.6"}}
+	for _, kinds := range GateOrAll(clusters[:2], clusters) {
+		t.Run(fmt.Sprintf("%d of %s", len(kinds), kinds[0]), func(t *testing.T) {
 			t.Parallel()
 			browse(t, "rights.mjs", StartCluster(t, kinds, flags...).Members, fmt.Sprintf("MEMBERS=%d", len(kinds)),
 				"ETCDCTL_CACERT="+authority.File, "ETCDCTL_CERT="+client.CertFile, "ETCDCTL_KEY="+client.KeyFile)

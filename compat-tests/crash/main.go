@@ -18,6 +18,7 @@ import (
 	"regexp"
 	"time"
 
+	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/slots"
 )
 
@@ -86,7 +87,7 @@ func main() {
 	var s settings
 	flag.StringVar(&s.server, "server", os.Getenv("ETCHED_BIN"), "the binary to break")
 	flag.StringVar(&s.only, "only", ".", "regular expression over the scenarios' names")
-	flag.IntVar(&s.kills, "kills", 60, "how often kill -9 strikes")
+	flag.IntVar(&s.kills, "kills", harness.GateOrAll(30, 60), "how often kill -9 strikes")
 	flag.Int64Var(&s.seed, "seed", time.Now().UnixNano()%1_000_000, "what the random choices follow from")
 	flag.DurationVar(&s.limit, "limit", 4*time.Minute, "the most time the kills may take")
 	flag.BoolVar(&s.oracle, "oracle", false, "the server is real etcd: ask for no more than it promises")

@@ -120,7 +120,7 @@ func TestABackupByAUserWithoutTheRoleRootEndsAndNamesTheRole(t *testing.T) {
 			toolFailsWith(t, "a user with the role root", "backup", "run", "--to", inFolder(t).place, "--endpoints", from.Server.URL(), "--user", user)
 		}
 		stop(t, inFolder(t).started(t, from.Server.URL(), "--user", "root:secret"))
-	}, older...)
+	}, olderSources...)
 }
 
 func TestABackupCommandRefusesWhatItWouldMisread(t *testing.T) {

@@ -183,7 +183,7 @@ func TestABackupMissesNoRevisionThoughItAndItsServerAreKilled(t *testing.T) {
 			t.Errorf("there is a gap: %+v", timelines)
 		}
 		stop(t, running)
-	}, older...)
+	}, olderSources...)
 }
 
 func TestABackupThatACompactionOvertakesReportsTheGapAndBeginsWithANewBase(t *testing.T) {

@@ -24,6 +24,9 @@ import (
 // older are releases whose directories are taken over, as their servers' programs are called.
 var older = []harness.Kind{"etcd-3.5", "etcd-3.6"}
 
+// olderSources are the releases for tests that use only their client API.
+var olderSources = harness.GateOrAll(older[:1], older)
+
 // sourceOf is a server of this kind.
 func sourceOf(t *testing.T, kind harness.Kind, flags ...string) *Case {
 	t.Helper()
@@ -184,7 +187,7 @@ func TestADirectoryWhoseMembersAreKeptTwiceDifferentlyHasThoseThatItsEtcdReads(t
 }
 
 // flips is how many bits are turned, one at a time, in each file.
-const flips = 40
+var flips = harness.GateOrAll(15, 40)
 
 func TestADirectoryWithABitTurnedIsTakenOrRefusedInOneLine(t *testing.T) {
 	t.Parallel()

@@ -57,6 +57,15 @@ func Seed(t testing.TB) uint64 {
 	return seed
 }
 
+// GateOrAll chooses the seeds, sizes or versions that a test repeats itself with. It returns `all` if ETCHED_TEST_ALL is
+// set, as in `cargo xtask test all`.
+func GateOrAll[T any](gate, all T) T {
+	if os.Getenv("ETCHED_TEST_ALL") != "" {
+		return all
+	}
+	return gate
+}
+
 // Example is the path of an example of a crate. It is built now, unless ETCHED_EXAMPLES names a folder that has it.
 func Example(t testing.TB, crate, name string) string {
 	t.Helper()

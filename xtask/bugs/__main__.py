@@ -5,7 +5,7 @@
 The bugs of `bugs.toml` are written into a copy of the repository, which is built once. The variable KNOWN_BUG switches
 one of them on. A test that fails runs again without the bug, and must then pass.
 With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
-With `--gate`, only the seeds of `cargo xtask test` are tried, and one finder is enough for a bug.
+With `--gate`, only the seeds of the gate are tried, and one finder is enough for a bug.
 The output is a table. `--check` only checks that the texts to be replaced are still there.
 """
 

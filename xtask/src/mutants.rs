@@ -20,6 +20,6 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     install.arg("--disable-pip-version-check").args(LIBRARIES);
     tools::run(install)?;
     let mut program = tools::command(".", &python, &["-B", "xtask/mutants"]);
-    program.args(arguments);
+    program.args(arguments).env("ETCHED_TEST_ALL", "1");
     tools::run(program)
 }

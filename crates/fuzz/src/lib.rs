@@ -24,3 +24,12 @@ mod target;
 
 pub use rng::Rng;
 pub use target::{Target, outcome, shape};
+
+/// Chooses the number of cases of a long test: `all` if `ETCHED_TEST_ALL` is set, as in `cargo xtask test all`.
+pub fn gate_or_all<T>(gate: T, all: T) -> T {
+    if std::env::var_os("ETCHED_TEST_ALL").is_some_and(|value| !value.is_empty()) {
+        all
+    } else {
+        gate
+    }
+}

@@ -149,7 +149,7 @@ fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
     let (mut index, mut failed) = (0, None);
     while failed.is_none() {
         index += 1;
-        failed = wal.save(Some(&state(index - 1)), &[entry(index, &[5; 100])], false).err();
+        failed = wal.save(Some(&state(index - 1)), &[entry(index, &[5; 1000])], false).err();
     }
     let error = failed.unwrap();
     assert!(error.is_disk_full(), "{error}");

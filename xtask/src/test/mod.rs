@@ -24,8 +24,8 @@ use lanes::Outcome;
 use schedule::Schedule;
 use stages::{Lane, STAGES, Set, Stage, debug_server};
 
-/// The stage `compat` has all tests of this one.
-const PART_OF_COMPAT: &str = "compat-main";
+/// A stage whose name has this suffix is a part of the stage without it.
+const PART_SUFFIX: &str = "-main";
 
 /// `cargo xtask compare`: builds the programs without optimisation, and passes its arguments to `compat-tests/run`. A
 /// `--server` among them names another build.
@@ -84,7 +84,7 @@ fn report(outcomes: &[Outcome], began: Instant) -> Result<(), String> {
     let is_left = |stage: &&Stage| outcomes.iter().all(|outcome| outcome.name != stage.name);
     let left = STAGES.iter().filter(|stage| stage.set <= Set::All).filter(is_left);
     let left: Vec<_> =
-        left.map(|stage| stage.name).filter(|name| *name != PART_OF_COMPAT).collect();
+        left.map(|stage| stage.name).filter(|name| !name.ends_with(PART_SUFFIX)).collect();
     let sum = summary::print(outcomes, &left, began.elapsed());
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
@@ -106,9 +106,8 @@ fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
     }
     let mut chosen: Vec<_> =
         STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect();
-    if chosen.iter().any(|stage| stage.name == "compat") {
-        chosen.retain(|stage| stage.name != PART_OF_COMPAT);
-    }
+    let parts: Vec<_> = chosen.iter().map(|stage| format!("{}{PART_SUFFIX}", stage.name)).collect();
+    chosen.retain(|stage| !parts.iter().any(|part| part == stage.name));
     Ok(chosen)
 }
 
@@ -123,9 +122,13 @@ mod tests {
     #[test]
     fn each_set_includes_the_smaller_one_and_none_searches_with_new_seeds() {
         let (default, gate, all) = (chosen(&[]), chosen(&["gate"]), chosen(&["all"]));
-        let replaced: Vec<_> = default.into_iter().filter(|name| !gate.contains(name)).collect();
-        assert_eq!(replaced, [PART_OF_COMPAT]);
-        assert!(gate.contains(&"compat") && all.starts_with(&gate));
+        for (smaller, larger) in [(&default, &gate), (&gate, &all)] {
+            for name in smaller {
+                let whole = name.trim_end_matches(PART_SUFFIX);
+                assert!(larger.contains(&whole), "{name}");
+                assert_eq!(larger.contains(name), whole == *name, "{name}");
+            }
+        }
         assert!(gate.contains(&"lint") && all.contains(&"upgrades") && !all.contains(&"search"));
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! rust                               compat           ──>   kube, console, common, ...
-//! server  profile `tested`    ──>    crash, robust                                        ──>   timed
+//! server  profile `tested`    ──>    crash, robust, fixtures                              ──>   timed
 //! tools   etcd, Go's tests           sim, lint, publish, with the lowest priority
 //! ```
 //! Tests of servers often wait. Work that does not depend on the clock uses the CPU time that they leave. The programs of
@@ -12,7 +12,7 @@ use std::process::Command;
 
 use super::lanes::{self, Job, Outcome};
 use super::skips::Allowed;
-use super::stages::{Lane, Plan, Set, Stage};
+use super::stages::{Lane, Plan, STAGES, Set, Stage};
 use crate::tools;
 
 /// A run of several stages mostly builds once, so it omits what only later builds and debuggers need.
@@ -34,10 +34,17 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub(super) fn new(chosen: &[&Stage], is_strict: bool) -> Self {
+        let is_all = STAGES
+            .iter()
+            .filter(|stage| stage.set == Set::All)
+            .all(|stage| chosen.iter().any(|other| other.name == stage.name));
         let job = |name, set, mut commands: Vec<Command>| {
-            if chosen.len() > 1 {
-                for command in &mut commands {
+            for command in &mut commands {
+                if chosen.len() > 1 {
                     command.envs(BUILT_ONCE);
+                }
+                if is_all {
+                    command.env("ETCHED_TEST_ALL", "1");
                 }
             }
             let allowed = Allowed { of_machine: !is_strict, of_all: set != Set::All };
@@ -92,13 +99,15 @@ impl Schedule {
 
     pub(super) fn run(self) -> Vec<Outcome> {
         let mut outcomes = lanes::run(std::iter::once(self.sources).chain(self.builds).collect());
-        let background = self.background.into_iter().map(|job| with_niceness("19", job)).collect();
+        // Each job has its own lane, so one that waits or has a single thread leaves no CPU idle.
+        let background =
+            self.background.into_iter().map(|job| vec![with_niceness("19", job)]).collect();
         // After a failed build, the tests would run an older server.
         if outcomes.iter().any(|outcome| outcome.name == "server" && outcome.totals.failed > 0) {
-            outcomes.extend(lanes::run(vec![background]));
+            outcomes.extend(lanes::run(background));
             return outcomes;
         }
-        let background = std::thread::spawn(move || lanes::run(vec![background]));
+        let background = std::thread::spawn(move || lanes::run(background));
         outcomes.extend(lanes::run(vec![self.first, self.second]));
         outcomes.extend(lanes::run(vec![self.last]));
         outcomes.extend(background.join().expect("a lane does not panic"));
@@ -134,6 +143,15 @@ mod tests {
         };
         let failed: Vec<_> = schedule.run().iter().map(|outcome| outcome.totals.failed).collect();
         assert_eq!(failed, [0; 4]);
+    }
+
+    #[test]
+    fn only_the_set_all_asks_for_all_repetitions() {
+        for (name, expected) in [("gate", false), ("all", true)] {
+            let schedule = Schedule::new(&crate::test::choose(&[name]).unwrap(), true);
+            let mut variables = schedule.first[0].commands[0].get_envs();
+            assert_eq!(variables.any(|(name, _)| name == "ETCHED_TEST_ALL"), expected);
+        }
     }
 
     #[test]

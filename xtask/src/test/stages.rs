@@ -79,19 +79,22 @@ pub(super) const STAGES: &[Stage] = &[
     stage("rust", Set::Default, Lane::Sources, rust),
     stage("compat-main", Set::Default, Lane::First, compat_main),
     stage("crash", Set::Default, Lane::Second, crash),
-    stage("robust", Set::Default, Lane::Second, robust),
-    stage("kube", Set::Default, Lane::Last, || parts(&["kube-apiserver"])),
+    stage("robust-main", Set::Default, Lane::Second, || robust("--rounds=10")),
+    stage("kube-main", Set::Default, Lane::Last, kube_main),
     stage("compat", Set::Gate, Lane::First, compat),
+    stage("robust", Set::Gate, Lane::Second, || robust("--rounds=30")),
+    stage("kube", Set::Gate, Lane::Last, || parts(&["kube-apiserver"])),
     stage("lint", Set::Gate, Lane::Background, lint),
     stage("publish", Set::Gate, Lane::Background, || only_tests(publish())),
     stage("console", Set::Gate, Lane::Last, || parts(&["console"])),
     stage("operator", Set::Gate, Lane::Last, || parts(&["operator"])),
-    stage("fixtures", Set::Gate, Lane::Last, fixtures),
-    stage("common", Set::Gate, Lane::Last, || common(&[])),
+    stage("fixtures", Set::Gate, Lane::Second, fixtures),
+    stage("common-main", Set::Gate, Lane::Last, || common(&["--short"])),
     stage("faults-main", Set::Gate, Lane::Last, faults_main),
     stage("faults", Set::All, Lane::Last, || timed_parts(&["faults"])),
     stage("systems", Set::All, Lane::Sources, || only_tests(systems())),
     stage("macos-amd64", Set::All, Lane::Sources, || only_tests(macos_amd64())),
+    stage("common", Set::All, Lane::Last, || common(&[])),
     stage("common-tls", Set::All, Lane::Last, || common(&["--tls=TLS"])),
     stage("clients", Set::All, Lane::Last, || parts(&["clients"])),
     stage("etcd-newest", Set::All, Lane::Last, etcd_newest),
@@ -143,6 +146,7 @@ fn lint() -> Plan {
     // Private items have pages too, so links to them work.
     doc.args(["--document-private-items", "--keep-going"]);
     doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");
+    doc.env("RUSTDOC", crate::root().join("xtask/src/test/rustdoc.sh"));
     let mut clippy = tools::cargo(&["clippy", "--workspace", "--all-targets", "--keep-going"]);
     clippy.args(["--", "-D", "warnings"]);
     let others = tools::command(".", "python3", &["-B", "xtask/lint"]);
@@ -248,7 +252,11 @@ impl Plan {
 }
 
 fn compat_main() -> Plan {
-    compat_of(&["ctl", "api", "peer", "examples", "etcd3", "aetcd"])
+    compat_of(&["--skip=^TestABackup", "ctl", "api", "peer", "examples", "etcd3", "aetcd"])
+}
+
+fn kube_main() -> Plan {
+    parts(&["--skip=Kubeadm|StaticPods|Chart|Helm|Bitnami", "kube-apiserver"])
 }
 
 fn compat() -> Plan {
@@ -283,8 +291,8 @@ fn crash() -> Plan {
     crashes(1).with_go("compat-tests", "./crash")
 }
 
-fn robust() -> Plan {
-    let rounds = parts(&["--seed=1", "--rounds=30", "--minutes=60", "robust"]);
+fn robust(rounds: &str) -> Plan {
+    let rounds = parts(&["--seed=1", rounds, "--minutes=60", "robust"]);
     let packages = ["./disks", "./relay", "./slots", "./robust", "./robust/promises"];
     packages.iter().fold(rounds, |plan, package| plan.with_go("compat-tests", package))
 }
@@ -357,7 +365,7 @@ fn machine() -> Plan {
 fn search() -> Plan {
     let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let seeds = ["ETCHED_SEED", "PROPTEST_RNG_SEED"].map(|name| format!("{name}={seed}"));
-    let seeded = ["env", "ETCHED_FUZZ_SECONDS=10", &seeds[0], &seeds[1]];
+    let seeded = ["env", "ETCHED_FUZZ_SECONDS=10", "ETCHED_TEST_ALL=1", &seeds[0], &seeds[1]];
     let mut all = only_tests(vec![tools::cargo(&["xtask", "sim", "--minutes", "5"])]);
     let operator = parts(&["--rounds=12", "operator"]);
     for plan in [rust(), compat(), crashes(seed), operator, parts(&["--minutes=15", "robust"])] {

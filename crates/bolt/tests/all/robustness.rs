@@ -13,9 +13,6 @@ use etched_fuzz::Rng;
 
 use crate::common::{Contents, contents, contents_of, file_of};
 
-/// Damaged files that are tried.
-const CASES: u64 = 3000;
-
 /// A file that counts what is read of it.
 #[derive(Debug)]
 struct Counted<'f> {
@@ -177,7 +174,7 @@ fn files_damaged_with_knowledge_of_the_format_are_survived() {
     let pairs = (0..3000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; (n % 900) as usize]));
     files.push((file_of(&Contents::from([(b"key".to_vec(), pairs.collect())])), 4096));
     let (mut seen, mut tried) = (Seen::default(), 0);
-    let seeds = given.map_or(0..CASES, |seed| seed..seed + 1);
+    let seeds = given.map_or(0..etched_fuzz::gate_or_all(1000, 3000), |seed| seed..seed + 1);
     for seed in seeds {
         // Captured unless the test fails; then the last line is the one.
         println!("ETCHED_SEED={seed}");

@@ -219,7 +219,7 @@ impl Replay {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: etched_fuzz::gate_or_all(400, 1200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn store_answers_as_the_model_that_keeps_every_revision(

@@ -242,7 +242,7 @@ fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
 /// etcd issue 14370.
 #[test]
 fn a_crash_at_any_step_loses_no_acknowledged_write() {
-    for seed in 0..60 {
+    for seed in 0..etched_fuzz::gate_or_all(15, 60) {
         crash_case(seed);
     }
 }

@@ -209,7 +209,8 @@ fn only_the_start_that_takes_a_directory_over_has_its_index_without_reading_the_
 fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
     let etcds = Etcds::new();
     let mut unsure = 0;
-    for loss in [Loss::Process, Loss::Unsynced, Loss::Torn(1), Loss::Torn(2)] {
+    let torn = (1..=etched_fuzz::gate_or_all(1, 2)).map(Loss::Torn);
+    for loss in [Loss::Process, Loss::Unsynced].into_iter().chain(torn) {
         for crash_at in 0.. {
             let case = format!("crash after {crash_at}, {loss:?}");
             let disk = etcds.lay();
