@@ -84,7 +84,7 @@ func sameHash(t *testing.T, members []*Server) {
 }
 
 // Revisions whose hashes are compared beside the newest one, spread over all that are not compacted.
-const hashedRevisions = 100
+var hashedRevisions = GateOrAll[int64](20, 100)
 
 // sameHashes does so by clients that may ask for hashes.
 func sameHashes(t *testing.T, members []*Server, by func(*Server) *clientv3.Client) {

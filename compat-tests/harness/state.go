@@ -19,7 +19,7 @@ import (
 // hashBytes end a snapshot: what stands before them, hashed.
 const hashBytes = 32
 
-// State is what a server says it has, one fact a line and the same on every member: every revision's hash, every key,
+// State is what a server says it has, one fact a line and the same on every member: hashes of revisions, every key,
 // member, user, role, alarm. Leases are those it knows. The context is that of user root, when there has to be one.
 func State(t testing.TB, server *Server) ([]string, context.Context) {
 	t.Helper()
@@ -52,8 +52,8 @@ func State(t testing.TB, server *Server) ([]string, context.Context) {
 		note("key %q: %d bytes, %d %d %d %x", key.Key, len(key.Value), key.CreateRevision, key.ModRevision, key.Version, key.Lease)
 	}
 	// Each revision of a short history, and each of the last ones.
-	last := all.Header.Revision
-	for revision := int64(1); revision <= last+1; revision += max(1, min(last/200, last-20-revision)) {
+	last, samples := all.Header.Revision, GateOrAll[int64](40, 200)
+	for revision := int64(1); revision <= last+1; revision += max(1, min(last/samples, last-20-revision)) {
 		hash, err := about.HashKV(ctx, &pb.HashKVRequest{Revision: revision})
 		if err != nil {
 			note("hash at %d: %v", revision, err)
