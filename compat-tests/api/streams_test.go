@@ -64,6 +64,9 @@ func TestAThousandStreamsOfLargeEventsOnOneConnectionStarveNobody(t *testing.T) 
 			}
 		}
 		large := &pb.PutRequest{Key: []byte("large"), Value: make([]byte, size)}
+		if c.Server.Real() {
+			large.Value = large.Value[:GateOrAll(size/16, size)]
+		}
 		other := pb.NewKVClient(c.Server.Dial(c))
 		for range writes {
 			for name, kv := range map[string]pb.KVClient{"the same": c.KV, "another": other} {

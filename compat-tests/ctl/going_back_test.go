@@ -217,7 +217,7 @@ func everything(t *testing.T, server *harness.Server) []string {
 func sameAfterGoingBack(t *testing.T, data string) {
 	t.Helper()
 	mine, out := filepath.Join(t.TempDir(), "mine"), goBack(t, data)
-	if output, err := exec.Command("cp", "-a", data, mine).CombinedOutput(); err != nil {
+	if output, err := exec.Command("cp", "-a", "--sparse=always", data, mine).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, output)
 	}
 	ours := harness.Start(t, harness.Etched, "--data-dir", mine, "--bcrypt-cost", "4")
@@ -312,7 +312,7 @@ func TestWhatCannotGoBackIsRefusedInOneLineAndASecondTryWorks(t *testing.T) {
 		"empty":     func([]byte) []byte { return nil },
 	} {
 		damaged := filepath.Join(t.TempDir(), "damaged")
-		if output, err := exec.Command("cp", "-a", data, damaged).CombinedOutput(); err != nil {
+		if output, err := exec.Command("cp", "-a", "--sparse=always", data, damaged).CombinedOutput(); err != nil {
 			t.Fatalf("%v\n%s", err, output)
 		}
 		store := filepath.Join(damaged, "member", "snap", "db")

@@ -44,7 +44,7 @@ func caseOn(t *testing.T, server *harness.Server) *Case {
 func copied(t *testing.T, data string) string {
 	t.Helper()
 	mine := filepath.Join(t.TempDir(), "data")
-	if output, err := exec.Command("cp", "-a", data, mine).CombinedOutput(); err != nil {
+	if output, err := exec.Command("cp", "-a", "--sparse=always", data, mine).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, output)
 	}
 	return mine

@@ -76,7 +76,7 @@ func sameFromCopies(t *testing.T, data string) {
 	var said [2][]string
 	for round, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
 		mine := filepath.Join(t.TempDir(), "data")
-		if output, err := exec.Command("cp", "-a", data, mine).CombinedOutput(); err != nil {
+		if output, err := exec.Command("cp", "-a", "--sparse=always", data, mine).CombinedOutput(); err != nil {
 			t.Fatalf("%v\n%s", err, output)
 		}
 		server := harness.Start(t, kind, "--data-dir", mine, "--bcrypt-cost", "4")
