@@ -154,7 +154,7 @@ func TestLeasesExpireWhileTransactionsOverwriteManyKeys(t *testing.T) {
 		puts = append(puts, clientv3.OpPut(fmt.Sprint("key/", i), "v"))
 	}
 	for i := range 100 {
-		lease, err := c.Grant(soon(t), int64(2+i%8))
+		lease, err := c.Grant(soon(t), int64(2+i%GateOrAll(3, 8)))
 		require.NoError(t, err)
 		_, err = c.Txn(soon(t)).Then(puts...).Commit()
 		require.NoError(t, err, "after lease %x", lease.ID)
