@@ -72,6 +72,7 @@ func runKubernetes(ctx context.Context, b *bench) error {
 	heard := listen(streams)
 	a.began = heard.began
 	return b.measure("writes", func() *outcome {
+		defer b.meterLeader()()
 		began, stop := time.Now(), b.compactAtIntervals(ctx, compactEvery, now)
 		writes := drive(ctx, b.workload(a.update))
 		writes.took = time.Since(began)

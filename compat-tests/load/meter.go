@@ -133,8 +133,10 @@ func ownCPU() (float64, error) {
 	return float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e9, err
 }
 
-func cpuOf(pid int) (float64, error) {
-	path := fmt.Sprintf("/proc/%d/stat", pid)
+func cpuOf(pid int) (float64, error) { return cpuInStat(fmt.Sprintf("/proc/%d/stat", pid)) }
+
+// cpuInStat reads the CPU seconds of a process or a thread.
+func cpuInStat(path string) (float64, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return 0, err

@@ -1,5 +1,6 @@
-//! Writes as those of Kubernetes, at three fixed rates, to three members with mutual TLS. `compat-tests/load` has the
-//! shape of the load, in `kubernetes.go`. Figures are of all members together.
+//! Writes as those of Kubernetes, at three fixed rates and at full rate, to three members with mutual TLS.
+//! `compat-tests/load` has the shape of the load, in `kubernetes.go`. Figures are of all members together, unless they name
+//! the leader.
 
 use std::process::Command;
 
@@ -14,12 +15,15 @@ pub(super) const GROUP: Group = Group {
     prepare,
     scenarios: &[scenario(
         "kubernetes",
-        "3 members, mutual TLS: guarded writes of objects with prev_kv watches, at three rates",
+        "3 members, mutual TLS: guarded writes of objects with prev_kv watches, at four rates",
         &[
             target("CPU per write at 100/s", RatioAtMost(0.5)),
             target("CPU per write at 500/s", RatioAtMost(0.5)),
             target("CPU per write at 2,000/s", RatioAtMost(0.5)),
             target("p99 at 500/s", RatioAtMost(0.5)),
+            target("CPU per write at full rate", RatioAtMost(0.25)),
+            target("peak memory at full rate", RatioAtMost(0.4)),
+            target("leader's peers thread / all of etcd", RatioAtMost(1.0 / 40.0)),
         ],
         writes,
     )],
@@ -27,9 +31,10 @@ pub(super) const GROUP: Group = Group {
 
 const MEMBERS: usize = 3;
 const OBJECTS: u64 = 6000;
-/// Each rate, its name in figures, and its time as a part of [`Scale::kubernetes_seconds`](super::Scale).
-const RATES: [(u64, &str, f64); 3] =
-    [(100, "100/s", 1.0), (500, "500/s", 1.0), (2000, "2,000/s", 0.5)];
+/// Each rate (0 is as fast as the clients can), its name in figures, and its time as a part of [`Scale::kubernetes_seconds`](super::Scale).
+const RATES: [(u64, &str, f64); 4] =
+    [(100, "100/s", 1.0), (500, "500/s", 1.0), (2000, "2,000/s", 0.5), (0, "full rate", 1.0)];
+const LEADER_THREADS: [&str; 5] = ["peers", "network", "apply", "flusher", "log"];
 
 /// Creates the objects. The writes after that are not measured: the servers still store what was created.
 fn prepare(run: &mut Run) -> Result<(), String> {
@@ -56,6 +61,27 @@ fn writes(run: &mut Run) -> Result<(), String> {
         for (figure, unit, value) in figures {
             run.add(format!("{figure} at {name}"), unit, value);
         }
+        if rate == 0 {
+            add_leader(run, &report)?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds the leader's CPU time for a write. etcd's threads have no fixed jobs, so each of ours stands beside its whole time.
+fn add_leader(run: &mut Run, report: &Report) -> Result<(), String> {
+    let part = report.last()?;
+    run.add(
+        "leader's CPU per write at full rate",
+        "us",
+        part.each(report.value("CPU seconds of the leader")?),
+    );
+    for thread in LEADER_THREADS {
+        let seconds = match run.is_etcd {
+            true => part.server_cpu_seconds,
+            false => report.value(&format!("CPU seconds of the leader's thread {thread}"))?,
+        };
+        run.add(format!("leader's {thread} thread / all of etcd"), "us", part.each(seconds));
     }
     Ok(())
 }
@@ -63,7 +89,8 @@ fn writes(run: &mut Run) -> Result<(), String> {
 /// Each rate has its own order of objects, so that none finds those of the rate before in a cache.
 fn offer(run: &Run, rate: u64, seconds: f64) -> Result<Report, String> {
     let (connections, seed) = (3 * MEMBERS, rate as f64 * seconds);
+    let clients = if rate == 0 { 60 } else { 99 };
     run.load(&format!(
-        "kubernetes -clients=99 -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}"
+        "kubernetes -clients={clients} -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}"
     ))
 }
