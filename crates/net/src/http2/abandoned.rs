@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 const STREAMS_MAX: usize = 4096;
 /// The library charges only for payloads below 256 bytes. Padding can add as much again.
 const SMALL_FRAME_MAX: usize = 512;
-/// Discarded bytes that are worth a WINDOW_UPDATE. The window of a connection is a thousand times as large.
+/// Discarded bytes that are worth a WINDOW_UPDATE. The window of a connection is hundreds of times as large.
 const REFUND_MIN: u32 = 16 << 10;
 
 #[derive(Debug, Default)]

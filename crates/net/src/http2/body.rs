@@ -57,6 +57,10 @@ struct RecvBuffer {
     /// Whether the reader has got any bytes. If it asks for more after that, the stream gets its full window.
     has_read: bool,
     has_full_window: bool,
+    /// The bytes that the reader has got.
+    read: usize,
+    /// The unread bytes that `opener` knows of.
+    unread: usize,
     opener: WindowOpener,
 }
 
@@ -88,6 +92,8 @@ impl RequestBody {
             is_awaited: false,
             has_read: false,
             has_full_window: false,
+            read: 0,
+            unread: 0,
             opener: opener.clone(),
         }));
         (Self::Streaming(BodyReader(Arc::clone(&recv_buf))), Some(BodyReceiver(recv_buf)))
@@ -120,6 +126,14 @@ impl RecvBuffer {
             self.drain_stream(&mut Context::from_waker(&task));
             self.task = Some(task);
         }
+        self.report_unread();
+    }
+
+    fn report_unread(&mut self) {
+        let before = std::mem::replace(&mut self.unread, self.first.len() + self.rest.len());
+        if before != self.unread {
+            self.opener.on_unread(before, self.unread);
+        }
     }
 }
 
@@ -138,6 +152,7 @@ impl BodyReceiver {
         }
         if !recv_buf.is_awaited {
             recv_buf.drain_stream(cx);
+            recv_buf.report_unread();
         }
     }
 }
@@ -189,6 +204,7 @@ impl RecvBuffer {
             release(stream, data.len());
         }
         self.has_read = true;
+        self.read = self.read.saturating_add(data.len());
         // The reader is busy from here on.
         self.pause();
         Poll::Ready(Some(Ok(data)))
@@ -208,6 +224,8 @@ impl Drop for BodyReader {
             }
         }
         (recv_buf.first, recv_buf.rest) = (Bytes::new(), BytesMut::new());
+        recv_buf.report_unread();
+        recv_buf.opener.wide().on_request(recv_buf.read);
     }
 }
 

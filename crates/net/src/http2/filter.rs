@@ -5,6 +5,7 @@
 //! socket ──> frames ──┬─ as they are ────────────────────────────────> library
 //!                     ├─ empty data ──> left out
 //!                     ├─ small data that nobody reads ──> left out, see `abandoned`
+//!                     ├─ the acknowledgement of our own settings ──> left out, see `wide_windows`
 //!                     ├─ a ping that can wait ──> kept, see `bdp_ping`
 //!                     └─ headers ──> followed ──┬─ fine: as they are ─> library
 //!                                               └─ odd: rewritten ────> library
@@ -40,10 +41,12 @@ const REREAD_BYTES_MAX: usize = 1 << 10;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
 const PUSH_PROMISE: u8 = 5;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 
+const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
@@ -200,6 +203,13 @@ impl Filter {
         }
         match head.kind {
             HEADERS => self.on_headers(head, bytes, out),
+            SETTINGS
+                if head.length == 0
+                    && head.has_flag(ACK)
+                    && self.opener.wide().take_acknowledgement() =>
+            {
+                FrameAction::Skip(FRAME_HEADER_LEN)
+            }
             PING if is_ping && bytes.len() < FRAME_HEADER_LEN + head.length => {
                 FrameAction::Wait(FRAME_HEADER_LEN + head.length)
             }

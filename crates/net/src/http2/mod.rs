@@ -30,6 +30,7 @@ mod socket;
 pub mod spelling;
 #[cfg(test)]
 mod tests;
+mod wide_windows;
 mod windows;
 
 use std::cell::Cell;
@@ -53,14 +54,15 @@ pub use filter::PREFACE;
 use hpack::HEADERS_BYTES_MAX;
 use keepalive::{KeepAlive, LastReceived};
 use socket::FilteredSocket;
+use wide_windows::WideWindows;
 pub use windows::WAITING_REQUESTS_MAX;
 use windows::{WindowOpener, Windows};
 
 /// Why a connection ended early.
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Bytes a client may send on all streams of a connection, in addition to the first windows of waiting requests.
-const CONNECTION_WINDOW: u32 = 16 << 20;
+/// The most unread bytes of a connection, in addition to the first windows of waiting requests. Then its client waits.
+const UNREAD_BYTES_MAX: usize = 16 << 20;
 /// Memory for small frames that wait in the library. With more, it closes the connection.
 const FRAMES_BYTES_MAX: usize = 8 << 20;
 /// Most reset streams of a connection that the library remembers.
@@ -88,6 +90,9 @@ pub struct Connection<S, A> {
     last_received: LastReceived,
     keep_alive: Option<KeepAlive>,
     opener: WindowOpener,
+    /// The window of the connection, as the library knows it, and its limit.
+    window: usize,
+    window_max: usize,
     is_shutting_down: bool,
 }
 
@@ -106,10 +111,12 @@ where
     pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, handler: A) -> Self {
         let (first, opener) =
             (windows::initial_window(settings.memory_limit), WindowOpener::default());
+        *opener.wide() = WideWindows::new(first, settings.memory_limit);
+        let window = opener.wide().connection_window();
         let mut builder = Builder::new();
         builder
-            .initial_window_size(windows::FULL_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW + WAITING_REQUESTS_MAX as u32 * first)
+            .initial_window_size(windows::LIBRARY_WINDOW)
+            .initial_connection_window_size(window as u32)
             .data_frame_budget(FRAMES_BYTES_MAX)
             .max_concurrent_streams(settings.max_streams)
             .max_header_list_size(HEADERS_BYTES_MAX)
@@ -129,6 +136,8 @@ where
             last_received,
             keep_alive: None,
             opener,
+            window,
+            window_max: UNREAD_BYTES_MAX + WAITING_REQUESTS_MAX * first as usize,
             is_shutting_down: false,
         }
     }
@@ -152,6 +161,12 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionError>> {
         let this = &mut *self;
+        if let State::Open(connection) = &mut this.state {
+            let window = this.opener.wide().connection_window().min(this.window_max);
+            if std::mem::replace(&mut this.window, window) != window {
+                connection.set_target_window_size(window as u32);
+            }
+        }
         loop {
             let connection = match &mut this.state {
                 State::Open(connection) => connection,

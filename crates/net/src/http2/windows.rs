@@ -1,8 +1,9 @@
 //! Gives each stream a small window first, and the full one when the server reads on.
 //!
 //! A request that waits for memory has to stay with its client, and one that is read must not need a round trip for each
-//! small window. The library has only one size for all streams. So it works with [`FULL_WINDOW`], and this module changes what
-//! the client is told: it lowers the size in the first SETTINGS frame, and later sends the difference as a WINDOW_UPDATE.
+//! small window. The library has only one size for all streams. So it works with [`LIBRARY_WINDOW`], and this module changes what
+//! the client is told: it lowers the size in the first SETTINGS frame, and later raises it to [`FULL_WINDOW`] with a
+//! WINDOW_UPDATE. [`WideWindows`] can add to the windows of all streams of a connection.
 //!
 //! Invariant: the client's window is never larger than the library believes.
 
@@ -16,14 +17,20 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 
 use super::abandoned::AbandonedStreams;
+use super::wide_windows::{EXTRA_WINDOW, WideWindows};
 
 /// Bytes that a client may send on a stream that the server reads.
-pub(super) const FULL_WINDOW: u32 = 1 << 20;
+const FULL_WINDOW: u32 = 1 << 20;
+/// The same with wide windows.
+pub(super) const LIBRARY_WINDOW: u32 = FULL_WINDOW + EXTRA_WINDOW;
+const _: () = assert!(
+    LIBRARY_WINDOW / 3 < FULL_WINDOW,
+    "the library enlarges a window only when a third of it has been read"
+);
 /// This many requests may wait after using up their initial window. The connection's window has capacity for all of
 /// them, so that they block no other stream.
 pub const WAITING_REQUESTS_MAX: usize = 4096;
 const INITIAL_WINDOW_MIN: usize = 16 << 10;
-/// The library enlarges a window by itself when a third of [`FULL_WINDOW`] has been read.
 const INITIAL_WINDOW_MAX: usize = 320 << 10;
 
 const FRAME_HEADER_LEN: usize = 9;
@@ -31,6 +38,8 @@ const SETTING_BYTES: usize = 6;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 /// The length, type and flags of a WINDOW_UPDATE frame.
 const WINDOW_UPDATE: [u8; 5] = [0, 0, 4, 8, 0];
+/// The header of a SETTINGS frame with one setting.
+const SETTINGS: [u8; FRAME_HEADER_LEN] = [0, 0, 6, 4, 0, 0, 0, 0, 0];
 
 /// The first window of a stream. Those of all waiting requests fit into a quarter of the memory limit.
 pub(super) fn initial_window(memory_limit: Option<usize>) -> u32 {
@@ -46,12 +55,27 @@ pub(super) struct WindowOpener(Arc<Mutex<PendingUpdates>>);
 struct PendingUpdates {
     streams: Vec<u32>,
     abandoned: AbandonedStreams,
+    wide: WideWindows,
     connection: Option<Waker>,
 }
 
 impl WindowOpener {
     pub(super) fn abandoned(&self) -> MappedMutexGuard<'_, AbandonedStreams> {
         MutexGuard::map(self.0.lock(), |pending| &mut pending.abandoned)
+    }
+
+    pub(super) fn wide(&self) -> MappedMutexGuard<'_, WideWindows> {
+        MutexGuard::map(self.0.lock(), |pending| &mut pending.wide)
+    }
+
+    /// The unread bytes of one stream have changed.
+    pub(super) fn on_unread(&self, before: usize, now: usize) {
+        let mut pending = self.0.lock();
+        if pending.wide.on_unread(before, now)
+            && let Some(connection) = &pending.connection
+        {
+            connection.wake_by_ref();
+        }
     }
 
     /// To be called at most once for a stream.
@@ -87,14 +111,20 @@ impl Windows {
         let window = settings.find(|setting| setting.starts_with(&INITIAL_WINDOW_SIZE));
         let window = window.expect("a server begins with its settings");
         window[INITIAL_WINDOW_SIZE.len()..].copy_from_slice(&self.first.to_be_bytes());
+        self.opener.wide().on_first_settings();
         Some(self.unwritten.len())
     }
 
     /// Adds the wanted updates. To be called when the library flushes, because it has written only whole frames then.
-    pub(super) fn add_updates(&mut self, cx: &Context<'_>) {
+    pub(super) fn add_updates(&mut self, cx: &mut Context<'_>) {
         let mut pending = self.opener.0.lock();
         pending.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-        let PendingUpdates { streams, abandoned, .. } = &mut *pending;
+        let PendingUpdates { streams, abandoned, wide, .. } = &mut *pending;
+        if let Some(window) = wide.take_change(cx) {
+            self.unwritten.put_slice(&SETTINGS);
+            self.unwritten.put_slice(&INITIAL_WINDOW_SIZE);
+            self.unwritten.put_u32(window);
+        }
         let refund = abandoned.take_refund().map(|bytes| (0, bytes));
         // No frame may follow the RST_STREAM of its stream (RFC 9113, 5.1).
         let open = streams.drain(..).filter(|stream| !abandoned.contains(*stream));

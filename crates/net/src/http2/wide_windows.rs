@@ -1,0 +1,196 @@
+//! Lets a distant client send a large request without waiting for a window, while the server keeps up with it.
+//!
+//! ```text
+//! narrow ──a large request was read, the client is distant, a permit is free──> wide
+//!    ^──────── half of the credit is unread, or no large request for a while ─────┘
+//! ```
+//! The credit is the most that the window of the connection lets a client have in flight. While the windows of the
+//! streams are wide, unread bytes count against it. While they are narrow, unread bytes do not count, so that waiting
+//! requests block no other stream.
+//!
+//! Each change is a SETTINGS frame that the library does not know of, so it must not see the acknowledgement either.
+//!
+//! Invariant: a client hears of narrow windows before it gets credit for unread bytes. So wide windows add at most one
+//! credit to the memory of a connection, however many bytes its link can hold.
+
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Context;
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep, sleep_until};
+
+/// A wide window has this many more bytes. It is the size of the largest request with the default settings.
+pub(super) const EXTRA_WINDOW: u32 = 3 << 19;
+const CREDIT_MIN: usize = 4 << 20;
+/// The largest window of etcd.
+const CREDIT_MAX: usize = 16 << 20;
+/// The window of the connection follows the unread bytes in steps, because each change wakes its task.
+const UNREAD_STEP: usize = 256 << 10;
+/// A shorter round trip is not worth a permit.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
+/// This long after its last large request, a connection returns its permit.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The most connections with wide windows. On further ones, a large request needs one more round trip.
+const PERMITS_MAX: usize = 32;
+
+/// The permits that the connections of this process hold.
+static PERMITS: AtomicUsize = AtomicUsize::new(0);
+
+#[derive(Debug)]
+struct Permit;
+
+impl Permit {
+    fn try_acquire(most: usize) -> Option<Self> {
+        let (held, permit) = (PERMITS.fetch_add(1, Ordering::Relaxed), Self);
+        (held < most).then_some(permit)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        PERMITS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The state of one connection.
+#[derive(Debug, Default)]
+pub(super) struct WideWindows {
+    narrow_window: u32,
+    credit: usize,
+    permits_max: usize,
+    /// When the library's SETTINGS frame was sent, until it is acknowledged.
+    settings_sent_at: Option<Instant>,
+    is_distant: bool,
+    /// Received bytes that no reader has taken.
+    unread: usize,
+    /// Set while the windows should be wide.
+    wide_until: Option<Instant>,
+    /// Only the task of the connection makes it, because a reader may be dropped after its runtime.
+    idle_timer: Option<Pin<Box<Sleep>>>,
+    permit: Option<Permit>,
+    /// What the client was told.
+    is_wide: bool,
+    unacknowledged: usize,
+}
+
+impl WideWindows {
+    /// The credits of all permits fit into a sixteenth of the memory limit.
+    pub(super) fn new(narrow_window: u32, memory_limit: Option<usize>) -> Self {
+        let budget = memory_limit.unwrap_or(usize::MAX) / 16;
+        let credit = (budget / 8).clamp(CREDIT_MIN, CREDIT_MAX);
+        let permits_max = PERMITS_MAX.min(budget / credit);
+        Self { narrow_window, credit, permits_max, ..Self::default() }
+    }
+
+    /// The most bytes that may be unread or in flight now.
+    pub(super) const fn connection_window(&self) -> usize {
+        self.credit + if self.is_wide { 0 } else { self.unread - self.unread % UNREAD_STEP }
+    }
+
+    pub(super) fn on_first_settings(&mut self) {
+        self.settings_sent_at = Some(Instant::now());
+    }
+
+    /// Called for each acknowledgement of settings. Returns false if it is for the library.
+    pub(super) fn take_acknowledgement(&mut self) -> bool {
+        if let Some(sent_at) = self.settings_sent_at.take() {
+            self.is_distant = sent_at.elapsed() >= ROUND_TRIP_MIN;
+        }
+        let is_own = self.unacknowledged > 0;
+        self.unacknowledged -= usize::from(is_own);
+        is_own
+    }
+
+    /// The unread bytes of one stream have changed. Returns whether the task of the connection has to run.
+    pub(super) fn on_unread(&mut self, before: usize, now: usize) -> bool {
+        let window = self.connection_window();
+        self.unread = self.unread + now - before;
+        self.unread > self.credit / 2 && self.wide_until.take().is_some()
+            || self.connection_window() > window
+    }
+
+    /// The reader of a request has ended after this many bytes. The client hears of a change with the response.
+    pub(super) fn on_request(&mut self, bytes: usize) {
+        if self.is_distant && bytes > self.narrow_window as usize && self.unread < UNREAD_STEP {
+            self.permit = self.permit.take().or_else(|| Permit::try_acquire(self.permits_max));
+            self.wide_until = self.permit.is_some().then(|| Instant::now() + IDLE_TIMEOUT);
+        }
+    }
+
+    /// The initial window to send in a SETTINGS frame, if it has changed.
+    pub(super) fn take_change(&mut self, cx: &mut Context<'_>) -> Option<u32> {
+        self.wide_until.take_if(|until| {
+            let timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep_until(*until)));
+            if timer.deadline() != *until {
+                timer.as_mut().reset(*until);
+            }
+            timer.as_mut().poll(cx).is_ready()
+        });
+        if self.is_wide == self.wide_until.is_some() {
+            if !self.is_wide && self.unread < UNREAD_STEP && self.unacknowledged == 0 {
+                self.permit = None;
+            }
+            return None;
+        }
+        self.is_wide = !self.is_wide;
+        self.unacknowledged += 1;
+        // The next turn of the connection sets its window.
+        cx.waker().wake_by_ref();
+        Some(self.narrow_window + if self.is_wide { EXTRA_WINDOW } else { 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    const NARROW: u32 = 1000;
+    const WIDE: u32 = NARROW + EXTRA_WINDOW;
+
+    async fn after_request(
+        limit: Option<usize>,
+        round_trip: Duration,
+        bytes: usize,
+    ) -> WideWindows {
+        let mut windows = WideWindows::new(NARROW, limit);
+        windows.on_first_settings();
+        tokio::time::advance(round_trip).await;
+        assert!(!windows.take_acknowledgement());
+        windows.on_request(bytes);
+        windows
+    }
+
+    fn change(windows: &mut WideWindows) -> Option<u32> {
+        windows.take_change(&mut Context::from_waker(Waker::noop()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_distant_sender_of_large_requests_with_a_permit_has_wide_windows() {
+        assert_eq!(change(&mut after_request(None, ROUND_TRIP_MIN / 2, 2000).await), None);
+        assert_eq!(change(&mut after_request(None, ROUND_TRIP_MIN, 1000).await), None);
+        let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
+        assert_eq!([change(&mut windows), change(&mut windows)], [Some(WIDE), None]);
+        let one_permit = Some(16 * CREDIT_MIN);
+        assert_eq!(change(&mut after_request(one_permit, ROUND_TRIP_MIN, 2000).await), None);
+        tokio::time::sleep(2 * IDLE_TIMEOUT).await;
+        assert_eq!([change(&mut windows), change(&mut windows)], [Some(NARROW), None]);
+        assert!(windows.permit.is_some(), "the client may still use its wide windows");
+        assert_eq!((0..9).filter(|_| windows.take_acknowledgement()).count(), 2);
+        assert!(change(&mut windows).is_none() && windows.permit.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_bytes_get_credit_only_after_the_windows_are_narrow() {
+        let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
+        assert_eq!(change(&mut windows), Some(WIDE));
+        assert!(!windows.on_unread(0, CREDIT_MAX / 2) && windows.on_unread(0, CREDIT_MAX / 2));
+        windows.on_request(2000);
+        assert_eq!(windows.connection_window(), CREDIT_MAX);
+        assert_eq!(change(&mut windows), Some(NARROW));
+        assert_eq!(windows.connection_window(), 2 * CREDIT_MAX);
+        assert!(windows.on_unread(0, UNREAD_STEP));
+    }
+}
