@@ -14,6 +14,7 @@ pub mod http2;
 pub mod origin;
 pub mod plain;
 pub mod pprof;
+pub mod read_ahead;
 mod reverse_dns;
 pub mod systemd;
 pub mod tcp;

@@ -15,7 +15,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::Instant;
 
@@ -29,6 +29,8 @@ use crate::{Error, tcp};
 
 /// Idle connections that are kept to one URL.
 const IDLE_CONNECTIONS_MAX: usize = 16;
+/// The most bytes of one read below TLS. rustls itself asks for only 4 KiB at a time.
+const TLS_READ_BYTES: usize = 64 << 10;
 
 /// A connection, whatever its transport.
 pub(crate) trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -160,6 +162,7 @@ impl Dialer {
         }
         let without = || io::Error::other("there are no certificates for peers with https URLs");
         let tls = self.tls.as_ref().ok_or_else(without)?;
+        let stream = BufReader::with_capacity(TLS_READ_BYTES, stream);
         Ok(Box::new(tls.connect(url.host(), stream).await?))
     }
 }

@@ -175,7 +175,12 @@ impl Stream {
         while chunk.len() < CHUNK_BYTES {
             match self.queue.poll_recv(cx) {
                 Poll::Ready(Some(SizedMessage { message, bytes })) => {
-                    self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+                    let waiting = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+                    if chunk.is_empty() {
+                        // A buffer that grows copies its entries again. The addition is for the lengths.
+                        let expected = waiting.min(CHUNK_BYTES).max(bytes);
+                        chunk.reserve(expected + expected / 16 + 16);
+                    }
                     sent += bytes;
                     self.encoder.encode(&message, &mut chunk);
                 }

@@ -10,6 +10,10 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 /// The number of the field `WatchResponse.events`.
 const EVENTS: u32 = 11;
+/// The usual bytes of a reply with one event, without that event.
+const EVENT_OVERHEAD: usize = 48;
+/// A smaller chunk grows as needed, because its copies cost little.
+const RESERVED_BYTES_MIN: usize = 4 << 10;
 
 /// Replies that are not encoded yet.
 #[derive(Default)]
@@ -30,12 +34,26 @@ impl Chunks {
         self.replies.is_empty() && !self.is_inside_message()
     }
 
+    /// Estimates the size of the next chunk, because a buffer that grows copies its events again.
+    fn capacity(&self, bytes: usize) -> usize {
+        let later = self.replies.iter().flat_map(|reply| &reply.events);
+        let mut capacity = 0;
+        for event in self.events.as_slice().iter().chain(later) {
+            if capacity >= bytes || event.len() >= bytes {
+                break;
+            }
+            capacity += EVENT_OVERHEAD + event.len();
+        }
+        if capacity < RESERVED_BYTES_MIN { 0 } else { capacity }
+    }
+
     /// The next chunk, of about `bytes`. Also returns how many replies begin in it, and the number of their events.
     pub(super) fn next(&mut self, bytes: usize) -> (Bytes, usize, usize) {
         if let Some(event) = self.large.take() {
             return (event, 0, 0);
         }
-        let (mut out, mut begun, mut events) = (BytesMut::new(), 0, 0);
+        let (mut out, mut begun, mut events) =
+            (BytesMut::with_capacity(self.capacity(bytes)), 0, 0);
         while out.len() < bytes && self.large.is_none() {
             if let Some(event) = self.events.next() {
                 encode_key(EVENTS, WireType::LengthDelimited, &mut out);
