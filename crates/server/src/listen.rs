@@ -25,6 +25,7 @@ use etched_member::lifecycle::StopReason;
 use etched_member::state::config::{Config, Listen, ListenAddress};
 use etched_net::grpc;
 use etched_net::http2::{self, RequestBody};
+use etched_net::read_ahead::ReadAhead;
 use etched_transport::IdleTimeout;
 use http::header::CONTENT_TYPE;
 use http::{Request, Version};
@@ -406,7 +407,7 @@ where
                 None => return Ok(Accepted::Refused),
             }
         }
-        Ok::<_, io::Error>(match tls.accept(stream, remote).await {
+        Ok::<_, io::Error>(match tls.accept(ReadAhead::new(stream), remote).await {
             Some(known) => Accepted::Secure(Box::new(known)),
             None => Accepted::Refused,
         })
@@ -419,13 +420,14 @@ where
         Accepted::Plain(stream) => {
             serve_connection(shared, connection(false, None), stream, S::as_fd, stop).await
         }
-        Accepted::Secure(known) => {
+        Accepted::Secure(mut known) => {
+            known.stream.get_mut().0.enable();
             let connection = connection(true, known.common_name);
             Box::pin(serve_connection(
                 shared,
                 connection,
                 known.stream,
-                |tls| tls.get_ref().0.as_fd(),
+                |tls| tls.get_ref().0.get_ref().as_fd(),
                 stop,
             ))
             .await
@@ -437,7 +439,7 @@ where
 /// The result of the handshake.
 enum Accepted<S> {
     Plain(S),
-    Secure(Box<TlsClient<S>>),
+    Secure(Box<TlsClient<ReadAhead<S>>>),
     Refused,
 }
 
