@@ -156,11 +156,22 @@ impl Log {
             if held.is_some_and(|held| self.first > held.above && fits(held)) {
                 return;
             }
-            let Some(entry) = self.entries.pop_front() else { return };
-            self.bytes -= bytes(&entry);
-            self.prev_term = entry.term;
-            self.first = entry.index + 1;
+            self.remove_first();
         }
+    }
+
+    /// Removes entries up to the applied index `upto`, while the log has more than `bytes_max`.
+    pub(crate) fn trim_to_bytes(&mut self, upto: u64, bytes_max: usize) {
+        while self.first <= upto && self.bytes > bytes_max {
+            self.remove_first();
+        }
+    }
+
+    fn remove_first(&mut self) {
+        let entry = self.entries.pop_front().expect("an applied entry is in the log");
+        self.bytes -= bytes(&entry);
+        self.prev_term = entry.term;
+        self.first = entry.index + 1;
     }
 }
 

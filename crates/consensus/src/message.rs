@@ -8,7 +8,8 @@
 //! not use: `rejectHint` of a request, `logTerm` of a response. Members of etcd ignore both.
 //!
 //! A heartbeat and its response can be marked in `rejectHint`, which etcd ignores too. A marked heartbeat says that the leader
-//! binds proposals to its term. A marked response says that the follower avoids the leadership.
+//! binds proposals to its term. A marked response says that the follower avoids the leadership. Above the mark, a
+//! heartbeat has the last index that all members have.
 //!
 //! A leader that asks for a successor puts its time into the `index` of its heartbeats. A follower that could lead returns
 //! this time in its response, with its lateness above the mark. Both are milliseconds, and etcd ignores them.

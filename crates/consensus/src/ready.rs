@@ -276,6 +276,7 @@ impl Node {
             _ => {}
         }
         self.write_fitness_fields(&mut message);
+        self.write_replicated_index(&mut message);
         self.flow.on_sent(&message);
         output.messages.push(message::to_wire(message));
     }

@@ -6,6 +6,7 @@ mod flow;
 mod forwarded;
 mod preference;
 mod removed_leader;
+mod replicated;
 mod stale_candidate;
 mod stall;
 mod types;
@@ -136,6 +137,8 @@ pub struct Node {
     pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
     /// See [`Self::set_stored`].
     stored: Option<u64>,
+    /// The last index that all members have, as the leader has said.
+    replicated: u64,
     pub(crate) now: Duration,
 }
 
@@ -206,6 +209,7 @@ impl Node {
             preference: Preference::default(),
             snapshot_holds: BTreeMap::new(),
             stored: None,
+            replicated: 0,
             now: Duration::ZERO,
         };
         node.after_step();
@@ -261,6 +265,7 @@ impl Node {
             return Ok(());
         }
         self.read_fitness_fields(&message);
+        self.read_replicated_index(&message);
         let (from, is_marked) = (message.from, message::is_marked(&message));
         match kind {
             Type::MsgProp if message.term != 0 && !self.unbind(&mut message) => return Ok(()),
@@ -468,6 +473,7 @@ impl Node {
             bytes_max: holds().map(|held| held.bytes_max).max().unwrap_or_default(),
         });
         self.raw.mut_store().trim(index, keep, held);
+        self.free_replicated_entries(index);
     }
 
     /// Applies a committed membership change, and returns the new members. A leader that is no voter any more becomes a

@@ -9,6 +9,7 @@ mod members;
 mod messages;
 mod reads;
 mod removals;
+mod replicated;
 mod snapshots;
 mod sole_voter;
 mod votes;

@@ -1,0 +1,42 @@
+//! Frees the entries in memory that all members have on their disks.
+//!
+//! Applied entries are kept for slow followers. A follower keeps them too, because it may become the leader. So the leader
+//! says in its heartbeats up to which index no member needs them. Under a leader that does not say it, they all stay.
+//!
+//! A wrong or outdated index can only cause a snapshot, because no entry is freed before the store's file has it.
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::Node;
+use crate::check::NUMBER_MAX;
+
+/// This many bytes stay in any case, so that a new member of a young cluster needs no snapshot.
+const KEEP_BYTES_MIN: usize = 4 << 20;
+
+impl Node {
+    /// The last index that all members and learners are known to have.
+    fn replicated_index(&self) -> u64 {
+        if !self.is_leader() {
+            return self.replicated;
+        }
+        self.raw.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or_default()
+    }
+
+    /// Adds the index to a heartbeat, above its [mark](crate::message::MARK).
+    pub(crate) fn write_replicated_index(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            message.reject_hint |= (self.replicated_index() << 1) % NUMBER_MAX;
+        }
+    }
+
+    pub(super) fn read_replicated_index(&mut self, message: &Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.term() {
+            self.replicated = (message.reject_hint >> 1).min(message.commit);
+        }
+    }
+
+    pub(super) fn free_replicated_entries(&mut self, applied: u64) {
+        let upto = self.replicated_index().min(applied).min(self.stored.unwrap_or(applied));
+        self.raw.mut_store().trim_to_bytes(upto, KEEP_BYTES_MIN);
+    }
+}
