@@ -59,8 +59,7 @@ func TestADistantClientSendsALargeRequestAtOnceAndAFloodWithinTheMemoryLimit(t *
 		_, err := kv.Txn(ctx, request)
 		assert.NoError(t, err)
 	}
-	// The second round shows that the windows get wide again after a flood.
-	for _, flood := range []int{100, 0} {
+	for _, flood := range []int{0, 100} {
 		// The client has the new settings at the latest with the second response.
 		write()
 		write()

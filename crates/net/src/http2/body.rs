@@ -83,6 +83,9 @@ impl RequestBody {
             // The next call returns the error again.
             _ => Bytes::new(),
         };
+        if opener.wide().on_open() {
+            cx.waker().wake_by_ref();
+        }
         let recv_buf = Arc::new(Mutex::new(RecvBuffer {
             stream: Some(stream),
             first,

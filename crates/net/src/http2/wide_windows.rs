@@ -8,6 +8,9 @@
 //! streams are wide, unread bytes count against it. While they are narrow, unread bytes do not count, so that waiting
 //! requests block no other stream.
 //!
+//! The credit would slow a client that sends many requests at once. So its connection gets the whole window. That cannot be
+//! taken back, and its streams stay narrow from then on.
+//!
 //! Each change is a SETTINGS frame that the library does not know of, so it must not see the acknowledgement either.
 //!
 //! Invariant: a client hears of narrow windows before it gets credit for unread bytes. So wide windows add at most one
@@ -27,6 +30,8 @@ const CREDIT_MIN: usize = 4 << 20;
 const CREDIT_MAX: usize = 16 << 20;
 /// The window of the connection follows the unread bytes in steps, because each change wakes its task.
 const UNREAD_STEP: usize = 256 << 10;
+/// A client usually has one stream of watches and one of renewals, which send little.
+const LONG_STREAMS: usize = 2;
 /// A shorter round trip is not worth a permit.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 /// This long after its last large request, a connection returns its permit.
@@ -64,6 +69,10 @@ pub(super) struct WideWindows {
     is_distant: bool,
     /// Received bytes that no reader has taken.
     unread: usize,
+    /// The requests that have arrived in parts, and still have a reader.
+    open_requests: usize,
+    /// Whether these could ever have used up the credit.
+    is_concurrent: bool,
     /// Set while the windows should be wide.
     wide_until: Option<Instant>,
     /// Only the task of the connection makes it, because a reader may be dropped after its runtime.
@@ -85,7 +94,13 @@ impl WideWindows {
 
     /// The most bytes that may be unread or in flight now.
     pub(super) const fn connection_window(&self) -> usize {
-        self.credit + if self.is_wide { 0 } else { self.unread - self.unread % UNREAD_STEP }
+        if self.is_wide {
+            self.credit
+        } else if self.is_concurrent {
+            usize::MAX
+        } else {
+            self.credit + self.unread - self.unread % UNREAD_STEP
+        }
     }
 
     pub(super) fn on_first_settings(&mut self) {
@@ -110,9 +125,25 @@ impl WideWindows {
             || self.connection_window() > window
     }
 
+    /// A request arrives in parts. Returns whether the task of the connection has to run again.
+    pub(super) fn on_open(&mut self) -> bool {
+        self.open_requests += 1;
+        let has_changed = !self.is_concurrent
+            && self.open_requests > self.credit / EXTRA_WINDOW as usize + LONG_STREAMS;
+        if has_changed {
+            (self.is_concurrent, self.wide_until) = (true, None);
+        }
+        has_changed
+    }
+
     /// The reader of a request has ended after this many bytes. The client hears of a change with the response.
     pub(super) fn on_request(&mut self, bytes: usize) {
-        if self.is_distant && bytes > self.narrow_window as usize && self.unread < UNREAD_STEP {
+        self.open_requests -= 1;
+        if self.is_distant
+            && !self.is_concurrent
+            && bytes > self.narrow_window as usize
+            && self.unread < UNREAD_STEP
+        {
             self.permit = self.permit.take().or_else(|| Permit::try_acquire(self.permits_max));
             self.wide_until = self.permit.is_some().then(|| Instant::now() + IDLE_TIMEOUT);
         }
@@ -159,6 +190,7 @@ mod tests {
         windows.on_first_settings();
         tokio::time::advance(round_trip).await;
         assert!(!windows.take_acknowledgement());
+        assert!(!windows.on_open());
         windows.on_request(bytes);
         windows
     }
@@ -187,10 +219,22 @@ mod tests {
         let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
         assert_eq!(change(&mut windows), Some(WIDE));
         assert!(!windows.on_unread(0, CREDIT_MAX / 2) && windows.on_unread(0, CREDIT_MAX / 2));
+        windows.on_open();
         windows.on_request(2000);
         assert_eq!(windows.connection_window(), CREDIT_MAX);
         assert_eq!(change(&mut windows), Some(NARROW));
         assert_eq!(windows.connection_window(), 2 * CREDIT_MAX);
         assert!(windows.on_unread(0, UNREAD_STEP));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_requests_at_once_get_the_whole_window_and_stay_narrow() {
+        let mut windows = after_request(None, ROUND_TRIP_MIN, 2000).await;
+        assert_eq!(change(&mut windows), Some(WIDE));
+        assert_eq!((0..100).filter(|_| windows.on_open()).count(), 1);
+        assert_eq!(windows.connection_window(), CREDIT_MAX);
+        assert_eq!(change(&mut windows), Some(NARROW));
+        (0..100).for_each(|_| windows.on_request(2000));
+        assert_eq!((change(&mut windows), windows.connection_window()), (None, usize::MAX));
     }
 }
