@@ -80,7 +80,7 @@ impl OpenFile {
                 .and_then(|()| match options.checksums {
                     // This process has just written the file.
                     Some(_) => Ok(UnchangedPages::default()),
-                    None => verify(guard, backend.as_ref(), !medium.is_read_only()),
+                    None => verify(guard, medium, backend.as_ref()),
                 })
                 .and_then(|pages| Self::from_backend(medium, backend, guard, options, pages));
             if !medium
@@ -300,13 +300,15 @@ fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<()> {
 /// Verifies the [`trees`] before redb relies on them. redb has not locked the file yet, and a file that another process
 /// writes may only seem damaged.
 ///
-/// Returns no pages unless the file is opened `for_writing`. A tool that only reads can then still get the whole records
+/// Returns no pages unless the file is opened for writing. A tool that only reads can then still get the whole records
 /// of a damaged page.
 fn verify(
     guard: &ErrorGuard,
+    medium: &dyn Medium,
     backend: &dyn StorageBackend,
-    for_writing: bool,
 ) -> Result<UnchangedPages> {
+    let for_writing = !medium.is_read_only();
+    let is_cold = || medium.device().is_some_and(|device| device.reads.is_cold());
     let in_use = || Err(Error::InUse { file: guard.file() });
     if matches!(backend.query_lock_range(Unbounded, Unbounded), Ok(true)) {
         return in_use();
@@ -317,13 +319,13 @@ fn verify(
             pages.add(block, sum);
         }
     };
-    if trees::verify(backend, for_writing, &mut found).is_ok() {
+    if trees::verify(backend, for_writing, &is_cold, &mut found).is_ok() {
         return Ok(pages);
     }
     if matches!(backend.try_lock_range(Unbounded, Unbounded), Ok(false)) {
         return in_use();
     }
-    let locked = trees::verify(backend, for_writing, &mut |_, _| {});
+    let locked = trees::verify(backend, for_writing, &is_cold, &mut |_, _| {});
     // This releases the lock. Dropping the file would do so too.
     let _ = backend.close();
     locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|()| in_use())

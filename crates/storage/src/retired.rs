@@ -32,11 +32,16 @@ impl RetiredFile {
         Self { file, readers, is_exclusive: false }
     }
 
+    /// Whether a view of this process still reads it.
+    pub fn has_views(&self) -> bool {
+        self.readers.strong_count() > 0
+    }
+
     /// Whether this process or another one still reads it, or could.
     pub fn has_readers(&self) -> bool {
         let is_open =
             || self.file.as_ref().is_some_and(|file| !file.is_only_handle().unwrap_or(true));
-        self.readers.strong_count() > 0 || !self.is_exclusive && is_open()
+        self.has_views() || !self.is_exclusive && is_open()
     }
 
     /// Frees about `bytes`. Returns false if there is no more to do. Does nothing while the file [is

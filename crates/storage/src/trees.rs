@@ -19,6 +19,7 @@ use redb::StorageBackend;
 use twox_hash::XxHash3_128;
 
 use crate::page_count::PageUsage;
+use crate::prefetch;
 
 /// Bytes of the smallest page.
 pub(crate) const BLOCK: usize = 4096;
@@ -58,6 +59,8 @@ const KNOWN_TABLES: [&[u8]; 4] =
     [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
 /// A count samples one pair of adjacent leaves for every this many leaves of records.
 const SAMPLE_LEAVES: u64 = 127;
+/// After so many samples, their distance grows with the leaves. Each may wait for the disk, and commits wait for the count.
+const DENSE_SAMPLES: u64 = 128;
 
 /// Which of its two commits a header names.
 pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
@@ -65,13 +68,14 @@ pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
 }
 
 /// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing. Passes the
-/// first block and the checksum of each page to `found`.
+/// first block and the checksum of each page to `found`. While `is_cold` returns true, it reads many pages at a time.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
 pub(crate) fn verify(
     file: &dyn StorageBackend,
     allocator: bool,
+    is_cold: &dyn Fn() -> bool,
     found: &mut dyn FnMut(u64, PageChecksum),
 ) -> io::Result<()> {
     let mut with_sum = |page: Page| {
@@ -82,6 +86,7 @@ pub(crate) fn verify(
     walk_file(
         file,
         if allocator { WalkScope::AllTables } else { WalkScope::UserTables },
+        is_cold,
         &mut with_sum,
     )
     .map(drop)
@@ -93,7 +98,7 @@ pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bo
     let mut mark = |page: Page| {
         used[page.offset as usize / BLOCK..][..page.bytes as usize / BLOCK].fill(true);
     };
-    Ok(walk_file(file, WalkScope::Everything, &mut mark)?.then(|| {
+    Ok(walk_file(file, WalkScope::Everything, &|| false, &mut mark)?.then(|| {
         used[0] = true;
         used
     }))
@@ -102,13 +107,17 @@ pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bo
 /// Counts the pages of our tables at the last checkpoint.
 pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<PageUsage> {
     let (mut pages, mut leaves, mut before) = (PageUsage::default(), 0_u64, None);
-    walk_file(file, WalkScope::UserTables, &mut |page| {
+    let mut sampled_at = 0;
+    walk_file(file, WalkScope::UserTables, &|| false, &mut |page| {
         pages.bytes += page.bytes;
         if page.has_records {
             leaves += 1;
-            let before = before.replace(page).filter(|_| leaves.is_multiple_of(SAMPLE_LEAVES));
-            let loose = before.and_then(|before| reclaimable_bytes(file, before, page));
-            pages.reclaimable += SAMPLE_LEAVES * loose.unwrap_or(0) as u64;
+            let distance = SAMPLE_LEAVES.max(sampled_at / DENSE_SAMPLES);
+            if let Some(before) = before.replace(page).filter(|_| leaves == sampled_at + distance) {
+                sampled_at = leaves;
+                pages.reclaimable +=
+                    distance * reclaimable_bytes(file, before, page).unwrap_or(0) as u64;
+            }
         }
     })?;
     Ok(pages)
@@ -151,6 +160,7 @@ struct Page {
 fn walk_file(
     file: &dyn StorageBackend,
     extent: WalkScope,
+    is_cold: &dyn Fn() -> bool,
     found: &mut dyn FnMut(Page),
 ) -> io::Result<bool> {
     let (mut header, length) = ([0; BLOCK], file.len()?);
@@ -170,7 +180,8 @@ fn walk_file(
         return Ok(false);
     }
     let (found, is_known) = (RefCell::new(found), Cell::new(is_known));
-    let trees = TreeWalker { file, length, head_pages, data_pages, extent, found, is_known };
+    let trees =
+        TreeWalker { file, length, head_pages, data_pages, extent, is_cold, found, is_known };
     trees.tables(root(commit, USER_TABLES), Leaves::First(None))?;
     if extent != WalkScope::UserTables {
         trees.tables(root(commit, SYSTEM_TABLES), Leaves::All)?;
@@ -257,6 +268,7 @@ struct TreeWalker<'f> {
     head_pages: u64,
     data_pages: u64,
     extent: WalkScope,
+    is_cold: &'f dyn Fn() -> bool,
     found: RefCell<&'f mut dyn FnMut(Page)>,
     /// Whether the header, and all tables so far, have a known form.
     is_known: Cell<bool>,
@@ -329,6 +341,11 @@ impl TreeWalker<'_> {
             return Err(damaged(offset));
         }
         if page[0] == BRANCH {
+            if matches!(*leaves, Leaves::First(Some(known)) if known > depth + 1)
+                && (self.is_cold)()
+            {
+                self.prefetch_children(&page);
+            }
             return children(&page)
                 .try_for_each(|child| self.walk(child, depth + 1, (table, widths), leaves, visit));
         }
@@ -336,6 +353,13 @@ impl TreeWalker<'_> {
             *known = Some(depth);
         }
         visit(&page)
+    }
+
+    /// Ignores errors, because the walk reads these pages again.
+    fn prefetch_children(&self, branch: &[u8]) {
+        let pages: Vec<_> = children(branch).filter_map(|child| self.locate(child).ok()).collect();
+        let file = self.file;
+        prefetch::read_all(&pages, |(offset, _)| file.read(*offset, &mut [0; BLOCK]).is_ok());
     }
 
     /// The offset and the length of a page.

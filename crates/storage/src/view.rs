@@ -164,6 +164,22 @@ impl View {
         self.file.pages.preload(offset, buffer)
     }
 
+    /// Reads the pages of a record, and does not decode it.
+    fn read_pages(&self, revision: Revision) -> Result<()> {
+        let guard = &self.file.guard;
+        guard.run(|| {
+            let failed = |error| guard.redb("read", error);
+            let row = self.records.get(revision).map_err(failed)?;
+            let count = row.and_then(|row| Some(codec::decode_split_row(revision, row.value())?.0));
+            if let (Some(count), Some(table)) = (count, &self.parts) {
+                for number in 0..count {
+                    table.get(&parts::key(revision, number)).map_err(failed)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// The record that a row of table `key` stands for. Call inside [`ErrorGuard::run`].
     fn record<'a>(
         &self,
@@ -463,7 +479,7 @@ impl Records for View {
         prefetch::read_all(revisions, |revision| {
             let before = self.misses();
             // The guard keeps an error, and the read that needs the record reports it.
-            self.visit_runs(&[*revision], &mut |_, _| {}).is_ok() && self.misses() > before
+            self.read_pages(*revision).is_ok() && self.misses() > before
         });
     }
 

@@ -39,8 +39,8 @@ pub use space::{COMMIT_BYTES, record_bytes};
 
 /// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
 const EMPTY_BYTES: u64 = 5 * 4096;
-/// Bytes of one read of [`Storage::preload`].
-const PRELOAD_BYTES: usize = 1 << 20;
+/// Bytes of one read of [`Storage::preload`]. A sync of the log may wait behind it, for 2 ms at 125 MB a second.
+const PRELOAD_BYTES: usize = 256 << 10;
 
 /// The redb file behind the log. Share it by `Arc`.
 #[derive(Debug)]
@@ -292,6 +292,11 @@ impl Storage {
         }
         device.reads.is_preloading.store(false, Ordering::Relaxed);
         bytes
+    }
+
+    /// Whether the file is on a real disk, where it takes time to free a file.
+    pub fn has_device(&self) -> bool {
+        self.medium.device().is_some()
     }
 
     /// To be called when the log has got entries. Syncs of the file then leave it time on the disk, unless they are urgent.

@@ -66,7 +66,8 @@ fn a_damaged_index_lets_the_file_open_but_is_not_used_and_allows_no_holes() {
     let block = pages_of(&file, false).into_keys().find(is_index).unwrap();
     file.get().bytes[block as usize * BLOCK + 30] ^= 1;
     assert!(
-        trees::used_blocks(&file).is_err() && trees::verify(&file, true, &mut |_, _| ()).is_ok()
+        trees::used_blocks(&file).is_err()
+            && trees::verify(&file, true, &|| true, &mut |_, _| ()).is_ok()
     );
     assert!(storage.check_index().unwrap_err().is_damage());
 }

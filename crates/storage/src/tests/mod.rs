@@ -14,3 +14,4 @@ mod pages;
 mod races;
 mod records;
 mod sizes;
+mod walks;

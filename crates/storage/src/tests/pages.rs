@@ -19,7 +19,8 @@ fn store() -> (Disk, Storage) {
 /// The pages by their first blocks.
 pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageChecksum> {
     let mut pages = BTreeMap::new();
-    trees::verify(file, with_redbs, &mut |block, sum| _ = pages.insert(block, sum)).unwrap();
+    trees::verify(file, with_redbs, &|| false, &mut |block, sum| _ = pages.insert(block, sum))
+        .unwrap();
     pages
 }
 

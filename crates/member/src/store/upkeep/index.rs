@@ -18,6 +18,8 @@ use crate::store::state::Store;
 const STORE_BYTES_MIN: u64 = 256 << 20;
 /// The index is saved again when the changed bytes reach the store's size divided by this.
 const CHANGED_BYTES_DIVISOR: u64 = 16;
+/// A start reads the changed bytes. So it is also saved after this many times its own size, but at least [`STORE_BYTES_MIN`].
+const CHANGED_BYTES_FACTOR: u64 = 16;
 /// An index is discarded if it exceeds the store's size divided by this, as it does with long keys and short values.
 const INDEX_BYTES_DIVISOR: u64 = 4;
 /// No index is kept while the free quota is below the quota divided by this.
@@ -48,9 +50,11 @@ fn due_job(
     fits: impl Fn(u64) -> bool,
 ) -> Option<Job> {
     let discard = (index.bytes > 0).then_some(Job::Discard);
+    let changed_max = (store_bytes / CHANGED_BYTES_DIVISOR)
+        .min(STORE_BYTES_MIN.max(CHANGED_BYTES_FACTOR * index.bytes));
     match index.changed_bytes {
         Some(_) if store_bytes < STORE_BYTES_MIN / 2 || !fits(0) => discard,
-        Some(changed) if changed < store_bytes / CHANGED_BYTES_DIVISOR => None,
+        Some(changed) if changed < changed_max => None,
         None if store_bytes < STORE_BYTES_MIN => discard,
         _ if fits(index.bytes.max(CHANGE_BYTES * records)) => Some(Job::Save),
         _ => discard,
@@ -237,6 +241,13 @@ mod tests {
         );
         let after = |bytes| due_job(changed(bytes), LARGE, 1, |_| true);
         assert_eq!([LARGE / 17, LARGE / 16].map(after), [None, Some(Job::Save)]);
+    }
+
+    #[test]
+    fn only_a_small_index_of_a_very_large_store_is_saved_sooner() {
+        let job =
+            |bytes| due_job(IndexStatus { bytes, ..changed(LARGE) }, 100 * LARGE, 1, |_| true);
+        assert_eq!([LARGE / 16, LARGE / 8].map(job), [Some(Job::Save), None]);
     }
 
     #[test]

@@ -12,6 +12,8 @@ use crate::store::state::Store;
 
 /// A smaller store was read whole by the start.
 const STORE_BYTES_MIN: u64 = 8 << 20;
+/// Records of this mean size are read about as fast one by one.
+const LARGE_RECORD_BYTES: u64 = 16 << 10;
 
 pub(crate) async fn run(store: &Arc<Store>, threads: &Threads) {
     if store.storage.view().is_cold() && store.live_bytes() >= STORE_BYTES_MIN {
@@ -20,8 +22,27 @@ pub(crate) async fn run(store: &Arc<Store>, threads: &Threads) {
 }
 
 fn preload(store: &Store) {
-    let began = Instant::now();
-    let bytes =
-        store.storage.preload(etched_budgets::page_cache_bytes(), || !store.flush.is_stopping());
+    let (began, cache_bytes) = (Instant::now(), etched_budgets::page_cache_bytes());
+    if !is_useful(store.live_bytes(), store.storage.view().counts().records, cache_bytes) {
+        return;
+    }
+    let bytes = store.storage.preload(cache_bytes, || !store.flush.is_stopping());
     tracing::info!(bytes, took = ?began.elapsed(), "read the store's file into the page cache");
+}
+
+/// A part of a file with large records would only take the disk from lists, and displace pages that are in use.
+const fn is_useful(store_bytes: u64, records: u64, cache_bytes: u64) -> bool {
+    store_bytes <= cache_bytes || store_bytes / LARGE_RECORD_BYTES < records
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_exceeds_the_cache_is_preloaded_only_if_its_records_are_small() {
+        assert!(is_useful(30 << 30, 500_000, 40 << 30));
+        assert!(is_useful(30 << 30, 5_000_000, 16 << 30));
+        assert!(!is_useful(30 << 30, 500_000, 16 << 30));
+    }
 }

@@ -1,0 +1,30 @@
+//! How many pages the walks through a large file read.
+
+use super::disk::filled;
+use crate::trees;
+
+#[test]
+fn only_a_cold_open_prefetches_and_a_count_samples_ever_fewer_leaves() {
+    const LEAVES: usize = 25_000;
+    let (disk, storage) = filled(0, 0);
+    let written = storage.writer().file.write(crate::Durability::Checkpoint, |writing| {
+        let mut table = writing.open_table(crate::file::RECORDS)?;
+        let mut end = table.upper_bound_mut(std::ops::Bound::Unbounded::<etched_mvcc::Revision>)?;
+        for main in 0..LEAVES {
+            end.insert_before(super::disk::at(main as i64), &[0; 2100][..])?;
+        }
+        Ok(end.close()?)
+    });
+    written.unwrap();
+    let file = disk.file();
+    let take_reads = || std::mem::take(&mut file.get().reads);
+    take_reads();
+    let [warm, cold] = [false, true].map(|is_cold| {
+        trees::verify(&file, false, &|| is_cold, &mut |_, _| ()).unwrap();
+        take_reads()
+    });
+    assert!(warm < cold && cold < 2 * warm, "{warm} and {cold}");
+    trees::count(&file).unwrap();
+    let samples = (take_reads() - warm) / 2;
+    assert!((128..LEAVES / 127 - 5).contains(&samples), "{samples}");
+}
