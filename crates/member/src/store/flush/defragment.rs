@@ -32,7 +32,7 @@ const THROTTLED_STEPS_FACTOR: u64 = 6;
 
 /// Bytes by which the replaced file shrinks in one step. A step keeps the disk busy for a few milliseconds.
 const SHRINK_BYTES: u64 = 8 << 20;
-/// The longest wait for readers of the replaced file. After that, the system frees the whole file at once when its last
+/// The longest wait for other processes that read the replaced file. After that, the system frees the whole file at once when its last
 /// reader is done.
 const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two checks for readers.
@@ -143,9 +143,14 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<Re
     Ok(copy.finish(|| store.sync_commit(store.storage.applied().index))?)
 }
 
-/// Shrinks the replaced file step by step, with pauses, and frees it. Waits for its readers, but not for long. If
+/// Shrinks the replaced file step by step, with pauses, and frees it. Waits for other processes, but not for long. If
 /// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
 fn shrink(raft: &RaftHandle, store: &Store, mut old: RetiredFile) {
+    // Otherwise the thread that drops the last view would free the file, and that can be a network thread. Each view has
+    // a time limit.
+    while store.storage.has_device() && old.has_views() && !store.flush.is_stopping() {
+        std::thread::sleep(READERS_POLL_INTERVAL);
+    }
     let Some(_guard) = store.flush.shrink_lock().try_lock() else { return };
     let deadline = Instant::now() + READERS_TIMEOUT;
     let mut pace = Throttle::new(&raft.status);
