@@ -292,6 +292,7 @@ impl MemberState {
         self.is_compaction_awaited()
             && !self.store.flush.has_little_space()
             && !self.store.disk.file_is_full()
+            && self.store.has_memory_for_frozen_copy(&self.reader, self.raft.budgets.limit)
     }
 
     /// Whether a client of this member waits for a physical compaction that is applied.

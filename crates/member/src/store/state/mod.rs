@@ -10,6 +10,7 @@ pub mod removals;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use etched_mvcc::Reader;
 use etched_storage::Storage;
 
 use crate::state::config::Config;
@@ -18,6 +19,12 @@ use crate::store::state::disk_state::DiskState;
 use crate::store::state::file_sizes::FileSizes;
 use crate::store::state::flush_queue::FlushQueue;
 use crate::store::state::own_alarm::OwnAlarm;
+
+/// Usual bytes of the key index for a key, and for each of its records.
+const INDEX_KEY_BYTES: usize = 96;
+const INDEX_RECORD_BYTES: usize = 32;
+/// A frozen copy may keep the memory limit divided by this.
+const FROZEN_COPY_DIVISOR: usize = 8;
 
 pub struct Store {
     pub(crate) storage: Arc<Storage>,
@@ -99,6 +106,13 @@ impl Store {
     /// Called after new entries. The file has to hurry long before writes would wait for the budget of unstored records.
     pub(crate) fn note_logged(&self, unstored_bytes: usize, budget: usize) {
         self.storage.note_logged(unstored_bytes > budget / 3 || self.flush.has_little_space());
+    }
+
+    /// Whether the memory `limit` allows a frozen copy. It keeps the memory table, and at worst the whole key index.
+    pub(crate) fn has_memory_for_frozen_copy(&self, reader: &Reader, limit: Option<usize>) -> bool {
+        let records = self.storage.view().counts().records as usize;
+        let index = reader.key_count() * INDEX_KEY_BYTES + records * INDEX_RECORD_BYTES;
+        limit.is_none_or(|limit| index + reader.memory_bytes() <= limit / FROZEN_COPY_DIVISOR)
     }
 
     /// Called when the store's file has changed.
