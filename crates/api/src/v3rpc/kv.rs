@@ -67,7 +67,7 @@ pub(super) async fn range(
         && !api.slow_reads.are_recent(started)
         && let Some(small) = range_inline(&api, origin.caller, &request).transpose()
     {
-        api.slow_reads.record(started);
+        api.slow_reads.record_with_cache(started, || api.member.reader.is_cold());
         small
     } else {
         // Boxed, because the future of a small read should be small.
@@ -121,6 +121,7 @@ async fn range_on_pool(
     origin: CallContext,
     request: pb::RangeRequest,
 ) -> Result<Framed, Status> {
+    super::prefetch::for_range(&api, &request).await;
     let (request, response, revision) = read_range_on_pool(&api, origin.caller, request).await?;
     match response {
         RangeResult::Complete(mut response) => {

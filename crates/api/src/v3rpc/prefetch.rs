@@ -10,6 +10,7 @@ use etched_proto::etcdserverpb as pb;
 use pb::compare::CompareTarget;
 use pb::request_op::Request as Op;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::blocking::AbortOnDrop;
 use crate::state::Api;
@@ -28,6 +29,24 @@ pub(super) async fn run(shared: &Api, request: &pb::TxnRequest) {
     let current = shared.member.reader.current_revision();
     let revisions: Vec<Revision> =
         keys.iter().filter_map(|key| shared.member.reader.stored_revision(key, current)).collect();
+    read(shared, revisions).await;
+}
+
+/// The same for a range of one key. It would otherwise wait for the disk on one of the few threads of the read pool.
+pub(super) async fn for_range(shared: &Api, request: &pb::RangeRequest) {
+    let reader = &shared.member.reader;
+    if request.range_end.is_empty()
+        && !(request.count_only || request.keys_only)
+        && reader.is_cold()
+        && let Some(revision) = reader.stored_revision(&request.key, request.revision)
+    {
+        let started = Instant::now();
+        read(shared, vec![revision]).await;
+        shared.slow_reads.record_with_cache(started, || true);
+    }
+}
+
+async fn read(shared: &Api, revisions: Vec<Revision>) {
     if !revisions.is_empty() {
         let reader = shared.member.reader.clone();
         let prefetch = async {

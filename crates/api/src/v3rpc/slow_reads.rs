@@ -10,6 +10,8 @@ use tokio::time::Instant;
 
 /// A small read that takes this long has waited for the disk.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(40);
+/// The same while the page cache is known to be cold.
+const COLD_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// For this long after a slow read, small reads do not run on a network thread.
 const COOLDOWN: Duration = Duration::from_secs(5);
@@ -30,6 +32,15 @@ impl SlowReads {
     /// Called after a small read that began at `started`.
     pub(super) fn record(&self, started: Instant) {
         self.record_between(started, Instant::now());
+    }
+
+    /// As [`Self::record`]. If the page cache is cold, one usual read of a disk counts as slow.
+    pub(super) fn record_with_cache(&self, started: Instant, is_cold: impl FnOnce() -> bool) {
+        let ended = Instant::now();
+        if ended - started >= COLD_THRESHOLD && is_cold() {
+            self.until.store(self.millis(ended + COOLDOWN), Ordering::Relaxed);
+        }
+        self.record_between(started, ended);
     }
 
     fn record_between(&self, started: Instant, ended: Instant) {
