@@ -26,7 +26,7 @@ func TestWithAColdCacheNobodyWaitsForOneReadAfterAnother(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	// With this limit, the server's own cache has a fifth of the store.
-	server, reads := StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"}), filepath.Join(t.TempDir(), "reads")
+	reads, server := filepath.Join(t.TempDir(), "reads"), StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"})
 	putNoise(t, server, 99, valueBytes)
 	server.Stop(t)
 	server.SetEnv(Preload(t, slowReadsSource), "READS="+reads)
