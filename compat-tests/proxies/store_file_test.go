@@ -1,0 +1,138 @@
+package proxies
+
+// A failed writeback of the store's file, Gets that wait for it, and lists that keep an old state of it.
+
+import (
+	"context"
+	_ "embed"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sys/unix"
+
+	. "etched.local/compat-tests/harness"
+)
+
+//go:embed testdata/failed_writeback.c
+var failedWritebackSource string
+
+func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	for _, failure := range []syscall.Errno{syscall.EIO, syscall.EPERM} {
+		server := StartIn(t, Etched, []string{Preload(t, failedWritebackSource), fmt.Sprintf("ERROR=%d", failure)})
+		var volume unix.Statfs_t
+		require.NoError(t, unix.Statfs(server.DataDir, &volume))
+		if volume.Type != unix.EXT4_SUPER_MAGIC && volume.Type != unix.XFS_SUPER_MAGIC {
+			t.Skip("[needs ext4 or XFS]")
+		}
+		all := putNoise(t, server, 1, 1400_000)
+		Within(t, patience, "a checkpoint", func() bool { return strings.Contains(server.Log(), "the writeback fails") })
+		if failure == syscall.EIO {
+			Within(t, patience, "the error", func() bool { return strings.Contains(server.Log(), "input/output error") })
+			require.NotZero(t, server.Ended(t))
+		} else {
+			server.Stop(t)
+			require.NotContains(t, server.Log(), "not permitted")
+		}
+		server.SetEnv("LD_PRELOAD=")
+		server.Restart(t)
+		require.Equal(t, all, beginCall(t, server.Dial(t), "KV/Range", firstKeys(1)).finish())
+	}
+}
+
+func TestGetsWithAColdCacheHoldUpNeitherTheNetworkThreadNorTheReadPool(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	reads, server := filepath.Join(t.TempDir(), "reads"), StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"})
+	putNoise(t, server, 70, valueBytes)
+	server.Stop(t)
+	server.SetEnv(Preload(t, slowReadsSource), "READS="+reads)
+	server.Restart(t)
+	kv := pb.NewKVClient(server.Dial(t))
+	for n := range 40 {
+		response, err := kv.Range(soon(t), &pb.RangeRequest{Key: listKey(n)})
+		require.NoError(t, err)
+		require.Len(t, response.Kvs[0].Value, valueBytes)
+	}
+	names, err := os.ReadFile(reads)
+	require.NoError(t, err)
+	require.Greater(t, strings.Count(string(names), "\ntokio"), strings.Count(string(names), "\nnetwork"))
+}
+
+func pausedList(t *testing.T, server *Server) *lazyCall {
+	list := beginCall(t, narrow(t, server.Client), "KV/Range", firstKeys(listKeys))
+	_, err := list.stream.Header()
+	require.NoError(t, err)
+	return list
+}
+
+func compactPhysically(ctx context.Context, t *testing.T, kv pb.KVClient) error {
+	put, err := kv.Put(soon(t), &pb.PutRequest{Key: []byte("other")})
+	require.NoError(t, err)
+	_, err = kv.Compact(ctx, &pb.CompactionRequest{Revision: put.Header.Revision, Physical: true})
+	return err
+}
+
+// The thread that closes a deleted file last has to free it.
+func TestAPausedListNeverHasTheLastHandleOfAReplacedFile(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	server := StartIn(t, Etched, []string{"GOMEMLIMIT=128MiB"})
+	all, conn := putNoise(t, server, listKeys, valueBytes), server.Dial(t)
+	handles := func() (count int) {
+		links, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", server.Pid()))
+		for _, link := range links {
+			if path, _ := os.Readlink(link); strings.HasSuffix(path, "/db (deleted)") {
+				count++
+			}
+		}
+		return count
+	}
+	var lists []*lazyCall
+	for round := range 3 {
+		// The last round only lets the second one finish.
+		if round < 2 {
+			lists = append(lists, pausedList(t, server))
+			require.NoError(t, compactPhysically(soon(t), t, pb.NewKVClient(conn)))
+		}
+		_, err := pb.NewMaintenanceClient(conn).Defragment(soon(t), &pb.DefragmentRequest{})
+		require.NoError(t, err)
+		_, err = pb.NewKVClient(conn).Put(soon(t), &pb.PutRequest{Key: []byte("other")})
+		require.NoError(t, err)
+	}
+	require.GreaterOrEqual(t, handles(), 2*len(lists))
+	for _, list := range lists {
+		require.Equal(t, all, list.finish())
+	}
+	Within(t, patience, "the files are freed", func() bool { return handles() == 0 })
+}
+
+func TestAPhysicalCompactionWaitsForAListIfASecondKeyIndexDoesNotFit(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	server := StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"}, "--max-txn-ops=1000")
+	kv := pb.NewKVClient(server.Dial(t))
+	for batch := range 70 {
+		txn := &pb.TxnRequest{}
+		for n := range 1000 {
+			put := &pb.PutRequest{Key: fmt.Append(nil, "~", batch, n)}
+			txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+		}
+		_, err := kv.Txn(soon(t), txn)
+		require.NoError(t, err)
+	}
+	all, list := putNoise(t, server, listKeys, valueBytes), pausedList(t, server)
+	short, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	defer cancel()
+	require.Error(t, compactPhysically(short, t, kv))
+	require.Equal(t, all, list.finish())
+	require.NoError(t, compactPhysically(soon(t), t, kv))
+}
