@@ -25,24 +25,23 @@ func cloud(r *run) (err error) {
 	}
 	defer func() { err = errors.Join(err, m.remove(), limits.remove()) }()
 	fill := func() error { return errors.Join(m.fill(w, w.pods), m.fill(w, w.pods/2)) }
-	if err := steps(m.start, fill, r.wait(r.period/4), m.recordFileSize, m.reboot); err != nil {
+	if err := steps(m.start, m.timed("fill", fill), r.wait(r.period/4), m.recordFileSize, m.reboot); err != nil {
 		return err
 	}
 	m.throttle = limits
-	firstList := m.underLoad(w, "first list", func() error { return m.list(w) })
-	err = steps(
+	firstList := m.underLoad(w, "first list", func() error {
+		return m.withMappedCache(func() error { return m.list(w) })
+	})
+	return steps(
 		m.timed("cold start and first list", func() error { return steps(m.timed("cold start", m.start), firstList) }),
 		m.underLoad(w, "before a compaction", r.wait(r.period/4)),
 		m.underLoad(w, "compaction", m.compact),
 		m.underLoad(w, "after the compaction", r.wait(r.period)),
 		m.underLoad(w, "snapshot", m.snapshot),
 		m.underLoad(w, "defragmentation", m.defragment),
-		m.reboot, m.start, m.throughput(w, "updates after a cold start"),
+		r.optional("updates after a cold start", m.reboot, m.start, m.throughput(w, "updates after a cold start")),
+		r.optional("updates with syncs", func() error { return slowSyncs(m, w) }),
 	)
-	if err != nil {
-		return err
-	}
-	return slowSyncs(m, w)
 }
 
 // slowSyncs restarts the member on a disk whose only limit is the time of a sync.

@@ -19,7 +19,10 @@ var largePods = workload{bytesMin: 10_000, bytesMax: 100_000, pageKeys: 500, upd
 var memoryLimit = []string{"GOMEMLIMIT=2GiB"}
 
 func largest(r *run) error {
-	return errors.Join(oneMember(r), threeMembers(r))
+	return errors.Join(
+		r.optional("one member", func() error { return oneMember(r) })(),
+		r.optional("three members", func() error { return threeMembers(r) })(),
+	)
 }
 
 func oneMember(r *run) (err error) {
@@ -34,15 +37,16 @@ func oneMember(r *run) (err error) {
 		m.start,
 		m.timed("fill", func() error { return errors.Join(m.fill(w, w.pods), m.fill(w, w.pods)) }),
 		m.recordFileSize,
-		m.underLoad(w, "only writes", r.wait(r.period/2)),
+		syncAll,
+		m.underLoad(w, "before the kill, without syncs", r.wait(r.period/4)),
 		m.timed("start after a kill", func() error { m.kill(); return m.start() }),
+		m.underLoad(w, "only writes", r.wait(r.period/2)),
 		m.underLoad(w, "list", func() error { return m.list(w) }),
 		m.underLoad(w, "snapshot", m.snapshot),
 		m.underLoad(w, "first compaction", m.compact),
 		m.underLoad(w, "after the compaction", r.wait(r.period)),
 		m.underLoad(w, "next compaction", m.compact),
-		m.reboot,
-		m.timed("start with a cold cache", m.start),
+		r.optional("start with a cold cache", m.reboot, m.timed("start with a cold cache", m.start)),
 	)
 }
 
@@ -60,12 +64,26 @@ func threeMembers(r *run) (err error) {
 		members[index], m.env = m, memoryLimit
 	}
 	cluster, spare := members[:3], members[3]
-	for _, m := range cluster {
-		if err := m.launch("new", cluster...); err != nil {
-			return err
+	spare.isFilling = false
+	start := func() error {
+		for _, m := range cluster {
+			if err := m.launch("new", cluster...); err != nil {
+				return err
+			}
 		}
+		return steps(cluster[0].connect, cluster[1].connect, cluster[2].connect)
 	}
-	if err := steps(cluster[0].connect, cluster[1].connect, cluster[2].connect, func() error { return cluster[0].fill(w, w.pods) }); err != nil {
+	catchUp := func() error {
+		return steps(r.retried(cluster[0].putSmall), r.retried(cluster[1].putSmall), r.retried(cluster[2].putSmall))
+	}
+	kill := func() error {
+		for _, m := range cluster {
+			m.kill()
+		}
+		return nil
+	}
+	fill := cluster[0].timed("fill of three members", func() error { return cluster[0].fill(w, w.pods) })
+	if err := steps(start, fill, catchUp, syncAll, kill, start, catchUp); err != nil {
 		return err
 	}
 	for index, m := range cluster {
@@ -87,7 +105,7 @@ func replace(old *member, id uint64, spare *member, others []*member) error {
 	cluster, ctx := pb.NewClusterClient(others[0].bulk), old.ctx
 	var added *pb.MemberAddResponse
 	return steps(
-		old.remove,
+		func() error { old.kill(); return nil },
 		old.retried(func() error {
 			_, err := cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
 			return err

@@ -14,6 +14,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"regexp"
 	"syscall"
 	"time"
 
@@ -35,6 +36,9 @@ type run struct {
 	// available is the free space before the first server ran.
 	available float64
 	table     *table
+	// skipped matches the names of the phases that are left out.
+	skipped   *regexp.Regexp
+	mapsCache bool
 }
 
 type benchmark struct {
@@ -69,12 +73,18 @@ func compare(arguments []string) error {
 	scale := flags.Float64("scale", 1, "a factor for the size of the data")
 	rate := flags.Float64("rate", 1, "a factor for the writes a second")
 	seconds := flags.Uint("seconds", 60, "the duration of the phase after a compaction; other phases take a part of it")
+	skip := flags.String("skip", "^$", "a regular expression for the phases to leave out")
+	mapsCache := flags.Bool("map-cache", false, "map the cached pages of etched's file during the first list of cloud")
 	if len(arguments) == 0 || benchmarks[arguments[0]].measure == nil {
 		return errors.New("usage: machines cloud|largest [flags]")
 	}
 	chosen := benchmarks[arguments[0]]
 	if err := flags.Parse(arguments[1:]); err != nil || flags.NArg() > 0 || !(*scale > 0 && *rate > 0) || *seconds == 0 {
 		return errors.New("only flags may follow the benchmark's name, and --scale, --rate and --seconds must be above 0")
+	}
+	skipped, err := regexp.Compile(*skip)
+	if err != nil {
+		return fmt.Errorf("--skip: %w", err)
 	}
 	available, err := requireSpace(*parent, *scale*chosen.diskBytes+logBytes)
 	if err != nil {
@@ -92,7 +102,7 @@ func compare(arguments []string) error {
 		if err := os.Mkdir(directory, 0o700); err != nil {
 			return err
 		}
-		failure := chosen.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results})
+		failure := chosen.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache})
 		if failure = errors.Join(failure, os.RemoveAll(directory)); failure != nil {
 			err = errors.Join(err, fmt.Errorf("%s: %w", server, failure))
 		}
@@ -111,6 +121,16 @@ func requireSpace(directory string, needed float64) (float64, error) {
 		return 0, fmt.Errorf("%s has %.1f GB free, and %.1f GB are needed; choose a lower --scale or another --directory", directory, available/1e9, needed/1e9)
 	}
 	return available, nil
+}
+
+// optional returns a step that runs the given ones, unless --skip matches the name.
+func (r *run) optional(name string, all ...func() error) func() error {
+	return func() error {
+		if r.skipped.MatchString(name) {
+			return nil
+		}
+		return steps(all...)
+	}
 }
 
 // wait returns the work of a phase that only takes time.

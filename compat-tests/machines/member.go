@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -31,6 +32,9 @@ type member struct {
 	throttle *throttle
 	syncs    *disks.Disk
 
+	// isFilling is true until the first kill. The log is not synced in that time, which halves the writes of a fill.
+	isFilling bool
+
 	process *process.Process
 	log     *process.Log
 	// As in an apiserver, each kind of traffic has its own connection.
@@ -39,7 +43,7 @@ type member struct {
 
 func (r *run) newMember(name string) (*member, error) {
 	client, peer, release, err := process.ReservePorts()
-	return &member{run: r, name: name, client: client, peer: "http://" + peer, releasePorts: release}, err
+	return &member{run: r, name: name, client: client, peer: "http://" + peer, releasePorts: release, isFilling: true}, err
 }
 
 func (m *member) dataDirectory() string { return filepath.Join(m.directory, m.name) }
@@ -53,7 +57,7 @@ func (m *member) launch(state string, cluster ...*member) (err error) {
 	words := []string{m.program, "--name=" + m.name, "--data-dir=" + m.dataDirectory(), "--quota-backend-bytes=1000000000000",
 		"--listen-client-urls=http://" + m.client, "--advertise-client-urls=http://" + m.client,
 		"--listen-peer-urls=" + m.peer, "--initial-advertise-peer-urls=" + m.peer,
-		"--initial-cluster=" + strings.Join(initial, ","), "--initial-cluster-state=" + state}
+		"--initial-cluster=" + strings.Join(initial, ","), "--initial-cluster-state=" + state, fmt.Sprint("--unsafe-no-fsync=", m.isFilling)}
 	if m.throttle != nil {
 		words = slices.Concat(m.throttle.wrapper(), words)
 	}
@@ -94,6 +98,7 @@ func (m *member) start() error {
 
 func (m *member) kill() {
 	m.process.Kill()
+	m.isFilling = false
 	for _, conn := range []*grpc.ClientConn{m.small, m.objects, m.bulk} {
 		if conn != nil {
 			conn.Close()
@@ -132,6 +137,22 @@ func (m *member) memory() (bytes float64) {
 	_, value, _ := strings.Cut(string(text), "RssAnon:")
 	_, _ = fmt.Sscan(value, &bytes)
 	return bytes * 1024
+}
+
+// cpuSeconds is the user and system time of the server, or 0 after an exit.
+func (m *member) cpuSeconds() float64 {
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", m.process.Pid()))
+	var user, system float64
+	if fields := strings.Fields(string(text)); len(fields) > 14 {
+		_, _ = fmt.Sscan(fields[13]+" "+fields[14], &user, &system)
+	}
+	return (user + system) / 100
+}
+
+// syncAll keeps the dirty pages of a fill out of the next phase.
+func syncAll() error {
+	syscall.Sync()
+	return nil
 }
 
 // steps runs the functions in order, up to the first error.

@@ -76,7 +76,8 @@ func (m *member) timed(name string, work func() error) func() error {
 
 // underLoad is timed, while pods are updated and watched. It also records the latency of small writes, and the memory.
 func (m *member) underLoad(w workload, name string, work func() error) func() error {
-	return func() error {
+	return m.optional(name, func() error {
+		cpuBefore := m.cpuSeconds()
 		stopWatch, err := m.watch()
 		if err != nil {
 			return err
@@ -88,6 +89,8 @@ func (m *member) underLoad(w workload, name string, work func() error) func() er
 		small, updates, _ := stopSmall(), stopUpdates(), stopSamples()
 		slices.Sort(small.latencies)
 		m.record(name+": p99 of small writes, ms", small.latencies[len(small.latencies)*99/100].Seconds()*1000)
+		m.record(name+": longest small write, ms", slices.Max(small.latencies).Seconds()*1000)
+		m.record(name+": server CPU, s", m.cpuSeconds()-cpuBefore)
 		m.record(name+": memory, MiB", float64(peak.Load()>>20))
 		failures := slices.Concat(small.failures, updates.failures)
 		if ended := stopWatch(); ended != nil {
@@ -98,7 +101,7 @@ func (m *member) underLoad(w workload, name string, work func() error) func() er
 			err = errors.Join(err, fmt.Errorf("%s: %w", name, failures[0]))
 		}
 		return err
-	}
+	})
 }
 
 // throughput returns a step that records how many watched pods 200 clients update in a second.

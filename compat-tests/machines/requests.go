@@ -45,8 +45,10 @@ var noise = sync.OnceValue(func() []byte {
 
 func randomValue(bytes int) []byte { return noise()[mathrand.N(len(noise())-bytes):][:bytes] }
 
+func podKey(pod int) []byte { return fmt.Appendf(nil, "%s%08d", podPrefix, pod) }
+
 func (w workload) put(pod int) *pb.PutRequest {
-	return &pb.PutRequest{Key: fmt.Appendf(nil, "%s%08d", podPrefix, pod), Value: randomValue(w.bytesMin + mathrand.N(w.bytesMax-w.bytesMin))}
+	return &pb.PutRequest{Key: podKey(pod), Value: randomValue(w.bytesMin + mathrand.N(w.bytesMax-w.bytesMin))}
 }
 
 // concurrently has each client call `next` until that returns false or an error.
@@ -79,8 +81,11 @@ func (m *member) fill(w workload, count int) error {
 		for _, pod := range order[min(end-batch, count):min(end, count)] {
 			txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: w.put(pod)}})
 		}
-		_, err := pb.NewKVClient(m.objects).Txn(m.ctx, txn)
-		return end < count, err
+		// A server that is filled at full speed may time out.
+		return end < count, m.retried(func() error {
+			_, err := pb.NewKVClient(m.objects).Txn(m.ctx, txn)
+			return err
+		})()
 	})
 }
 
@@ -126,19 +131,21 @@ func (m *member) watch() (stop func() error, err error) {
 
 // list reads all pods in pages of one revision.
 func (m *member) list(w workload) error {
-	request, count := &pb.RangeRequest{Key: []byte(podPrefix), RangeEnd: []byte(podsEnd), Limit: w.pageKeys}, 0
+	status, err := m.status()
+	if err != nil {
+		return err
+	}
+	request, count := &pb.RangeRequest{Key: []byte(podPrefix), RangeEnd: []byte(podsEnd), Limit: w.pageKeys, Revision: status.Header.Revision}, 0
 	for {
-		page, err := pb.NewKVClient(m.bulk).Range(m.ctx, request)
+		var page outline
+		err := m.bulk.Invoke(m.ctx, "/etcdserverpb.KV/Range", request, &page, withOutlines)
 		if err != nil {
 			return err
 		}
-		if count += len(page.Kvs); !page.More {
+		if count += page[kvsField]; page[moreField] == 0 {
 			break
 		}
-		if request.Revision == 0 {
-			request.Revision = page.Header.Revision
-		}
-		request.Key = append(page.Kvs[len(page.Kvs)-1].Key, 0)
+		request.Key = podKey(count)
 	}
 	if count != w.pods {
 		return fmt.Errorf("the list has %d of %d pods", count, w.pods)
@@ -156,9 +163,9 @@ func (m *member) compact() error {
 }
 
 func (m *member) snapshot() error {
-	stream, err := pb.NewMaintenanceClient(m.bulk).Snapshot(m.ctx, &pb.SnapshotRequest{})
+	stream, err := pb.NewMaintenanceClient(m.bulk).Snapshot(m.ctx, &pb.SnapshotRequest{}, withOutlines)
 	for err == nil {
-		_, err = stream.Recv()
+		err = stream.RecvMsg(&outline{})
 	}
 	if errors.Is(err, io.EOF) {
 		return nil
