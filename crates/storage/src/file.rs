@@ -156,6 +156,11 @@ impl OpenFile {
         })
     }
 
+    /// Whether a large sync leaves the log time on the disk.
+    pub(crate) const fn has_paced_writeback(&self) -> bool {
+        self.early_syncs.is_some()
+    }
+
     pub(crate) fn db(&self) -> &Database {
         self.db.as_ref().expect("the database is there until the drop")
     }

@@ -41,6 +41,11 @@ use crate::{
 /// The number and the size of the batches that [`Defragmentation::step_quickly`] copies.
 const QUICK_SLICES: usize = 16;
 const SLICE_BYTES: usize = 1 << 20;
+/// With paced writeback, the copy gets a checkpoint after so many bytes of records. The longer redb's buffer stays full,
+/// the more it evicts pages out of order, until nearly each of them is an operation of the disk.
+const CHECKPOINT_BYTES: u64 = 12 << 20;
+/// A checkpoint writes some bits for each page. So it also waits for the size of the copy divided by this.
+const CHECKPOINT_DIVISOR: u64 = 256;
 /// Pages that a copy needs without any rows.
 const EMPTY_COPY_BYTES: u64 = 20 * 4096;
 
@@ -63,6 +68,8 @@ pub struct Defragmentation<'s> {
     from: Revision,
     /// Whether the rows of the other tables are copied.
     rows_copied: bool,
+    /// Stored bytes of the records that were copied since the last checkpoint.
+    buffered_bytes: u64,
     /// The copy has replaced the file, so it must not be removed.
     installed: bool,
     _copy_lock: MutexGuard<'s, ()>,
@@ -114,6 +121,7 @@ impl Storage {
             state: FileState::default(),
             from: Revision::default(),
             rows_copied: false,
+            buffered_bytes: 0,
             installed: false,
             _copy_lock: copy_lock,
         };
@@ -338,6 +346,9 @@ impl Defragmentation<'_> {
         let mut state = self.state.clone();
         (state.applied, state.conf_state) = (view.applied(), view.conf_state().cloned());
         let file = &self.file;
+        let bytes_max = CHECKPOINT_BYTES.max(state.record_bytes / CHECKPOINT_DIVISOR);
+        let is_due = file.has_paced_writeback() && self.buffered_bytes >= bytes_max;
+        let durability = if is_due { Durability::Checkpoint } else { durability };
         let written = file.guard.run(|| {
             file.write(durability, |writing| {
                 remove_records(writing, &mut state, &removed)?;
@@ -349,6 +360,8 @@ impl Defragmentation<'_> {
             })
         });
         written.map_err(mark_usable)?;
+        let added = state.record_bytes.saturating_sub(self.state.record_bytes);
+        self.buffered_bytes = if is_due { 0 } else { self.buffered_bytes + added };
         self.state = state;
         self.rows_copied = true;
         self.from = slice.end().unwrap_or(from);
