@@ -3,6 +3,7 @@
 //! Otherwise apply would wait for the disk, and with it all other writes. This only fills caches, so it never changes
 //! what a write does.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use etched_mvcc::Revision;
@@ -21,7 +22,9 @@ pub const BLOCKING_THREADS: usize = 32;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the prefetches of the process, also while the disk hangs. Further writes wait for a permit.
-static RUNNING: Semaphore = Semaphore::const_new(16);
+static FOR_WRITES: Semaphore = Semaphore::const_new(16);
+/// The same for Gets, so that a flood of them holds up no write.
+static FOR_RANGES: Semaphore = Semaphore::const_new(8);
 
 pub(super) async fn run(shared: &Api, request: &pb::TxnRequest) {
     let mut keys = Vec::new();
@@ -29,36 +32,40 @@ pub(super) async fn run(shared: &Api, request: &pb::TxnRequest) {
     let current = shared.member.reader.current_revision();
     let revisions: Vec<Revision> =
         keys.iter().filter_map(|key| shared.member.reader.stored_revision(key, current)).collect();
-    read(shared, revisions).await;
+    if !revisions.is_empty() {
+        let reader = shared.member.reader.clone();
+        run_limited(&FOR_WRITES, move || reader.prefetch(&revisions)).await;
+    }
 }
 
 /// The same for a range of one key. It would otherwise wait for the disk on one of the few threads of the read pool.
-pub(super) async fn for_range(shared: &Api, request: &pb::RangeRequest) {
+pub(super) async fn for_range(shared: &Arc<Api>, request: &pb::RangeRequest) {
     let reader = &shared.member.reader;
     if request.range_end.is_empty()
         && !(request.count_only || request.keys_only)
         && reader.is_cold()
         && let Some(revision) = reader.stored_revision(&request.key, request.revision)
     {
-        let started = Instant::now();
-        read(shared, vec![revision]).await;
-        shared.slow_reads.record_with_cache(started, || true);
+        let shared = Arc::clone(shared);
+        let read = move || {
+            let started = Instant::now();
+            shared.member.reader.prefetch(&[revision]);
+            shared.slow_reads.record_with_cache(started, || true);
+        };
+        run_limited(&FOR_RANGES, read).await;
     }
 }
 
-async fn read(shared: &Api, revisions: Vec<Revision>) {
-    if !revisions.is_empty() {
-        let reader = shared.member.reader.clone();
-        let prefetch = async {
-            let permit = RUNNING.acquire().await;
-            let mut task = AbortOnDrop(tokio::task::spawn_blocking(move || {
-                reader.prefetch(&revisions);
-                drop(permit);
-            }));
-            let _ = (&mut task.0).await;
-        };
-        let _ = tokio::time::timeout(WAIT_MAX, prefetch).await;
-    }
+async fn run_limited(permits: &'static Semaphore, read: impl FnOnce() + Send + 'static) {
+    let prefetch = async {
+        let permit = permits.acquire().await;
+        let mut task = AbortOnDrop(tokio::task::spawn_blocking(move || {
+            read();
+            drop(permit);
+        }));
+        let _ = (&mut task.0).await;
+    };
+    let _ = tokio::time::timeout(WAIT_MAX, prefetch).await;
 }
 
 /// Leaves out the branch for a failure, which seldom runs, and all keys of a range but the first.
