@@ -41,7 +41,7 @@ func (m *member) withMappedCache(work func() error) error {
 		select {
 		case err := <-done:
 			return err
-		case <-time.After(20 * time.Second):
+		case <-time.After(time.Second / 4):
 		}
 		// After an error, the pages only stay unmapped.
 		_, _, _ = unix.Syscall(unix.SYS_MINCORE, uintptr(unsafe.Pointer(&data[0])), uintptr(len(data)), uintptr(unsafe.Pointer(&cached[0])))

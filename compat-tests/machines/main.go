@@ -39,6 +39,8 @@ type run struct {
 	// skipped matches the names of the phases that are left out.
 	skipped   *regexp.Regexp
 	mapsCache bool
+	// snapshotTime is the time after which a download is given up.
+	snapshotTime time.Duration
 }
 
 type benchmark struct {
@@ -75,6 +77,7 @@ func compare(arguments []string) error {
 	seconds := flags.Uint("seconds", 60, "the duration of the phase after a compaction; other phases take a part of it")
 	skip := flags.String("skip", "^$", "a regular expression for the phases to leave out")
 	mapsCache := flags.Bool("map-cache", false, "map the cached pages of etched's file during the first list of cloud")
+	snapshotTime := flags.Duration("snapshot-time", time.Hour, "end the download of the snapshot after this time")
 	if len(arguments) == 0 || benchmarks[arguments[0]].measure == nil {
 		return errors.New("usage: machines cloud|largest [flags]")
 	}
@@ -102,7 +105,7 @@ func compare(arguments []string) error {
 		if err := os.Mkdir(directory, 0o700); err != nil {
 			return err
 		}
-		failure := chosen.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache})
+		failure := chosen.measure(&run{ctx, server, *programs[server], directory, *scale, *rate, time.Duration(*seconds) * time.Second, available, results, skipped, *mapsCache, *snapshotTime})
 		if failure = errors.Join(failure, os.RemoveAll(directory)); failure != nil {
 			err = errors.Join(err, fmt.Errorf("%s: %w", server, failure))
 		}

@@ -11,6 +11,7 @@ import (
 	mathrand "math/rand/v2"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -163,8 +164,10 @@ func (m *member) compact() error {
 }
 
 func (m *member) snapshot() error {
-	stream, err := pb.NewMaintenanceClient(m.bulk).Snapshot(m.ctx, &pb.SnapshotRequest{}, withOutlines)
-	for err == nil {
+	ctx, cancel := context.WithCancel(m.ctx)
+	defer cancel()
+	stream, err := pb.NewMaintenanceClient(m.bulk).Snapshot(ctx, &pb.SnapshotRequest{}, withOutlines)
+	for began := time.Now(); err == nil && time.Since(began) < m.snapshotTime; {
 		err = stream.RecvMsg(&outline{})
 	}
 	if errors.Is(err, io.EOF) {
