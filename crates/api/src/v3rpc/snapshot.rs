@@ -32,7 +32,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHANNEL_CAPACITY: usize = 2;
 /// Most memory for measuring a snapshot with the key index. A store with more records is read twice.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
-/// All snapshots together use at most the memory limit divided by this for measuring.
+/// A snapshot that begins alone uses at most the memory limit divided by this for measuring. So do all others together.
 const MEASURING_MEMORY_DIVISOR: usize = 16;
 /// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,10 +67,11 @@ pub(super) async fn snapshot(
     let Call { shared, encoding, deadline, guard: ending, .. } = call;
     let (to, chunks) = mpsc::channel(CHANNEL_CAPACITY);
     let writer = Arc::clone(&shared);
+    let is_alone = shared.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
     let work = move || {
         let _permit = permit;
         etched_member::state::background::lower_priority();
-        if let Err(status) = send(&writer.member, &view, &to) {
+        if let Err(status) = send(&writer.member, &view, is_alone, &to) {
             // The client may have disconnected.
             let _ = to.blocking_send(Err(status));
         }
@@ -96,14 +97,20 @@ async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status>
 }
 
 /// Makes the messages, on a thread of its own.
-fn send(shared: &MemberState, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), Status> {
+fn send(
+    shared: &MemberState,
+    view: &View,
+    is_alone: bool,
+    to: &mpsc::Sender<Messages>,
+) -> Result<(), Status> {
     let (started, version) = (Instant::now(), shared.storage_version());
     tracing::info!(storage_version = version, "sending database snapshot to client");
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let (mut chunk, mut messages) = (empty(), 0);
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
+    let shares = if is_alone { 1 } else { SNAPSHOTS_MAX };
     let memory_max = shared.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
-        MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / SNAPSHOTS_MAX)
+        MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / shares)
     });
     let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {
         let (remaining_bytes, blob) = (part.remaining, part.bytes.into());
