@@ -266,7 +266,7 @@ pub(crate) mod tests {
     }
 
     impl Passwords {
-        /// Keeps threads busy with so many jobs, or with as many as may wait.
+        /// Keeps threads busy with this many jobs, or with as many as may wait.
         pub(crate) async fn occupy(&self, jobs: usize) -> Busy<'_> {
             let mut busy = Busy { gates: Vec::new(), waiting: Vec::new() };
             while busy.waiting.len() < jobs {

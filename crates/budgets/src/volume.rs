@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
-/// ext4 keeps a fiftieth of the device for itself, up to so many blocks. They are reported as free.
+/// ext4 keeps a fiftieth of the device for itself, up to this many blocks. They are reported as free.
 const INTERNAL_BLOCKS_MAX: u64 = 4096;
 /// The reported size lacks the journal and the inodes, so this part is larger than a fiftieth.
 const INTERNAL_PART: u64 = 40;

@@ -282,7 +282,7 @@ fn a_leader_whose_disk_hangs_hands_over() {
 
 #[test]
 fn a_leader_stays_while_all_disks_are_slow() {
-    // Each sync takes two seconds. Those of the followers end so many ticks before the leader's.
+    // Each sync takes two seconds. Those of the followers end this many ticks before the leader's.
     for ahead in [0, 5, 15, 19] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         for tick in 1..100 {

@@ -34,7 +34,7 @@ enum Record {
 #[derive(Debug, Clone, Default)]
 struct Model {
     records: Vec<Record>,
-    /// So many of them are durable for sure.
+    /// This many of them are durable for sure.
     durable: usize,
     /// Segments are created and removed on background threads.
     background_threads: bool,

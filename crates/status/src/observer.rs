@@ -20,10 +20,10 @@ use crate::report::Report;
 use crate::rules::{diagnose, is_calm};
 use crate::text::printable;
 
-/// A cluster with any sign of a fault is observed for so long.
+/// A cluster with any sign of a fault is observed for this long.
 const WINDOW: Duration = Duration::from_millis(3500);
 const TICK: Duration = Duration::from_millis(50);
-/// Each endpoint leaves the login to the previous one for so long.
+/// Each endpoint leaves the login to the previous one for this long.
 const LOGIN_STAGGER: Duration = Duration::from_millis(400);
 /// If no endpoint has listed the members after this time, those of the previous observation are asked.
 const LIST_WAIT: Duration = Duration::from_millis(500);

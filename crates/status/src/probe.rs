@@ -9,7 +9,7 @@ use etched_tls::Expiry;
 
 use crate::scrape::{Sample, Scrape};
 
-/// A call, a link or a disk that is silent for so long counts as hanging.
+/// A call, a link or a disk that is silent for this long counts as hanging.
 pub(crate) const HANG: Duration = Duration::from_secs(2);
 /// A call has paused if it takes this much longer than the quickest one. A throttled container waits up to 100 ms.
 pub(crate) const LOCAL_PAUSE: Duration = Duration::from_millis(70);

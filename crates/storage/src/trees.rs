@@ -59,7 +59,7 @@ const KNOWN_TABLES: [&[u8]; 4] =
     [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
 /// A count samples one pair of adjacent leaves for every this many leaves of records.
 const SAMPLE_LEAVES: u64 = 127;
-/// After so many samples, their distance grows with the leaves. Each may wait for the disk, and commits wait for the count.
+/// After this many samples, their distance grows with the leaves. Each may wait for the disk, and commits wait for the count.
 const DENSE_SAMPLES: u64 = 128;
 
 /// Which of its two commits a header names.

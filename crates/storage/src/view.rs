@@ -32,9 +32,9 @@ const SCAN_GAP_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
 const PAGE_BYTES: u64 = 4096;
-/// With a cold page cache, a visit of many records begins with so many, and continues in batches of the second size.
+/// With a cold page cache, a visit of many records begins with this many, and continues in batches of the second size.
 const COLD_BATCHES: [usize; 2] = [8, 256];
-/// A batch is prefetched if the one before it had a miss for each so many records.
+/// A batch is prefetched if the one before it had a miss for each this many records.
 const RECORDS_PER_MISS: usize = 16;
 
 /// How a scan finds out that it has missed records.

@@ -254,7 +254,7 @@ mod tests {
         assert!(watched.refresh(|| text(&path)));
     }
 
-    /// So long after now, by both clocks.
+    /// This long after now, by both clocks.
     fn later(seconds: u64) -> Moment {
         let (now, monotonic) = (Moment::now(), Duration::from_secs(seconds));
         Moment { wall_clock: now.wall_clock + monotonic, monotonic: now.monotonic + monotonic }

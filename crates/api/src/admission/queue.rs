@@ -287,7 +287,7 @@ impl Caller {
 mod tests {
     use super::*;
 
-    /// So many requests run at the same time.
+    /// This many requests run at the same time.
     struct AtOnce(usize);
 
     impl AdmissionPolicy for AtOnce {

@@ -18,9 +18,9 @@ use crate::admission::{
     AdmissionDecision, AdmissionPolicy, CallerId, Demand, FairSemaphore, Usage,
 };
 
-/// The read pool has at least so many threads.
+/// The read pool has at least this many threads.
 const READ_THREADS: usize = 4;
-/// Beyond that, it has at most one for so many bytes of the memory limit.
+/// Beyond that, it has at most one for this many bytes of the memory limit.
 const LIMIT_PER_THREAD: usize = 128 << 20;
 /// The cost of one microsecond of thread time, in bytes.
 const MICROSECOND_COST: usize = 256;

@@ -12,7 +12,7 @@ use object_store::{
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-/// A directory that stores only so many objects.
+/// A directory that stores only this many objects.
 #[derive(Debug)]
 pub(super) struct Killed {
     pub(super) directory: LocalFileSystem,

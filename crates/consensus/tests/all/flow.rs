@@ -10,7 +10,7 @@ use crate::support::{Group, Member, filter_by_type};
 
 const LARGE: usize = 1 << 20;
 
-/// What the leader sends follower 2 when it is proposed so many large entries one by one.
+/// What the leader sends follower 2 when it is proposed this many large entries one by one.
 fn sent_to_2(group: &mut Group, entries: usize) -> Vec<Message> {
     sent_of_size(group, entries, LARGE)
 }

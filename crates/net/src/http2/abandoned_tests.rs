@@ -51,7 +51,7 @@ async fn updates_until(client: &mut DuplexStream, kind: u8) -> Vec<(u32, u32)> {
     }
 }
 
-/// The updates that follow the reset of a stream, if its client sends so many more messages.
+/// The updates that follow the reset of a stream, if its client sends this many more messages.
 fn updates_after_reset(messages: usize) -> Vec<(u32, u32)> {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
     LocalSet::new().block_on(&runtime, async {

@@ -381,7 +381,7 @@ fn is_token_in_lower_case(byte: &u8) -> bool {
 mod tests {
     use super::*;
 
-    /// Reads so many blocks, and returns what stays in memory after them.
+    /// Reads this many blocks, and returns what stays in memory after them.
     fn left_of(blocks: usize, block: &[u8]) -> (usize, usize) {
         let mut table = DynamicTable::default();
         for _ in 0..blocks {

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 
 /// A thread is busy if it has worked for this part of the last round.
 const BUSY_PART: f64 = 0.5;
-/// There is at most one thread for so many bytes of the memory limit, and for so many open files.
+/// There is at most one thread for this many bytes of the memory limit, and for this many open files.
 const LIMIT_PER_THREAD: usize = 64 << 20;
 const DESCRIPTORS_PER_THREAD: u64 = 64;
 

@@ -76,7 +76,7 @@ fn disable_auth(member: &mut Member) {
     assert!(!member.shared.auth.is_enabled());
 }
 
-/// Waits until so many calls wait in the queue. Each of them watches its own key and the one before it.
+/// Waits until this many calls wait in the queue. Each of them watches its own key and the one before it.
 async fn until_waiting(member: &Member, calls: usize) {
     while member.shared.hub.counters().watchers < 2 * calls {
         tokio::task::yield_now().await;

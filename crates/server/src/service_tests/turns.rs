@@ -36,7 +36,7 @@ fn load_values(member: &mut Member) {
     member.load(RequestKind::Put, (0..40).map(|key| put(key, 100_000)));
 }
 
-/// Sends a request so many times, and waits until the server has read them.
+/// Sends a request this many times, and waits until the server has read them.
 async fn send(
     member: &Member,
     client: &mut Client,

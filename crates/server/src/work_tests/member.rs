@@ -35,7 +35,7 @@ use crate::service::Service;
 
 /// Entries that [`Member::load`] replicates as one batch.
 const LOAD_BATCH: usize = 1000;
-/// In so many turns, the network thread finishes all its work.
+/// In this many turns, the network thread finishes all its work.
 const TURNS_TO_REST: usize = 50;
 
 pub(crate) struct Member {

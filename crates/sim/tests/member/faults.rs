@@ -8,9 +8,9 @@ use super::*;
 /// What a disk refuses.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The sync after so many.
+    /// The sync after this many.
     Sync(u64),
-    /// More bytes than there are and so many.
+    /// More bytes than there are and this many.
     Space(u64),
     /// All writes.
     Writes,

@@ -14,7 +14,7 @@ const INSIDE: &str = "/data/member/wal";
 const GIVEN: &str = "/logs/wal";
 const OLD: &str = "/old";
 
-/// Puts so many keys into a member with its log in this place, or in the usual one; the last revision.
+/// Puts this many keys into a member with its log in this place, or in the usual one; the last revision.
 fn live(disk: &SimDisk, wal_dir: Option<&str>, puts: i64) -> Result<i64, String> {
     let revision = with_member(start_with_log(disk, wal_dir)?, async |shared, _| {
         for number in 0..puts {

@@ -186,7 +186,7 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
     }
 }
 
-/// Deletes group 2 of a store that had so many `keys`, in parts.
+/// Deletes group 2 of a store that had this many `keys`, in parts.
 async fn free(shared: Arc<MemberState>, keys: usize) -> Result<(), String> {
     let failed = |error| format!("a request fails on a full volume: {error:?}");
     shared.wait_for_raft_thread().await.map_err(failed)?;

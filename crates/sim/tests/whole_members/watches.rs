@@ -71,7 +71,7 @@ impl Watch {
         self.at = Some((id, life, stream));
     }
 
-    /// Reads answers of about so many bytes. Returns whether there were any.
+    /// Reads answers of about this many bytes. Returns whether there were any.
     pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks) -> bool {
         let Some((_, _, stream)) = &self.at else { return false };
         let (mut replies, context) = (Vec::new(), Context::from_waker(Waker::noop()));

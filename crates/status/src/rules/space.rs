@@ -9,10 +9,10 @@ use crate::text::size;
 
 const QUOTA_SHARE_MAX: f64 = 0.8;
 const FREE_BYTES_MIN: u64 = 500_000_000;
-/// A history that nobody compacts is reported from this share of the quota, or from so many revisions.
+/// A history that nobody compacts is reported from this share of the quota, or from this many revisions.
 const HISTORY_SHARE_MAX: f64 = 0.25;
 const HISTORY_REVISIONS_MAX: f64 = 100_000.0;
-/// For so many seconds after a compaction, somebody is taken to compact regularly.
+/// For this many seconds after a compaction, somebody is taken to compact regularly.
 const COMPACTED_RECENTLY: f64 = 86_400.0;
 
 pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {

@@ -18,10 +18,10 @@ const SLOW_SYNC_SECONDS: f64 = 0.1;
 const LATE_TICK_SECONDS: f64 = 0.075;
 /// Fewer pauses may be one election or one compaction.
 const PAUSES_MIN: usize = 3;
-/// A client is busy from so many requests, or bytes, in a second.
+/// A client is busy from this many requests, or bytes, in a second.
 const BUSY_REQUESTS: f64 = 1000.0;
 const BUSY_BYTES: f64 = 50e6;
-/// So many proposals at one member are a queue.
+/// This many proposals at one member are a queue.
 const QUEUED_PROPOSALS: f64 = 200.0;
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
@@ -58,7 +58,7 @@ fn slow_disk(member: &Member) -> Option<Finding> {
     )
 }
 
-/// Describes the pauses of these calls, if they fill one of so many `parts` of the observation.
+/// Describes the pauses of these calls, if they fill one of this many `parts` of the observation.
 fn pauses(probe: &Probe, calls: &Calls, margin: Duration, parts: u32) -> Option<String> {
     let pauses = calls.pauses(margin);
     let (sum, all) = (pauses.iter().sum::<Duration>(), probe.age + probe.own_delay);

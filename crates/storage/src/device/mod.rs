@@ -24,7 +24,7 @@ use read_times::ReadTimes;
 pub(crate) use writeback::EarlySyncs;
 use writeback::Writeback;
 
-/// So many dirty blocks are remembered. The system writes further ones all at once.
+/// This many dirty blocks are remembered. The system writes further ones all at once.
 const DIRTY_BLOCKS_MAX: usize = 1 << 16;
 
 /// What is known about the disk of a store. The file and its copy share this.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// A read from the page cache takes much less than this, and a nanosecond for each byte.
 const MISS: Duration = Duration::from_micros(40);
-/// A miss adds so much to the score, and a hit subtracts one.
+/// A miss adds this much to the score, and a hit subtracts one.
 const MISS_SCORE: u64 = 32;
 /// A thread that is preempted now and then does not reach this score.
 const COLD_SCORE: u64 = 8 * MISS_SCORE;

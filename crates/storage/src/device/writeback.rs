@@ -19,7 +19,7 @@ use crate::trees::BLOCK;
 /// A piece takes at most 11 ms on a disk with 3,000 operations and 125 MB a second.
 const PIECE_RUNS_MAX: u32 = 32;
 const PIECE_BLOCKS_MAX: u32 = 128;
-/// A piece that takes so long has met a limit of the disk.
+/// A piece that takes this long has met a limit of the disk.
 const THROTTLED_PIECE: Duration = Duration::from_millis(25);
 const THROTTLED_TIME: Duration = Duration::from_secs(30);
 /// A throttled disk gets at most 1,250 operations and 60 MB a second.
@@ -27,13 +27,13 @@ const THROTTLED_RUN: Duration = Duration::from_micros(800);
 const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
 /// Another disk gets at most 400 MB a second, because a sync of the log also flushes the disk's own cache.
 const FAST_BLOCK: Duration = Duration::from_micros(10);
-/// After so long, a sync makes no further pause. Otherwise the store would seem to hang.
+/// After this long, a sync makes no further pause. Otherwise the store would seem to hang.
 const PAUSING_MAX: Duration = Duration::from_secs(3);
-/// The log counts as idle so long after its last entry.
+/// The log counts as idle this long after its last entry.
 const LOG_IDLE: Duration = Duration::from_secs(1);
-/// So many times [`Options::unsynced_bytes`](crate::Options::unsynced_bytes) collect before a sync.
+/// This many times [`Options::unsynced_bytes`](crate::Options::unsynced_bytes) collect before a sync.
 const COLLECTED_PARTS: usize = 16;
-/// They collect for at most so long. After 30 s, Linux would write them all at once.
+/// They collect for at most this long. After 30 s, Linux would write them all at once.
 const COLLECTING_MAX: Duration = Duration::from_secs(15);
 
 /// Decides when a file is synced between two transactions. Inside of one, a sync would block readers.

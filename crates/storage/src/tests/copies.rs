@@ -89,7 +89,7 @@ fn a_small_store_is_copied_with_its_rows_and_without_a_count_of_its_pages() {
     assert_eq!(storage.rows(Table::Lease).unwrap(), rows);
 }
 
-/// A store with so many records of one MiB.
+/// A store with this many records of one MiB.
 fn large(count: i64) -> (Disk, Storage) {
     let (disk, storage) = filled(0, 0);
     let record = Record { tombstone: false, bytes: vec![0; 1 << 20].into() };

@@ -5,7 +5,7 @@ use std::io::ErrorKind::StorageFull;
 use super::disk::{Disk, MIB, adding, checkpoint, mains, removing};
 use crate::{Commit, Margin, Medium, Options, Storage};
 
-/// A store with a margin of 8 MiB, and a little more than so many MiB of free pages.
+/// A store with a margin of 8 MiB, and a little more than this many MiB of free pages.
 pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     let (disk, count) = (Disk::default(), 64 * mib + 8);
     disk.get().holes = Some(holes);
@@ -20,7 +20,7 @@ pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     (disk, storage)
 }
 
-/// The MiB that the store's file and its margin have after `work` on a volume with so many MiB.
+/// The MiB that the store's file and its margin have after `work` on a volume with this many MiB.
 fn owned_after<T>(
     disk: &Disk,
     available: u64,

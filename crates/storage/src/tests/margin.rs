@@ -6,7 +6,7 @@ use super::disk::{Disk, MIB, PAGE, adding, checkpoint, filled, mains, removing};
 use super::free_pages::emptied;
 use crate::{COMMIT_BYTES, Commit, Durability, Margin, Medium, Options, Storage};
 
-/// The space for new data, on a volume with so many bytes.
+/// The space for new data, on a volume with this many bytes.
 fn spare(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> u64 {
     disk.get().available = Some(available);
     storage.spare_bytes(wanted, Margin::Data).unwrap()

@@ -4,7 +4,7 @@ use super::disk::{Disk, PAGE, adding, at, checkpoint, filled, mains, record, rem
 use super::pages::pages_of;
 use crate::{Commit, Durability, Storage};
 
-/// The value of a row that takes so many bytes of its leaf.
+/// The value of a row that takes this many bytes of its leaf.
 const fn row(bytes: usize) -> usize {
     bytes - 25
 }

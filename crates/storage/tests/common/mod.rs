@@ -43,7 +43,7 @@ pub struct Disk {
     pub space_lies: bool,
     /// Bytes that were read.
     pub read: usize,
-    /// After so many bytes, each read fails as at a bad sector.
+    /// After this many bytes, each read fails as at a bad sector.
     pub readable: Option<usize>,
     locked: Vec<bool>,
 }

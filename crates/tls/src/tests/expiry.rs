@@ -23,7 +23,7 @@ fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once()
     }
 }
 
-/// Valid from so many hours from now, and until so many.
+/// Valid from this many hours from now, and until this many.
 fn during(from: i64, to: i64, mut params: rcgen::CertificateParams) -> rcgen::CertificateParams {
     let at = |hours| OffsetDateTime::now_utc() + Duration::hours(hours);
     (params.not_before, params.not_after) = (at(from), at(to));

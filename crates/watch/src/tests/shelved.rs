@@ -12,7 +12,7 @@ use crate::{SpillLimits, SpillStore, SpilledBytes};
 const VALUE_BYTES: usize = 20_000;
 const LIMITS: Limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 50_000, group: 0 };
 
-/// Has space for so many more responses.
+/// Has space for this many more responses.
 #[derive(Debug)]
 struct Disk(Arc<AtomicUsize>);
 

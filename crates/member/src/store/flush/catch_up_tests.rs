@@ -52,7 +52,7 @@ fn puts(keys: Range<u8>) -> Vec<Bytes> {
     keys.map(put).collect()
 }
 
-/// A message with the entries of `log` at these places. So many entries of the log are `committed`.
+/// A message with the entries of `log` at these places. This many entries of the log are `committed`.
 fn append(
     member: &Member,
     log: &[Bytes],

@@ -110,7 +110,7 @@ impl Follower {
         (reader.compact_revision().max(0), reader.current_revision())
     }
 
-    /// Starts it in a process that has `received` so much, or, after a crash, in another one.
+    /// Starts it in a process that has `received` this much, or, after a crash, in another one.
     fn start(&mut self, mut received: ReceivedSnapshots) {
         loop {
             if self.fate.operations > 0 {

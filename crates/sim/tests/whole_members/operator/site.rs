@@ -25,7 +25,7 @@ use super::clients::{self, Record, has};
 use super::network::Wires;
 use super::process::Process;
 
-/// An operator waits for so long for what must happen.
+/// An operator waits for this long for what must happen.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 pub(super) struct Machine {
