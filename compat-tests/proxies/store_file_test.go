@@ -6,6 +6,7 @@ import (
 	"context"
 	_ "embed"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -115,7 +116,8 @@ func TestAPausedListNeverHasTheLastHandleOfAReplacedFile(t *testing.T) {
 	Within(t, patience, "the files are freed", func() bool { return handles() == 0 })
 }
 
-func TestAPhysicalCompactionWaitsForAListIfASecondKeyIndexDoesNotFit(t *testing.T) {
+// startWithManyKeys returns a server with a small memory limit and 70,000 keys.
+func startWithManyKeys(t *testing.T) (*Server, pb.KVClient) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"}, "--max-txn-ops=1000")
@@ -129,6 +131,32 @@ func TestAPhysicalCompactionWaitsForAListIfASecondKeyIndexDoesNotFit(t *testing.
 		_, err := kv.Txn(soon(t), txn)
 		require.NoError(t, err)
 	}
+	return server, kv
+}
+
+func TestASingleSnapshotOfManyRecordsReadsTheStoreOnce(t *testing.T) {
+	server, _ := startWithManyKeys(t)
+	putNoise(t, server, listKeys, valueBytes)
+	readBytes := func() (bytes int) {
+		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", server.Pid()))
+		require.NoError(t, err)
+		_, err = fmt.Sscanf(string(text), "rchar: %d", &bytes)
+		require.NoError(t, err)
+		return bytes
+	}
+	before, size := readBytes(), 0
+	stream, err := pb.NewMaintenanceClient(server.Dial(t)).Snapshot(soon(t), &pb.SnapshotRequest{})
+	for err == nil {
+		var part *pb.SnapshotResponse
+		part, err = stream.Recv()
+		size += len(part.GetBlob())
+	}
+	require.ErrorIs(t, err, io.EOF)
+	require.Less(t, readBytes()-before, size*3/2)
+}
+
+func TestAPhysicalCompactionWaitsForAListIfASecondKeyIndexDoesNotFit(t *testing.T) {
+	server, kv := startWithManyKeys(t)
 	all, list := putNoise(t, server, listKeys, valueBytes), pausedList(t, server)
 	short, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
