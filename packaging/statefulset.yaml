@@ -64,7 +64,7 @@ spec:
                 matchLabels: {app: etched}
       containers:
         - name: etched
-          image: example.com/etched:0.1.1
+          image: example.com/etched:0.1.2
           command:
             - etched
             - --name=$(POD_NAME)
