@@ -34,7 +34,7 @@ spec:
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
     - --quota-backend-bytes=8589934592
-    image: example.com/etcd:3.7.4-0.1.2
+    image: example.com/etcd:3.7.5-0.1.2
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 8

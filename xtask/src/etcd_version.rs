@@ -19,8 +19,8 @@ const MARKS: [&str; 6] = [
     "# Where etched may differ from etcd ",
 ];
 const MODULES: [&str; 3] = ["compat-tests", "compat-tests/common", "compat-tests/descriptors"];
-/// Published with some releases only, and used for its load generator alone.
-const TOOLS: &str = "go.etcd.io/etcd/v3 ";
+/// The modules of the load generator and of the suites. They are not available for each release.
+const TOOLS: [&str; 2] = ["go.etcd.io/etcd/v3 ", "go.etcd.io/etcd/tests/v3 "];
 
 /// Writes the number where it is missing.
 pub(crate) fn run() -> Result<(), String> {
@@ -70,7 +70,8 @@ fn with_version(file: &TextFile, version: &str) -> String {
     }
     let is_module = MODULES.iter().any(|module| file.path == format!("{module}/go.mod"));
     let line = |line: &str| {
-        let module = is_module && line.contains("go.etcd.io/etcd/") && !line.contains(TOOLS);
+        let is_tool = TOOLS.iter().any(|tool| line.contains(tool));
+        let module = is_module && line.contains("go.etcd.io/etcd/") && !is_tool;
         let marks = if module { &[" v"][..] } else { &MARKS[..] };
         marks.iter().fold(line.to_owned(), |line, mark| replaced(&line, mark, version))
     };

@@ -5,4 +5,4 @@ type: application
 # The version of etched, and the tag of the image if the values name none.
 version: 0.1.2
 # The etcd that etched speaks as.
-appVersion: 3.7.4
+appVersion: 3.7.5
