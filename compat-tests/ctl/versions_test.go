@@ -234,8 +234,15 @@ func TestAClusterWithoutAHeldVersionGoesBackWithAllMembersStopped(t *testing.T) 
 		// This member has the new version only in its log, and misses a write.
 		members[0].Kill()
 		holdings(t, members[1])
-		caseOn(t, members[1]).Must(asRoot, "put", "late", "v")
+		c := caseOn(t, members[1])
+		// The older releases skip this read when they replay a log, and then write.
+		_, err := c.KV.Txn(c.as("root"), &pb.TxnRequest{Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("refused")}}},
+			{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("refused"), Revision: 2}}}}})
+		require.ErrorContains(t, err, "compacted")
+		c.Must(asRoot, "put", "late", "v")
 		want := holdings(t, members[1])
+		members[1].Kill()
 		for _, s := range members {
 			s.Stop(t)
 			require.Contains(t, handBack(t, s, kind), "Stop ALL members")

@@ -54,7 +54,7 @@ pub fn with_decoded<T: Send>(
     }
 }
 
-/// The password in a request of etcd 3.4, where each member hashes it by itself. Apply refuses such a request.
+/// The password in a request of etcd 3.4, where each member hashes it by itself.
 pub fn plaintext_password(request: &mut Request) -> Option<&mut String> {
     let Request::Auth(request) = request else { return None };
     let (clear, hashed) = match &mut **request {

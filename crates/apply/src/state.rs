@@ -22,6 +22,20 @@ pub struct ReplicatedState {
     pub cluster: Arc<RwLock<Cluster>>,
 }
 
+impl ReplicatedState {
+    /// The state of a store that no member serves.
+    pub fn offline(reader: Reader, lessor: Lessor, users: Users, cluster: Cluster) -> Self {
+        let (hub, _) = etched_watch::Hub::new(reader.current_revision(), reader.compact_revision());
+        Self {
+            reader,
+            hub: Arc::new(hub),
+            lessor: Arc::new(Mutex::new(lessor)),
+            users: Arc::new(users),
+            cluster: Arc::new(RwLock::new(cluster)),
+        }
+    }
+}
+
 /// Number of keys that are checked while the lessor is locked once, because the raft thread may wait for the lock.
 const KEYS_PER_LOCK: usize = 1000;
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use etched_auth_store::{Action, Caller, LeaseKeys, Password, ROOT, Row, Store};
 use etched_proto::etcdserverpb::AuthRoleGrantPermissionRequest;
 use parking_lot::RwLock;
@@ -110,8 +111,9 @@ impl Users {
                 Ok((AuthResponse::Token { assigned, revision: store.revision() }, Vec::new()))
             }
             _ => {
+                let request = with_hashed_password(request.clone(), index);
                 let mut store = self.store.write();
-                let rows = apply_change(&mut store, request)?;
+                let rows = apply_change(&mut store, &request)?;
                 self.revision.store(store.revision(), Ordering::Release);
                 self.enabled.store(store.is_enabled(), Ordering::Release);
                 Ok((AuthResponse::Done, rows))
@@ -142,6 +144,29 @@ pub fn permission_for(request: &Request) -> Option<Action<'_>> {
         | Request::ClusterMemberAttrSet(_)
         | Request::DowngradeInfoSet(_) => return None,
     })
+}
+
+/// Hashes the clear password in an entry of etcd 3.4. A new member gets such entries from a leader that was upgraded
+/// since then. Without the user root, it would never enable authentication.
+///
+/// etcd takes a random salt. This one follows from the entry, so that each replay gives the same state.
+fn with_hashed_password(mut request: AuthRequest, index: u64) -> AuthRequest {
+    /// The default of `--bcrypt-cost`.
+    const COST: u32 = 10;
+    let (name, clear, hashed) = match &mut request {
+        AuthRequest::AuthUserAdd(user) => (&user.name, &user.password, &mut user.hashed_password),
+        AuthRequest::AuthUserChangePassword(user) => {
+            (&user.name, &user.password, &mut user.hashed_password)
+        }
+        _ => return request,
+    };
+    if hashed.is_empty() && !clear.is_empty() {
+        let mut bytes = index.to_be_bytes().into_iter().chain(name.bytes());
+        let salt = std::array::from_fn(|_| bytes.next().unwrap_or(0));
+        let hash = bcrypt::hash_with_salt(clear, COST, salt).expect("a cost that bcrypt has");
+        *hashed = BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
+    }
+    request
 }
 
 /// Applies a change of users and roles.

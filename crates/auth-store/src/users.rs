@@ -116,8 +116,8 @@ impl Store {
     }
 }
 
-/// The hash to store. Only releases before 3.5 wrote entries with passwords in clear text. Each member made a different
-/// hash of them, so they are refused.
+/// The hash to store. Only releases before 3.5 wrote entries with passwords in clear text. The caller must have
+/// hashed those.
 fn password_hash(password: &str, hashed: &str) -> Result<Bytes, Error> {
     if !password.is_empty() && hashed.is_empty() {
         return Err(Error::NoPasswordUser);

@@ -16,22 +16,27 @@
 //! - `member.restore` has the name of an unfinished restore. So etched does not start with it, and the next export
 //!   removes it.
 //!
-//! The memory holds a page of each level of the database, and the log entries after the store's index.
+//! The memory holds a page of each level of the database, and the log entries after the store's index. To lower the
+//! version of a log with such entries, it also holds the key index.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use etched_apply::raft_request::{RequestKind, encode_message};
+use bytes::Bytes;
+use etched_apply::entry::with_decoded;
+use etched_apply::raft_request::{DecodedEntry, RequestKind, encode_message};
 use etched_apply::v2_request::V2Request;
 use etched_bolt::Database;
 use etched_cluster::state::Cluster;
 use etched_proto::etcdserverpb::AlarmRequest;
 use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk};
-use etched_wal::{Contents, Entry, HardState, SnapshotMark, Wal};
+use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
 
-use crate::error::RestoreError;
+use crate::error::{RestoreError, StartError};
+use crate::load::{LoadedStore, OFFLINE_LEASE_OPTIONS};
 use crate::owners::Ownership;
 use crate::paths::{self, Paths};
 use crate::progress::Progress;
@@ -181,7 +186,7 @@ pub fn export_for(
 ) -> Result<(Exported, bool), ExportError> {
     check_no_overlap(plan)?;
     let mut source = SourceDirectory::open(plan, release)?;
-    let needs_all = source.lower_versions();
+    let needs_all = source.lower_versions()?;
     check_empty(&plan.out_dir)?;
     let ownership = Ownership::new(&Paths::below(&plan.data_dir, None), Some(&plan.out_dir))
         .map_err(io_error("stat", &plan.data_dir))?;
@@ -277,7 +282,7 @@ fn publish(unfinished: &Paths, out_dir: &Path) -> Result<(), ExportError> {
 /// The source: a locked data directory of etched.
 pub(crate) struct SourceDirectory {
     /// Keeps the store locked.
-    _storage: Storage,
+    storage: Arc<Storage>,
     view: Arc<View>,
     found: OpenedState,
     mark: SnapshotMark,
@@ -317,24 +322,55 @@ impl SourceDirectory {
         let view = storage.view();
         let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?))
             .map_err(|error| ExportError::Database(error.to_string()))?;
-        Ok(Self { _storage: storage, view, found, mark, log, cluster, release })
+        Ok(Self { storage: Arc::new(storage), view, found, mark, log, cluster, release })
     }
 
     /// Lowers the versions in the entries. Returns whether the release gets a lower version than other members have.
-    pub(crate) fn lower_versions(&mut self) -> bool {
+    pub(crate) fn lower_versions(&mut self) -> Result<bool, ExportError> {
         let mut is_lower = self.release.is_below(&self.cluster.version);
         for entry in &mut self.log.entries {
             if let Some(data) = self.release.lower_entry(entry) {
                 (entry.data, is_lower) = (data, true);
             } else if V2Request::from_entry(entry).is_some_and(|old| old.is_client_write()) {
-                // This member has no v2 data, and etcd 3.6 would panic. A request for the alarms changes nothing.
-                entry.data = encode_message(0, RequestKind::Alarm, &AlarmRequest::default());
+                // This member has no v2 data, and etcd 3.6 would panic.
+                entry.data = request_without_effect();
             }
+        }
+        if is_lower && !self.unapplied_entries().is_empty() {
+            self.drop_refused_requests()
+                .map_err(|error| ExportError::Database(error.to_string()))?;
         }
         let mut cluster = self.cluster.clone();
         let followed =
             cluster.apply_conf_changes(self.unapplied_entries(), takeover::LEARNERS_UNKNOWN);
-        is_lower && (followed.is_err() || cluster.members.len() > 1)
+        Ok(is_lower && (followed.is_err() || cluster.members.len() > 1))
+    }
+
+    /// Replaces the later requests that apply refuses. They were proposed without regard to an older etcd, which would
+    /// apply some of them. A refusal follows from the log, so all members replace the same entries.
+    fn drop_refused_requests(&mut self) -> Result<(), StartError> {
+        let loaded = LoadedStore::read(OFFLINE_LEASE_OPTIONS, &self.storage, None)?;
+        let (mut applier, _) = loaded.into_offline_applier();
+        let later =
+            self.log.entries.iter_mut().filter(|entry| entry.index > self.found.applied.index);
+        for entry in later.filter(|entry| entry.kind == EntryKind::Normal) {
+            let is_refused = with_decoded(entry, |decoded| {
+                let Some(DecodedEntry { request: Some(request), caller, .. }) = decoded else {
+                    return Ok(false);
+                };
+                let before = applier.revision();
+                let applied =
+                    applier.apply(entry.index, &caller, request, Duration::ZERO, false)?;
+                Ok(applied.response.is_err() && applier.revision() == before)
+            });
+            match is_refused {
+                Ok(true) => entry.data = request_without_effect(),
+                Ok(false) => {}
+                // An entry that stops etched must not prevent the way back.
+                Err(_) => break,
+            }
+        }
+        Ok(())
     }
 
     /// Writes and syncs everything, and checks it like a conversion from etcd.
@@ -423,6 +459,11 @@ impl SourceDirectory {
         let known = self.found.applied.index - self.mark.index;
         self.log.entries.get(known as usize..).unwrap_or_default()
     }
+}
+
+/// A request for the alarms. An empty entry would tell etcd that a term begins.
+fn request_without_effect() -> Bytes {
+    encode_message(0, RequestKind::Alarm, &AlarmRequest::default())
 }
 
 /// Splits the entries into batches of about [`BATCH_BYTES`], or of one larger entry.

@@ -67,7 +67,7 @@ pub fn convert(
     if is_etched {
         let plan = Export { data_dir: data_dir.into(), wal_dir: None, out_dir: data_dir.into() };
         let mut source = SourceDirectory::open(&plan, release)?;
-        if source.lower_versions() && !all_stopped {
+        if source.lower_versions()? && !all_stopped {
             return Ok(InPlaceOutcome::NeedsAllStopped);
         }
         for dir in [&leaving, &new] {

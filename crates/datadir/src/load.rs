@@ -4,6 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etched_apply::applier::{self, Applier};
+use etched_apply::state::ReplicatedState;
+use etched_apply::users::Users;
 use etched_bolt::etcd;
 use etched_cluster::state::Cluster;
 use etched_cluster::version::{self, ETCD_VERSION, Version};
@@ -116,6 +119,20 @@ impl LoadedStore {
             lessor,
             users,
         })
+    }
+
+    /// An applier that works without a member, and the state that it changes.
+    pub fn into_offline_applier(mut self) -> (Applier, ReplicatedState) {
+        for attachment in self.attachments {
+            // The lease may not exist any more. Then the key belongs to none.
+            let _ = self.lessor.attach(&attachment.key, attachment.lease);
+        }
+        let (first_rows, users) = (self.users.init_revision(), Users::new(self.users));
+        let state = ReplicatedState::offline(self.store.reader(), self.lessor, users, self.cluster);
+        // A lower number than that of the old server would leave out learners.
+        let options = applier::Options { persists_checkpoints: false, max_learners: usize::MAX };
+        let unswept = self.pending_compaction;
+        (Applier::new(self.store, state.clone(), options, unswept, first_rows), state)
     }
 
     /// Revision of the last write.

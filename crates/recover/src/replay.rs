@@ -5,11 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_apply::applier::{Applier, Options};
+use etched_apply::applier::Applier;
 use etched_apply::entry::with_decoded;
 use etched_apply::fatal::Fatal;
-use etched_apply::state::ReplicatedState;
-use etched_apply::users::Users;
 use etched_cluster::conf_change::{self, ConfChangeError};
 use etched_cluster::state::Cluster;
 use etched_consensus::{Entry, EntryKind};
@@ -18,8 +16,7 @@ use etched_datadir::load::LoadedStore;
 use etched_proto::etcdserverpb::AlarmMember;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Commit, Table};
-use etched_watch::Hub;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use prost::Message as _;
 
 use crate::state_file::StateFile;
@@ -27,8 +24,6 @@ use crate::state_file::StateFile;
 /// The settings of a server with default flags. The directory does not contain those that its server had.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// A lower number than that of the old server would leave out learners.
-const SETTINGS: Options = Options { persists_checkpoints: false, max_learners: usize::MAX };
 
 /// The state at the end of the log.
 pub(crate) struct Replayed {
@@ -54,31 +49,8 @@ pub(crate) fn applier(
     let min_ttl = etched_lease::min_ttl(heartbeat, election);
     let leases = etched_lease::Options { min_ttl, checkpoints: None };
     let loaded = LoadedStore::read_parts(leases, file.records(), None, &|table| file.rows(table))?;
-    let LoadedStore {
-        store,
-        attachments,
-        pending_compaction: unswept,
-        cluster,
-        mut lessor,
-        mut users,
-        ..
-    } = loaded;
-    for attachment in attachments {
-        // The lease may not exist any more. Then the key belongs to none.
-        let _ = lessor.attach(&attachment.key, attachment.lease);
-    }
-    let first_rows = users.init_revision();
-    let (store_revision, reader) = (store.current_revision(), store.reader());
-    let (hub, _) = Hub::new(store_revision, store.compact_revision());
-    let state = ReplicatedState {
-        reader,
-        hub: Arc::new(hub),
-        lessor: Arc::new(Mutex::new(lessor)),
-        users: Arc::new(Users::new(users)),
-        cluster: Arc::new(RwLock::new(cluster)),
-    };
-    let cluster = Arc::clone(&state.cluster);
-    Ok((Applier::new(store, state, SETTINGS, unswept, first_rows), cluster))
+    let (applier, state) = loaded.into_offline_applier();
+    Ok((applier, state.cluster))
 }
 
 /// Applies `entries` to the state in `file`. Those up to index `committed` are surely committed. `members` replace
