@@ -192,6 +192,9 @@ func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 		require.NoError(t, err)
 		routes := http.NewServeMux()
 		routes.HandleFunc("/version", func(out http.ResponseWriter, _ *http.Request) {
+			if release.Load() == "" {
+				panic(http.ErrAbortHandler)
+			}
 			fmt.Fprintf(out, `{"etcdserver":%q,"etcdcluster":"3.5.0"}`, release.Load())
 		})
 		go func() { _ = http.Serve(listener, routes) }()
@@ -224,6 +227,8 @@ func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 		caseOn(t, s).raiseNoSpace()
 		expect("3.5.35", "during an alarm")
 		expect("3.5.0+held", "")
+		release.Store("")
+		checked(t, s.DataDir, "could not be asked", "during an alarm")
 	})
 }
 

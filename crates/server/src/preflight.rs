@@ -2,6 +2,7 @@
 //!
 //! A rehearsal, `migrate --check` and the start all ask [`check_move`]. They differ only in whether they ask other members.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use etched_authentication::TokenProvider;
@@ -10,16 +11,19 @@ use etched_datadir::error::StartError;
 use etched_datadir::exchange::Exchange;
 use etched_datadir::takeover;
 use etched_member::cluster::older_releases::{self, ClusterConditions};
-use etched_member::cluster::peer_versions::fetch_versions;
-use etched_member::peers::state::client::PeerClient;
+use etched_member::cluster::peer_versions::Versions;
+use etched_member::peers::state::client::{PeerClient, PeerRequest};
 use etched_member::state::config::Config;
 use tokio::task::JoinSet;
 
 use crate::tls_settings::read_only_dialer;
 
-/// The time for the response of another member. One that does not answer does not prevent the start.
+/// The time for the response of a member whose release can prevent the start.
+const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
+/// The time for the response of a member whose release can only cause a warning.
 fn peer_timeout(config: &Config) -> Duration {
-    config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), Duration::from_secs(10))
+    config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), PEER_TIMEOUT_MAX)
 }
 
 /// Why a start would refuse the certificates, or the keys for tokens. Generates none.
@@ -108,12 +112,15 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     let lacks_tls = config.peer_tls.info.is_empty()
         && config.peer_tls.auto_years.is_none()
         && urls.any(|url| url.starts_with("https://"));
-    let responses = fetch_peer_releases(config, cluster.members.into_values()).unwrap_or_default();
-    let refusal = responses
-        .iter()
-        .find_map(|(name, release)| older_releases::check(name, release, own).err());
+    let wait = if condition.is_some() { PEER_TIMEOUT_MAX } else { peer_timeout(config) };
+    let peers = ask_peers(config, cluster.members.into_values(), wait).unwrap_or_default();
+    let refusal = peers.iter().find_map(|peer| match peer {
+        Peer::Runs { name, release } => older_releases::check(name, release, own).err(),
+        Peer::Stopped | Peer::Unknown => None,
+    });
     verdict.refused.extend(refusal.map(|reason| reason.to_string()));
-    MoveVerdict { condition: condition.filter(|_| lacks_tls), ..verdict }
+    let is_open = lacks_tls || peers.contains(&Peer::Unknown);
+    MoveVerdict { condition: condition.filter(|_| is_open), ..verdict }
 }
 
 /// [`check_move`] for a start.
@@ -121,29 +128,63 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
 /// # Errors
 /// The first reason against it.
 pub fn check_older_members(config: &Config) -> Result<(), String> {
-    match check_move(config, MoveStep::Start).refused.first() {
-        Some(reason) => Err(format!("{reason}. The data directory has not changed")),
-        None => Ok(()),
+    let MoveVerdict { refused, condition } = check_move(config, MoveStep::Start);
+    if let Some(reason) = refused.first() {
+        return Err(format!("{reason}. The data directory has not changed"));
     }
+    if let Some(condition) = condition {
+        tracing::warn!(condition, "converting although another member has not told its release");
+    }
+    Ok(())
 }
 
-/// The names and releases of the members that answer.
-fn fetch_peer_releases(
+/// What a request shows of another member.
+#[derive(PartialEq, Eq)]
+enum Peer {
+    Runs {
+        name: String,
+        release: String,
+    },
+    /// Nothing listens at its URLs.
+    Stopped,
+    /// This does not prevent the start: its machine may be off, or etched may be converting its directory.
+    Unknown,
+}
+
+async fn ask_peer(client: PeerClient, member: Member, wait: Duration) -> Peer {
+    let mut peer = Peer::Stopped;
+    for url in &member.peer_urls {
+        let response = client.request(url, PeerRequest::get("/version"), wait).await;
+        match response.map(|response| serde_json::from_slice::<Versions>(&response.body)) {
+            Ok(Ok(versions)) => return Peer::Runs { name: member.name, release: versions.server },
+            Ok(Err(_)) => {}
+            Err(etched_transport::Error::Io(error))
+                if error.kind() == ErrorKind::ConnectionRefused =>
+            {
+                continue;
+            }
+            Err(error) => tracing::warn!(address = url, %error, "failed to reach the peer URL"),
+        }
+        peer = Peer::Unknown;
+    }
+    peer
+}
+
+fn ask_peers(
     config: &Config,
     members: impl Iterator<Item = Member>,
-) -> Option<Vec<(String, String)>> {
+    wait: Duration,
+) -> Option<Vec<Peer>> {
+    // The time for a TLS handshake follows from the election timeout.
+    let config = &Config { election_timeout: wait, ..config.clone() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let found = runtime.block_on(async {
         let client = PeerClient::new(read_only_dialer(config).ok()?);
         let mut asked = JoinSet::new();
         for member in members.filter(|member| member.peer_urls != config.advertise_peer_urls) {
-            let (client, wait) = (client.clone(), peer_timeout(config));
-            asked.spawn(async move {
-                let versions = fetch_versions(&client, &member, wait).await?;
-                Some((member.name, versions.server))
-            });
+            asked.spawn(ask_peer(client.clone(), member, wait));
         }
-        Some(asked.join_all().await.into_iter().flatten().collect())
+        Some(asked.join_all().await)
     });
     // A name server that does not answer must not delay the start.
     runtime.shutdown_background();
