@@ -139,9 +139,10 @@ impl Report {
             (done.directory.index + done.directory.waiting).saturating_sub(done.indexes.1)
         };
         let later = self.result.as_ref().map_or(0, uncompared);
-        let rest = format!(
-            "the last {later} entries of the log, which are not in the database of the copy yet"
-        );
+        let rest = match later {
+            1 => "the last entry of the log, which is".to_owned(),
+            _ => format!("the last {later} entries of the log, which are"),
+        } + " not in the database of the copy yet";
         let lines = [
             (later > 0, rest.as_str()),
             (true, "reads, watches and renewals of leases, because they are not in the log"),
@@ -249,8 +250,12 @@ fn compared(done: &RehearsalReport) -> Vec<String> {
         done.entries.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
     let (Differences { count: applied, .. }, Differences { count: back, .. }) =
         (&done.applied, &done.rollback);
+    let entries = match last - first + 1 {
+        1 => format!("1 entry, at index {first}"),
+        count => format!("{count} entries, from index {first} to {last}"),
+    };
     vec![
-        format!("{} entries, from index {first} to {last}: {}", last - first + 1, kinds.join(", ")),
+        format!("{entries}: {}", kinds.join(", ")),
         format!("revisions of keys {revisions}, leases {leases}, users {users}, roles {roles}"),
         format!(
             "differences: {applied} after etched has applied the log, {back} after the way back to {}",
