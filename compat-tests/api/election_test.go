@@ -136,6 +136,8 @@ func TestElectionIsObservedFromTheCurrentLeaderOn(t *testing.T) {
 		next("a new word")
 		second, _ := begin(c, elections.Campaign, &electionpb.CampaignRequest{Name: []byte("e"), Lease: 2, Value: []byte("three")})
 		keysUnder(c, "e/", 2)
+		Ask(c, "proclaim again", elections.Proclaim, &electionpb.ProclaimRequest{Leader: won.Leader, Value: []byte("last")})
+		next("a value that is newer than that of the next leader")
 		Ask(c, "resign", elections.Resign, &electionpb.ResignRequest{Leader: won.Leader})
 		if lead := <-second; lead.err != nil {
 			c.Fatal(lead.err)

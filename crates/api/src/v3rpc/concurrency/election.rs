@@ -50,7 +50,7 @@ impl Election for Client {
     /// Streams the leader and each change of it, until the client leaves.
     async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
         let name = request.into_inner().name;
-        let observer = Observer { client: self.clone(), name, last: 0, watch: None };
+        let observer = Observer { client: self.clone(), name, last: None, watch: None };
         let values = try_unfold(observer, |mut observer| async {
             let value = observer.next().await.map_err(|status| to_service_status(&status))?;
             Ok(Some((value, observer)))
@@ -114,22 +114,24 @@ type Value = (pb::ResponseHeader, KeyValue);
 struct Observer {
     client: Client,
     name: Bytes,
-    /// Revision of the last value sent.
-    last: i64,
+    /// The key and the revision of the last value sent. The next leader may have put its key before that revision.
+    last: Option<(Bytes, i64)>,
     /// Watches the key of the leader, while one is known.
     watch: Option<KeyWatch>,
 }
 
 impl Observer {
-    /// Waits for a value of a leader that is newer than the last one.
+    /// Waits for a value of a leader that was not just sent.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             let found = match self.watch.take() {
                 Some(watch) => self.stream_leader_values(watch).await?,
                 None => self.find_leader().await?,
             };
-            if let Some((header, kv)) = found.filter(|(_, kv)| kv.mod_revision > self.last) {
-                self.last = kv.mod_revision;
+            let Some((header, kv)) = found else { continue };
+            let current = Some((kv.key.clone(), kv.mod_revision));
+            if current != self.last {
+                self.last = current;
                 return Ok(LeaderResponse { header: Some(header), kv: Some(kv) });
             }
         }
