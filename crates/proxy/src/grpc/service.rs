@@ -12,11 +12,12 @@ use etched_net::grpc::{
     MethodKind,
 };
 use etched_net::http2::RequestBody;
+use etched_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 
 use super::forward::{CallGuard, ForwardedBody};
-use super::message::{MessageDecoder, frame};
+use super::message::{MessageDecoder, decode, frame};
 use super::message_log::MessageLog;
 use super::namespace::Namespace;
 use super::ordering::RevisionOrdering;
@@ -85,6 +86,15 @@ impl Proxy {
             Method::MemberList if !self.settings.advertise_url.is_empty() => {
                 Ok(members::list(self, headers).await)
             }
+            Method::Authenticate => {
+                let response = self.unary(method, headers, message).await?;
+                if let Ok(AuthenticateRequest { name, .. }) = decode(message)
+                    && let Ok(AuthenticateResponse { token, .. }) = decode(&response)
+                {
+                    self.hub.record_login(token, name);
+                }
+                Ok(response)
+            }
             _ => self.unary(method, headers, message).await,
         }
     }
@@ -121,6 +131,7 @@ impl Proxy {
     fn needs_buffering(&self, method: Method, encoding: Encoding) -> bool {
         encoding == Encoding::Gzip
             || self.settings.log_messages
+            || method == Method::Authenticate
             || self.namespace.applies_to(method)
             || (self.ordering.is_some() && RevisionOrdering::applies_to(method))
             || (method == Method::MemberList && !self.settings.advertise_url.is_empty())

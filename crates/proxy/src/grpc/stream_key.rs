@@ -10,7 +10,7 @@ const NEEDS_LEADER: &str = "hasleader";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub(super) struct StreamKey {
-    token: Option<HeaderValue>,
+    pub(super) token: Option<HeaderValue>,
     pub(super) needs_leader: bool,
     visited: Vec<HeaderValue>,
 }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 
 use super::PATH;
-use super::group::{EventSource, Hub, Watcher};
+use super::group::{EventSource, Hub, User, Watcher};
 use super::own_stream::{OwnStream, next_response};
 use super::progress::PendingProgress;
 use super::response::{NO_WATCHER, Response, encode_watch_id};
@@ -39,6 +39,7 @@ pub(super) struct Client {
     hub: Rc<Hub>,
     headers: HeaderMap,
     rights: StreamKey,
+    user: User,
     outlet: ResponseSender,
     watchers: HashMap<i64, Rc<Watcher>>,
     /// The next number that the client has not chosen itself.
@@ -50,8 +51,6 @@ pub(super) struct Client {
     detached_tx: mpsc::UnboundedSender<i64>,
     progress: Option<Rc<PendingProgress>>,
     generation: Rc<Cell<u64>>,
-    /// Whether the last response was a fragment that others follow.
-    in_fragments: bool,
     /// The header with the newest revision on the stream for single watchers.
     last: ResponseHeader,
 }
@@ -68,8 +67,10 @@ impl Client {
         // The client ends its stream itself. Other streams are for several clients.
         headers.remove("grpc-timeout");
         let (returns, returning) = mpsc::unbounded_channel();
+        let rights = StreamKey::from_headers(&headers);
         Self {
-            rights: StreamKey::from_headers(&headers),
+            user: hub.user(&rights),
+            rights,
             hub,
             headers,
             outlet,
@@ -80,7 +81,6 @@ impl Client {
             detached_tx: returns,
             progress: None,
             generation: Rc::default(),
-            in_fragments: false,
             last: ResponseHeader::default(),
         }
     }
@@ -166,7 +166,7 @@ impl Client {
             id => id,
         };
         self.hub.namespace.prefix_watch(&mut request);
-        let group = self.hub.group(&request, &self.rights);
+        let group = self.hub.group(&request, &self.rights, &self.user);
         if let Some(group) = &group {
             group.enter();
         }
@@ -276,8 +276,6 @@ impl Client {
         if response.revision() >= self.last.revision {
             self.last = response.decode_header();
         }
-        // The parts of one response follow each other.
-        self.in_fragments = response.fragment;
         if response.created {
             return self.on_created(&response);
         }
@@ -286,6 +284,11 @@ impl Client {
             return Ok(());
         }
         let Some(own_stream) = &mut self.own_stream else { return Ok(()) };
+        if response.fragment {
+            own_stream.fragments.entry(response.watch_id).or_default().push(response);
+            return Ok(());
+        }
+        let fragments = own_stream.fragments.remove(&response.watch_id).unwrap_or_default();
         // Without a watcher, the watch was cancelled because the watcher has joined its group.
         let Some(&id) = own_stream.ids.get(&response.watch_id) else { return Ok(()) };
         if response.canceled {
@@ -302,6 +305,7 @@ impl Client {
         match response.events {
             Some((_, last)) => {
                 watcher.next_revision.set(last + 1);
+                fragments.iter().for_each(|fragment| self.push(id, fragment));
                 self.push(id, &response);
             }
             None => {
@@ -440,10 +444,6 @@ impl Client {
             return Err(status);
         }
         let Some(own_stream) = self.own_stream.take() else { return Ok(()) };
-        if self.in_fragments {
-            // The rest of these events cannot be asked for.
-            return Err(Status::unavailable("the connection to the server was lost"));
-        }
         sleep(RETRY_INTERVAL).await;
         let awaited = |number: i64| {
             own_stream.requested.iter().any(|(other, _, waits)| *other == number && *waits)

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::WatchCreateRequest;
+use http::HeaderValue;
 use tokio::sync::mpsc;
 
 use super::response::{Response, encode_watch_id};
@@ -20,6 +21,8 @@ use crate::grpc::upstream::Upstream;
 
 /// How long a group waits after it has lost its shared watch. The reason may last.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
+/// Most logins that are remembered. With more, all are forgotten, and new streams with their tokens share less.
+const LOGINS_MAX: usize = 16_384;
 
 /// All groups.
 pub(in crate::grpc) struct Hub {
@@ -30,6 +33,18 @@ pub(in crate::grpc) struct Hub {
     pub(super) response_bytes_max: usize,
     groups: RefCell<HashMap<GroupKey, Rc<Group>>>,
     shared_streams: RefCell<HashMap<StreamKey, Rc<SharedStream>>>,
+    /// The names of users by their tokens.
+    logins: RefCell<HashMap<Vec<u8>, String>>,
+}
+
+/// Whose rights a watcher has. Users share no watch, because the server ends a watch when its user loses the permission.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub(super) enum User {
+    #[default]
+    Anonymous,
+    Named(String),
+    /// This proxy does not know the login of this token.
+    Token(HeaderValue),
 }
 
 /// What the watchers of a group have in common.
@@ -40,6 +55,7 @@ pub(super) struct GroupKey {
     filters: Vec<i32>,
     prev_kv: bool,
     needs_leader: bool,
+    user: User,
 }
 
 /// The stream from which a watcher gets its events.
@@ -109,7 +125,23 @@ impl Hub {
             response_bytes_max,
             groups: RefCell::default(),
             shared_streams: RefCell::default(),
+            logins: RefCell::default(),
         })
+    }
+
+    /// Records that a server has given `token` to the user `name`.
+    pub(in crate::grpc) fn record_login(&self, token: String, name: String) {
+        let mut logins = self.logins.borrow_mut();
+        if logins.len() >= LOGINS_MAX {
+            logins.clear();
+        }
+        logins.insert(token.into_bytes(), name);
+    }
+
+    pub(super) fn user(&self, rights: &StreamKey) -> User {
+        let Some(token) = &rights.token else { return User::Anonymous };
+        let name = self.logins.borrow().get(token.as_bytes()).cloned();
+        name.map_or_else(|| User::Token(token.clone()), User::Named)
     }
 
     /// The group for a new watcher.
@@ -117,6 +149,7 @@ impl Hub {
         &self,
         request: &WatchCreateRequest,
         rights: &StreamKey,
+        user: &User,
     ) -> Option<Rc<Group>> {
         if request.fragment {
             return None;
@@ -127,6 +160,7 @@ impl Hub {
             filters: request.filters.clone(),
             prev_kv: request.prev_kv,
             needs_leader: rights.needs_leader,
+            user: user.clone(),
         };
         let mut groups = self.groups.borrow_mut();
         let group = groups.entry(scope.clone()).or_insert_with(|| Rc::new(Group::new(scope)));

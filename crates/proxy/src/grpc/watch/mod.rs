@@ -1,4 +1,4 @@
-//! Watches: watchers of one range share a watch at the server.
+//! Watches: watchers of one user and range share a watch at the server.
 //!
 //! ```text
 //! client ──> Client ── a watch of its own ──────────────────────────> server

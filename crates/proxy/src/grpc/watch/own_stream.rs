@@ -6,6 +6,7 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
 use etched_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest};
 
+use super::response::Response;
 use crate::grpc::upstream::{BidiStream, StreamEnd};
 
 /// A stream to a server with watches of this client only.
@@ -15,6 +16,9 @@ pub(super) struct OwnStream {
     pub(super) ids: HashMap<i64, i64>,
     /// Requested watches in the order of the responses: number, watcher, and whether the client waits for the response.
     pub(super) requested: VecDeque<(i64, i64, bool)>,
+    /// The fragments of an incomplete response, by the number of its watch. The client gets them together, because Go's
+    /// client drops a response for another watcher that comes between them. A server sends one such response at a time.
+    pub(super) fragments: HashMap<i64, Vec<Response>>,
     /// The last number. 0 would let the server choose.
     last_watch_id: i64,
     /// The revision of the store when the server created the last watch.
@@ -34,6 +38,7 @@ impl OwnStream {
             stream,
             ids,
             requested,
+            fragments: HashMap::new(),
             last_watch_id: 0,
             created_revision: 0,
             is_progress_pending: false,

@@ -73,8 +73,13 @@ impl PendingProgress {
     fn respond(&self, header: ResponseHeader) {
         let watchers =
             self.watchers.iter().filter(|watcher| watcher.source.get() != EventSource::Cancelled);
-        let (ready, ahead): (Vec<_>, Vec<_>) =
+        let (ready, ahead): (Vec<&Rc<Watcher>>, Vec<_>) =
             watchers.partition(|watcher| watcher.next_revision.get() <= header.revision + 1);
+        for watcher in &ready {
+            // A quiet watch resumes here, because its last event may be compacted. A server would answer no request for
+            // progress while a watch waits for the next revision.
+            watcher.next_revision.set(watcher.next_revision.get().max(header.revision));
+        }
         let ids = match ahead.is_empty() {
             true => vec![NO_WATCHER],
             false => ready.iter().map(|watcher| watcher.id).collect(),
