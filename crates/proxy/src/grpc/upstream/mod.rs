@@ -12,6 +12,7 @@ mod connection;
 mod duplex;
 mod leaders;
 mod link;
+mod normalise;
 mod received;
 
 use std::cell::{Cell, RefCell};
@@ -150,13 +151,14 @@ impl Upstream {
     /// Sends one message, and waits for the beginning of the response. `frame` has the message with its prefix.
     ///
     /// # Errors
-    /// The connection was lost after the server may have seen the message.
+    /// The message is malformed, or the connection was lost after the server may have seen it.
     pub(super) async fn call(
         &self,
         path: &str,
         headers: &HeaderMap,
         frame: Bytes,
     ) -> Result<UpstreamResponse, Status> {
+        let frame = normalise::normalise(path, frame)?;
         loop {
             match self.attempt(path, headers, frame.clone()).await {
                 Ok(received) => return Ok(received),
