@@ -86,6 +86,7 @@ pub use {
         try_memory_lock,
     },
     run::report_damage_on_panic,
+    system::disable_huge_pages,
     terminal::has_window,
 };
 

@@ -6,6 +6,14 @@ pub(crate) use crate::memory_lock::lock_memory;
 /// Whether a socket can listen at an address to which another one is bound that does not listen. macOS refuses that.
 pub(crate) const CAN_BIND_TWICE: bool = cfg!(target_os = "linux");
 
+/// Switches transparent huge pages off for this process, because they double its memory. mimalloc's `no_thp` only omits the
+/// request for them, and many distributions give them without one.
+pub fn disable_huge_pages() {
+    // A sandbox may refuse the call.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
+
 /// macOS cannot lock all memory of a process.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn lock_memory(config: &crate::Config) -> Result<(), crate::StartError> {
