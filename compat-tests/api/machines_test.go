@@ -4,6 +4,9 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -46,6 +49,52 @@ func TestAVolumeThatReportsNoSizeIsNotFull(t *testing.T) {
 			server.Kill()
 		}
 	}
+}
+
+func TestTheServerGetsNoTransparentHugePages(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", Start(t, Etched).Pid()))
+	require.NoError(t, err)
+	require.NotContains(t, string(status), "THP_enabled:\t1")
+}
+
+// NFS turns flock into a lock on all bytes. An exclusive one then needs a file that is open for writing.
+const nfsLocksSource = `#define _GNU_SOURCE
+#include <fcntl.h>
+#include <sys/file.h>
+int flock(int file, int how) {
+	struct flock all = {.l_type = how & LOCK_EX ? F_WRLCK : how & LOCK_SH ? F_RDLCK : F_UNLCK};
+	return fcntl(file, how & LOCK_NB ? F_OFD_SETLK : F_OFD_SETLKW, &all);
+}`
+
+func TestAFirstStartThatWasKilledCanBeRepeatedOnNFS(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, os.MkdirAll(filepath.Join(dir, "member/snap"), 0o700))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "member/snap/db.new"), nil, 0o600))
+	StartIn(t, Etched, []string{Preload(t, nfsLocksSource)}, "--data-dir="+dir)
+}
+
+func TestAStoreOnAReadOnlyMountOfNFSIsReadUnlessItIsInUse(t *testing.T) {
+	NeedsEtched(t)
+	needsRoot(t)
+	t.Parallel()
+	nfs := []string{Preload(t, nfsLocksSource)}
+	server := StartIn(t, Etched, nfs)
+	hash := func() (string, error) {
+		words := shell(fmt.Sprintf("mount --bind -o ro %[1]s %[1]s", server.DataDir))(Binary("etchedutl"))
+		tool := exec.Command(words[0], append(words[1:], "hashkv", filepath.Join(server.DataDir, "member/snap/db"))...)
+		tool.Env = append(os.Environ(), nfs...)
+		output, err := tool.CombinedOutput()
+		return string(output), err
+	}
+	output, _ := hash()
+	require.Contains(t, output, "in use by another process")
+	server.Stop(t)
+	output, err := hash()
+	require.NoError(t, err, output)
 }
 
 func TestACipherSuiteThatIsNotSupportedIsNamedAndStopsOnlyAStartWithoutOthers(t *testing.T) {

@@ -253,7 +253,8 @@ impl Medium for FileMedium {
 
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
         // Removes the file of a process that has ended, but not one that another process is still writing.
-        if let Some(stale) = if_present(File::open(&self.copy))? {
+        // NFS gives an exclusive lock only on a file that is open for writing.
+        if let Some(stale) = if_present(OpenOptions::new().write(true).open(&self.copy))? {
             match stale.try_lock() {
                 Ok(()) => if_present(std::fs::remove_file(&self.copy))?,
                 Err(TryLockError::WouldBlock) => return Err(io::ErrorKind::WouldBlock.into()),

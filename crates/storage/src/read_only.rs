@@ -131,7 +131,8 @@ impl StorageBackend for ReadOnlyFile {
         if (start, end) != (Bound::Unbounded, Bound::Unbounded) {
             return Err(BackendError::Unsupported);
         }
-        match self.0.try_lock() {
+        // This keeps a server out too. NFS gives an exclusive lock only on a file that is open for writing.
+        match self.0.try_lock_shared() {
             Ok(()) => Ok(true),
             Err(TryLockError::WouldBlock) => Ok(false),
             Err(TryLockError::Error(error)) => Err(BackendError::Io(error)),
