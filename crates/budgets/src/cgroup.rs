@@ -13,7 +13,7 @@ const NO_LIMIT: u64 = 1 << 60;
 /// The lowest limit in bytes. `root` is the root of the file system.
 pub(crate) fn memory_limit(root: &Path) -> Option<usize> {
     let groups = read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let mounts = read_to_string(root.join("proc/self/mountinfo")).ok()?;
+    let mounts = read_lossy(&root.join("proc/self/mountinfo")).ok()?;
     let limits = mounts.lines().filter_map(Mount::parse).filter_map(|mount| {
         let top = root.join(mount.point.strip_prefix("/").ok()?);
         // A container often sees only its own group, under another name or under none.
@@ -21,6 +21,11 @@ pub(crate) fn memory_limit(root: &Path) -> Option<usize> {
         below.ancestors().filter_map(|group| mount.limit_in(&top.join(group))).min()
     });
     limits.min().and_then(|bytes| usize::try_from(bytes).ok())
+}
+
+/// Reads a file of the kernel that has names in it. Any mount point may have a name that is not UTF-8.
+pub(crate) fn read_lossy(path: &Path) -> std::io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
 }
 
 /// A mounted tree of groups that may limit memory.
@@ -139,6 +144,14 @@ pub(crate) mod tests {
             let files = [("memory.limit_in_bytes", none), ("memory.stat", &stat)];
             assert_eq!(memory_limit(system("4:memory:/task/app", mount, &files).path()), found);
         }
+    }
+
+    #[test]
+    fn a_mount_point_in_another_encoding_does_not_hide_the_limit() {
+        let root = version_2("700");
+        let mounts = [MOUNT_2.as_bytes(), b"31 24 8:1 / /caf\xe9 rw - ext4 /dev/a rw\n"].concat();
+        std::fs::write(root.path().join("proc/self/mountinfo"), mounts).unwrap();
+        assert_eq!(memory_limit(root.path()), Some(700));
     }
 
     #[test]

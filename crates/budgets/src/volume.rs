@@ -4,10 +4,11 @@
 //! kernel also gives them to one group, and to processes with `CAP_SYS_RESOURCE`. In doubt, they do not count here.
 
 use std::collections::BTreeMap;
-use std::fs::read_to_string;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+
+use crate::cgroup::read_lossy;
 
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
 /// ext4 keeps a fiftieth of the device for itself, up to this many blocks. They are reported as free.
@@ -47,7 +48,7 @@ fn gets_reserve(directory: &Path) -> bool {
     let mut devices = DEVICES.lock().unwrap_or_else(PoisonError::into_inner);
     *devices.entry(device).or_insert_with(|| {
         let [mounts, status, uid_map] = ["mountinfo", "status", "uid_map"]
-            .map(|name| read_to_string(Path::new("/proc/self").join(name)).unwrap_or_default());
+            .map(|name| read_lossy(&Path::new("/proc/self").join(name)).unwrap_or_default());
         ext4_options(&mounts, device)
             .is_some_and(|options| is_privileged(options, &status, &uid_map))
     })

@@ -125,8 +125,8 @@ impl Exchange {
 fn is_bind_mount(dir: &Path) -> bool {
     let Ok(dir) = dir.canonicalize() else { return false };
     let name = dir.to_string_lossy().replace(' ', "\\040");
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mounts.lines().any(|line| line.split(' ').nth(4) == Some(&name))
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    String::from_utf8_lossy(&mounts).lines().any(|line| line.split(' ').nth(4) == Some(&name))
 }
 
 fn move_files(from: &Path, to: &Path, is_wanted: fn(&str) -> bool) -> Result<(), ExportError> {
