@@ -31,6 +31,8 @@ AUTHORITY = re.compile(r"usr/share/ca-certificates/.+\.crt")
 TEXTS = {
     "etc/passwd": f"root:x:0:0:root:/:/sbin/nologin\netcd:x:{USER}:{USER}:etcd:/{DATA}:/sbin/nologin\n",
     "etc/group": f"root:x:0:\netcd:x:{USER}:\n",
+    # Without this, glibc uses only the first line of a name in /etc/hosts. Go uses all of them.
+    "etc/host.conf": "multi on\n",
     "etc/hosts": "127.0.0.1 localhost\n::1 localhost\n",
     "etc/nsswitch.conf": "passwd: files\ngroup: files\nhosts: files dns\n",
 }
