@@ -458,3 +458,46 @@ fn a_late_pre_vote_makes_no_sole_voter_lead_whose_entries_wait_for_the_disk() {
     node.step(to_1(MessageType::MsgPreVoteResp, 3, 2)).unwrap();
     assert!(!node.is_leader());
 }
+
+#[test]
+fn members_elect_a_leader_although_each_sync_takes_longer_than_the_election_timeout() {
+    for sync_ticks in ELECTION_TICKS..3 * ELECTION_TICKS {
+        let (mut group, mut waited) = (Group::new(&[1, 2, 3]), [0; 3]);
+        for _ in 0..20 * ELECTION_TICKS {
+            for (id, waited) in (1..).zip(&mut waited) {
+                group.tick(id);
+                let member = group.at(id);
+                member.disk_works = false;
+                *waited += usize::from(!member.appends.is_empty());
+                if *waited == sync_ticks {
+                    member.persist();
+                    *waited = 0;
+                }
+                group.run();
+            }
+        }
+        let node = &group.at(1).node;
+        assert_eq!((node.term(), node.commit()), (1, 1), "syncs of {sync_ticks} ticks");
+    }
+}
+
+#[test]
+fn a_candidate_whose_disk_has_hung_waits_two_more_election_timeouts_for_its_votes() {
+    let config = Config { pre_vote: false, ..config(1) };
+    let ticks_until_next_term = |sync_ticks| {
+        let mut member = Member::from_config(&config, &[1, 2, 3], &[]);
+        member.disk_works = false;
+        member.node.campaign().unwrap();
+        member.drain();
+        (0..sync_ticks).for_each(|_| member.node.tick(DISK_STALL_MAX));
+        member.persist();
+        let has_campaigned = |_: &usize| {
+            member.node.tick(DISK_STALL_MAX);
+            member.node.term() == 2
+        };
+        (0..100).find(has_campaigned).unwrap()
+    };
+    let usual = ticks_until_next_term(0);
+    assert_eq!(ticks_until_next_term(3), usual + 3);
+    assert_eq!(ticks_until_next_term(100), usual + 2 * ELECTION_TICKS);
+}

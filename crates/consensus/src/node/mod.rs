@@ -75,6 +75,8 @@ const UNSTORED_MAX: u64 = 1 << 20;
 const UNSTORED_BYTES_MAX: usize = 320 << 20;
 /// A peer's higher limit is forgotten after this time.
 const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
+/// The most election timeouts that a candidate allows for the syncs of its voters. Its own disk may have hung for long.
+const VOTER_SYNC_ELECTION_TIMEOUTS: usize = 2;
 
 /// Entries that are kept for a follower that gets a snapshot.
 #[derive(Debug, Clone, Copy)]
@@ -133,6 +135,8 @@ pub struct Node {
     failover: Failover,
     forwarded: Forwarded,
     preference: Preference,
+    /// The ticks that a candidate still allows for the syncs of its voters.
+    vote_sync_ticks: usize,
     /// The entries that are kept for each follower that gets a snapshot.
     pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
     /// See [`Self::set_stored`].
@@ -207,6 +211,7 @@ impl Node {
             failover: Failover::default(),
             forwarded: Forwarded::default(),
             preference: Preference::default(),
+            vote_sync_ticks: 0,
             snapshot_holds: BTreeMap::new(),
             stored: None,
             replicated: 0,
@@ -231,8 +236,11 @@ impl Node {
         self.tick_preference();
         self.transfer_if_unfit();
         self.transfer_if_overtaken();
+        let is_election_paused = self.tick_vote_syncs();
         if self.check_stalled() {
             self.tick_stalled_leader();
+        } else if is_election_paused {
+            // The election timeout does not run.
         } else if self.is_leader()
             || self.may_campaign() && !self.defers_campaign()
             || !self.campaign_is_due()
@@ -678,6 +686,28 @@ impl Node {
                 || self.unsynced.iter().any(|own| own.blocks_messages)
         };
         !self.is_installing() && !waits_for_disk
+    }
+
+    /// Returns whether this tick is spent on the sync of a vote, and so does not count towards the election timeout.
+    ///
+    /// An election needs two syncs in a row: that of the candidate, and then those of its voters. If they counted, each
+    /// election on slow disks would time out before its votes arrive. A candidate expects its voters to need as long as
+    /// it has needed itself.
+    fn tick_vote_syncs(&mut self) -> bool {
+        let ticks = std::mem::take(&mut self.vote_sync_ticks);
+        if self.leader() != raft::INVALID_ID {
+            return false;
+        }
+        if self.unsynced.iter().any(|append| append.blocks_messages) {
+            let most = VOTER_SYNC_ELECTION_TIMEOUTS * self.config.election_ticks;
+            self.vote_sync_ticks = most.min(ticks + 1);
+            return true;
+        }
+        let waits_for_voters = ticks > 0 && self.raw.raft.state == StateRole::Candidate;
+        if waits_for_voters {
+            self.vote_sync_ticks = ticks - 1;
+        }
+        waits_for_voters
     }
 
     fn campaign_is_due(&self) -> bool {
