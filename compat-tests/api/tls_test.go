@@ -131,7 +131,8 @@ func candidates() (map[string]*made, []*made, []byte) {
 		"ca without signing": noSigner.sign("a", p256()), "ca for servers": serverCA.sign("a", p256()),
 		"self-signed":         root("a", p256(), func(c *x509.Certificate) { c.IsCA = false }),
 		"leaf trusted itself": trustedLeaf, "leaf is a trusted CA": trustedCA, "leaf is the CA": ca,
-		"leaf is a CA": ca.sign("a", p256(), authority),
+		"leaf is a CA": ca.sign("a", p256(), authority), "leaf is a CA below a middle": middle.sign("a", p256(), authority),
+		"leaf is a CA of a namesake": namesake.sign("a", p256(), authority), "leaf is an unknown root": other,
 
 		"middle sent": middle.sign("a", p256()), "middle missing": middle.sign("a", p256()).alone(),
 		"middle is no CA": ca.sign("no ca", p256()).sign("a", p256()),

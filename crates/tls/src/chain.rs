@@ -5,7 +5,7 @@
 //!        └─no──> webpki: path, signatures, constraints, purpose
 //!                  + extensions, policies, key usage of each issuer, and what the root allows
 //! ```
-//! Go's rules are etcd's. Where webpki is stricter (no CA as a leaf, RSA from 2048 bits) it stays so and COMPAT.md says
+//! Go's rules are etcd's. Where webpki is stricter (RSA from 2048 bits) it stays so and COMPAT.md says
 //! it; where Go is stricter, what webpki leaves out is looked at here. Some certificates are rewritten first, see
 //! [`NormalizedChain`]. Host names are not compared here.
 

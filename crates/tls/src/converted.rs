@@ -1,8 +1,9 @@
-//! Accepts two forms of certificates that Go reads, and webpki does not.
+//! Accepts three forms of certificates that Go reads, and webpki does not.
 //!
 //! - X.509 version 1 and 2, which OpenSSL makes for requests without extensions. Such a certificate means the same in
 //!   every version, so it is rewritten as version 3. Without extensions, it is not allowed to sign.
 //! - Critical policies, and critical constraints on them. [`crate::policies`] checks these, so the mark is removed.
+//! - A leaf that is marked as a CA, as `openssl req -x509 -CA` makes it. The mark only adds a right, so it is removed.
 //!
 //! webpki then checks path, time and constraints as always. Only the signature is checked over the original bytes.
 
@@ -36,10 +37,11 @@ struct SignedPart {
 }
 
 impl NormalizedChain {
+    /// The leaf comes first.
     pub(crate) fn new<'a>(chain: impl Iterator<Item = &'a CertificateDer<'a>>) -> Self {
         let mut all = Self::default();
         for certificate in chain {
-            let (rewritten, part) = rewrite(certificate).unzip();
+            let (rewritten, part) = rewrite(certificate, all.chain.is_empty()).unzip();
             all.chain.push(rewritten.unwrap_or_else(|| certificate.clone().into_owned()));
             all.parts.extend(part);
         }
@@ -55,10 +57,13 @@ impl NormalizedChain {
     }
 }
 
-/// None if the certificate has neither of the two forms.
-fn rewrite(certificate: &CertificateDer<'_>) -> Option<(CertificateDer<'static>, SignedPart)> {
+/// None if the certificate has none of these forms.
+fn rewrite(
+    certificate: &CertificateDer<'_>,
+    is_leaf: bool,
+) -> Option<(CertificateDer<'static>, SignedPart)> {
     let ([], parsed) = X509Certificate::from_der(certificate).ok()? else { return None };
-    let rewritten = as_version_3(&parsed).or_else(|| with_uncritical_policies(&parsed))?;
+    let rewritten = as_version_3(&parsed).or_else(|| without_marks(&parsed, is_leaf))?;
     let original = parsed.tbs_certificate.as_ref().to_owned();
     let (_, whole) = Sequence::from_der(certificate).ok()?;
     let der = sequence(&[&rewritten, whole.content.get(original.len()..)?])?;
@@ -81,6 +86,25 @@ fn as_version_3(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
     sequence(&[&VERSION, fields])
 }
 
+fn without_marks(parsed: &X509Certificate<'_>, is_leaf: bool) -> Option<Vec<u8>> {
+    let mut rewritten = with_uncritical_policies(parsed);
+    if is_leaf && let Some(mark) = ca_mark(parsed) {
+        rewritten.get_or_insert_with(|| parsed.tbs_certificate.as_ref().to_vec())[mark] = 0;
+    }
+    rewritten
+}
+
+/// The place in the signed part of the byte that marks a CA.
+fn ca_mark(parsed: &X509Certificate<'_>) -> Option<usize> {
+    parsed.extensions().iter().find_map(|one| match (one.parsed_extension(), one.value) {
+        // A sequence that begins with the boolean true.
+        (ParsedExtension::BasicConstraints(_), [0x30, 0..0x80, 1, 1, mark @ 0xff, ..]) => {
+            parsed.tbs_certificate.as_ref().element_offset(mark)
+        }
+        _ => None,
+    })
+}
+
 fn with_uncritical_policies(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
     use ParsedExtension as E;
     let (signed, mut rewritten) = (parsed.tbs_certificate.as_ref(), None);
@@ -101,7 +125,7 @@ fn with_uncritical_policies(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
 
 /// The certificate in a form that webpki can read, to get its key or its names.
 pub(crate) fn normalize<'a>(certificate: &'a CertificateDer<'a>) -> Cow<'a, CertificateDer<'a>> {
-    rewrite(certificate).map_or(Cow::Borrowed(certificate), |(der, _)| Cow::Owned(der))
+    rewrite(certificate, false).map_or(Cow::Borrowed(certificate), |(der, _)| Cow::Owned(der))
 }
 
 /// A signature algorithm for webpki. If it gets the rewritten certificate, it verifies the signature over the original
