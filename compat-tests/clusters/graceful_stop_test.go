@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/connectivity"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -65,6 +66,28 @@ func TestRenewalsGoOnWhileAStopWaitsForASlowClient(t *testing.T) {
 	_, err = stream.Recv()
 	require.ErrorContains(t, err, "server stopped", "the stream alone must not hold the stop until its timeout")
 	s.Ended(t)
+}
+
+//test:timed
+func TestALockThatWaitsAtAStoppingMemberGetsItsTurn(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, StableLeader).Members
+	stopping := leader(t, members)
+	q := newLockQueue(t, without(members, stopping)[0], "lock")
+	won, cancel := q.wait(stopping)
+	defer cancel()
+	idle := stopping.Dial(t)
+	_, err := pb.NewMaintenanceClient(idle).Status(soon(t), &pb.StatusRequest{})
+	require.NoError(t, err)
+
+	require.NoError(t, syscall.Kill(stopping.Pid(), syscall.SIGTERM))
+	require.True(t, idle.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
+	require.Never(t, func() bool { return len(won) > 0 }, 500*time.Millisecond, 10*time.Millisecond, "the Lock has ended")
+	q.release()
+	require.NoError(t, <-won)
+	stopping.Ended(t)
+	require.EqualValues(t, 1, q.version(), "the winner keeps its key")
 }
 
 func TestAStopFailsNoSingleRenewalOfAGoClient(t *testing.T) {

@@ -49,6 +49,8 @@ pub struct Api {
     pub clients: Clients,
     /// Each client connection has a receiver, while a stop would wait for it.
     pub draining: tokio::sync::watch::Sender<()>,
+    /// Each call of Lock has a receiver.
+    pub locking: tokio::sync::watch::Sender<()>,
     certificate_expiries: Box<CertificateExpiries>,
 }
 
@@ -88,6 +90,7 @@ impl Api {
             methods: MethodCounters::new(),
             clients: Clients::default(),
             draining: tokio::sync::watch::Sender::new(()),
+            locking: tokio::sync::watch::Sender::new(()),
             certificate_expiries: Box::new(Vec::new),
         }
     }

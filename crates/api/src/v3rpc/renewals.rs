@@ -72,6 +72,8 @@ async fn run(
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
         sleep(STOP_GRACE).await;
+        // A Lock on this very connection may prolong the stop.
+        shared.locking.closed().await;
         // A slow client prolongs the stop, and a client without another endpoint must not lose its lease meanwhile.
         connection.drain_guard.take();
         shared.draining.closed().await;

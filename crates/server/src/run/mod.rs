@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! bind ──> lock, open, replay ──> raft, flusher, watch threads ──> publish ──> serve
-//! stop: no new connections ──> streams end ──> requests drain ──> last checkpoint ──> log closed
+//! stop: no new connections ──> locks are won ──> streams end ──> requests drain ──> last checkpoint ──> log closed
 //! ```
 
 use std::sync::Arc;
@@ -74,6 +74,8 @@ const REMOVED_DELAY: Duration = Duration::from_secs(1);
 const QUORUM_WAIT: Duration = Duration::from_millis(1500);
 /// At a stop, how long a thread waits for large reads, and for connections that are late.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
+/// At a stop, how long calls of Lock may still wait. Each request timeout is longer, so they get their error.
+const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings that [`Config`] does not have.
 #[derive(Clone, Default)]
@@ -87,6 +89,8 @@ pub(crate) struct ExtraConfig {
 pub(crate) struct RunningMember {
     pub(crate) shared: Arc<MemberState>,
     stop: watch::Sender<bool>,
+    /// See [`Api::locking`].
+    locking: watch::Sender<()>,
     network: JoinHandle<()>,
     peers: JoinHandle<()>,
     /// Ends the thread `peers`. The other threads need it until their end.
@@ -344,6 +348,7 @@ pub(crate) fn start_on<D: Disk>(
     Ok(RunningMember {
         shared,
         stop,
+        locking: api.locking.clone(),
         network,
         peers,
         stop_peers,
@@ -372,6 +377,7 @@ impl RunningMember {
     pub(crate) fn stop(self) {
         self.transfer_leadership();
         let _ = self.stop.send(true);
+        self.wait_for_locks();
         self.shared.hub.close();
         join(self.network);
         join(self.catch_up);
@@ -390,6 +396,19 @@ impl RunningMember {
         self.shared.audit.as_ref().inspect(|audit| audit.flush());
         if let Some(spans) = self.spans {
             spans.stop();
+        }
+    }
+
+    /// Most locks are held briefly, and clients do not repeat a failed Lock. An election is held for long, so Campaign delays
+    /// no stop. This member takes no new calls, so an Unlock can come only through another leader.
+    fn wait_for_locks(&self) {
+        let (shared, deadline) = (&self.shared, Instant::now() + LOCKS_TIMEOUT);
+        while !self.locking.is_closed()
+            && shared.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
+            && ![0, shared.member_id].contains(&shared.leader())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(shared.config.heartbeat_interval / 10);
         }
     }
 

@@ -36,6 +36,7 @@ pub(super) const SESSION_TTL: i64 = 60;
 pub(crate) struct Client {
     pub(super) member: Arc<MemberState>,
     pub(super) held_keys: Arc<HeldKeys>,
+    pub(super) locking: tokio::sync::watch::Sender<()>,
     pub(super) credentials: Arc<Credentials>,
     writes: ProposalQueue,
     origin: CallContext,
@@ -45,7 +46,7 @@ impl Client {
     pub(crate) fn new(api: &Api, origin: CallContext, credentials: Credentials) -> Self {
         let (member, held_keys) = (Arc::clone(&api.member), Arc::clone(&api.held_keys));
         let (credentials, writes) = (Arc::new(credentials), api.writes.clone());
-        Self { member, held_keys, credentials, writes, origin }
+        Self { member, held_keys, locking: api.locking.clone(), credentials, writes, origin }
     }
 
     /// Proposes a request in turn. Returns its response and its revision.

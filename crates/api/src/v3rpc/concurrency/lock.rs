@@ -28,6 +28,7 @@ impl Lock for Client {
 }
 
 async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
+    let _delays_stop = client.locking.subscribe();
     let lease = lease_or_grant(client, request.lease).await?;
     let mut queued = QueuedKey::enqueue(client, &request.name, lease, None).await?;
     let revision = queued.wait(SESSION_EXPIRED).await?.unwrap_or(queued.enqueued_revision);
