@@ -4,13 +4,14 @@
 //! TLS handshake is TLS if the address has it, the HTTP/2 preface is gRPC, and everything else is HTTP/1. With TLS,
 //! HTTP/2 has both gRPC and HTTP, and the content type decides.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use etched_api::http::half_close::{self, HalfCloseState};
@@ -33,7 +34,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -248,10 +249,12 @@ pub(crate) async fn accept(
         match bound.socket {
             ListenSocket::Tcp(listener) => {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
+                tokio::time::sleep(Duration::from_millis(1)).await; // lets tokio see the backlog
+                let mut has_backlog = true;
                 loop {
                     let slot = acquire_permit(&slots).await?;
-                    match listener.accept().await {
-                        Ok((stream, _)) => {
+                    match accept_tcp(&listener, &mut has_backlog).await {
+                        Ok(stream) => {
                             if let Ok(stream) = stream.into_std() {
                                 dispatch(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), slot);
                             }
@@ -280,6 +283,24 @@ pub(crate) async fn accept(
         result = accepting => result,
         _ = stop.wait_for(|stop| *stop) => Ok(()),
     }
+}
+
+/// Skips connections that were closed in the backlog of a start. Their old writes would overwrite newer ones.
+async fn accept_tcp(
+    listener: &tokio::net::TcpListener,
+    has_backlog: &mut bool,
+) -> io::Result<TcpStream> {
+    while *has_backlog
+        && let Poll::Ready(accepted) = poll_fn(|cx| Poll::Ready(listener.poll_accept(cx))).await
+    {
+        // tokio assumes the readiness of an accepted socket. A new registration gets the real one, without waiting.
+        let stream = TcpStream::from_std(accepted?.0.into_std()?)?;
+        if !stream.ready(Interest::READABLE | Interest::WRITABLE).await?.is_read_closed() {
+            return Ok(stream);
+        }
+    }
+    *has_backlog = false;
+    Ok(listener.accept().await?.0)
 }
 
 /// Waits until one more connection is allowed. Further clients wait in the backlog.

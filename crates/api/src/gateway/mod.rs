@@ -57,6 +57,11 @@ pub async fn serve(
     }
 }
 
+/// The response to a call whose client seems to have left.
+pub(crate) fn cancelled() -> Response<Body> {
+    error::response(&Status::cancelled("context canceled"))
+}
+
 /// Calls the method called `full_name`.
 ///
 /// # Errors

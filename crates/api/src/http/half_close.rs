@@ -36,6 +36,9 @@ struct State {
     half_close_timeout: Duration,
     /// Wakes the reader.
     reader: Option<Waker>,
+    has_client_closed: bool,
+    /// Wakes [`PendingResponse::client_closed`].
+    responder: Option<Waker>,
 }
 
 impl HalfCloseState {
@@ -59,6 +62,19 @@ impl PendingResponse {
     /// Sets how long the response may take after the client has closed its side.
     pub fn set_half_close_timeout(&self, half_close_timeout: Duration) {
         self.half_close.0.lock().half_close_timeout = half_close_timeout;
+    }
+
+    /// Waits until the client has closed its side.
+    pub(super) async fn client_closed(&self) {
+        std::future::poll_fn(|cx| {
+            let mut state = self.half_close.0.lock();
+            if state.has_client_closed {
+                return Poll::Ready(());
+            }
+            state.responder = Some(cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
     }
 
     /// Returns the handle with which the body reports that the whole request has arrived.
@@ -144,6 +160,10 @@ impl<S> Reader<S> {
             return Poll::Ready(());
         }
         state.reader = Some(cx.waker().clone());
+        state.has_client_closed = true;
+        if let Some(responder) = state.responder.take() {
+            responder.wake();
+        }
         let half_close_timeout = if state.is_request_complete {
             state.half_close_timeout
         } else {

@@ -37,6 +37,8 @@ pub use websocket::{Upgraded, WebSocketCall};
 
 /// Most bytes in the headers of an HTTP/1 request, as in Go.
 pub const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
+/// How often a call checks for a leader after its client has closed its side. Local reads end before the first check.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kind of a port, which decides about its paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,12 +112,29 @@ async fn serve_http1(
     let expects_continue = request.headers().contains_key(EXPECT);
     let is_long = request.body().size_hint().lower() > request_body::DRAIN_BYTES_MAX as u64;
     let request = request.map(|body| body.track_completion(answering.body_completion()));
-    let mut response = serve_port(shared, connection, context, request).await;
+    let is_call = request.uri().path().starts_with(gateway::PREFIX);
+    let mut response = tokio::select! {
+        biased;
+        response = serve_port(shared, connection, context, request) => response,
+        () = until_abandoned(&shared.member, &answering), if is_call => gateway::cancelled(),
+    };
     if (expects_continue || is_long) && !answering.is_request_complete() {
         // The rest of the body is never read.
         response = with_connection_close(response);
     }
     response.map(|body| answering.until_sent(body))
+}
+
+/// Ends when the client has closed its side, and its call would wait for a leader. That client has probably timed out and
+/// gone to another member. Its write would later overwrite those that it has made there.
+async fn until_abandoned(member: &MemberState, answering: &PendingResponse) {
+    answering.client_closed().await;
+    loop {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        if member.leader() == 0 || !member.lifecycle.is_published() {
+            return;
+        }
+    }
 }
 
 /// How long a response may still take after its client has closed its side.

@@ -91,8 +91,7 @@ pub fn serve(
     let ending =
         CallGuard::new(&shared, method, head.requires_leader, &connection.requests, sender);
     let (response_type, credentials) = (head.response_content_type(), credentials());
-    let (client, wants_leader) =
-        (Client::new(&head, method, request.headers()), head.requires_leader);
+    let (client, wants_leader) = (Client::new(&head, method, &request), head.requires_leader);
     let response = move || match begun {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;

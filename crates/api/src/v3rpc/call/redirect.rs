@@ -18,10 +18,10 @@ use etched_apply::error::Error;
 use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
 use etched_member::state::gate::Gate;
 use etched_mvcc::check;
-use etched_net::grpc::{Body, FITNESS_PROBE, GrpcHeaders, Method};
+use etched_net::grpc::{Body, FITNESS_PROBE, GrpcHeaders, GrpcRequestBody, Method};
 use etched_net::http2::RefusedStream;
 use etched_proto::etcdserverpb as pb;
-use http::{HeaderMap, Response};
+use http::{Request, Response};
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
@@ -57,6 +57,8 @@ pub(in crate::v3rpc) enum Client {
     Go,
     /// The gRPC proxy avoids this member.
     Probe,
+    /// It uses JSON, and is never refused. As on etcd, its call waits until the member is published.
+    Gateway,
     /// It may give up.
     Other,
 }
@@ -65,10 +67,10 @@ impl Client {
     pub(in crate::v3rpc) fn new(
         head: &GrpcHeaders<'_>,
         method: Method,
-        headers: &HeaderMap,
+        request: &Request<GrpcRequestBody>,
     ) -> Self {
         match method {
-            Method::HealthCheck if headers.contains_key(FITNESS_PROBE) => Self::Probe,
+            Method::HealthCheck if request.headers().contains_key(FITNESS_PROBE) => Self::Probe,
             // These concern the member that gets them.
             Method::Status
             | Method::Hash
@@ -78,6 +80,7 @@ impl Client {
             | Method::HealthCheck
             | Method::HealthList
             | Method::HealthWatch => Self::Other,
+            _ if matches!(request.body(), GrpcRequestBody::Gateway(_)) => Self::Gateway,
             _ if head.client_version.is_some() && !head.through_gateway => Self::Go,
             _ => Self::Other,
         }
@@ -193,6 +196,7 @@ pub(super) fn applies(call: &Call) -> bool {
     let member = &call.shared.member;
     let phase = match call.client {
         Client::Other => return false,
+        Client::Gateway => return !member.lifecycle.is_published(),
         Client::Probe => return member.lifecycle.phase().is_unfit(),
         Client::Go => member.lifecycle.phase(),
     };
@@ -249,6 +253,9 @@ pub(super) async fn admit(call: &Call, body: &Bytes) -> Result<(), Status> {
         return Err(Error::NoLeader.into());
     }
     let (is_local, now) = (is_local_read(call.method, body), Instant::now());
+    if call.client == Client::Gateway {
+        return if is_local { Ok(()) } else { wait_until_published(call).await };
+    }
     let is_published = call.shared.member.lifecycle.is_published();
     if is_local && is_published {
         return Ok(());
@@ -295,15 +302,14 @@ pub(in crate::v3rpc) fn stream(
     open: impl FnOnce(Call) -> Response<Body> + 'static,
 ) -> ResponseFuture {
     Box::pin(async move {
-        if applies(&call) && refuse(&call, HOLD).await.is_err() {
+        let is_json = call.client == Client::Gateway;
+        if !is_json && applies(&call) && refuse(&call, HOLD).await.is_err() {
             return call.finish(Err(Error::Redirect.into()));
         }
-        let admitted = match call.method {
-            // It would be silent, and its client would believe that nothing changes.
-            Method::Watch => call.with_deadline(wait_until_published(&call)).await,
-            _ => Ok(()),
-        };
-        if let Err(status) = admitted {
+        // A watch would be silent, and its client would believe that nothing changes.
+        if (is_json || call.method == Method::Watch)
+            && let Err(status) = call.with_deadline(wait_until_published(&call)).await
+        {
             return call.finish(Err(status));
         }
         let member = std::sync::Arc::clone(&call.shared.member);
