@@ -587,7 +587,7 @@ func TestSignedTokensSayTheirRevision(t *testing.T) {
 	private, public := keyFiles(t, folder)
 	for _, method := range []string{"RS256", "PS512"} {
 		t.Run(method, func(t *testing.T) {
-			flag := "jwt,sign-method=" + method + ",priv-key=" + private + ",pub-key=" + public + ",ttl=3s"
+			flag := "jwt,sign-method=" + method + ",priv-key=" + private + ",pub-key=" + public + ",ttl=1h"
 			OnBoth(t, func(c *Case) { signed(c) }, "--auth-token", flag, "--bcrypt-cost", "4")
 		})
 	}
@@ -614,11 +614,22 @@ func signed(c *Case) {
 	oldForLeases(c, a, alice, root)
 	alice = a.logIn("alice", "pw-alice")
 	note(alice, "range again", c.KV.Range, &pb.RangeRequest{Key: []byte("a")})
-	c.Eventually("the token ends", func() bool {
-		_, err := c.KV.Range(alice.context(), &pb.RangeRequest{Key: []byte("a")})
-		return status.Code(err) == codes.Unauthenticated
-	})
-	note(alice, "ended", c.KV.Range, &pb.RangeRequest{Key: []byte("a")})
+}
+
+func TestASignedTokenEndsAfterItsTimeAlthoughItIsUsed(t *testing.T) {
+	private, public := keyFiles(t, t.TempDir())
+	OnBoth(t, func(c *Case) {
+		began := time.Now()
+		root := nobody(c).enable()
+		c.Eventually("the token ends", func() bool {
+			_, err := c.KV.Range(root.context(), &pb.RangeRequest{Key: []byte("a")})
+			return err != nil
+		})
+		// The expiry is rounded down to a whole second.
+		require.Greater(c, time.Since(began), 2*time.Second, "the token ended early")
+		_, err := c.KV.Range(root.context(), &pb.RangeRequest{Key: []byte("a")})
+		c.Refused("ended", err, codes.Unauthenticated, "etcdserver: invalid auth token")
+	}, "--auth-token", "jwt,sign-method=RS256,priv-key="+private+",pub-key="+public+",ttl=3s", "--bcrypt-cost", "4")
 }
 
 // oldForLeases asks about leases with tokens of an earlier revision: root's are good, and so is everybody's for a

@@ -147,7 +147,7 @@ func TestMutexesOfSessionsExcludeEachOther(t *testing.T) {
 		for range 8 {
 			client := openClient(c)
 			group.Go(func() {
-				session, err := concurrency.NewSession(client, concurrency.WithTTL(10))
+				session, err := concurrency.NewSession(client, concurrency.WithTTL(600))
 				if err != nil {
 					c.Error(err)
 					return

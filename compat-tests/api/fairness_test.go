@@ -94,7 +94,7 @@ func TestEnablingAuthenticationEndsOnlyTheWatchesOfClientsWithoutAPassword(t *te
 		t.Cleanup(func() { c.Close() })
 		return c
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
 	defer cancel()
 	anonymous, root := connect(""), connect("root")
 	_, err := anonymous.UserAdd(ctx, "root", "root")

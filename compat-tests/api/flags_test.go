@@ -24,6 +24,8 @@ import (
 )
 
 // A connection on which nothing happens is asked for a sign of life; without one it is closed.
+//
+//test:timed
 func TestConnectionsFollowTheFlags(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		r := openRaw(c, c.Server)

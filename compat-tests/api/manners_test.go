@@ -58,6 +58,7 @@ func TestAConnectionHasAsManyStreamsAsTheFlagSays(t *testing.T) {
 	}, "--max-concurrent-streams", "3")
 }
 
+//test:timed
 func TestAClientThatDoesNotAnswerPingsIsDisconnected(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		raw := openRaw(c, c.Server)
@@ -78,7 +79,7 @@ func TestAClientThatDoesNotAnswerPingsIsDisconnected(t *testing.T) {
 		c.Notef("pinged", "%v", pinged)
 		// One that answers, as every library does, stays.
 		stillServes(c)
-	}, "--grpc-keepalive-interval", "1s", "--grpc-keepalive-timeout", "4s")
+	}, "--grpc-keepalive-interval", "1s", "--grpc-keepalive-timeout", "2s")
 }
 
 // How calls end that are open when the server is told to stop.

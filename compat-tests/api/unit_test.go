@@ -113,7 +113,7 @@ func awaitReady(t *testing.T, words, environment []string) {
 		_ = command.Process.Kill()
 		_ = command.Wait()
 	})
-	_ = daemon.SetReadDeadline(time.Now().Add(2 * Deadline))
+	_ = daemon.SetReadDeadline(time.Now().Add(Patience(2 * Deadline)))
 	said := make([]byte, 100)
 	length, err := daemon.Read(said)
 	if err != nil || string(said[:length]) != "READY=1" {

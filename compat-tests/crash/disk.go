@@ -13,6 +13,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/harness"
 )
 
 // contents is what a store must hold: every acknowledged write, one per key.
@@ -45,18 +47,20 @@ func putOne(client *clientv3.Client, into contents, id writeID, size int) error 
 // holds checks that a store has exactly these contents; `maybe` names one key that may be there too.
 // Stops when the server ends.
 func holds(s *server, client *clientv3.Client, want contents, maybe string) error {
-	ctx, cancel := limited()
+	running, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go func() {
 		select {
 		case <-s.Exited():
 			cancel() // the client would go on trying to connect
-		case <-ctx.Done():
+		case <-running.Done():
 		}
 	}()
 	got := contents{}
 	for from := "\x00"; from != ""; {
+		ctx, done := context.WithTimeout(running, harness.Patience(requestLimit))
 		page, err := client.Get(ctx, from, clientv3.WithFromKey(), clientv3.WithLimit(500))
+		done()
 		if err != nil {
 			return fmt.Errorf("read back: %w", err)
 		}
@@ -139,7 +143,7 @@ func (c *diskCase) refused(words ...string) (string, error) {
 		s.Kill()
 		return "", fmt.Errorf("the server came up")
 	case <-s.Exited():
-	case <-time.After(startLimit):
+	case <-time.After(harness.Patience(startLimit)):
 		s.Kill()
 		return "", fmt.Errorf("the server neither came up nor ended:\n%s", s.tail())
 	}

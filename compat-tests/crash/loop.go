@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"math/rand"
@@ -12,6 +11,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/harness"
 )
 
 // crashLoop is the state of one run: a data dir, the writers, and what they may expect.
@@ -38,7 +39,7 @@ func runCrashLoop(binary, dir string, seed int64, kills int, limit time.Duration
 	defer loop.close()
 	began := time.Now()
 	for loop.kills < kills {
-		if time.Since(began) > limit {
+		if time.Since(began) > harness.Patience(limit) {
 			return "", fmt.Errorf("only %d of %d kills within %v", loop.kills, kills, limit)
 		}
 		if err := loop.round(); err != nil {
@@ -275,11 +276,11 @@ func (l *crashLoop) checkState(intents []intent) error {
 		keys = append(keys, fmt.Sprintf("w%02d/k%02d", w.id, l.random.Intn(keysPerWriter)))
 	}
 	l.readBack += len(reads)
-	return errors.Join(l.readMany(ctx, keys, reads), l.belowFloor(ctx))
+	return errors.Join(l.readMany(keys, reads), l.belowFloor())
 }
 
 // readMany reads keys at revisions over all connections.
-func (l *crashLoop) readMany(ctx context.Context, keys []string, at []version) error {
+func (l *crashLoop) readMany(keys []string, at []version) error {
 	failures := make([]error, len(l.clients))
 	var group sync.WaitGroup
 	for c, client := range l.clients {
@@ -287,7 +288,9 @@ func (l *crashLoop) readMany(ctx context.Context, keys []string, at []version) e
 		go func() {
 			defer group.Done()
 			for i := c; i < len(keys) && failures[c] == nil; i += len(l.clients) {
+				ctx, cancel := limited()
 				got, err := client.Get(ctx, keys[i], clientv3.WithRev(at[i].revision))
+				cancel()
 				if err == nil {
 					err = l.history.same(keys[i], at[i].revision, got.Kvs)
 				}
@@ -300,10 +303,12 @@ func (l *crashLoop) readMany(ctx context.Context, keys []string, at []version) e
 }
 
 // belowFloor checks that a compacted revision is refused.
-func (l *crashLoop) belowFloor(ctx context.Context) error {
+func (l *crashLoop) belowFloor() error {
 	if l.history.floor < 2 {
 		return nil
 	}
+	ctx, cancel := limited()
+	defer cancel()
 	_, err := l.clients[0].Get(ctx, "w01/k00", clientv3.WithRev(l.history.floor-1))
 	if !errors.Is(err, rpctypes.ErrCompacted) {
 		return fmt.Errorf("read at %d below the floor %d: %v", l.history.floor-1, l.history.floor, err)

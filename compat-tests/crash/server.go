@@ -14,13 +14,15 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/process"
 )
 
 const (
 	// startLimit bounds a start; real etcd waits out an election timeout of one second in it.
-	startLimit = 30 * time.Second
-	stopLimit  = 15 * time.Second
+	startLimit   = 30 * time.Second
+	stopLimit    = 15 * time.Second
+	requestLimit = 20 * time.Second
 )
 
 // address is where one server listens. The network namespace is the run's own, so ports are fixed.
@@ -65,7 +67,7 @@ func (s *server) awaitReady() error {
 		return nil
 	case <-s.Exited():
 		return fmt.Errorf("the server ended while starting (%v):\n%s", s.State(), s.tail())
-	case <-time.After(startLimit):
+	case <-time.After(harness.Patience(startLimit)):
 		return fmt.Errorf("the server is not ready after %v:\n%s", startLimit, s.tail())
 	}
 }
@@ -75,7 +77,7 @@ func (s *server) awaitLine(limit time.Duration, text string) (string, bool) {
 	select {
 	case <-s.output.Shows(text):
 	case <-s.Exited():
-	case <-time.After(limit):
+	case <-time.After(harness.Patience(limit)):
 	}
 	for _, line := range s.log() {
 		if strings.Contains(line, text) {
@@ -95,7 +97,7 @@ func (s *server) stop() error {
 }
 
 func (s *server) awaitExit(limit time.Duration) error {
-	if !s.Wait(limit) {
+	if !s.Wait(harness.Patience(limit)) {
 		s.Kill()
 		return fmt.Errorf("the server did not exit within %v:\n%s", limit, s.tail())
 	}
@@ -118,7 +120,7 @@ func (s *server) tail() string {
 func dial(at address) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{
 		Endpoints:   []string{at.client},
-		DialTimeout: 5 * time.Second,
+		DialTimeout: harness.Patience(5 * time.Second),
 		Logger:      zap.NewNop(),
 	})
 }
@@ -143,5 +145,5 @@ func startReady(binary, dataDir string, at address) (*server, *clientv3.Client, 
 
 // limited is a request's context: no read of a test waits longer.
 func limited() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.Background(), 20*time.Second)
+	return context.WithTimeout(context.Background(), harness.Patience(requestLimit))
 }

@@ -72,7 +72,8 @@ func onBothClusters(t *testing.T, body func(c *three)) {
 // client of one member.
 func (c *three) client(number int) *clientv3.Client {
 	c.Helper()
-	config := clientv3.Config{Endpoints: []string{c.Members[number].Client}, DialTimeout: harness.Deadline, Logger: zap.NewNop()}
+	config := clientv3.Config{Endpoints: []string{c.Members[number].Client}, DialTimeout: harness.Patience(harness.Deadline),
+		Logger: zap.NewNop()}
 	client, err := clientv3.New(config)
 	require.NoError(c, err)
 	c.Cleanup(func() { client.Close() })
@@ -150,7 +151,7 @@ func (c *three) normal(text string) string {
 
 func execute(t *testing.T, program string, args ...string) (stdout, stderr string, code int) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.Patience(commandTimeout))
 	defer cancel()
 	command := exec.CommandContext(ctx, harness.Binary(program), args...)
 	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "ETCDCTL_") })

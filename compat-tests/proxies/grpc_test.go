@@ -85,7 +85,7 @@ func TestACompressedCallGoesThroughAProxy(t *testing.T) {
 	each(t, func(t *testing.T, kind Kind) {
 		proxy := before(t, Start(t, kind))
 		client, err := clientv3.New(clientv3.Config{
-			Endpoints: []string{proxy.Address}, DialTimeout: Deadline,
+			Endpoints: []string{proxy.Address}, DialTimeout: Patience(Deadline),
 			DialOptions: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.UseCompressor("gzip"))},
 		})
 		if err != nil {
@@ -237,7 +237,8 @@ func TestTheRightsOfAUserGoThroughAProxy(t *testing.T) {
 			}
 		}
 		proxy := before(t, server)
-		user, err := clientv3.New(clientv3.Config{Endpoints: []string{proxy.Address}, Username: "u", Password: "p", DialTimeout: Deadline})
+		user, err := clientv3.New(clientv3.Config{Endpoints: []string{proxy.Address}, Username: "u", Password: "p",
+			DialTimeout: Patience(Deadline)})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -24,7 +24,7 @@ func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 			endpoints = append(endpoints, s.Client)
 		}
 		proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+strings.Join(endpoints, ","))
-		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+		ctx, cancel := context.WithTimeout(context.Background(), Patience(time.Minute))
 		defer cancel()
 		client := connect(t, proxy.Address)
 		put(t, client, "before", "v")
@@ -55,7 +55,7 @@ func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 		for _, s := range cluster.Members[1:] {
 			direct := connect(t, s.Client)
 			Within(t, 30*time.Second, "a leader of the others", func() bool {
-				one, cancel := context.WithTimeout(ctx, 2*time.Second)
+				one, cancel := context.WithTimeout(ctx, Patience(2*time.Second))
 				defer cancel()
 				_, err := direct.Put(one, "between", "v")
 				return err == nil

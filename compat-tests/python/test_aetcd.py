@@ -3,9 +3,10 @@
 import asyncio
 import functools
 import inspect
+import time
 
 import aetcd
-from server import DEADLINE_SECONDS
+from server import DEADLINE_SECONDS, patience
 
 
 def connected(body):
@@ -14,8 +15,8 @@ def connected(body):
     @functools.wraps(body)
     def run(server):
         async def main():
-            async with aetcd.Client(host=server.host, port=server.port, timeout=10) as client:
-                await asyncio.wait_for(body(server, client), 2 * DEADLINE_SECONDS)
+            async with aetcd.Client(host=server.host, port=server.port, timeout=patience(10)) as client:
+                await asyncio.wait_for(body(server, client), patience(2 * DEADLINE_SECONDS))
 
         asyncio.run(main())
 
@@ -94,17 +95,19 @@ async def test_many_watches_share_a_stream(server, client):
 
 @connected
 async def test_leases(server, client):
+    began = time.monotonic()
     lease = await client.lease(60)
     await client.put(b"leased", b"1", lease=lease)
-    assert 57 <= await lease.remaining_ttl() <= 60
+    remaining = await lease.remaining_ttl()
+    assert int(60 - (time.monotonic() - began)) <= remaining <= 60
     assert await lease.granted_ttl() == 60
     assert list(await lease.keys()) == [b"leased"]
     await lease.refresh()
     await lease.revoke()
     assert await client.get(b"leased") is None
     short = await client.lease(2)
-    await client.put(b"short", b"1", lease=short)
-    event = await client.watch_once(b"short", timeout=DEADLINE_SECONDS)
+    put = await client.put(b"short", b"1", lease=short)
+    event = await client.watch_once(b"short", start_revision=put.header.revision + 1, timeout=patience(DEADLINE_SECONDS))
     assert event.kind == "DELETE"
 
 
@@ -114,10 +117,10 @@ async def test_lock_excludes_other_clients(server, client):
 
     async def contend(name):
         nonlocal holders
-        async with aetcd.Client(host=server.host, port=server.port, timeout=10) as own:
+        async with aetcd.Client(host=server.host, port=server.port, timeout=patience(10)) as own:
             for _ in range(5):
                 lock = own.lock(b"lock", ttl=30)
-                assert await lock.acquire(timeout=DEADLINE_SECONDS)
+                assert await lock.acquire(timeout=patience(DEADLINE_SECONDS))
                 holders += 1
                 assert holders == 1
                 await own.get(b"anything")
