@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use etched_member::state::blocking::{self, IfRefused};
 use etched_member::state::member::MemberState;
 use etched_watch::{SpillStore, SpilledBytes};
 use parking_lot::Mutex;
@@ -148,7 +149,9 @@ impl Drop for Spilled {
         let (open, blocks) = (Arc::clone(&self.open), std::mem::take(&mut self.blocks));
         match tokio::runtime::Handle::try_current() {
             // A network thread must not wait for the disk.
-            Ok(runtime) => drop(runtime.spawn_blocking(move || open.release(blocks))),
+            Ok(runtime) => {
+                drop(runtime.spawn(blocking::run(IfRefused::RunHere, move || open.release(blocks))))
+            }
             Err(_) => open.release(blocks),
         }
     }

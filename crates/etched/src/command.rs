@@ -96,7 +96,13 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
         }
         Err(error) => return Plan::Usage(error),
     };
-    let bootstrap = bootstrap_log();
+    let bootstrap = match bootstrap_log() {
+        Ok(log) => log,
+        Err(error) => {
+            print_err(&format!("etched: cannot {error}; raise the limit of processes\n"));
+            return Plan::Refuse(1);
+        }
+    };
     dispatcher::with_default(&bootstrap, || {
         if let Some(word) = words.first() {
             return refuse(arguments, Failure::UnexpectedArgument(word.clone()));
@@ -256,14 +262,14 @@ fn refuse(arguments: &[String], failure: Failure) -> Plan {
 }
 
 /// The log for what happens before the log's own settings are known.
-fn bootstrap_log() -> Dispatch {
+fn bootstrap_log() -> Result<Dispatch, impl fmt::Display> {
     let options = Options {
         level: Level::Info,
         format: default_format(),
         outputs: vec![Output::Stderr],
         rotation: None,
     };
-    Dispatch::new(LogSubscriber::open(&options).expect("stderr is always open"))
+    LogSubscriber::open(&options).map(Dispatch::new)
 }
 
 fn open_log(logging: &Logging) -> Result<Dispatch, SettingsError> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_budgets::{Budgets, Limit};
+use etched_member::state::blocking::{self, IfRefused};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use tokio::sync::watch;
@@ -98,13 +99,15 @@ pub(crate) async fn monitor_key_memory(
         let keys = shared.reader.key_count();
         if keys > measured_keys + measured_keys / 4 {
             let reader = shared.reader.clone();
-            let mean_length = tokio::task::spawn_blocking(move || {
+            let mean_length = blocking::run(IfRefused::Skip, move || {
                 let (mut count, mut bytes) = (0, 0);
                 reader
                     .visit_keys(&[0], &[0], |key| (count, bytes) = (count + 1, bytes + key.len()));
                 bytes / usize::max(count, 1)
             });
-            (measured_keys, key_bytes) = (keys, mean_length.await.unwrap_or(key_bytes));
+            if let Some(mean_length) = mean_length.await {
+                (measured_keys, key_bytes) = (keys, mean_length);
+            }
         }
         let revisions = shared.reader.current_revision() - shared.reader.compact_revision();
         let versions = usize::try_from(revisions).unwrap_or_default().saturating_sub(keys);

@@ -124,8 +124,11 @@ impl View {
         let read = thread::scope(|scope| {
             let (first, others) = parts.split_first_mut().expect("a scan has a part");
             let others = others.iter_mut().zip(1..);
-            let others = others
-                .map(|(part, thread)| scope.spawn(move || self.read(plan, start, thread, *part)));
+            // If the system refuses a thread, the others read its share.
+            let others = others.filter_map(|(part, thread)| {
+                let read = move || self.read(plan, start, thread, *part);
+                thread::Builder::new().spawn_scoped(scope, read).ok()
+            });
             let others: Vec<_> = others.collect();
             let mut read = vec![self.read(plan, start, 0, *first)];
             read.extend(others.into_iter().map(|it| it.join().expect("reading does not panic")));

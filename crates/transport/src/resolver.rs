@@ -78,7 +78,7 @@ impl Resolver {
         }
         let (known, PendingLookup { began, mut response }) = self.start_lookup(host)?;
         let answered = async {
-            // The sender is dropped without a result only if the thread panicked.
+            // The sender is dropped without a result only if the thread panicked or was refused.
             response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone())
         };
         let response = match known.is_empty() {
@@ -129,9 +129,12 @@ impl Resolver {
             // There may be no receiver any more: a dial that timed out has dropped it.
             let _ = sender.send(Some(found.map_err(Arc::new)));
         };
-        std::thread::Builder::new().name("peer-names".to_owned()).spawn(look)?;
         let looking = PendingLookup { began: Instant::now(), response };
-        name.in_flight = Some(looking.clone());
+        match std::thread::Builder::new().name("peer-names".to_owned()).spawn(look) {
+            Ok(_) => name.in_flight = Some(looking.clone()),
+            Err(error) if name.addresses.is_empty() => return Err(error),
+            Err(_) => {}
+        }
         Ok((name.addresses.clone(), looking))
     }
 

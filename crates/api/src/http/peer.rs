@@ -14,6 +14,7 @@ use etched_member::peers::state::client::CLUSTER_ID;
 use etched_member::repair::corruption::{self, HASH_KV, HashResponse, OTHER_CLUSTER};
 use etched_member::repair::running::promote;
 use etched_member::repair::state::protocol;
+use etched_member::state::blocking::{self, IfRefused};
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
@@ -177,8 +178,9 @@ async fn time_to_live(shared: &Arc<MemberState>, body: Bytes) -> Response<Body> 
     }
     // This thread sends heartbeats, so it does not wait for the lessor or copy the keys of a large lease.
     let shared = Arc::clone(shared);
-    let response = tokio::task::spawn_blocking(move || local_time_to_live(&shared, &request)).await;
-    response.unwrap_or_else(|_| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
+    let response =
+        blocking::run(IfRefused::RunHere, move || local_time_to_live(&shared, &request)).await;
+    response.unwrap_or_else(|| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
 }
 
 fn local_time_to_live(

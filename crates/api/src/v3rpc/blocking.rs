@@ -4,14 +4,12 @@
 //! and further threads run only while reads overlap.
 
 use std::cell::RefCell;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
-use tokio::runtime::{Builder, Handle, Runtime};
+use etched_member::state::blocking::{self, IfRefused, Pool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
 use tonic::Status;
 
 use crate::admission::{
@@ -32,26 +30,20 @@ thread_local! {
 
 /// Owns the threads of a [`ReadPool`]. Each starts when it is needed, and ends after ten idle seconds.
 ///
-/// Each thread has a runtime of its own, because one runtime would use all of its idle threads in turn.
-pub struct ReadThreads(Vec<Runtime>);
+/// Each thread has a pool of its own, because one pool would use all of its idle threads in turn.
+pub struct ReadThreads(Vec<Arc<Pool>>);
 
 impl ReadThreads {
     /// As many threads as the cores and the memory limit allow.
-    ///
-    /// # Errors
-    /// A runtime cannot be made.
-    pub fn new(memory_limit: Option<usize>) -> io::Result<Self> {
+    pub fn new(memory_limit: Option<usize>) -> Self {
         let count =
             etched_budgets::cores().min(memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD);
-        let runtime =
-            |_| Builder::new_current_thread().max_blocking_threads(1).thread_name("read").build();
-        (0..count.max(READ_THREADS)).map(runtime).collect::<io::Result<_>>().map(Self)
+        Self((0..count.max(READ_THREADS)).map(|_| Pool::new("read", 1)).collect())
     }
 
     /// To be called once.
     pub fn pool(&self) -> ReadPool {
-        let threads =
-            self.0.iter().map(|runtime| (runtime.handle().clone(), Arc::new(Semaphore::new(1))));
+        let threads = self.0.iter().map(|thread| (Arc::clone(thread), Arc::new(Semaphore::new(1))));
         ReadPool {
             turns: FairSemaphore::new(ReadPoolPolicy::new(self.0.len())),
             threads: threads.collect(),
@@ -61,8 +53,8 @@ impl ReadThreads {
     /// Waits for running reads, at most for `timeout`.
     pub fn stop(self, timeout: Duration) {
         let began = Instant::now();
-        for runtime in self.0 {
-            runtime.shutdown_timeout(timeout.saturating_sub(began.elapsed()));
+        for thread in self.0 {
+            thread.stop(timeout.saturating_sub(began.elapsed()));
         }
     }
 }
@@ -71,7 +63,7 @@ impl ReadThreads {
 #[derive(Clone)]
 pub struct ReadPool {
     turns: FairSemaphore<ReadPoolPolicy>,
-    threads: Arc<[(Handle, Arc<Semaphore>)]>,
+    threads: Arc<[(Arc<Pool>, Arc<Semaphore>)]>,
 }
 
 impl ReadPool {
@@ -80,9 +72,9 @@ impl ReadPool {
         POOL.set(self.clone());
     }
 
-    fn first_idle_thread(&self) -> Option<(Handle, OwnedSemaphorePermit)> {
-        self.threads.iter().find_map(|(runtime, idle)| {
-            Arc::clone(idle).try_acquire_owned().ok().map(|permit| (runtime.clone(), permit))
+    fn first_idle_thread(&self) -> Option<(Arc<Pool>, OwnedSemaphorePermit)> {
+        self.threads.iter().find_map(|(thread, idle)| {
+            Arc::clone(idle).try_acquire_owned().ok().map(|permit| (Arc::clone(thread), permit))
         })
     }
 }
@@ -128,10 +120,9 @@ pub(super) async fn on_read_pool_with_cost<T: Send + 'static>(
 ) -> Result<T, Status> {
     let claim = Demand { size: 1, ..Demand::from_bytes(bytes.clamp(1, u32::MAX as usize)) };
     let turn = POOL.with_borrow(|pool| pool.turns.acquire(caller, claim)).await;
-    let (runtime, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
-    let runtime = runtime.unwrap_or_else(Handle::current);
+    let (thread, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
     // The task owns the permit, because it keeps running if the client disconnects.
-    let mut task = AbortOnDrop(runtime.spawn_blocking(move || {
+    let task = blocking::run_on(thread, IfRefused::RunHere, move || {
         let began = Instant::now();
         let result = work();
         drop(permit);
@@ -139,23 +130,14 @@ pub(super) async fn on_read_pool_with_cost<T: Send + 'static>(
             (began.elapsed().as_micros() as usize * MICROSECOND_COST).saturating_sub(bytes),
         );
         result
-    }));
-    (&mut task.0).await.unwrap_or_else(|_| Err(Error::Stopped.into()))
-}
-
-/// Aborts the task when this is dropped. If the work has not begun, it never does, so that it does not delay other
-/// reads.
-pub(super) struct AbortOnDrop<T>(pub(super) JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    });
+    task.await.unwrap_or_else(|| Err(Error::Stopped.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use parking_lot::RwLock;
+    use tokio::runtime::Builder;
     use tokio::task::{LocalSet, spawn_local, yield_now};
 
     use super::*;

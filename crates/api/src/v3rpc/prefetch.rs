@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_member::state::blocking::{self, IfRefused};
 use etched_mvcc::Revision;
 use etched_proto::etcdserverpb as pb;
 use pb::compare::CompareTarget;
@@ -13,7 +14,6 @@ use pb::request_op::Request as Op;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::blocking::AbortOnDrop;
 use crate::state::Api;
 
 /// The limit of the blocking threads of a network thread.
@@ -59,11 +59,11 @@ pub(super) async fn for_range(shared: &Arc<Api>, request: &pb::RangeRequest) {
 async fn run_limited(permits: &'static Semaphore, read: impl FnOnce() + Send + 'static) {
     let prefetch = async {
         let permit = permits.acquire().await;
-        let mut task = AbortOnDrop(tokio::task::spawn_blocking(move || {
+        let task = blocking::run(IfRefused::Skip, move || {
             read();
             drop(permit);
-        }));
-        let _ = (&mut task.0).await;
+        });
+        task.await;
     };
     let _ = tokio::time::timeout(WAIT_MAX, prefetch).await;
 }

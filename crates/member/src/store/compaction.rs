@@ -12,6 +12,7 @@ use etched_authentication::HasCredentials;
 use etched_proto::etcdserverpb::CompactionRequest;
 use prost::Message as _;
 
+use crate::state::blocking::{self, IfRefused};
 use crate::state::member::MemberState;
 
 /// Proposes a compaction at the requested revision, or at one just below it.
@@ -43,11 +44,12 @@ async fn safe_revision(shared: &MemberState, revision: i64) -> Result<i64, Error
         shared.wait_for_linearizable_read().await?;
     }
     let reader = shared.reader.clone();
-    let found = tokio::task::spawn_blocking(move || match reader.safe_compact_revision(revision) {
-        // No later revision is safe, or there was another compaction in between.
-        Err(etched_mvcc::Error::Compacted) => reader.compact_revision(),
-        // Damaged records are reported by those threads that need them.
-        found => found.unwrap_or(revision),
-    });
-    found.await.map_err(|_| Error::Stopped)
+    let found =
+        blocking::run(IfRefused::RunHere, move || match reader.safe_compact_revision(revision) {
+            // No later revision is safe, or there was another compaction in between.
+            Err(etched_mvcc::Error::Compacted) => reader.compact_revision(),
+            // Damaged records are reported by those threads that need them.
+            found => found.unwrap_or(revision),
+        });
+    found.await.ok_or(Error::Stopped)
 }

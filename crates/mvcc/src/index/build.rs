@@ -307,11 +307,13 @@ fn map_halves<H: Send, T: Send>(
         return halves.map(work);
     }
     let [low, high] = halves;
-    std::thread::scope(|scope| {
-        let low = scope.spawn(|| work(low));
+    let mut low = Some(low);
+    let (done, high) = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || low.take().map(&work));
         let high = work(high);
-        [low.join().expect("building does not panic"), high]
-    })
+        (thread.ok().and_then(|thread| thread.join().expect("building does not panic")), high)
+    });
+    [done.unwrap_or_else(|| work(low.expect("a refused thread has not taken its half"))), high]
 }
 
 /// Moves the items below a middle word to the front. Returns their number.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_api::http::PortKind;
 use etched_api::state::Api;
-use etched_api::v3rpc::{ReadPool, ReadThreads};
+use etched_api::v3rpc::{BLOCKING_THREADS, ReadPool, ReadThreads};
 use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
@@ -36,6 +36,7 @@ use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::start::bootstrap::{self, MemberParts};
 use etched_member::start::supervisor::Exit;
 use etched_member::start::tasks;
+use etched_member::state::blocking::Pool;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::store::watch_catch_up;
@@ -343,8 +344,7 @@ pub(crate) fn start_on<D: Disk>(
     let api = Api::new(Arc::clone(&shared)).with_certificates(move || tls.expiries());
     let api = Arc::new(api);
     let peers = spawn_peers(&api, peers, for_peers, threads, peers_stopped);
-    let network = spawn_network(&api, first, bound, threads, &stopped, (disk, initialized))
-        .map_err(io("start the network threads"))?;
+    let network = spawn_network(&api, first, bound, threads, &stopped, (disk, initialized));
     Ok(RunningMember {
         shared,
         stop,
@@ -462,10 +462,7 @@ fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
 }
 
 fn runtime() -> std::io::Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(etched_api::v3rpc::BLOCKING_THREADS)
-        .build()
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 /// Starts a thread that the member cannot do without. A panic counts as a failure too, because a program that embeds the
@@ -553,12 +550,14 @@ fn spawn_peers(
     let api = Arc::clone(api);
     spawn("peers", move || {
         let (local, shared) = (LocalSet::new(), &api.member);
+        let blocking = Pool::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, shared, number);
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
         runtime.shutdown_timeout(THREADS_TIMEOUT);
+        blocking.stop(THREADS_TIMEOUT);
     })
 }
 
@@ -570,11 +569,12 @@ fn spawn_network<D: Disk>(
     threads: usize,
     stopped: &watch::Receiver<bool>,
     (disk, is_restart): (D, bool),
-) -> std::io::Result<JoinHandle<()>> {
+) -> JoinHandle<()> {
     let (api, stopped) = (Arc::clone(api), stopped.clone());
-    let read_threads = ReadThreads::new(api.member.raft.budgets.limit)?;
-    Ok(spawn("network-0", move || {
+    let read_threads = ReadThreads::new(api.member.raft.budgets.limit);
+    spawn("network-0", move || {
         let (local, shared, reads) = (LocalSet::new(), &api.member, read_threads.pool());
+        let blocking = Pool::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, shared, 0);
         reads.enter();
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), 0));
@@ -595,11 +595,12 @@ fn spawn_network<D: Disk>(
         local.block_on(&runtime, serving);
         let others = local.block_on(&runtime, distributing).unwrap_or_default();
         runtime.shutdown_timeout(THREADS_TIMEOUT);
+        blocking.stop(THREADS_TIMEOUT);
         // Its tasks may hold memory for which the other threads wait.
         drop(local);
         others.into_iter().for_each(join);
         read_threads.stop(THREADS_TIMEOUT);
-    }))
+    })
 }
 
 fn spawn_further_network(
@@ -614,11 +615,13 @@ fn spawn_further_network(
     let handle = thread_builder(&format!("network-{number}")).spawn(move || {
         let Ok((runtime, receiver)) = started.recv() else { return };
         let (local, shared) = (LocalSet::new(), &api.member);
+        let blocking = Pool::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, shared, number);
         reads.enter();
         local.spawn_local(etched_member::leases::pulse::run_on_demand(Arc::clone(shared), number));
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
         runtime.shutdown_timeout(THREADS_TIMEOUT);
+        blocking.stop(THREADS_TIMEOUT);
     })?;
     let runtime = runtime()?;
     let (thread, receiver) = connection_queue(&runtime);

@@ -1,11 +1,12 @@
 //! Checks who has sent a request for the store or for a new id, by calling a peer URL back.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
 use crate::peers::state::PeerHandles;
 use crate::repair::state::protocol::{self, STATUS, Standby, Status, StatusRequest};
 use crate::repair::state::refusal::Refusal;
 use crate::repair::state::ticket::Ticket;
+use crate::state::blocking::{self, IfRefused};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
@@ -40,8 +41,10 @@ pub(super) async fn check_address(urls: &[String], from: Option<IpAddr>) -> Resu
     for (scheme, authority) in urls.iter().filter_map(|url| url.split_once("://")) {
         let matches = match from.map(|from| from.to_canonical()) {
             None => scheme.starts_with("unix"),
-            Some(from) => tokio::net::lookup_host(authority).await.is_ok_and(|mut found| {
-                found.any(|at| at.ip() == from || at.ip().is_loopback() && from.is_loopback())
+            Some(from) => look_up(authority).await.is_some_and(|found| {
+                found
+                    .iter()
+                    .any(|at| at.ip() == from || at.ip().is_loopback() && from.is_loopback())
             }),
         };
         if matches {
@@ -49,6 +52,14 @@ pub(super) async fn check_address(urls: &[String], from: Option<IpAddr>) -> Resu
         }
     }
     Err(Refusal::OtherAddress(urls.join(",")))
+}
+
+async fn look_up(authority: &str) -> Option<Vec<SocketAddr>> {
+    if let Ok(address) = authority.parse() {
+        return Some(vec![address]);
+    }
+    let name = authority.to_owned();
+    blocking::run(IfRefused::Skip, move || name.to_socket_addrs().ok().map(Vec::from_iter)).await?
 }
 
 #[cfg(test)]
