@@ -237,12 +237,22 @@ refuses 'no directory /mnt/absent' sh @{Restore a snapshot}
 ssh n3 sed -i /absent/d /etc/etched.env
 no_copies
 refuses 'has a quorum' sh @{Recover the remaining data 2}
+ssh n3 'mkdir /mnt/full; echo ETCD_WAL_DIR=/mnt/full >>/etc/etched.env'
+mount -n -t tmpfs -o size=4k full $MACHINES/n3/mnt/full
+echo >$MACHINES/n3/mnt/full/filler
+refuses 'space' sh @{Restore a snapshot}
+no_copies
+umount -n $MACHINES/n3/mnt/full
+ssh n3 sed -i '\\,/mnt/full,d' /etc/etched.env
 interrupted n1 @{Restore a snapshot}
 PATIENCE=1s sh @{Restore a snapshot}
 serves 3
 no_copies
 test $(ls $MACHINES/n1/lib/etched/before/*/member/snap/db $MACHINES/n1/mnt/fast/wal/before/*/*.wal | wc -l) = 4
-etcdctl put last write
+revision() { etcdctl put $1 write -w fields | sed -n 's/^"Revision" : //p'; }
+seen=$(revision lost)
+sh @{Restore a snapshot}
+test $(revision last) -gt $seen
 ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get last
 for n in n2 n3; do ssh $n 'kill -9 $(cat pid); touch down'; done
 . @{The quorum is lost for good}
@@ -250,6 +260,9 @@ for n in n2 n3; do ssh $n 'kill -9 $(cat pid); touch down'; done
 (
 export PATIENCE=1s
 refuses 'no /var/lib/slip' sh cluster/manage.sh recover n1 /var/lib/slip
+rm $MACHINES/n2/down
+refuses 'n2 could form a second cluster' sh @{Recover the remaining data}
+ssh n2 systemctl disable --now etched
 sh @{Recover the remaining data}
 interrupted n1 @{Recover the remaining data 2}
 sh @{Recover the remaining data 2}
@@ -258,6 +271,16 @@ sh @{Recover the remaining data 2}
 serves 1
 no_copies
 etcdctl get last | grep write
+ssh n4 mkdir -p /var/lib/etched/member/snap
+refuses 'earlier server' sh @{Add a member}
+sh cluster/manage.sh add n2=10.0.0.2
+. cluster/admin/etcdctl.env
+serves 2
+# Unlike n1, this member has its log in its data directory.
+ssh n1 systemctl disable --now etched
+PATIENCE=1s sh cluster/manage.sh recover n2 /var/lib/etched --apply
+. cluster/admin/etcdctl.env
+serves 1
 `)
 	})
 }
@@ -330,6 +353,10 @@ etcdctl snapshot save saved
 END
 . $MACHINES/store/cluster/admin/etcdctl.env
 refuses 'no such file' ssh store sh <restore
+ssh store 'systemctl stop etched; mkdir -p own && ln -sf /var/lib/etched/member own/'
+sed 's/snapshot restore backup.db/recover own --apply/' restore | ssh store sh
+etchedutl status --wait
+etcdctl get /app/greeting | grep hello
 ssh store mv saved backup.db
 for before in /dev/null @{The disk is slow}; do
   etcdctl put /app/greeting later

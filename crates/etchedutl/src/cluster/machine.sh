@@ -45,6 +45,11 @@ start() { systemctl enable --now --no-block etched; }
 # A reboot must not start a member with the old data, or with half of the new ones.
 stop() { systemctl disable --now etched; }
 
+is_off() {
+    case $(systemctl is-active etched) in inactive | failed) ;; *) return 1 ;; esac
+    [ "$(systemctl is-enabled etched)" != enabled ]
+}
+
 restart() {
     systemctl stop etched
     start
@@ -52,13 +57,13 @@ restart() {
 
 discard() {
     locate
-    rm -rf "$data/staged" "$data/staged.db" "$data/with-log" ${log:+"$log/staged"}
+    rm -rf "$data/staged" "$data/staged.db" "$data/this-member" ${log:+"$log/staged"}
 }
 
 prepare() {
     discard
     check_layout
-    trap 'rm -rf "$data/staged.db" "$data/with-log"' EXIT
+    trap 'rm -rf "$data/staged.db" "$data/this-member"' EXIT
     trap 'exit 1' HUP INT PIPE TERM
 }
 
@@ -74,12 +79,12 @@ compare() {
     for argument; do
         shift
         case $argument in /*) [ -e "$argument" ] || fail "there is no $argument." ;; esac
-        # etchedutl recover looks for the log in the data directory.
-        if [ -n "$log" ] && [ "${argument%/}" = "$data" ]; then
-            argument=$data/with-log
+        # etchedutl recover looks for the log in a given directory, and puts no new data below it. So it gets links.
+        if [ "${argument%/}" = "$data" ]; then
+            argument=$data/this-member
             mkdir -p "$argument/member"
             ln -s "$data"/member/* "$argument/member"
-            ln -sfn "$log" "$argument/member/wal"
+            [ -z "$log" ] || ln -sfn "$log" "$argument/member/wal"
         fi
         set -- "$@" "$argument"
     done

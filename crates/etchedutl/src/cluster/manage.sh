@@ -13,7 +13,7 @@ Usage: sh $0 PROCEDURE
   add NAME=HOST                add a member, and promote it
   remove NAME [--lost]         remove a member; with --lost, do not connect to its machine
   move NAME=HOST               tell the cluster the new address of a member
-  restore FILE [BUMP]          replace all data by a snapshot, and raise its revision by BUMP (1000000000)
+  restore FILE [BUMP]          replace all data by a snapshot, and raise its revision by BUMP
   recover NAME DIR... [FLAGS]  run etchedutl recover on that machine; --apply makes it a new cluster
   add-tls                      give TLS to a running cluster; clients may still connect without it
   require-tls                  after add-tls, refuse clients without TLS
@@ -73,7 +73,15 @@ first_host() { echo "${1#*=}" | cut -d , -f 1 | tr -d '[]' | tr '[:upper:]' '[:l
 quote() { for word; do printf "'%s' " "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done; }
 
 remote() {
-    if [ "${ETCHED_SSH:-}" = local ]; then sh -c "$2"; else ${ETCHED_SSH:-ssh} "root@$1" "$2"; fi
+    if [ "${ETCHED_SSH:-}" = local ]; then sh -c "$2"; else ${ETCHED_SSH:-ssh -o ConnectTimeout=20} "root@$1" "$2"; fi
+}
+
+# has_key HOST FILE...: whether the machine answers, and has one of these peer keys.
+has_key() {
+    key=$(remote "$1" 'cat /etc/etched/peer.key 2>/dev/null' </dev/null) || return 1
+    shift
+    for known; do [ ! -e "$known" ] || [ "$key" != "$(cat "$known")" ] || return 0; done
+    return 1
 }
 
 installer() { remote "$(host "$1")" "sh -s ${2:-}" <"$dir/members/$1/install.sh"; }
@@ -112,10 +120,14 @@ ctl() {
 
 # retry FAILURE COMMAND...: repeats a command until it succeeds, and leaves its output in $said.
 retry() {
-    failure=$1 deadline=$(($(date +%s) + patience))
+    failure=$1 deadline=$(($(date +%s) + patience)) quiet=$(($(date +%s) + 10))
     shift
     until said=$("$@" 2>&1); do
         [ "$(date +%s)" -lt $deadline ] || fail "$failure: $(echo "$said" | tail -n 1)"
+        if [ "$(date +%s)" -ge $quiet ]; then
+            echo "Retrying for up to $patience s: $failure: $(echo "$said" | tail -n 1)" >&2
+            quiet=$((quiet + 60))
+        fi
         sleep 0.5
     done
 }
@@ -196,11 +208,26 @@ change_ca() {
 add() {
     name=${1%%=*}
     remote "$(first_host "$1")" 'id etched' </dev/null >/dev/null || fail "the machine of $name is not ready."
+    read_list "$(members)"
+    for other in $(others "$name"); do
+        [ -n "$(listed 3 "$other" 1)$(listed 4 "$(peer_url "$other")" 1)" ] ||
+            fail "$other is in the folder, but not in the cluster. First run: sh $0 remove $other"
+    done
     await $(others "$name")
-    is_member "$name" || folder add-member "$1"
+    is_new=
+    is_member "$name" || { folder add-member "$1"; is_new=yes; }
     [ "$(host "$name") $(variable "$name" INITIAL_CLUSTER_STATE)" = "$(first_host "$1") existing" ] ||
         fail "the folder already has a member $name at $(host "$name"). Remove it first."
-    check_machine "$name" start
+    # A recovery and `remove --lost` leave the keys and data of a former member on its machine.
+    if [ "$(echo "$list" | grep -c .)" = "$(others "$name" | grep -c .)" ] &&
+        has_key "$(host "$name")" "$dir"/removed/*/peer.key; then
+        step "$name" retire
+    fi
+    if ! installer "$name" 'check start'; then
+        # The other procedures would wait for a member that only the folder has.
+        [ -z "$is_new" ] || folder remove "$name"
+        fail "the machine of $name is not ready."
+    fi
     retry "cannot add $name" add_learner "$name"
     installer "$name" start
     retry "cannot promote $name" promote "$name"
@@ -215,6 +242,7 @@ remove() {
     fi
     [ -n "$(others "$1")" ] || fail "$1 is the only member."
     [ -n "$2" ] || installer "$1" check || fail "the machine of $1 is not ready. If it is gone for good, add --lost."
+    read_list "$(others "$1")"
     retry "cannot remove $1" unlist "$1"
     [ -n "$2" ] || step "$1" retire
     folder remove "$1"
@@ -224,7 +252,7 @@ remove() {
 move() {
     name=${1%%=*}
     is_member "$name" || fail "there is no member $name."
-    remote "$(first_host "$1")" 'cat /etc/etched/peer.key' </dev/null | cmp -s - "$dir/members/$name/peer.key" ||
+    has_key "$(first_host "$1")" "$dir/members/$name/peer.key" ||
         fail "the machine of $name does not answer at $(first_host "$1")."
     await $(others "$name")
     folder move-member "$1"
@@ -253,12 +281,20 @@ switch() {
     status
 }
 
+revision() { "$@" -w fields 2>/dev/null | sed -n 's/^"Revision" : //p'; }
+
 restore() {
     file=$1 bump=${2:-1000000000}
     etchedutl snapshot status "$file" -w table
     check_machines
     # A member that the folder lacks would go on with the old data.
     if ctl "$(members)" member list >/dev/null 2>&1; then check_list; fi
+    if [ -z "$2" ]; then
+        # After an earlier restore or recovery, the cluster can be ahead of the snapshot by more than the usual amount.
+        present=$(revision ctl "$(members)" get health --consistency s) saved=$(revision etchedutl snapshot status "$file")
+        [ "${present:-0}" -le "$saved" ] || bump=$((bump + present - saved))
+        echo "The revision rises by $bump."
+    fi
     folder new-token
     for name in $(members); do
         echo "$name: restore beside the present data"
@@ -276,9 +312,18 @@ recover() {
     is_member "$name" || fail "there is no member $name."
     check_machine "$name"
     if ctl "$(members)" get health >/dev/null 2>&1; then fail "the cluster has a quorum, so it needs no recovery."; fi
+    # Once this member has stopped, others that have lost their data would form an empty cluster.
+    for other in $(others "$name"); do
+        if has_key "$(host "$other")" "$dir/members/$other/peer.key"; then
+            machine "$other" is_off </dev/null ||
+                fail "$other could form a second cluster. On $(host "$other"), run: systemctl disable --now etched"
+        else
+            echo "Warning: $other was not checked. It must not start again, or there can be two clusters." >&2
+        fi
+    done
     case " $* " in
         *' --apply '*) ;;
-        *) step "$name" compare "$@"; return ;;
+        *) step "$name" compare "$@"; echo "$name stays stopped. To recover it, add --apply."; return ;;
     esac
     folder new-token
     staged=$name

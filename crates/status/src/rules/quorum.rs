@@ -52,7 +52,7 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
     );
     let advice = format!(
         "Bring back {} of {}, as their findings say. No member can be removed or added until then. If that is not possible, \
-         stop all members, and give their data directories to etchedutl recover.",
+         stop all members, first those without data, and give their data directories to etchedutl recover.",
         quorum - left,
         names(&out)
     );
