@@ -35,6 +35,17 @@ func TestAMemberThatWasRemovedWhileItWasDownEndsWithStatusZeroAtEachStart(t *tes
 	})
 }
 
+// Its open files would still take writes, which no later start finds.
+func TestAServerWhoseDirectoryIsGoneExits(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	server := Start(t, Etched)
+	require.NoError(t, os.Rename(filepath.Join(server.DataDir, "member"), filepath.Join(server.DataDir, "moved")))
+	Within(t, time.Minute, "its exit", func() bool { return !server.Alive() })
+	require.Equal(t, 1, server.Ended(t))
+	require.Contains(t, server.Log(), "was deleted, moved or hidden")
+}
+
 // `kubeadm reset` removes a member, and deletes its files while it runs. At the last node, it only deletes them.
 func TestTheDirectoriesOfRunningMembersStayDeletedAfterARemoval(t *testing.T) {
 	t.Parallel()

@@ -8,11 +8,13 @@
 //! | `index` | saves the key index of a large store, for a fast start |
 //! | `preload` | reads the file into a cold page cache |
 //! | `check` | reads the whole file to find damage |
+//! | `directories` | stops the member if its directories are gone |
 //!
 //! Each job decides from times and sizes that it is given. It changes replicated state only by etcd's ordinary entries.
 
 pub(crate) mod alarm;
 pub(crate) mod check;
+pub(crate) mod directories;
 pub(crate) mod history;
 pub(crate) mod index;
 pub(crate) mod preload;

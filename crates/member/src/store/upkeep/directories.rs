@@ -1,0 +1,48 @@
+//! Stops a member whose directories were deleted, moved, or hidden by a mount. Its open files still take writes, but the next
+//! start would not find them. etcd notices this within 30 s, when it looks for old files.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use etched_apply::fatal::Fatal;
+use etched_datadir::paths::Paths;
+use tokio::time::sleep_until;
+
+use super::on_thread;
+use crate::state::background::Threads;
+use crate::state::clock::JobTicker;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The member stops after this many misses in a row. `kubeadm reset` deletes the directory shortly before it stops the member.
+const MISSES_MAX: u32 = 6;
+
+/// Returns when the member must stop.
+pub(crate) async fn run(rounds: JobTicker, paths: Paths, threads: &Threads) -> Fatal {
+    // The files of a simulated member are not in the file system.
+    #[cfg(any(test, feature = "testing"))]
+    if threads.deferred.lock().is_some() {
+        return std::future::pending().await;
+    }
+    let mut misses = 0;
+    loop {
+        sleep_until(rounds.last_tick_within(INTERVAL)).await;
+        let Some(path) = on_thread(threads, &paths, missing).await.flatten() else {
+            misses = 0;
+            continue;
+        };
+        misses += 1;
+        if misses == MISSES_MAX {
+            return Fatal::Unfit(format!(
+                "{} was deleted, moved or hidden by a mount while the server ran",
+                path.display()
+            ));
+        }
+        tracing::warn!(path = %path.display(), "a directory is gone; the server exits unless it returns");
+    }
+}
+
+/// Other errors of the disk do not count.
+fn missing(paths: &Paths) -> Option<PathBuf> {
+    let mut all = paths.store.parent().into_iter().chain([paths.wal.as_path()]);
+    all.find(|path| matches!(path.try_exists(), Ok(false))).map(PathBuf::from)
+}
