@@ -25,6 +25,9 @@ pub(crate) struct Link {
     streams: AtomicUsize,
 }
 
+/// The streams of a working link: two kinds, in both directions.
+const STREAMS: usize = 4;
+
 /// Counts a stream while it is open.
 pub(crate) struct StreamGuard(Arc<Link>);
 
@@ -67,7 +70,10 @@ impl Link {
     /// Reports that a connection to `url` failed.
     pub(crate) fn report_failure(&self, url: &PeerUrl, source: &str, action: &str, error: &Error) {
         self.picker.unreachable(url);
-        self.status.deactivate(source, action, error);
+        // A request can fail long after it began. If all streams have opened since, no event would activate the peer again.
+        if self.streams.load(Ordering::Relaxed) < STREAMS {
+            self.status.deactivate(source, action, error);
+        }
     }
 
     /// Reports a message that was dropped because its queue was full.

@@ -40,7 +40,9 @@ impl Status {
     pub(crate) fn deactivate(&self, source: &str, action: &str, reason: &dyn std::fmt::Display) {
         let id = format!("{:x}", self.id);
         let error = format!("failed to {action} {id} on {source} ({reason})");
-        if self.state.lock().since.take().is_none() {
+        // The metric changes under the lock, so that it cannot overwrite a later activation.
+        let mut state = self.state.lock();
+        if state.since.take().is_none() {
             tracing::debug!("peer-id" = id, error, "peer deactivated again");
             return;
         }

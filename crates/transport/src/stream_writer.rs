@@ -115,6 +115,7 @@ impl StreamWriter {
         let (to, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
         let replaced = self.slot.lock().replace(Queue { sender: to, bytes: Arc::clone(&bytes) });
+        let _open = StreamGuard::new(link);
         link.status.activate();
         let (local, peer) = (link.local.config.id, link.id);
         if replaced.is_some_and(|queue| !queue.sender.is_closed()) {
@@ -134,7 +135,7 @@ impl StreamWriter {
         let period = link.local.config.read_timeout / 3;
         let mut heartbeat = tokio::time::interval_at(Instant::now() + period, period);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (kind, _open, link) = (self.kind, StreamGuard::new(link), Arc::clone(link));
+        let (kind, link) = (self.kind, Arc::clone(link));
         if kind == StreamType::Message {
             link.local.raft.report_connected(link.id);
         }

@@ -43,6 +43,18 @@ async fn messages_arrive_as_they_were_sent_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_fails_late_leaves_a_peer_with_all_its_streams_active() {
+    let [mut one, two] = cluster().await;
+    two.transport.send([append(2, 1, 5, "x"), message(MessageType::MsgHeartbeat, 2, 1)]);
+    one.message().await;
+    one.message().await;
+    let link = std::sync::Arc::clone(&one.transport.peer(2).unwrap().link);
+    let error = crate::Error::Io(std::io::ErrorKind::TimedOut.into());
+    link.report_failure(&link.picker.pick(), "pipeline", "write", &error);
+    assert!(one.transport.active_since(2).is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_append_of_many_megabytes_arrives() {
     let [one, mut two] = cluster().await;
     let data: Vec<u8> = (0..20_u32 << 20).map(|at| (at % 251) as u8).collect();
