@@ -170,6 +170,11 @@ func (m *machine) kubeadm(args ...string) {
 // shell runs commands of a document on this node.
 func (m *machine) shell(commands string) string {
 	m.Helper()
+	// The paths in the manifest are below the node's root too.
+	const manifest = "/etc/kubernetes/etcd.yaml"
+	commands = strings.ReplaceAll(commands, "--settings "+manifest, "--settings "+manifest+".rooted")
+	commands = strings.ReplaceAll(commands, "etchedutl migrate --check",
+		fmt.Sprintf("sed 's|=/|=%s/|' %s >%[2]s.rooted; etchedutl migrate --check", m.root, manifest))
 	onNode := strings.NewReplacer("/etc/kubernetes", m.root+"/etc/kubernetes", "/var/lib/etcd", m.root+"/var/lib/etcd",
 		"etchedutl", harness.Binary("etchedutl"), "kubectl", program("kubectl"))
 	environment := []string{"PATH=" + os.Getenv("PATH"), "KUBECONFIG=" + m.root + "/etc/kubernetes/admin.conf"}

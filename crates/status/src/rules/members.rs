@@ -75,11 +75,19 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         }
         _ => String::new(),
     };
+    // A silent member does not tell which server it runs. etcd would start empty where the data were moved away.
+    let has_etcd =
+        facts.cluster.members.iter().filter_map(Member::scrape).any(|it| !it.is_etched());
+    let moved = if has_etcd {
+        " During a move to etched, use the unit that it ran last: etcd or etched."
+    } else {
+        ""
+    };
     let links = facts.links(member).into_iter().map(|(_, text)| text);
     Finding::for_member(id, Critical, member, predicate)
         .evidence(sentences([member.probe.silence()].into_iter().chain(links)))
         .advise(
-            format!("{advice}{removal}"),
+            format!("{advice}{moved}{removal}"),
             format!("ssh {} systemctl {verb} {}", host(member), facts.unit(Some(member))),
         )
 }
