@@ -22,7 +22,11 @@ const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
 /// etcdctl's default.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
-const ENDPOINTS: Flag = flag("endpoints", Kind::Texts, "gRPC endpoints of the cluster");
+const ENDPOINTS: Flag = flag(
+    "endpoints",
+    Kind::Texts,
+    "gRPC endpoints of the cluster (default: 127.0.0.1:2379, but none for backup verify)",
+);
 const DOMAIN: Flag =
     flag("discovery-srv", Kind::Text, "domain whose SRV records name the endpoints");
 const SERVICE: Flag =
