@@ -52,7 +52,7 @@ const HEADERS_MAX: usize = 4096;
 /// How long the head of an HTTP/1 request may take.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long requests may take at the end of a member if its restart waits for them.
-const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Open files that are reserved for the store, the log and connections to members, as in etcd. Under a low limit they
 /// are three eighths of it.
