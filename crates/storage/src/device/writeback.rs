@@ -163,7 +163,7 @@ pub(super) fn write_range(file: RawFd, bytes: Range<u64>) -> io::Result<()> {
     // A sandbox may refuse the call. Then the sync writes these pages.
     if matches!(
         error.raw_os_error(),
-        Some(libc::ENOSYS | libc::EPERM | libc::EACCES | libc::EINVAL)
+        Some(libc::ENOSYS | libc::EPERM | libc::EACCES | libc::EINVAL | libc::EOPNOTSUPP)
     ) {
         Ok(())
     } else {
