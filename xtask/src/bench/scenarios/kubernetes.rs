@@ -34,6 +34,11 @@ const OBJECTS: u64 = 6000;
 /// Each rate (0 is as fast as the clients can), its name in figures, and its time as a part of [`Scale::kubernetes_seconds`](super::Scale).
 const RATES: [(u64, &str, f64); 4] =
     [(100, "100/s", 1.0), (500, "500/s", 1.0), (2000, "2,000/s", 0.5), (0, "full rate", 1.0)];
+/// The clients at a fixed rate, and at full rate.
+const PACED_CLIENTS: u64 = 99;
+const FULL_RATE_CLIENTS: u64 = 60;
+/// So many clients make long queues and large batches, as a thread does that has reached its limit.
+const QUEUED_CLIENTS: u64 = 600;
 const LEADER_THREADS: [&str; 5] = ["peers", "network", "apply", "flusher", "log"];
 
 /// Creates the objects. The writes after that are not measured: the servers still store what was created.
@@ -43,12 +48,13 @@ fn prepare(run: &mut Run) -> Result<(), String> {
     tools::run(make)?;
     run.store.use_tls();
     run.store.start_cluster(MEMBERS)?;
-    offer(run, 500, 1.0).map(drop)
+    offer(run, PACED_CLIENTS, 500, 1.0).map(drop)
 }
 
 fn writes(run: &mut Run) -> Result<(), String> {
     for (rate, name, share) in RATES {
-        let report = offer(run, rate, run.scale.kubernetes_seconds as f64 * share)?;
+        let clients = if rate == 0 { FULL_RATE_CLIENTS } else { PACED_CLIENTS };
+        let report = offer(run, clients, rate, run.scale.kubernetes_seconds as f64 * share)?;
         let part = report.last()?;
         let figures = [
             ("CPU per write", "us", part.each(part.server_cpu_seconds)),
@@ -62,17 +68,24 @@ fn writes(run: &mut Run) -> Result<(), String> {
             run.add(format!("{figure} at {name}"), unit, value);
         }
         if rate == 0 {
-            add_leader(run, &report)?;
+            add_leader(run, &report, "")?;
         }
     }
-    Ok(())
+    let report = offer(run, QUEUED_CLIENTS, 0, run.scale.kubernetes_seconds as f64)?;
+    let (part, suffix) = (report.last()?, format!(", {QUEUED_CLIENTS} clients"));
+    run.add(
+        format!("CPU per write at full rate{suffix}"),
+        "us",
+        part.each(part.server_cpu_seconds),
+    );
+    add_leader(run, &report, &suffix)
 }
 
 /// Adds the leader's CPU time for a write. etcd's threads have no fixed jobs, so each of ours stands beside its whole time.
-fn add_leader(run: &mut Run, report: &Report) -> Result<(), String> {
+fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String> {
     let part = report.last()?;
     run.add(
-        "leader's CPU per write at full rate",
+        format!("leader's CPU per write at full rate{suffix}"),
         "us",
         part.each(report.value("CPU seconds of the leader")?),
     );
@@ -81,15 +94,18 @@ fn add_leader(run: &mut Run, report: &Report) -> Result<(), String> {
             true => part.server_cpu_seconds,
             false => report.value(&format!("CPU seconds of the leader's thread {thread}"))?,
         };
-        run.add(format!("leader's {thread} thread / all of etcd"), "us", part.each(seconds));
+        run.add(
+            format!("leader's {thread} thread / all of etcd{suffix}"),
+            "us",
+            part.each(seconds),
+        );
     }
     Ok(())
 }
 
 /// Each rate has its own order of objects, so that none finds those of the rate before in a cache.
-fn offer(run: &Run, rate: u64, seconds: f64) -> Result<Report, String> {
+fn offer(run: &Run, clients: u64, rate: u64, seconds: f64) -> Result<Report, String> {
     let (connections, seed) = (3 * MEMBERS, rate as f64 * seconds);
-    let clients = if rate == 0 { 60 } else { 99 };
     run.load(&format!(
         "kubernetes -clients={clients} -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}"
     ))
