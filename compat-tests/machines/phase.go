@@ -87,6 +87,10 @@ func (m *member) underLoad(w workload, name string, work func() error) func() er
 		stopUpdates, stopSmall := atRate(m.rate*w.updateRate, func() error { return m.update(w) }), atRate(m.rate*w.smallRate, m.putSmall)
 		err = m.timed(name, work)()
 		small, updates, _ := stopSmall(), stopUpdates(), stopSamples()
+		// An interrupt cancels the calls in flight. They are no failures of the server.
+		if m.ctx.Err() != nil {
+			return errors.Join(m.ctx.Err(), stopWatch())
+		}
 		slices.Sort(small.latencies)
 		m.record(name+": p99 of small writes, ms", small.latencies[len(small.latencies)*99/100].Seconds()*1000)
 		m.record(name+": longest small write, ms", slices.Max(small.latencies).Seconds()*1000)
