@@ -65,7 +65,7 @@ func TestGetsWithAColdCacheHoldUpNeitherTheNetworkThreadNorTheReadPool(t *testin
 	}
 	names, err := os.ReadFile(reads)
 	require.NoError(t, err)
-	require.Greater(t, strings.Count(string(names), "\ntokio"), strings.Count(string(names), "\nnetwork"))
+	require.Greater(t, strings.Count(string(names), "\nblocking"), strings.Count(string(names), "\nnetwork"))
 }
 
 func pausedList(t *testing.T, server *Server) *lazyCall {
