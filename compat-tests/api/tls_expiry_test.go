@@ -75,8 +75,13 @@ func TestChecksOfAPortThatResetTheirConnectionCauseNoWarning(t *testing.T) {
 	t.Parallel()
 	s := Start(t, Etched, "--listen-client-urls=https://<client>", "--auto-tls", "--log-level=debug")
 	const checks, message = 5, "rejected connection"
+	var conns []*net.TCPConn
 	for range checks {
-		conn := need(net.Dial("tcp", s.Client)).(*net.TCPConn)
+		conns = append(conns, need(net.Dial("tcp", s.Client)).(*net.TCPConn))
+	}
+	// A start drops closed connections from its backlog without a line. This handshake shows that all were accepted.
+	defer need(tls.Dial("tcp", s.Client, &tls.Config{InsecureSkipVerify: true})).Close()
+	for _, conn := range conns {
 		require.NoError(t, conn.SetLinger(0))
 		require.NoError(t, conn.Close())
 	}
