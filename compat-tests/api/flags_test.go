@@ -99,6 +99,8 @@ func TestThePeerPortKeepsToItsOwnFlagsOfTls(t *testing.T) {
 }
 
 // Each use extends the life of a token, so the test must not use it while it waits.
+//
+//test:timed
 func TestASimpleTokenEndsAfterItsTime(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		root := nobody(c).enable()
