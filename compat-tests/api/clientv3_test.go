@@ -295,7 +295,7 @@ func TestClientLayersWork(t *testing.T) {
 			c.Put(fmt.Sprintf("m%02d", i), "1")
 		}
 		syncer := mirror.NewSyncer(client, "m", 0)
-		answers, failures := syncer.SyncBase(ctx)
+		answers, failures := syncer.SyncBase(c.Context())
 		keys := 0
 		for answer := range answers {
 			keys += len(answer.Kvs)

@@ -101,6 +101,7 @@ func TestUncleanPathsLeadToCleanOnes(t *testing.T) {
 
 func TestAConnectionIsKeptWhateverComesOfARequestNobodyReads(t *testing.T) {
 	OnBoth(t, func(c *Case) {
+		settled(c)
 		late := func(name, path string, headers ...string) {
 			c.Helper()
 			conn, err := net.Dial("tcp", c.Server.Client)

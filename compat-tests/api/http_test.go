@@ -154,6 +154,7 @@ func TestALongHeaderOfHttp1IsRefused(t *testing.T) {
 
 func TestMetricsAreReadByPrometheusAndHaveEtcdsNames(t *testing.T) {
 	OnBoth(t, func(c *Case) {
+		settled(c)
 		c.Put("a", "1")
 		c.Everything("range")
 		c.Delete("a")

@@ -66,6 +66,7 @@ func TestAnAuthorityMayBeAnythingOverTlsToo(t *testing.T) {
 	files, ca := newFolder(t), root("ca", p256())
 	flags := append(files.serverPair(ca.sign("server", p256())), bothOnOne)
 	OnBoth(t, func(c *Case) {
+		settled(c)
 		for _, authority := range authorities {
 			r := overTls(c, ca)
 			c.Notef(fmt.Sprintf("gRPC %.40q", authority), "%s", readOne(c, r, 1, authority))

@@ -183,7 +183,7 @@ func (c *three) run(endpoints string, args ...string) string {
 	return stdout
 }
 
-// lead makes a member the leader and waits until all know it.
+// lead makes a member the leader and waits until all know it and have applied the same entries.
 func (c *three) lead(number int) {
 	c.Helper()
 	harness.Within(c.T, 20*time.Second, "another leader", func() bool {
@@ -197,7 +197,7 @@ func (c *three) lead(number int) {
 			}
 		}
 		for other := range c.Members {
-			if s := c.status(other); s == nil || s.Leader != to.Header.MemberId || s.RaftIndex != to.RaftIndex {
+			if s := c.status(other); s == nil || s.Leader != to.Header.MemberId || s.RaftIndex != to.RaftIndex || s.RaftAppliedIndex < s.RaftIndex {
 				return false
 			}
 		}
@@ -352,7 +352,7 @@ func TestAWholeClusterIsRestoredFromASnapshot(t *testing.T) {
 		for _, s := range c.Members {
 			s.Kill()
 		}
-		restored := harness.PrepareCluster(c.T, []harness.Kind{c.kind, c.kind, c.kind}, "--initial-cluster-token", "restored")
+		restored := harness.PrepareCluster(c.T, []harness.Kind{c.kind, c.kind, c.kind}, "--initial-cluster-token", "restored", harness.StableLeader)
 		for _, s := range restored.Members {
 			stdout, stderr, code := execute(c.T, string(c.kind)+"utl", "snapshot", "restore", file, "--data-dir", s.DataDir,
 				"--name", s.Name(), "--initial-cluster", restored.Initial(), "--initial-advertise-peer-urls", s.PeerURL(),

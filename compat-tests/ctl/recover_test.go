@@ -128,7 +128,7 @@ func TestEveryAcknowledgedWriteInTheDirectoriesThatAreLeftIsRecovered(t *testing
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cluster := harness.StartCluster(t, kinds)
+			cluster := harness.StartCluster(t, kinds, harness.StableLeader)
 			told := &toldWrites{by: map[int64][2]string{}}
 			var group sync.WaitGroup
 			for _, member := range cluster.Members {
@@ -137,6 +137,8 @@ func TestEveryAcknowledgedWriteInTheDirectoriesThatAreLeftIsRecovered(t *testing
 			group.Wait()
 			sorted := leader(t, cluster.Members)
 			first, others := sorted[0], sorted[1:]
+			// A follower can answer a write before the leader has applied it. A linearizable read waits for that.
+			caseOn(t, first).Must("get", "a")
 			before := hash(t, first, 0)
 			compacted := before.Header.Revision - 5
 			unanswered(t, first, others, 30, compacted)
@@ -203,7 +205,7 @@ func isCompacted(t *testing.T, dir string, compacted int64, before *pb.HashKVRes
 
 // unanswered kills the followers, sends a compaction and writes to the leader, and waits until they are in its log.
 //
-// Such a leader steps down after ten ticks. So nothing is waited for until all requests are on their way.
+// Such a leader steps down after an election timeout. So nothing is waited for until all requests are on their way.
 func unanswered(t *testing.T, leader *harness.Server, followers []*harness.Server, count int, compacted int64) {
 	t.Helper()
 	conn := leader.Dial(t)
@@ -436,6 +438,8 @@ func TestALearnerAndARemovedMemberAreRecoveredFromAndNamedSo(t *testing.T) {
 		_, err := members.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{learner.PeerURL()}, IsLearner: true})
 		return err == nil
 	})
+	// The learner exits if it asks a member that has not applied the addition yet. A linearizable read waits for that.
+	caseOn(t, second).Must("get", "a")
 	cluster.Join(t, learner)
 	list, err := members.MemberList(ctx, &pb.MemberListRequest{})
 	require.NoError(t, err)

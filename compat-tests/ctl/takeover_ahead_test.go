@@ -25,7 +25,7 @@ func TestAMemberWhoseDatabaseIsNotWhereItsLogIsCanBeTakenOverOnceEtcdHasCaughtUp
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cluster := harness.StartCluster(t, []harness.Kind{harness.Etcd, harness.Etcd, harness.Etcd})
+			cluster := harness.StartCluster(t, []harness.Kind{harness.Etcd, harness.Etcd, harness.Etcd}, harness.StableLeader)
 			first, late := cluster.Members[0], cluster.Members[2]
 			kv := pb.NewKVClient(first.Dial(t))
 			put := func(count int) {

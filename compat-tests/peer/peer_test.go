@@ -117,7 +117,7 @@ func TestEtcdAndOurTransportAreACluster(t *testing.T) {
 	t.Run("etched", func(t *testing.T) {
 		ours, theirs := FreePort(t), FreePort(t)
 		v := startVoter(t, ours, theirs)
-		server := startEtcd(t, "default", map[string]string{"default": theirs, "voter": ours})
+		server := startEtcd(t, "default", map[string]string{"default": theirs, "voter": ours}, StableLeader)
 		client := newClient(t, server)
 		client.putAndGet("small", "x")
 		client.putAndGet("large", strings.Repeat("y", 1<<20))
@@ -125,9 +125,7 @@ func TestEtcdAndOurTransportAreACluster(t *testing.T) {
 			client.put(fmt.Sprintf("key-%d", i), strings.Repeat("z", i))
 		}
 		for _, kind := range []string{"MsgPreVote", "MsgVote", "MsgApp", "MsgHeartbeat"} {
-			if !v.heard(kind) {
-				t.Errorf("no %s came", kind)
-			}
+			Eventually(t, kind, func() bool { return v.heard(kind) })
 		}
 		if strings.Contains(v.text(), "unreachable") {
 			t.Error("etcd was lost in between")
@@ -149,9 +147,7 @@ func TestEtcdAndOurTransportAreACluster(t *testing.T) {
 		}
 		client.get("key-199", "again")
 		for _, kind := range []string{"MsgTimeoutNow", "MsgVoteResp", "MsgProp", "MsgAppResp", "MsgReadIndex"} {
-			if !v.heard(kind) {
-				t.Errorf("no %s came", kind)
-			}
+			Eventually(t, kind, func() bool { return v.heard(kind) })
 		}
 		// When etcd comes back, both find each other again.
 		server.Kill()
@@ -166,7 +162,7 @@ func TestEtcdAndOurTransportAreACluster(t *testing.T) {
 func TestEtcdSendsItsDatabaseToAMemberThatLags(t *testing.T) {
 	t.Run("etched", func(t *testing.T) {
 		members := map[string]string{"a": FreePort(t), "b": FreePort(t), "voter": FreePort(t)}
-		flags := []string{"--snapshot-count", "20", "--snapshot-catchup-entries", "5"}
+		flags := []string{"--snapshot-count", "20", "--snapshot-catchup-entries", "5", StableLeader}
 		other := make(chan *Server)
 		go func() { other <- startEtcd(t, "b", members, flags...) }()
 		first := startEtcd(t, "a", members, flags...)
