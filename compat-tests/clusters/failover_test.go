@@ -222,7 +222,7 @@ func TestAMemberThatAvoidsTheLeadershipLeadsOnlyForAMoment(t *testing.T) {
 	_, err := client(t, willing()).MoveLeader(soon(t), id(t, small))
 	require.NoError(t, err)
 	willing()
-	require.Contains(t, small.Log(), "this member avoids the leadership")
+	awaitLine(t, small, "this member avoids the leadership")
 }
 
 // ETCHED_OLD_BIN names the program of an earlier release.

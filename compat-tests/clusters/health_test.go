@@ -15,7 +15,7 @@ import (
 func TestNoMemberIsHealthyWhileTheDisksOfAQuorumHang(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members := StartCluster(t, threeEtched).Members
+	members := StartCluster(t, threeEtched, StableLeader).Members
 	first := leader(t, members)
 	var resumes []func()
 	for _, s := range without(members, first) {
@@ -23,9 +23,7 @@ func TestNoMemberIsHealthyWhileTheDisksOfAQuorumHang(t *testing.T) {
 		defer resume()
 		resumes = append(resumes, resume)
 	}
-	brief, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-	defer cancel()
-	_, err := client(t, first).Put(brief, "k", "v")
+	_, err := client(t, first).Put(soon(t), "k", "v")
 	require.Error(t, err)
 	for _, s := range members {
 		Within(t, time.Minute, "an impaired member", func() bool { return strings.Contains(page(s, "/metrics"), `reason="stalled",state="impaired"`) })

@@ -2,7 +2,9 @@ package clusters
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"sync"
@@ -36,7 +38,8 @@ func streamed[Q, A any](open func(context.Context, ...grpc.CallOption) (grpc.Bid
 		if err == nil {
 			err = stream.Send(request)
 		}
-		if err == nil {
+		// Send returns io.EOF if the server has refused the stream already. Recv then has the reason.
+		if err == nil || errors.Is(err, io.EOF) {
 			_, err = stream.Recv()
 		}
 		return err

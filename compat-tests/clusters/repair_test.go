@@ -464,6 +464,6 @@ func TestAMemberThatStartsWithoutAQuorumAnswersWhatNeedsNoneAndNamesIgnoredURLs(
 	require.Len(t, answer.Kvs, 1)
 	require.NotEmpty(t, Database(t, alone))
 	require.Contains(t, page(alone, "/metrics"), "etcd_server_has_leader 0")
-	require.Contains(t, alone.Log(), fmt.Sprintf("etcdctl member update %x --peer-urls %s", id(t, alone), moved))
+	awaitLine(t, alone, fmt.Sprintf("etcdctl member update %x --peer-urls %s", id(t, alone), moved))
 	require.NotContains(t, alone.Log(), "ready to serve client requests")
 }

@@ -47,7 +47,7 @@ func TestALeaderWhoseApplyHangsKeepsWritesAndLeasesGoingAndThenHandsOver(t *test
 	})
 	goOn()
 	require.Greater(t, writes, 2, "writes and renewals go on under the old leader")
-	require.Contains(t, old.Log(), "apply has made no progress")
+	awaitLine(t, old, "apply has made no progress")
 	get(t, client(t, old), "leased", "v")
 	sameHash(t, members)
 }

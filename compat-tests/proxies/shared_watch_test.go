@@ -1,6 +1,7 @@
 package proxies
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -13,7 +14,10 @@ import (
 
 func createdWatch(t *testing.T, client *clientv3.Client, key string, options ...clientv3.OpOption) clientv3.WatchChan {
 	t.Helper()
-	events := client.Watch(soon(t), key, append(options, clientv3.WithCreatedNotify())...)
+	// The watch must outlast all later steps of its test.
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	t.Cleanup(cancel)
+	events := client.Watch(ctx, key, append(options, clientv3.WithCreatedNotify())...)
 	require.True(t, (<-events).Created)
 	return events
 }
