@@ -132,6 +132,8 @@ type Relay struct {
 	target   string
 	// id is asked each time: members connect before it is known which id theirs is.
 	id func() uint64
+	// closed is guarded by the mutex of the network.
+	closed bool
 }
 
 // Listen starts a proxy at `address` for the server at `target`.
@@ -168,6 +170,9 @@ func (r *Relay) Reset() {
 // Close closes all connections. New ones are refused.
 func (r *Relay) Close() {
 	r.listener.Close()
+	r.network.mu.Lock()
+	r.closed = true
+	r.network.mu.Unlock()
 	r.Reset()
 }
 
@@ -191,6 +196,10 @@ func (n *Network) connect(caller net.Conn, r *Relay) {
 	}
 	n.mu.Lock()
 	n.pipes[p] = true
+	if r.closed {
+		// It was accepted before Close, which could not find it yet.
+		p.close()
+	}
 	n.mu.Unlock()
 	var both sync.WaitGroup
 	both.Go(func() { n.pump(p, io.MultiReader(bytes.NewReader(head), p.caller), p.back, true) })
