@@ -14,6 +14,8 @@ TARGET = os.path.join(os.path.dirname(os.path.dirname(HERE)), "target")
 KINDS = ("etcd", "etched")
 READY = b"ready to serve client requests"
 DEADLINE_SECONDS = 20
+# For a lease whose end a test awaits. It outlasts a few slow syncs and a stall of the machine.
+LEASE_SECONDS = 6
 USUAL_LOAD, STRETCH_AT_MOST = 4, 4
 # Below the ephemeral range, and not the ports of the Go tests.
 PORTS = range(22000, 32000, 2)

@@ -6,7 +6,7 @@ import inspect
 import time
 
 import aetcd
-from server import DEADLINE_SECONDS, patience
+from server import DEADLINE_SECONDS, LEASE_SECONDS, patience
 
 
 def connected(body):
@@ -105,7 +105,7 @@ async def test_leases(server, client):
     await lease.refresh()
     await lease.revoke()
     assert await client.get(b"leased") is None
-    short = await client.lease(2)
+    short = await client.lease(LEASE_SECONDS)
     put = await client.put(b"short", b"1", lease=short)
     event = await client.watch_once(b"short", start_revision=put.header.revision + 1, timeout=patience(DEADLINE_SECONDS))
     assert event.kind == "DELETE"

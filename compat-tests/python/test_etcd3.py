@@ -10,7 +10,7 @@ import etcd3
 import grpc
 import pytest
 from etcd3 import exceptions
-from server import eventually, patience
+from server import LEASE_SECONDS, eventually, patience
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 
@@ -117,14 +117,14 @@ def test_watch_prefix_iterates_over_events(client):
 
 
 def test_a_lease_lives_while_it_is_refreshed(client):
-    kept, dropped = client.lease(2), client.lease(2)
+    kept, dropped = client.lease(LEASE_SECONDS), client.lease(LEASE_SECONDS)
     client.put("/kept", "1", lease=kept)
     client.put("/dropped", "1", lease=dropped)
-    assert kept.granted_ttl == 2
+    assert kept.granted_ttl == LEASE_SECONDS
     assert kept.keys == [b"/kept"]
 
     def gone(key):
-        assert kept.refresh()[0].TTL == 2
+        assert kept.refresh()[0].TTL == LEASE_SECONDS
         return client.get(key)[0] is None
 
     eventually("the lease that nobody refreshes expires", lambda: gone("/dropped"))
@@ -144,7 +144,7 @@ def test_lock_excludes_other_processes(server, client, tmp_path):
 
 
 def test_lock_is_given_up_on_time_and_freed_by_its_lease(client):
-    held, wanted = client.lock("freed", ttl=2), client.lock("freed", ttl=600)
+    held, wanted = client.lock("freed", ttl=LEASE_SECONDS), client.lock("freed", ttl=600)
     assert held.acquire(timeout=1) is True
     assert held.is_acquired() is True
     assert wanted.acquire(timeout=0.3) is False

@@ -5,6 +5,7 @@ import sys
 import time
 
 import etcd3
+from server import LEASE_SECONDS
 
 
 def contend(port, rounds, guard):
@@ -28,7 +29,7 @@ def contend(port, rounds, guard):
 def serve(port, name):
     """An instance of a service: registers itself and keeps its lease alive until it is killed."""
     client = etcd3.client(host="127.0.0.1", port=port)
-    lease = client.lease(2)
+    lease = client.lease(LEASE_SECONDS)
     client.put(f"/services/{name}", f"pid {os.getpid()}", lease=lease)
     while True:
         lease.refresh()
