@@ -1,6 +1,7 @@
 package api
 
 import (
+	"bytes"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
@@ -129,6 +130,47 @@ func TestExtensionsCountAtEachPlaceOfAChainAsInGo(t *testing.T) {
 		}
 	}
 	judgeAsGo(t, append(trusted, constrained), clients)
+}
+
+func TestConstraintsOnURIsAndMailAddressesCountAsInGo(t *testing.T) {
+	t.Parallel()
+	ca := root("ca", p256())
+	trusted, clients, names, constraints := []*made{ca}, map[string]*made{}, map[string]change{}, map[string]change{}
+	for _, host := range []string{"b.example", "A.B.example", "ab.example", "b.example.org"} {
+		uri := &url.URL{Scheme: "spiffe", User: url.User("b.example"), Host: host + ":1", Path: "/b.example"}
+		names[uri.String()] = func(c *x509.Certificate) { c.URIs = []*url.URL{uri} }
+		names["u@"+host] = func(c *x509.Certificate) { c.EmailAddresses = []string{"u@" + host} }
+	}
+	for _, base := range []string{"b.example", ".b.example"} {
+		constraints["permitted URI "+base] = func(c *x509.Certificate) { c.PermittedURIDomains = []string{"other", base} }
+		constraints["excluded URI "+base] = func(c *x509.Certificate) { c.ExcludedURIDomains = []string{"other", base} }
+	}
+	for _, base := range []string{"b.example", ".b.example", "u@b.example", "U@b.example"} {
+		constraints["permitted mail "+base] = func(c *x509.Certificate) { c.PermittedEmailAddresses = []string{base} }
+		constraints["excluded mail "+base] = func(c *x509.Certificate) { c.ExcludedEmailAddresses = []string{base} }
+	}
+	for constraint, constrain := range constraints {
+		top, middle := root(fmt.Sprint(len(trusted)), p256(), constrain), ca.sign("middle", p256(), authority, constrain)
+		trusted = append(trusted, top)
+		for name, withName := range names {
+			clients["root with "+constraint+", leaf "+name] = top.sign("a", p256(), withName)
+			clients["root with "+constraint+", intermediate "+name] = top.sign("m", p256(), authority, withName).sign("a", p256())
+			clients["intermediate with "+constraint+", leaf "+name] = middle.sign("a", p256(), withName)
+		}
+	}
+	// The client gives its forbidden URI another type, and also sends the certificate that has the signature.
+	top := root("top", p256(), constraints["permitted URI b.example"])
+	signed := top.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{{Scheme: "spiffe", Host: "c"}} })
+	changed := *signed.cert
+	changed.Raw = bytes.Replace(changed.Raw, []byte("\x86\x0aspiffe"), []byte("\xa5\x0aspiffe"), 1)
+	assert.NotEqual(t, signed.cert.Raw, changed.Raw)
+	clients["hidden URI"] = (&made{cert: &changed, key: signed.key}).with(signed)
+	for _, uri := range []string{"urn:x//b.example", "x:/p//b.example"} {
+		clients[uri] = top.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{need(url.Parse(uri))} })
+	}
+	clients["excluded after an empty list"] = ca.sign("m", p256(), authority, rawExtension(30, false, "3009a000a1053003860163")).
+		sign("a", p256(), func(c *x509.Certificate) { c.URIs = signed.cert.URIs })
+	judgeAsGo(t, append(trusted, top), clients)
 }
 
 func TestPoliciesOfAChainCountAsInGo(t *testing.T) {

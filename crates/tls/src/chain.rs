@@ -95,9 +95,13 @@ pub(crate) fn verify(
         let mut chain =
             vec![results.reduce(Result::or).unwrap_or(Err(webpki::Error::UnknownIssuer))?];
         for issuer in &issuers {
-            chain.push(check_intermediate(issuer)?);
+            chain.push(check_intermediate(sent.as_signed(issuer).ok_or(webpki::Error::BadDer)?)?);
         }
-        chain.push(parsed.clone());
+        let signed = sent.as_signed(&sent.chain[0]).ok_or(webpki::Error::BadDer)?;
+        if signed.tbs_certificate.as_ref() != parsed.tbs_certificate.as_ref() {
+            return Err(webpki::Error::InvalidSignatureForPublicKey);
+        }
+        chain.push(signed);
         if !policies::are_valid(&chain[1..]) {
             has_invalid_policies.set(true);
             return Err(webpki::Error::UnknownIssuer);
@@ -163,8 +167,7 @@ fn check_validity(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), web
 }
 
 /// Checks the extensions and the key usage. Those of a root were checked when it was read.
-fn check_intermediate(der: &[u8]) -> Result<X509Certificate<'_>, webpki::Error> {
-    let (_, parsed) = X509Certificate::from_der(der).map_err(|_| webpki::Error::BadDer)?;
+fn check_intermediate(parsed: X509Certificate<'_>) -> Result<X509Certificate<'_>, webpki::Error> {
     extensions::check(&parsed)?;
     if roots::may_sign_certificates(&parsed) {
         Ok(parsed)

@@ -1,9 +1,10 @@
-//! Accepts three forms of certificates that Go reads, and webpki does not.
+//! Accepts four forms of certificates that Go reads, and webpki does not.
 //!
 //! - X.509 version 1 and 2, which OpenSSL makes for requests without extensions. Such a certificate means the same in
 //!   every version, so it is rewritten as version 3. Without extensions, it is not allowed to sign.
 //! - Critical policies, and critical constraints on them. [`crate::policies`] checks these, so the mark is removed.
 //! - A leaf that is marked as a CA, as `openssl req -x509 -CA` makes it. The mark only adds a right, so it is removed.
+//! - URIs and e-mail addresses under name constraints. [`crate::extensions`] compares these, so they get another type.
 //!
 //! webpki then checks path, time and constraints as always. Only the signature is checked over the original bytes.
 
@@ -12,15 +13,20 @@ use std::borrow::Cow;
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
-use x509_parser::asn1_rs::{Sequence, ToDer as _};
+use x509_parser::asn1_rs::{Any, Sequence, ToDer as _};
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
+use x509_parser::prelude::{FromDer as _, TbsCertificate, X509Certificate, X509Version};
 
 /// The field for version 3. The last byte is the version, counted from 0.
 const VERSION: [u8; 5] = [0xa0, 3, 2, 1, 2];
 
 /// The mark of a critical extension. It follows the OID, and its last byte is the value.
 const CRITICAL: [u8; 3] = [1, 1, 0xff];
+
+/// The tags of three types of alternative names. Neither Go nor webpki reads the last one.
+const EMAIL_TAG: u8 = 0x81;
+const URI_TAG: u8 = 0x86;
+const EDI_PARTY_TAG: u8 = 0xa5;
 
 /// Certificates in forms that webpki can read.
 #[derive(Debug, Default)]
@@ -53,7 +59,21 @@ impl NormalizedChain {
         &self,
         all: &[&'static dyn SignatureVerificationAlgorithm],
     ) -> Vec<OriginalSignature<'_>> {
-        all.iter().map(|&algorithm| OriginalSignature { algorithm, parts: &self.parts }).collect()
+        all.iter().map(|&algorithm| OriginalSignature { algorithm, sent: self }).collect()
+    }
+
+    /// A certificate of [`Self::chain`], with the fields over which its signature is verified. These can come from another
+    /// certificate that was sent, so a sender cannot hide a name by rewriting a copy itself.
+    pub(crate) fn as_signed<'a>(&'a self, certificate: &'a [u8]) -> Option<X509Certificate<'a>> {
+        let (_, mut parsed) = X509Certificate::from_der(certificate).ok()?;
+        if let Some(original) = self.original(parsed.tbs_certificate.as_ref()) {
+            parsed.tbs_certificate = TbsCertificate::from_der(original).ok()?.1;
+        }
+        Some(parsed)
+    }
+
+    fn original(&self, rewritten: &[u8]) -> Option<&[u8]> {
+        Some(&self.parts.iter().find(|part| part.rewritten == rewritten)?.original)
     }
 }
 
@@ -63,7 +83,7 @@ fn rewrite(
     is_leaf: bool,
 ) -> Option<(CertificateDer<'static>, SignedPart)> {
     let ([], parsed) = X509Certificate::from_der(certificate).ok()? else { return None };
-    let rewritten = as_version_3(&parsed).or_else(|| without_marks(&parsed, is_leaf))?;
+    let rewritten = as_version_3(&parsed).or_else(|| with_changed_extensions(&parsed, is_leaf))?;
     let original = parsed.tbs_certificate.as_ref().to_owned();
     let (_, whole) = Sequence::from_der(certificate).ok()?;
     let der = sequence(&[&rewritten, whole.content.get(original.len()..)?])?;
@@ -86,12 +106,30 @@ fn as_version_3(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
     sequence(&[&VERSION, fields])
 }
 
-fn without_marks(parsed: &X509Certificate<'_>, is_leaf: bool) -> Option<Vec<u8>> {
+fn with_changed_extensions(parsed: &X509Certificate<'_>, is_leaf: bool) -> Option<Vec<u8>> {
     let mut rewritten = with_uncritical_policies(parsed);
-    if is_leaf && let Some(mark) = ca_mark(parsed) {
-        rewritten.get_or_insert_with(|| parsed.tbs_certificate.as_ref().to_vec())[mark] = 0;
+    let mark = ca_mark(parsed).filter(|_| is_leaf).map(|offset| (offset, 0));
+    let tags = uri_and_email_tags(parsed).unwrap_or_default();
+    for (offset, byte) in tags.into_iter().map(|offset| (offset, EDI_PARTY_TAG)).chain(mark) {
+        rewritten.get_or_insert_with(|| parsed.tbs_certificate.as_ref().to_vec())[offset] = byte;
     }
     rewritten
+}
+
+/// The places of these tags in the signed part.
+fn uri_and_email_tags(parsed: &X509Certificate<'_>) -> Option<Vec<usize>> {
+    let extension = parsed
+        .extensions()
+        .iter()
+        .find(|one| matches!(one.parsed_extension(), ParsedExtension::SubjectAlternativeName(_)))?;
+    let (mut names, mut offsets) = (Any::from_der(extension.value).ok()?.1.data, Vec::new());
+    while let Some(tag) = names.first() {
+        if matches!(*tag, EMAIL_TAG | URI_TAG) {
+            offsets.push(parsed.tbs_certificate.as_ref().element_offset(tag)?);
+        }
+        names = Any::from_der(names).ok()?.0;
+    }
+    Some(offsets)
 }
 
 /// The place in the signed part of the byte that marks a CA.
@@ -133,7 +171,7 @@ pub(crate) fn normalize<'a>(certificate: &'a CertificateDer<'a>) -> Cow<'a, Cert
 #[derive(Debug)]
 pub(crate) struct OriginalSignature<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
-    parts: &'a [SignedPart],
+    sent: &'a NormalizedChain,
 }
 
 impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
@@ -143,8 +181,7 @@ impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let part = self.parts.iter().find(|part| part.rewritten == message);
-        let message = part.map_or(message, |part| &part.original);
+        let message = self.sent.original(message).unwrap_or(message);
         self.algorithm.verify_signature(public_key, message, signature)
     }
 

@@ -1,15 +1,17 @@
 //! Go's rules for the extensions of each certificate in a chain, as far as webpki lacks them.
 //!
 //! An extension can restrict what a CA may sign. So a certificate is refused if such an extension cannot be read, or if
-//! a critical one is unknown. webpki reads almost no extension of a root. It compares names with their constraints, but
-//! skips the names and constraints that have no counterpart.
+//! a critical one is unknown. webpki reads almost no extension of a root. It compares only host names and addresses
+//! with their constraints, and skips those that have no counterpart.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use webpki::Error;
 use x509_parser::asn1_rs::{Any, FromDer as _, Tag};
-use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::extensions::{
+    GeneralName, GeneralSubtree, NameConstraints, ParsedExtension, X509Extension,
+};
 use x509_parser::prelude::X509Certificate;
 
 /// A name constraints extension of at most this many bytes has only empty lists.
@@ -29,18 +31,108 @@ pub(crate) fn check(certificate: &X509Certificate<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Refuses names that cannot be compared, if an issuer has any name constraints. `chain` begins with the root.
+/// Checks the names below each issuer that has name constraints. `chain` begins with the root. webpki has limited the
+/// number of comparisons.
 pub(crate) fn check_constrained_names(chain: &[X509Certificate<'_>]) -> Result<(), Error> {
-    let constrained =
-        chain.iter().skip_while(|ca| matches!(ca.name_constraints(), Ok(None))).skip(1);
-    let lists = constrained.filter_map(|issued| issued.subject_alternative_name().ok().flatten());
-    let are_comparable = lists.flat_map(|list| &list.value.general_names).all(|name| match name {
+    for (position, issuer) in chain.iter().enumerate() {
+        let constraints = issuer.name_constraints().map_err(|_| Error::ExtensionValueInvalid)?;
+        let Some(constraints) = constraints else { continue };
+        let issued = chain[position + 1..].iter();
+        let lists = issued.filter_map(|issued| issued.subject_alternative_name().ok().flatten());
+        let mut names = lists.flat_map(|list| &list.value.general_names);
+        let is_complete = issuer.extensions().iter().all(has_all_constraints);
+        let passes = |name: &GeneralName<'_>| match name {
+            GeneralName::URI(_) | GeneralName::RFC822Name(_) => {
+                is_complete && is_allowed(name, constraints.value)
+            }
+            _ => true,
+        };
+        if !names.all(|name| is_comparable(name) && passes(name)) {
+            return Err(Error::NameConstraintViolation);
+        }
+    }
+    Ok(())
+}
+
+/// The parser stops without an error at an empty list of constraints, or at one that it cannot read.
+fn has_all_constraints(extension: &X509Extension<'_>) -> bool {
+    let parsed = extension.parsed_extension();
+    let encoded = || contents(extension.value).flat_map(contents).flat_map(contents).count();
+    !matches!(parsed, ParsedExtension::NameConstraints(_))
+        || encoded() == constraints(parsed).count()
+}
+
+/// The content of each of these DER values.
+fn contents(mut values: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (rest, value) = Any::from_der(values).ok()?;
+        values = rest;
+        Some(value.data)
+    })
+}
+
+fn is_comparable(name: &GeneralName<'_>) -> bool {
+    match name {
         GeneralName::DNSName(name) => is_domain(name),
         GeneralName::RFC822Name(address) => is_mailbox(address),
         GeneralName::URI(uri) => uri_host(uri).is_some_and(is_uri_domain),
         _ => true,
-    });
-    if are_comparable { Ok(()) } else { Err(Error::NameConstraintViolation) }
+    }
+}
+
+fn is_allowed(name: &GeneralName<'_>, constraints: &NameConstraints<'_>) -> bool {
+    let is_in_any = |subtrees: Option<&[GeneralSubtree<'_>]>| {
+        let results = subtrees?.iter().filter_map(|subtree| is_in_subtree(name, &subtree.base));
+        results.reduce(|one, other| one || other)
+    };
+    let is_permitted = is_in_any(constraints.permitted_subtrees.as_deref());
+    match (is_permitted, is_in_any(constraints.excluded_subtrees.as_deref())) {
+        (None, None) => true,
+        (Some(false), _) | (_, Some(true)) => false,
+        _ => is_literal(name),
+    }
+}
+
+/// None unless both are URIs or both are e-mail addresses.
+fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
+    use GeneralName as N;
+    match (name, base) {
+        (N::URI(uri), N::URI(domain)) => Some(is_in_domain(uri_host(uri)?, domain)),
+        (N::RFC822Name(address), N::RFC822Name(base)) => {
+            let (local, host) = address.rsplit_once('@')?;
+            Some(match base.rsplit_once('@') {
+                Some((user, domain)) => {
+                    local == user.replace(['"', '\\'], "") && host.eq_ignore_ascii_case(domain)
+                }
+                None => is_in_domain(host, base),
+            })
+        }
+        _ => None,
+    }
+}
+
+/// A domain includes its subdomains. With a leading dot, it does not include itself.
+fn is_in_domain(host: &str, domain: &str) -> bool {
+    let is_whole_label = |prefix: &str| prefix.is_empty() || prefix.ends_with('.');
+    let host = host.to_ascii_lowercase();
+    host.strip_suffix(&domain.to_ascii_lowercase()).is_some_and(|prefix| {
+        domain.is_empty() || domain.starts_with('.') || is_whole_label(prefix)
+    })
+}
+
+/// A wildcard, an escape or a quotation could stand for another name.
+fn is_literal(name: &GeneralName<'_>) -> bool {
+    let is_plain = |text: &str| is_domain(text) && consists_of(text, b"+-._'=");
+    match *name {
+        GeneralName::URI(uri) => uri_host(uri).is_some_and(is_plain),
+        GeneralName::RFC822Name(address) => address.splitn(2, '@').all(is_plain),
+        _ => false,
+    }
+}
+
+/// Whether the text has only letters, digits and these signs.
+fn consists_of(text: &str, signs: &[u8]) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte))
 }
 
 fn may_be_critical(extension: &ParsedExtension<'_>) -> bool {
@@ -145,10 +237,13 @@ fn is_mailbox(address: &str) -> bool {
     address.rsplit_once('@').is_some_and(|(local, domain)| !local.is_empty() && is_domain(domain))
 }
 
-/// The host of a URI. For an IPv6 address, it is only the part before the first colon.
+/// The host of a URI. None for an IPv6 address.
 fn uri_host(uri: &str) -> Option<&str> {
-    let authority = uri.split_once("//")?.1.split(['/', '?', '#']).next()?;
-    authority.rsplit('@').next()?.split(':').next()
+    let (scheme, rest) = uri.split_once("//")?;
+    let scheme = if scheme.is_empty() { scheme } else { scheme.strip_suffix(':')? };
+    let address = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+    let (host, port) = address.split_once(':').unwrap_or((address, ""));
+    (consists_of(scheme, b"+-.") && port.bytes().all(|byte| byte.is_ascii_digit())).then_some(host)
 }
 
 fn is_uri_domain(host: &str) -> bool {

@@ -207,7 +207,7 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
 /// The names of a certificate, which come as `DnsName("a")` and `IpAddress(127.0.0.1)`.
 fn format_names(presented: &[String]) -> String {
     let mut text = String::new();
-    for name in presented {
+    for name in presented.iter().filter(|name| !name.starts_with("Unsupported")) {
         let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
         let name = inside.unwrap_or(name).trim_matches('"');
         let comma = if text.is_empty() { "" } else { ", " };
