@@ -64,7 +64,7 @@ impl Node {
             ready = Some(first.ready);
         }
         let Some(ready) = ready else { return };
-        self.stall.persisted_at = self.now;
+        self.stall.on_persisted(self.now);
         // An entry may have been replaced by another one and then restored, with the same index and term. While a
         // replacing append waits for the disk, raft-rs would mistake the restored entry for the old one on disk, which
         // is about to be overwritten.

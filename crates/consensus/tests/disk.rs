@@ -501,3 +501,41 @@ fn a_candidate_whose_disk_has_hung_waits_two_more_election_timeouts_for_its_vote
     assert_eq!(ticks_until_next_term(3), usual + 3);
     assert_eq!(ticks_until_next_term(100), usual + 2 * ELECTION_TICKS);
 }
+
+#[test]
+fn a_leader_stays_if_its_followers_are_silent_during_equally_slow_syncs() {
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    group.at(1).disk_works = false;
+    for _ in 0..5 {
+        group.cut.extend([2, 3]);
+        group.propose(1, "a");
+        for _ in 0..3 * ELECTION_TICKS - 2 {
+            group.run();
+            group.tick(1);
+        }
+        group.cut.clear();
+        group.at(1).persist();
+        group.tick(1);
+        group.run();
+        assert!(group.at(1).node.is_leader());
+    }
+}
+
+#[test]
+fn only_slow_syncs_keep_a_leader_that_is_cut_off_and_only_for_two_more_timeouts() {
+    for (sync_ticks, expected) in [(2, 0), (3, 2 * ELECTION_TICKS), (40, 2 * ELECTION_TICKS)] {
+        let (mut group, mut overdue) = (Group::led_by(1, &[1, 2, 3]), 0);
+        group.at(1).disk_works = false;
+        group.cut.extend([2, 3]);
+        for tick in 1..=2 * ELECTION_TICKS + expected {
+            group.propose(1, "a");
+            group.run();
+            group.tick(1);
+            overdue += usize::from(group.at(1).node.is_quorum_overdue());
+            if tick % sync_ticks == 0 {
+                group.at(1).persist();
+            }
+        }
+        assert_eq!((group.at(1).node.is_leader(), overdue), (false, expected), "{sync_ticks}");
+    }
+}

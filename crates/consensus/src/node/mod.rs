@@ -236,6 +236,7 @@ impl Node {
         self.tick_preference();
         self.transfer_if_unfit();
         self.transfer_if_overtaken();
+        self.delay_quorum_check();
         let is_election_paused = self.tick_vote_syncs();
         if self.check_stalled() {
             self.tick_stalled_leader();

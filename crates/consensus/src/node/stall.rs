@@ -16,6 +16,8 @@ use crate::message;
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
 /// An append that takes longer is late.
 const APPEND_LATE: Duration = Duration::from_secs(1);
+/// The most election timeouts by which a leader with a slow disk delays a check of its quorum.
+const QUORUM_DELAY_TIMEOUTS: usize = 2;
 
 /// The state of a leader that gives up.
 #[derive(Debug, Default)]
@@ -29,10 +31,20 @@ pub(crate) struct Stall {
     /// Whether it has begun a transfer during these ticks. It takes no proposals during one, so it tries only once.
     has_tried: bool,
     /// When the disk has last completed an append.
-    pub(crate) persisted_at: Duration,
+    persisted_at: Duration,
+    /// The ticks of this leader since then at which an append has waited.
+    sync_ticks: usize,
+    /// Whether a sync has taken over half an election timeout since the last check of the quorum.
+    had_slow_sync: bool,
+    /// The ticks by which the next check is overdue.
+    overdue_ticks: usize,
 }
 
 impl Stall {
+    pub(crate) fn on_persisted(&mut self, now: Duration) {
+        (self.persisted_at, self.sync_ticks) = (now, 0);
+    }
+
     pub(crate) fn clear(&mut self) {
         (self.ticks, self.is_cut_off) = (None, false);
     }
@@ -55,6 +67,41 @@ impl Node {
             self.stall.clear();
         }
         stalls
+    }
+
+    /// Delays a check of the quorum that would fail, if this leader's own disk has been slow.
+    ///
+    /// A follower of etcd responds to no heartbeat during its sync, and a leader of etcd does not tick during its own. So
+    /// they keep their leader if all disks are slow.
+    pub(super) fn delay_quorum_check(&mut self) {
+        let (is_leader, timeout) = (self.is_leader(), self.config.election_ticks);
+        self.stall.sync_ticks += usize::from(is_leader && !self.unsynced.is_empty());
+        self.stall.had_slow_sync |= self.stall.sync_ticks > timeout / 2;
+        if is_leader && self.raw.raft.election_elapsed + 1 < timeout {
+            return;
+        }
+        if is_leader
+            && self.stall.had_slow_sync
+            && self.stall.overdue_ticks < QUORUM_DELAY_TIMEOUTS * timeout
+            && !self.is_transferring_leadership()
+            && !self.has_active_quorum()
+        {
+            self.stall.overdue_ticks += 1;
+            self.raw.raft.election_elapsed = self.raw.raft.election_elapsed.saturating_sub(1);
+        } else {
+            (self.stall.had_slow_sync, self.stall.overdue_ticks) = (false, 0);
+        }
+    }
+
+    fn has_active_quorum(&self) -> bool {
+        let mut voters = self.peers();
+        voters.retain(|peer| !peer.is_learner);
+        voters.iter().filter(|peer| peer.recent_active).count() > voters.len() / 2
+    }
+
+    /// Whether this member leads although it has heard no quorum for an election timeout.
+    pub const fn is_quorum_overdue(&self) -> bool {
+        self.stall.overdue_ticks > 0
     }
 
     /// Transfers the leadership before [`DISK_STALL_MAX`] if, for an election timeout, only this leader's disk has been late.

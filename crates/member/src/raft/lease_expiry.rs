@@ -56,6 +56,10 @@ impl<D: Disk> RaftThread<D> {
             return EXPIRY_PASS_INTERVAL;
         }
         self.delay_lease_expiry(now);
+        if self.node.is_quorum_overdue() {
+            // Its entries may still reach members whose renewals do not reach it.
+            return EXPIRY_PASS_INTERVAL;
+        }
         let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
         if !has_more {
             return EXPIRY_PASS_INTERVAL;
