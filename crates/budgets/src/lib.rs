@@ -1,4 +1,4 @@
-//! How much memory and how many cores each part of a server may use, and how much of a volume.
+//! How much memory and how many cores each part of a server may use, how much of a volume, and whether it has a file to itself.
 //!
 //! ```text
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
@@ -11,12 +11,16 @@
 
 mod cgroup;
 mod go_variables;
+#[cfg(target_os = "linux")]
+mod only_handle;
 mod page_cache;
 mod volume;
 
 use std::path::Path;
 use std::sync::OnceLock;
 
+#[cfg(target_os = "linux")]
+pub use only_handle::is_only_handle;
 pub use page_cache::page_cache_bytes;
 pub use volume::Blocks;
 

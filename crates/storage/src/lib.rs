@@ -60,8 +60,6 @@ mod index_view;
 mod locks;
 mod margin;
 mod medium;
-#[cfg(target_os = "linux")]
-mod only_handle;
 mod packed;
 mod page_count;
 mod pages;

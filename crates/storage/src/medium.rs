@@ -64,7 +64,7 @@ pub trait ReplacedFile: Debug + Send {
 impl ReplacedFile for File {
     #[cfg(target_os = "linux")]
     fn is_only_handle(&self) -> io::Result<bool> {
-        crate::only_handle::is_only_handle(self)
+        etched_budgets::is_only_handle(self)
     }
 
     fn is_linked(&self) -> io::Result<bool> {

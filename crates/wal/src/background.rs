@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 
 use crate::Error;
 use crate::create::{self, ReservedSegment};
-use crate::disk::{Disk, OpenMode};
+use crate::disk::{Disk, DiskFile as _, OpenMode};
 use crate::options::Options;
 use crate::segment::Segment;
 
@@ -189,16 +189,22 @@ fn remove<D: Disk>(
     segments: Vec<Segment<D::File>>,
     options: &Options,
 ) -> Result<(), Error> {
-    for Segment { path, file, .. } in segments {
-        match disk.remove(&path) {
+    for Segment { path, .. } in &segments {
+        match disk.remove(path) {
             // An operator may remove old files by hand when the disk is full.
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(Error::io("remove", &path, error));
+                return Err(Error::io("remove", path, error));
             }
             _ => {}
         }
-        drop(file);
     }
-    let synced = if options.sync { disk.sync_dir(&dir) } else { Ok(()) };
-    synced.map_err(|error| Error::io("sync", &dir, error))
+    if options.sync {
+        // This comes first, so that no shortened segment returns after a crash.
+        disk.sync_dir(&dir).map_err(|error| Error::io("sync", &dir, error))?;
+        for file in segments.into_iter().filter_map(|segment| segment.file) {
+            // After an error, the system frees the space all at once.
+            let _ = file.free_in_steps();
+        }
+    }
+    Ok(())
 }

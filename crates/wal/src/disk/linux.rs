@@ -2,6 +2,8 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -10,6 +12,21 @@ use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno as Failed;
 
 use super::portable;
+
+/// With the mount option `discard`, syncs wait up to a millisecond for each freed megabyte.
+const FREE_STEP_BYTES: u64 = 4 << 20;
+const FREE_STEP_PAUSE: Duration = Duration::from_millis(2);
+
+pub(super) fn free_in_steps(file: &File) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if metadata.nlink() == 0 && etched_budgets::is_only_handle(file)? {
+        for steps in (1..metadata.len().div_ceil(FREE_STEP_BYTES)).rev() {
+            file.set_len(steps * FREE_STEP_BYTES)?;
+            std::thread::sleep(FREE_STEP_PAUSE);
+        }
+    }
+    Ok(())
+}
 
 /// Preallocates `bytes` without changing the file's length.
 pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {

@@ -95,6 +95,11 @@ pub trait DiskFile: Send + Sync + 'static {
     fn lock_segment(&self) -> io::Result<()> {
         self.lock()
     }
+    /// Frees the space of a file whose removal is durable, so that syncs of other files wait little. It changes nothing
+    /// that anybody else can read. Closing the file frees the rest.
+    fn free_in_steps(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Opens a file that will only be read. Opens it for writing if that is allowed, because only then its lock is

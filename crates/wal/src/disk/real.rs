@@ -167,4 +167,9 @@ impl DiskFile for RealFile {
     fn lock_segment(&self) -> io::Result<()> {
         system::lock(&self.file)
     }
+
+    #[cfg(target_os = "linux")]
+    fn free_in_steps(&self) -> io::Result<()> {
+        system::free_in_steps(&self.file)
+    }
 }

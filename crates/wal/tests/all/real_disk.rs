@@ -459,3 +459,24 @@ fn an_old_segment_that_somebody_has_removed_is_no_failure() {
     wal.finish_removal().unwrap();
     assert_eq!(names(&dir).len(), 1);
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_removed_file_is_shortened_only_if_nobody_else_can_read_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, link) = (directory.path().join("segment"), directory.path().join("link"));
+    let file = RealDisk.open(&path, OpenMode::Create).unwrap();
+    file.set_len(10 << 20).unwrap();
+    let mebibytes_left = || {
+        file.free_in_steps().unwrap();
+        file.size().unwrap() >> 20
+    };
+    RealDisk.link(&path, &link).unwrap();
+    RealDisk.remove(&path).unwrap();
+    assert_eq!(mebibytes_left(), 10);
+    let reader = RealDisk.open(&link, OpenMode::Read).unwrap();
+    RealDisk.remove(&link).unwrap();
+    assert_eq!(mebibytes_left(), 10);
+    drop(reader);
+    assert_eq!(mebibytes_left(), 4);
+}

@@ -15,7 +15,7 @@ const F_SETSIG: c_int = 10;
 ///
 /// # Errors
 /// The operating system's: some file systems know no leases, and only a file's owner may ask for one.
-pub(crate) fn is_only_handle(file: &File) -> io::Result<bool> {
+pub fn is_only_handle(file: &File) -> io::Result<bool> {
     // If another process opens the file between the two calls (even a file without a name can be opened below /proc),
     // the kernel sends a signal. The default one would end this process, so a signal is chosen that is ignored by
     // default.
