@@ -94,6 +94,22 @@ tests:
           - {labels: '{alertname="EtcdDown"}', value: 1}
           - {labels: '{alertname="EtcdMemberMissing"}', value: 1}
 
+  - name: a learner that has not started is no outage while the leader commits
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x60}
+      - {series: 'up{job="etcd", instance="learner"}', values: 0x60}
+      - {series: 'etcd_server_is_leader{job="etcd", instance="a"}', values: 1x60}
+      - {series: 'etcd_server_proposals_committed_total{job="etcd", instance="a"}', values: 0+1x30 30x29}
+      # The leader of another cluster does not count.
+      - {series: 'etcd_server_is_leader{job="etcd-events", instance="b"}', values: 1x60}
+      - {series: 'etcd_server_proposals_committed_total{job="etcd-events", instance="b"}', values: 0+1x60}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="EtcdDown"}', eval_time: 20m, exp_samples: []}
+      - expr: count by (job) (ALERTS{alertname="EtcdDown", alertstate="firing"})
+        eval_time: 34m
+        exp_samples: [{labels: '{job="etcd"}', value: 1}]
+
   - name: one request is too large
     interval: 1m
     input_series:

@@ -10,11 +10,14 @@ groups:
     rules:
       # Does it serve?
       - alert: EtcdDown
-        # A pod that was never started has no `up`, but the others know its member.
+        # A pod that was never started has no `up`, but the others know its member. Both counts include learners, so a
+        # leader that commits entries overrules them.
         expr: >-
-          avg by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"}) <= 0.5
+          (avg by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"}) <= 0.5
           or 2 * count by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"} == 1)
-          <= max by (cluster, namespace, job) (count by (cluster, namespace, job, instance) (etcd_network_known_peers == 1))
+          <= max by (cluster, namespace, job) (count by (cluster, namespace, job, instance) (etcd_network_known_peers == 1)))
+          unless on (cluster, namespace, job)
+          (etcd_server_is_leader == 1 and changes(etcd_server_proposals_committed_total[2m]) > 0)
         for: 1m
         labels: {severity: critical}
         annotations:
