@@ -162,14 +162,21 @@ func TestConstraintsOnURIsAndMailAddressesCountAsInGo(t *testing.T) {
 	top := root("top", p256(), constraints["permitted URI b.example"])
 	signed := top.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{{Scheme: "spiffe", Host: "c"}} })
 	changed := *signed.cert
-	changed.Raw = bytes.Replace(changed.Raw, []byte("\x86\x0aspiffe"), []byte("\xa5\x0aspiffe"), 1)
+	changed.Raw = bytes.Replace(changed.Raw, []byte("\x86\x0aspiffe"), []byte("\xa4\x0aspiffe"), 1)
 	assert.NotEqual(t, signed.cert.Raw, changed.Raw)
 	clients["hidden URI"] = (&made{cert: &changed, key: signed.key}).with(signed)
 	for _, uri := range []string{"urn:x//b.example", "x:/p//b.example"} {
 		clients[uri] = top.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{need(url.Parse(uri))} })
 	}
-	clients["excluded after an empty list"] = ca.sign("m", p256(), authority, rawExtension(30, false, "3009a000a1053003860163")).
-		sign("a", p256(), func(c *x509.Certificate) { c.URIs = signed.cert.URIs })
+	for name, encoded := range map[string]string{
+		"excluded after an empty list":         "3009a000a1053003860163",
+		"another excluded after an empty list": "3009a000a1053003860164",
+		"a host excluded after an empty list":  "3009a000a1053003820163",
+		"an excluded EDI party":                "300ba1093007a505a1030c0163",
+	} {
+		clients[name] = ca.sign("m", p256(), authority, rawExtension(30, false, encoded)).
+			sign("a", p256(), func(c *x509.Certificate) { c.URIs = signed.cert.URIs })
+	}
 	judgeAsGo(t, append(trusted, top), clients)
 }
 

@@ -23,10 +23,11 @@ const VERSION: [u8; 5] = [0xa0, 3, 2, 1, 2];
 /// The mark of a critical extension. It follows the OID, and its last byte is the value.
 const CRITICAL: [u8; 3] = [1, 1, 0xff];
 
-/// The tags of three types of alternative names. Neither Go nor webpki reads the last one.
+/// The tags of three types of alternative names. webpki does not read the last one, and assumes that each certificate has
+/// such a name. So one more violates no further constraint.
 const EMAIL_TAG: u8 = 0x81;
 const URI_TAG: u8 = 0x86;
-const EDI_PARTY_TAG: u8 = 0xa5;
+const DIRECTORY_TAG: u8 = 0xa4;
 
 /// Certificates in forms that webpki can read.
 #[derive(Debug, Default)]
@@ -110,7 +111,7 @@ fn with_changed_extensions(parsed: &X509Certificate<'_>, is_leaf: bool) -> Optio
     let mut rewritten = with_uncritical_policies(parsed);
     let mark = ca_mark(parsed).filter(|_| is_leaf).map(|offset| (offset, 0));
     let tags = uri_and_email_tags(parsed).unwrap_or_default();
-    for (offset, byte) in tags.into_iter().map(|offset| (offset, EDI_PARTY_TAG)).chain(mark) {
+    for (offset, byte) in tags.into_iter().map(|offset| (offset, DIRECTORY_TAG)).chain(mark) {
         rewritten.get_or_insert_with(|| parsed.tbs_certificate.as_ref().to_vec())[offset] = byte;
     }
     rewritten

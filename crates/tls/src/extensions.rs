@@ -9,13 +9,20 @@ use std::net::IpAddr;
 
 use webpki::Error;
 use x509_parser::asn1_rs::{Any, FromDer as _, Tag};
-use x509_parser::extensions::{
-    GeneralName, GeneralSubtree, NameConstraints, ParsedExtension, X509Extension,
-};
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::oid_registry::OID_X509_EXT_NAME_CONSTRAINTS;
 use x509_parser::prelude::X509Certificate;
 
 /// A name constraints extension of at most this many bytes has only empty lists.
 const EMPTY_CONSTRAINTS_BYTES: usize = 6;
+
+/// The two lists of a name constraints extension.
+const PERMITTED: Tag = Tag(0);
+const EXCLUDED: Tag = Tag(1);
+
+/// The two types of names that webpki does not compare.
+const EMAIL: Tag = Tag(1);
+const URI: Tag = Tag(6);
 
 /// Checks the extensions of one certificate.
 pub(crate) fn check(certificate: &X509Certificate<'_>) -> Result<(), Error> {
@@ -35,16 +42,18 @@ pub(crate) fn check(certificate: &X509Certificate<'_>) -> Result<(), Error> {
 /// number of comparisons.
 pub(crate) fn check_constrained_names(chain: &[X509Certificate<'_>]) -> Result<(), Error> {
     for (position, issuer) in chain.iter().enumerate() {
-        let constraints = issuer.name_constraints().map_err(|_| Error::ExtensionValueInvalid)?;
+        let mut extensions = issuer.extensions().iter();
+        let constraints = extensions.find(|one| one.oid == OID_X509_EXT_NAME_CONSTRAINTS);
         let Some(constraints) = constraints else { continue };
         let issued = chain[position + 1..].iter();
         let lists = issued.filter_map(|issued| issued.subject_alternative_name().ok().flatten());
         let mut names = lists.flat_map(|list| &list.value.general_names);
-        let is_complete = issuer.extensions().iter().all(has_all_constraints);
+        let subtrees =
+            text_subtrees(constraints, PERMITTED).zip(text_subtrees(constraints, EXCLUDED));
         let passes = |name: &GeneralName<'_>| match name {
-            GeneralName::URI(_) | GeneralName::RFC822Name(_) => {
-                is_complete && is_allowed(name, constraints.value)
-            }
+            GeneralName::URI(_) | GeneralName::RFC822Name(_) => subtrees
+                .as_ref()
+                .is_some_and(|(permitted, excluded)| is_allowed(name, permitted, excluded)),
             _ => true,
         };
         if !names.all(|name| is_comparable(name) && passes(name)) {
@@ -54,20 +63,24 @@ pub(crate) fn check_constrained_names(chain: &[X509Certificate<'_>]) -> Result<(
     Ok(())
 }
 
-/// The parser stops without an error at an empty list of constraints, or at one that it cannot read.
-fn has_all_constraints(extension: &X509Extension<'_>) -> bool {
-    let parsed = extension.parsed_extension();
-    let encoded = || contents(extension.value).flat_map(contents).flat_map(contents).count();
-    !matches!(parsed, ParsedExtension::NameConstraints(_))
-        || encoded() == constraints(parsed).count()
+/// The constraints on URIs and e-mail addresses in one list, or None if one is invalid. The parsed extension cannot give them:
+/// its parser stops without an error at an empty list, or at a constraint that it cannot read.
+fn text_subtrees<'a>(extension: &X509Extension<'a>, list: Tag) -> Option<Vec<GeneralName<'a>>> {
+    der_values(extension.value)
+        .flat_map(|lists| der_values(lists.data))
+        .filter(|subtrees| subtrees.tag() == list)
+        .flat_map(|subtrees| der_values(subtrees.data))
+        .filter_map(|subtree| der_values(subtree.data).next())
+        .filter(|base| [EMAIL, URI].contains(&base.tag()))
+        .map(|base| GeneralName::try_from(base).ok().filter(is_valid_constraint))
+        .collect()
 }
 
-/// The content of each of these DER values.
-fn contents(mut values: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn der_values(mut bytes: &[u8]) -> impl Iterator<Item = Any<'_>> {
     std::iter::from_fn(move || {
-        let (rest, value) = Any::from_der(values).ok()?;
-        values = rest;
-        Some(value.data)
+        let (rest, value) = Any::from_der(bytes).ok()?;
+        bytes = rest;
+        Some(value)
     })
 }
 
@@ -80,13 +93,15 @@ fn is_comparable(name: &GeneralName<'_>) -> bool {
     }
 }
 
-fn is_allowed(name: &GeneralName<'_>, constraints: &NameConstraints<'_>) -> bool {
-    let is_in_any = |subtrees: Option<&[GeneralSubtree<'_>]>| {
-        let results = subtrees?.iter().filter_map(|subtree| is_in_subtree(name, &subtree.base));
-        results.reduce(|one, other| one || other)
+fn is_allowed(
+    name: &GeneralName<'_>,
+    permitted: &[GeneralName<'_>],
+    excluded: &[GeneralName<'_>],
+) -> bool {
+    let is_in_any = |bases: &[GeneralName<'_>]| {
+        bases.iter().filter_map(|base| is_in_subtree(name, base)).reduce(|one, other| one || other)
     };
-    let is_permitted = is_in_any(constraints.permitted_subtrees.as_deref());
-    match (is_permitted, is_in_any(constraints.excluded_subtrees.as_deref())) {
+    match (is_in_any(permitted), is_in_any(excluded)) {
         (None, None) => true,
         (Some(false), _) | (_, Some(true)) => false,
         _ => is_literal(name),
