@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use etched_apply::raft_request::is_lease_revoke;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 
@@ -192,4 +193,40 @@ fn clients_do_not_notice_that_leaders_are_killed_in_quick_succession() {
             }
         }
     }
+}
+
+#[test]
+fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quorum() {
+    run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
+        let limit = cluster.world.config.request_timeout();
+        let lease_grant = Some(pb::LeaseGrantRequest { id: 7, ttl: 3 });
+        cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
+        cluster.run_until(limit, "the lease does not near its end", |cluster| {
+            cluster.world.checks().overdue(cluster.world.now() + Duration::from_millis(500)) == [7]
+        });
+        let leader = cluster.leader().unwrap().member.shared.member_id;
+        for follower in cluster.hosts.iter_mut().filter(|host| host.id != leader) {
+            follower.sleeps_until = cluster.world.step + 200;
+        }
+        let at = leader as usize - 1;
+        cluster.hosts[at].delays.log = HANGS;
+        put_large(cluster);
+        cluster.run_until(limit, "the quorum is not overdue", |cluster| {
+            cluster.leader().is_some_and(|up| up.member.node().is_quorum_overdue())
+        });
+        // A wait for the disk delays expiry too. Without it, the last half second of the lease passes.
+        cluster.hosts[at].repair_disks();
+        let due = cluster.world.now() + Duration::from_secs(1) + etched_lease::EXPIRY_PASS_INTERVAL;
+        cluster.run_until(limit, "the leader stays without a quorum", |cluster| {
+            let node = cluster.hosts[at].up.as_ref().unwrap().member.node();
+            let revokes = node.unapplied().any(|data| is_lease_revoke(&data));
+            assert!(!revokes, "a leader that hears no quorum revokes a lease");
+            !node.is_leader()
+        });
+        assert!(cluster.world.now() > due, "the leader has stepped down before the lease was due");
+        cluster.run_until(3 * limit, "the lease does not expire", |cluster| {
+            cluster.running().all(|up| !up.member.shared.lessor().exists(7))
+        });
+        assert_eq!(cluster.world.checks().outcome.expired, 1);
+    });
 }
