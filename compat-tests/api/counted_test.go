@@ -40,6 +40,7 @@ func TestCallsAreCountedByTheCodeThatEndsThem(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(7, 600)
 		c.Grant(8, 600)
+		c.Grant(9, 600)
 		name := []byte("n")
 		if _, err := lockpb.NewLockClient(c.Conn).Lock(c.Context(), &lockpb.LockRequest{Name: name, Lease: 7}); err != nil {
 			c.Fatal(err)
@@ -72,6 +73,10 @@ func TestCallsAreCountedByTheCodeThatEndsThem(t *testing.T) {
 					c.Errorf("%s: the deadline counts as %s, its client heard %q", call.path, code, heard)
 				}
 			}
+			if lock, ok := call.request.(*lockpb.LockRequest); ok {
+				// The key of the call above may linger, or be put late. Only another key shows that the next call has arrived.
+				lock.Lease = 9
+			}
 			c.NoteUnder("cancelled "+call.path, counted(c, call.path, func() {
 				ctx, cancel := context.WithCancel(c.Context())
 				defer cancel()
@@ -87,7 +92,7 @@ func TestCallsAreCountedByTheCodeThatEndsThem(t *testing.T) {
 				}
 				require.NoError(c, err)
 				if !call.answers {
-					keysUnder(c, "n/", 2)
+					keysUnder(c, "n/9", 1)
 				}
 			}))
 		}

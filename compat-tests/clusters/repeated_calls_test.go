@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	electionpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
@@ -129,9 +130,15 @@ func TestACancelledCallKeepsTheKeyThatItsRepetitionHasWon(t *testing.T) {
 			}
 			abandon()
 			if second == Etcd {
+				// A cleanup's timeout begins when the member sees the cancellation. The error below depends on whether it has a leader.
+				Within(t, time.Minute, "a member without calls and without a leader", func() bool {
+					return Metric(t, members[2], "etcd_debugging_mvcc_watcher_total") == 0 && Metric(t, members[2], "etcd_server_has_leader") == 0
+				})
 				// etcd does not put the key again. So the key is safe only after a request timeout, which this call takes.
-				_, err := client(t, members[2]).Put(soon(t), "late", "v")
-				require.ErrorContains(t, err, "timed out")
+				ctx := soon(t)
+				_, err := pb.NewKVClient(members[2].Dial(t)).Put(ctx, &pb.PutRequest{Key: []byte("late")})
+				require.ErrorContains(t, err, "context deadline exceeded")
+				require.NoError(t, ctx.Err(), "the server's timeout must end the call")
 			}
 			reconnect()
 			Within(t, time.Minute, "the deletion of a key that nobody wants", func() bool { return abandoned.version() == 0 })

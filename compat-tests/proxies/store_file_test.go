@@ -3,10 +3,12 @@ package proxies
 // A failed writeback of the store's file, Gets that wait for it, and lists that keep an old state of it.
 
 import (
+	"bytes"
 	"context"
 	_ "embed"
 	"fmt"
 	"io"
+	"math/rand"
 	"os"
 	"path/filepath"
 	"strings"
@@ -17,6 +19,8 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -34,7 +38,13 @@ func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) 
 		if volume.Type != unix.EXT4_SUPER_MAGIC && volume.Type != unix.XFS_SUPER_MAGIC {
 			t.Skip("[needs ext4 or XFS]")
 		}
-		all := putNoise(t, server, 1, 1400_000)
+		value := make([]byte, 1400_000)
+		rand.New(rand.NewSource(0)).Read(value)
+		_, err := pb.NewKVClient(server.Dial(t)).Put(soon(t), &pb.PutRequest{Key: listKey(0), Value: value})
+		// The checkpoint of this Put may end the server before the response is sent. The log has the Put even then.
+		if failure != syscall.EIO || status.Code(err) != codes.Unavailable {
+			require.NoError(t, err)
+		}
 		Within(t, patience, "a checkpoint", func() bool { return strings.Contains(server.Log(), "the writeback fails") })
 		if failure == syscall.EIO {
 			Within(t, patience, "the error", func() bool { return strings.Contains(server.Log(), "input/output error") })
@@ -45,7 +55,11 @@ func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) 
 		}
 		server.SetEnv("LD_PRELOAD=")
 		server.Restart(t)
-		require.Equal(t, all, beginCall(t, server.Dial(t), "KV/Range", firstKeys(1)).finish())
+		found, err := pb.NewKVClient(server.Dial(t)).Range(soon(t), &pb.RangeRequest{Key: listKey(0), Serializable: true})
+		require.NoError(t, err)
+		require.Len(t, found.Kvs, 1)
+		require.EqualValues(t, 2, found.Kvs[0].ModRevision)
+		require.True(t, bytes.Equal(value, found.Kvs[0].Value), "the value has changed")
 	}
 }
 
