@@ -1,6 +1,7 @@
 //! What one endpoint has told during an observation. Each fact comes from its status, or else from its metrics, which
 //! need no login.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,15 @@ impl Calls {
     }
 }
 
+/// The members that the latest linearizable reads have all listed. The cluster had them from the end of the first of
+/// these reads until the beginning of the last.
+#[derive(Debug, Clone)]
+pub(crate) struct Membership {
+    ids: BTreeSet<u64>,
+    from: Instant,
+    until: Instant,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Probe {
     pub(crate) url: String,
@@ -78,6 +88,7 @@ pub(crate) struct Probe {
     pub(crate) status: Option<pb::StatusResponse>,
     pub(crate) first_applied: Option<u64>,
     pub(crate) list: Option<pb::MemberListResponse>,
+    pub(crate) membership: Option<Membership>,
     pub(crate) local: Calls,
     pub(crate) reads: Calls,
     /// The first and the latest. Both are of the same member.
@@ -88,6 +99,24 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
+    /// Notes that `list` is the result of a linearizable read.
+    pub(crate) fn confirm_list(&mut self, began: Instant, ended: Instant) {
+        let ids: BTreeSet<u64> =
+            self.list.iter().flat_map(|list| &list.members).map(|member| member.id).collect();
+        let from = self.membership.as_ref().filter(|it| it.ids == ids).map_or(ended, |it| it.from);
+        self.membership = Some(Membership { ids, from, until: began });
+    }
+
+    /// Whether both have their own leader, and had different members at the same time. The latest lists alone also
+    /// differ if a member lags, or if the members change.
+    pub(crate) fn contradicts(&self, other: &Self) -> bool {
+        let leader = |probe: &Self| probe.status.as_ref().map(|status| status.leader);
+        let (Some(one), Some(two)) = (&self.membership, &other.membership) else { return false };
+        leader(self) != leader(other)
+            && one.ids != two.ids
+            && one.from.max(two.from) < one.until.min(two.until)
+    }
+
     /// A gRPC proxy lists itself, without an id.
     pub(crate) fn is_proxy(&self) -> bool {
         self.list.as_ref().is_some_and(|list| list.members.iter().all(|member| member.id == 0))

@@ -178,9 +178,13 @@ impl Prober {
 
     async fn keep_reading(&self, channel: &Channel) -> Error {
         let list = |linearizable| async move {
+            let began = Instant::now();
             let list =
                 channel.cluster().member_list(pb::MemberListRequest { linearizable }).await?;
             self.update(|probe| probe.list = Some(list.into_inner()));
+            if linearizable {
+                self.update(|probe| probe.confirm_list(began, Instant::now()));
+            }
             Ok::<_, Error>(())
         };
         // A learner refuses both kinds. The calls for the status notice a lost connection.

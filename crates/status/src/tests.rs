@@ -1,7 +1,7 @@
 //! The rules on observations that real processes do not give at will. `compat-tests/clusters` has the others.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etched_proto::etcdserverpb as pb;
 
@@ -37,15 +37,19 @@ fn serving(id: u64, metrics: &str) -> Probe {
     }
 }
 
-fn report(name: &str, probes: [Probe; 3]) -> Report {
-    let member = |id| pb::Member {
+fn list(name: &str, ids: &[u64]) -> pb::MemberListResponse {
+    let member = |id: u64| pb::Member {
         id,
         name: format!("{name}{id}"),
         client_ur_ls: vec![format!("http://m{id}:1")],
+        peer_ur_ls: vec![format!("http://m{id}:2")],
         ..Default::default()
     };
-    let list = pb::MemberListResponse { header: None, members: (1..=3).map(member).collect() };
-    diagnose(&Cluster::new(Some(&list), probes.into()))
+    pb::MemberListResponse { header: None, members: ids.iter().copied().map(member).collect() }
+}
+
+fn report(name: &str, probes: [Probe; 3]) -> Report {
+    diagnose(&Cluster::new(Some(&list(name, &[1, 2, 3])), probes.into()))
 }
 
 fn with_third(third: Probe) -> Report {
@@ -168,4 +172,46 @@ fn a_name_cannot_control_a_terminal() {
     let shown = r"ä\u{1b}[2J\n\u{9b}\u{202e}1";
     assert_eq!(report.members[0].name, shown);
     assert!(report.findings[0].summary.contains(shown));
+}
+
+/// Only the endpoint of the first member is given.
+fn are_separate(first: Probe, third: Probe) -> bool {
+    let probes = [Probe { is_given: true, ..first }, serving(2, ""), third];
+    found(&report("m", probes)).starts_with("separate-clusters")
+}
+
+#[test]
+fn a_listed_member_in_another_cluster_is_reported_but_an_unrelated_server_is_not() {
+    for (id, wanted) in [(3, true), (9, false)] {
+        let first = Probe { list: Some(list("m", &[1, 2, 3])), ..serving(1, "") };
+        let mut third = Probe { list: Some(list("m", &[id])), ..serving(3, "") };
+        third.status.as_mut().unwrap().header =
+            Some(pb::ResponseHeader { cluster_id: 7, member_id: id, ..Default::default() });
+        assert_eq!(are_separate(first, third), wanted, "{id}");
+    }
+}
+
+#[test]
+fn sides_with_one_cluster_id_are_separate_only_if_their_members_differ_at_the_same_time() {
+    const OLD: &[u64] = &[1, 2, 3];
+    const NEW: &[u64] = &[3];
+    let start = Instant::now();
+    let leading = |id: u64, reads: [(u32, &[u64]); 2]| {
+        let mut probe = serving(id, "");
+        probe.status.as_mut().unwrap().leader = id;
+        for (step, ids) in reads {
+            probe.list = Some(list("m", ids));
+            probe.confirm_list(start + SPAN * step, start + SPAN * (step + 1));
+        }
+        probe
+    };
+    for (case, reads, wanted) in [
+        ("two sides", [(1, NEW), (6, NEW)], true),
+        ("an election", [(1, OLD), (6, OLD)], false),
+        ("a change in flight", [(1, OLD), (6, NEW)], false),
+        ("the first member lags", [(6, NEW), (9, NEW)], false),
+    ] {
+        let first = leading(1, [(0, OLD), (5, OLD)]);
+        assert_eq!(are_separate(first, leading(3, reads)), wanted, "{case}");
+    }
 }

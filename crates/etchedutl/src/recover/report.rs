@@ -289,7 +289,11 @@ impl NewCluster {
                 "run this command with the same directories for each of the {count} members, and then start all"
             ),
         };
-        format!("made {dir} for a new cluster at revision {revision}{raised}; {others}")
+        format!(
+            "note: old members that start again can form a second cluster and take writes; on each other old machine, run \
+             \"systemctl disable --now etched\" (or etcd) and move the data directory aside, and until then keep it off the network\n\
+             made {dir} for a new cluster at revision {revision}{raised}; {others}"
+        )
     }
 }
 
@@ -355,5 +359,17 @@ pub(super) fn incomparable(reason: Incomparable, directories: &[Directory]) -> S
             path(one).display(),
             path(two).display()
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::NewCluster;
+
+    #[test]
+    fn a_recovery_says_how_to_keep_the_old_members_away() {
+        let text = NewCluster { data_dir: "new".into(), members: 1, revision: 1, bump: 0 }.text();
+        assert!(text.contains("systemctl disable --now etched"), "{text}");
+        assert!(text.lines().last().unwrap().starts_with("made new "), "{text}");
     }
 }

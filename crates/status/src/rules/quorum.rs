@@ -91,10 +91,20 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
+/// Whether this server lists a peer URL of the cluster. Through a tunnel, a member's client URL can lead to any server.
+fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
+    let mut urls = probe.list.iter().flat_map(|list| &list.members).flat_map(|it| &it.peer_ur_ls);
+    urls.any(|url| facts.cluster.members.iter().any(|it| it.listed.peer_ur_ls.contains(url)))
+}
+
 /// Members that were each started alone with the default peer URL have the same ids, so their URLs are compared too.
+/// `--force-new-cluster` keeps the id of the cluster as well.
 fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
-    let given = facts.cluster.probes.iter().filter(|probe| probe.is_given && !probe.is_proxy());
-    let lists: Vec<_> = given
+    let is_related = |it: &&Probe| !it.is_proxy() && (it.is_given || shares_peer_url(facts, it));
+    let probes: Vec<&Probe> = facts.cluster.probes.iter().filter(is_related).collect();
+    let is_split = probes.iter().any(|one| probes.iter().any(|other| one.contradicts(other)));
+    let lists: Vec<_> = probes
+        .iter()
         .filter_map(|it| Some((&it.url, it.header()?.cluster_id, &it.list.as_ref()?.members)))
         .collect();
     let (_, first_id, first) = lists.first()?;
@@ -105,12 +115,14 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
         let urls: Vec<_> = list.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
         format!("{url} is in cluster {id:x}, which consists of {}.", printable(&urls.join(", ")))
     });
-    differ.then(|| {
+    (differ || is_split).then(|| {
         Finding::new("separate-clusters", Critical, "The endpoints belong to separate clusters, with separate data. This report is about one of them.")
             .evidence(sentences(evidence))
             .advise(
-                "Correct the endpoints. If these should be one cluster, save a snapshot of each and keep one. Add each other \
-                 member to it with etcdctl member add, and start that with an empty data directory.",
+                "Correct the endpoints. If these should be one cluster, as when old members return after a recovery, each may \
+                 have writes that the other lacks. Before you follow any other finding, stop the clients and save a snapshot \
+                 of each. Keep one, and copy the keys that it lacks to it. Then stop and disable the other members, move their \
+                 data directories aside, and add them with etcdctl member add.",
                 "etcdctl endpoint status -w table",
             )
     })
