@@ -1,9 +1,11 @@
 //! The table of commands, and the choice of one by the arguments.
 
 use std::fs::File;
+use std::path::Path;
 
 use etched_bolt::{Database, snapshot};
 use etched_cli::go_values::io_reason;
+use etched_server::Offline;
 
 use crate::Failure;
 use crate::output::Format;
@@ -261,7 +263,15 @@ fn status(given: &ParsedArguments) -> Result<String, Failure> {
     std::fs::metadata(path).map_err(|error| io_failure("stat", &error))?;
     let format = Format::parse(given.text(&WRITE_OUT))?;
     let file = File::open(path).map_err(|error| io_failure("open", &error))?;
-    let failed = |error: etched_bolt::Error| Failure::Failed(error.to_string());
+    let failed = |error: etched_bolt::Error| {
+        let mut text = error.to_string();
+        // Opening a pipe again would block.
+        if Path::new(path).is_file() && Offline::is_store(Path::new(path)).unwrap_or(false) {
+            text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \"etcdctl snapshot save\", \
+                     or check the store of a stopped member with \"etchedutl hashkv\".";
+        }
+        Failure::Failed(text)
+    };
     let status = snapshot::status(&Database::open(file).map_err(failed)?).map_err(failed)?;
     Ok(format.status(&status))
 }
@@ -273,6 +283,18 @@ mod tests {
     fn run_line(line: &str) -> Result<String, Failure> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         run(&words)
+    }
+
+    #[test]
+    fn snapshot_status_says_that_a_store_is_no_snapshot() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let words = ["snapshot", "status", file.path().to_str().unwrap()].map(str::to_owned);
+        for (magic, is_store) in [("redb", true), ("else", false)] {
+            std::fs::write(file.path(), magic.repeat(8192)).unwrap();
+            let text = run(&words).unwrap_err().to_string();
+            assert!(text.starts_with("Error: invalid database\n"), "{text}");
+            assert_eq!(text.contains("etcdctl snapshot save"), is_store, "{text}");
+        }
     }
 
     #[test]
