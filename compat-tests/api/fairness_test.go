@@ -136,9 +136,14 @@ func TestObservingAnElectionEndsWithThePermission(t *testing.T) {
 // limited starts etched with a limit of memory, and with so many keys of 100 KB. Other writes come between them, so
 // their records are scattered.
 func limited(t *testing.T, limit string, count int) (*Server, pb.KVClient) {
+	return limitedBy(t, Way{Env: []string{"GOMEMLIMIT=" + limit}}, count)
+}
+
+func limitedBy(t *testing.T, way Way, count int) (*Server, pb.KVClient) {
 	NeedsEtched(t)
 	t.Parallel()
-	server := StartIn(t, Etched, []string{"GOMEMLIMIT=" + limit, "GOMAXPROCS=1"})
+	way.Env = append(way.Env, "GOMAXPROCS=1")
+	server := StartBy(t, Etched, way)
 	kv := pb.NewKVClient(server.Dial(t))
 	for n := range count {
 		_, err := kv.Txn(t.Context(), then(put(fmt.Sprintf("p/%03d", n), strings.Repeat(fmt.Sprintf("%04d", n), 25_000))))
@@ -221,9 +226,20 @@ func TestSlowReadersHoldNobodyUpAndStillGetTheirAnswers(t *testing.T) {
 	require.Equal(t, digest(inOrder), digest(inTxn().Responses[0].GetResponseRange()))
 }
 
+func TestAnAnswerMayExceedGOMEMLIMIT(t *testing.T) {
+	const count = 20
+	_, kv := limited(t, "1MiB", count)
+	sorted, err := kv.Range(t.Context(), below(pb.RangeRequest_DESCEND))
+	require.NoError(t, err)
+	require.Len(t, sorted.Kvs, count)
+	deleted, err := kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true})
+	require.NoError(t, err)
+	require.Len(t, deleted.PrevKvs, count)
+}
+
 func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *testing.T) {
 	const count = 40
-	_, kv := limited(t, "8MiB", count)
+	_, kv := limitedBy(t, InMockCgroup(t, 8<<20), count)
 	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
 	refused := func(_ proto.Message, err error) {
 		t.Helper()
@@ -245,7 +261,7 @@ func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *te
 }
 
 func TestOnlyTheRealSizeOfAnAnswerRefusesIt(t *testing.T) {
-	_, kv := limited(t, "8MiB", 40)
+	_, kv := limitedBy(t, InMockCgroup(t, 8<<20), 40)
 	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
 	deletion := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p/039")}}}
 	var small []*pb.RequestOp
@@ -267,7 +283,7 @@ func TestOnlyTheRealSizeOfAnAnswerRefusesIt(t *testing.T) {
 }
 
 func TestAStrangerDoesNotLearnWhichRangesAreLarge(t *testing.T) {
-	server, kv := limited(t, "8MiB", 40)
+	server, kv := limitedBy(t, InMockCgroup(t, 8<<20), 40)
 	auth := pb.NewAuthClient(server.Dial(t))
 	_, err := auth.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}})
 	require.NoError(t, err)

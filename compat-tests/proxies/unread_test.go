@@ -139,7 +139,7 @@ func TestALaggingMemberRefusesAWriteWhoseAnswerDoesNotFit(t *testing.T) {
 	t.Parallel()
 	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etched})
 	lagging, others := cluster.Members[0], cluster.Members[1:]
-	lagging.SetEnv("GOMEMLIMIT=2MiB")
+	lagging.SetMockCgroup(t, 2<<20)
 	cluster.Begin(t)
 	lagging.Stop(t)
 	kv := pb.NewKVClient(others[0].Dial(t))

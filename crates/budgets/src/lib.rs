@@ -44,6 +44,8 @@ pub struct Limit {
 pub struct Limits {
     /// The lower one of the cgroup's limit and `GOMEMLIMIT`.
     pub memory: Option<Limit>,
+    /// The cgroup's limit in bytes.
+    cgroup_memory: Option<usize>,
     /// The lowest one of the usable cores, the cgroup's quota and `GOMAXPROCS`.
     pub cores: Limit,
     /// Variables whose values are not valid, with these values.
@@ -55,6 +57,8 @@ pub struct Limits {
 pub struct Budgets {
     /// The limit of memory that these are parts of.
     pub limit: Option<usize>,
+    /// The limit that a single response must fit into. `GOMEMLIMIT` does not count, because etcd may exceed it.
+    pub hard_limit: Option<usize>,
     /// Requests that arrive or wait for their response.
     pub requests: usize,
     /// Answers and events that are made or wait for their clients.
@@ -107,6 +111,7 @@ impl Budgets {
             |count, max_mib: usize| share_of_limit(count).unwrap_or(usize::MAX).min(max_mib * MIB);
         Self {
             limit,
+            hard_limit: limit,
             requests: part(10, 512),
             responses: part(9, 504),
             unstored: part(2, 64),
@@ -120,6 +125,15 @@ impl Budgets {
 }
 
 impl Limits {
+    /// The budgets of a member of this process, which may have its `own` limit in bytes.
+    pub fn budgets(&self, own: Option<usize>) -> Budgets {
+        let lowest = |limit: Option<usize>| own.into_iter().chain(limit).min();
+        Budgets {
+            hard_limit: lowest(self.cgroup_memory),
+            ..Budgets::for_limit(lowest(self.memory.map(|limit| limit.value)))
+        }
+    }
+
     /// Reads the files below `root` and the variables. `usable` cores already respect the cgroup's quota.
     fn read(root: &Path, usable: usize, variable: impl Fn(&str) -> Option<String>) -> Self {
         let mut ignored = Vec::new();
@@ -134,12 +148,12 @@ impl Limits {
         let lowest = |limits: [Option<Limit>; 2]| {
             limits.into_iter().flatten().min_by_key(|limit| limit.value)
         };
-        let cgroup_limit =
-            cgroup::memory_limit(root).map(|value| Limit { value, source: "cgroup" });
+        let cgroup_memory = cgroup::memory_limit(root);
+        let cgroup_limit = cgroup_memory.map(|value| Limit { value, source: "cgroup" });
         let memory = lowest([cgroup_limit, from_env("GOMEMLIMIT", go_variables::memory_limit)]);
         let usable = Limit { value: usable, source: "system" };
         let cores = lowest([Some(usable), from_env("GOMAXPROCS", go_variables::cores)]);
-        Self { memory, cores: cores.unwrap_or(usable), ignored }
+        Self { memory, cgroup_memory, cores: cores.unwrap_or(usable), ignored }
     }
 }
 
@@ -182,6 +196,20 @@ mod tests {
         assert_eq!(memory("2048", "1MiB"), Some(Limit { value: 2048, source: "cgroup" }));
         let cores = |go| limits("max", &[("GOMAXPROCS", go)]).cores.value;
         assert_eq!([cores(""), cores("3"), cores("64")], [8, 3, 8]);
+    }
+
+    #[test]
+    fn gomemlimit_sizes_the_budgets_but_is_no_hard_limit() {
+        for (cgroup, own, limit, hard_limit) in [
+            ("max", None, 1024, None),
+            ("4096", None, 1024, Some(4096)),
+            ("4096", Some(2048), 1024, Some(2048)),
+            ("512", Some(2048), 512, Some(512)),
+            ("max", Some(512), 512, Some(512)),
+        ] {
+            let budgets = limits(cgroup, &[("GOMEMLIMIT", "1KiB")]).budgets(own);
+            assert_eq!((budgets.limit, budgets.hard_limit), (Some(limit), hard_limit));
+        }
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Memory {
     /// The memory limit that the pools are parts of.
     pub(crate) limit: Option<usize>,
+    /// See [`Budgets::hard_limit`].
+    pub(crate) hard_limit: Option<usize>,
     /// Large writes, from their first bytes to their outcome.
     pub(crate) write_requests: MemoryPool,
     /// All other requests.
@@ -56,9 +58,10 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn new(budgets: Budgets) -> Self {
-        let Budgets { limit, requests, .. } = budgets;
+        let Budgets { limit, hard_limit, requests, .. } = budgets;
         Self {
             limit,
+            hard_limit,
             // The last fifth is for requests that wait.
             write_requests: MemoryPool::new(requests / 5 * 2),
             unqueued: MemoryPool::new(requests / 5 * 2),

@@ -74,9 +74,9 @@ impl Reservation {
     }
 }
 
-/// Returns the memory limit if a response of `bytes` is too large for it.
+/// Returns the hard memory limit if a response of `bytes` is too large for it.
 pub(super) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
-    api.memory.limit.filter(|limit| bytes > limit / 8 * 3)
+    api.memory.hard_limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
 /// Measures the response to a request whose estimate is too large. The caller has checked the permissions.
