@@ -95,6 +95,27 @@ impl Resolver {
         Ok(found)
     }
 
+    /// The addresses that `host:port` has now. If the system refuses a thread, the look-up blocks the caller.
+    pub(crate) async fn resolve_now(
+        self: &Arc<Self>,
+        address: &str,
+    ) -> io::Result<Vec<SocketAddr>> {
+        if address.parse::<SocketAddr>().is_err()
+            && let Some((host, port)) = address.rsplit_once(':')
+            && let Ok(port) = port.parse::<u16>()
+            && let Ok((_, PendingLookup { mut response, .. })) = self.start_lookup(host)
+        {
+            let response =
+                response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
+            if let Some(found) = response {
+                let mut found = found.map_err(|error| io::Error::new(error.kind(), error))?;
+                found.iter_mut().for_each(|address| address.set_port(port));
+                return Ok(found);
+            }
+        }
+        Ok(address.to_socket_addrs()?.collect())
+    }
+
     /// Whether `host` has this address now. Unlike [`Self::resolve`], this never answers from an earlier look-up.
     pub(crate) async fn resolves_to(self: &Arc<Self>, host: &str, address: IpAddr) -> bool {
         if host.parse::<IpAddr>().is_ok() {

@@ -5,10 +5,13 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
+
+use crate::resolver::Resolver;
 
 /// The longest time for which an attempt delays the next one.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -20,7 +23,9 @@ const ADDRESSES_MAX: usize = 32;
 /// # Errors
 /// The name is unknown, or all its addresses refuse the connection.
 pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    connect(None, tokio::net::lookup_host(address).await?.collect(), Duration::from_secs(2)).await
+    // tokio's look-up panics if the system refuses a thread.
+    static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(Arc::default);
+    connect(None, RESOLVER.resolve_now(address).await?, Duration::from_secs(2)).await
 }
 
 /// Connects from `local`, if there is one. All attempts begin in the first half of `timeout`.
@@ -77,6 +82,15 @@ fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_is_looked_up_without_a_thread_of_tokio() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = format!("localhost:{}", listener.local_addr().unwrap().port());
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().thread_name_fn(|| panic!("tokio starts a thread"));
+        runtime.build().unwrap().block_on(connect_tcp(&address)).unwrap();
+    }
 
     #[test]
     fn the_families_take_turns() {
