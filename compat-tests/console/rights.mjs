@@ -42,7 +42,8 @@ const tests = {
     const members = page.getByRole("table", { name: "Members" });
     await members.getByText("leader").waitFor();
     assert.equal(await members.getByRole("row").count(), MEMBERS + 1);
-    assert.equal(await members.getByText("no answer").count(), 0);
+    const serving = members.getByText("serving", { exact: true });
+    await serving.nth(MEMBERS - 1).waitFor();
     await page.getByRole("table", { name: "Usage" }).getByText("/team/").waitFor();
     await page.getByRole("table", { name: "Roles" }).getByText("/team/*").waitFor();
     await page.getByRole("list", { name: "Latest values" }).waitFor();
