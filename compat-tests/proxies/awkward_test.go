@@ -199,7 +199,11 @@ func awkwardCalls(t *testing.T, random *rand.Rand, conns []*grpc.ClientConn) (re
 
 // single starts a member with the list. It loses its quorum by the addition of a member that never answers.
 func single(t *testing.T, kind Kind, env []string, flags ...string) (server *Server, loseQuorum func()) {
-	server = StartIn(t, kind, env, flags...)
+	return singleBy(t, kind, Way{Env: env}, flags...)
+}
+
+func singleBy(t *testing.T, kind Kind, way Way, flags ...string) (server *Server, loseQuorum func()) {
+	server = StartBy(t, kind, way, flags...)
 	fillList(t, server)
 	return server, func() {
 		silent, err := net.Listen("tcp", "127.0.0.1:0")
@@ -324,7 +328,7 @@ func TestRangeStreamsOfOneConnectionCanBeReadOneAfterTheOther(t *testing.T) {
 func writesWithoutQuorum(t *testing.T, flags ...string) (*Server, *grpc.ClientConn, chan string) {
 	NeedsEtched(t)
 	t.Parallel()
-	server, loseQuorum := single(t, Etched, []string{"GOMEMLIMIT=64MiB"}, flags...)
+	server, loseQuorum := singleBy(t, Etched, InMockCgroup(t, 64<<20), flags...)
 	loseQuorum()
 	conn, failed := narrow(t, server.Client), make(chan string, 80)
 	for n := range cap(failed) {

@@ -25,7 +25,7 @@ fn effective_limit(own: Option<usize>) -> Option<Limit> {
 
 /// Chooses the budgets of a member, and lowers the settings of `config` that do not fit.
 pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
-    let budgets = Budgets::for_limit(effective_limit(own).map(|limit| limit.value));
+    let budgets = etched_budgets::init_limits().budgets(own);
     for (name, value) in &etched_budgets::init_limits().ignored {
         tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
     }
