@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -216,6 +217,40 @@ func TestWritesAndReadsGoOnWhileASnapshotIsUnderWay(t *testing.T) {
 	}
 	get(t, reader, "during", "v")
 	look()
+}
+
+// The writes must end within the 30 s for which a leader keeps the entries after a snapshot.
+//
+//test:timed
+func TestWritesAfterASnapshotThatExceedTheLeadersMemoryCauseNoSecondOne(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	for _, kind := range []Kind{Etched, Etcd} {
+		cluster := PrepareCluster(t, []Kind{Etched, Etched, kind}, "--snapshot-catchup-entries=5", StableLeader)
+		leads, lags := cluster.Members[0], cluster.Members[2]
+		leads.SetEnv("GOMEMLIMIT=64MiB")
+		cluster.RelayWithRoundTrip(t, 150*time.Millisecond)
+		cluster.Begin(t)
+		lead(t, cluster.Members, leads)
+		writer, value := client(t, leads), make([]byte, 1<<20)
+		_, _ = rand.Read(value)
+		lags.Stop(t)
+		for range 15 {
+			put(t, writer, "before", "v")
+		}
+		lags.Restart(t)
+		get(t, client(t, lags), "before", "v")
+		snapshots := len(leads.Lines("sending database snapshot"))
+		require.NotZero(t, snapshots)
+		lags.Stop(t)
+		for number := range 22 {
+			put(t, writer, fmt.Sprint(number), string(value))
+		}
+		lags.Restart(t)
+		sameHash(t, cluster.Members)
+		require.NotEmpty(t, leads.Lines("the entries after a snapshot exceed their memory"))
+		require.Len(t, leads.Lines("sending database snapshot"), snapshots)
+	}
 }
 
 // comesAlwaysIn connects to a member again and again until it is told to look what came of that: none may be refused.

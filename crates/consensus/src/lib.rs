@@ -32,6 +32,7 @@ mod node;
 mod reads;
 mod ready;
 mod recover;
+mod spill;
 mod writer;
 
 pub use check::InvalidMessage;
@@ -44,6 +45,7 @@ pub use node::{
 };
 pub use reads::ReadState;
 pub use recover::{force_new_cluster, keep_committed};
+pub use spill::Spill;
 pub use writer::{Append, Writer, mark_to_open_at};
 
 /// etcd's default for `--snapshot-catchup-entries`.

@@ -5,13 +5,17 @@
 //! [`Config::catch_up_entries`](crate::Config::catch_up_entries) and [`KEEP_BYTES_MAX`]; a lone member keeps none. A
 //! leader can keep more for a follower that is away ([`Log::backlog_after`]). A follower that is further behind needs a
 //! snapshot. raft-rs requests it from [`Log`], which first answers that it is not available yet. After the caller has
-//! made the snapshot, raft-rs finds it here.
+//! made the snapshot, raft-rs finds it here. The entries after it stay, in memory or in [`SpilledEntries`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::Poll;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
+
+use crate::convert::{entry_from_raft, entry_to_raft};
+use crate::spill::SpilledEntries;
 
 /// Bytes of applied entries that are kept for slow followers.
 pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;
@@ -36,6 +40,10 @@ pub(crate) struct Log {
     prev_term: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// If there are any, they end at `first - 1`.
+    pub(crate) spilled: SpilledEntries,
+    /// Entries after this index are spilled when they leave memory.
+    spill_above: Option<u64>,
     /// [`KEEP_BYTES_MAX`] or less.
     pub(crate) keep_bytes_max: usize,
     /// Entries for a follower that gets a snapshot never take more.
@@ -65,6 +73,8 @@ impl Log {
             prev_term: term,
             entries: VecDeque::new(),
             bytes: 0,
+            spilled: SpilledEntries::default(),
+            spill_above: None,
             keep_bytes_max: KEEP_BYTES_MAX,
             retained_bytes_max: usize::MAX,
             backlog_bytes_max: 0,
@@ -80,6 +90,7 @@ impl Log {
         self.prev_term = term;
         self.entries.clear();
         self.bytes = 0;
+        self.set_spill_above(None);
     }
 
     /// Followers for which raft-rs has requested a snapshot since the last call.
@@ -105,6 +116,20 @@ impl Log {
     /// Removes all snapshots and requests.
     pub(crate) fn clear_snapshots(&mut self) {
         *self.snapshots.get_mut() = Snapshots::default();
+        self.set_spill_above(None);
+    }
+
+    /// Drops the spilled entries if none of them is after `index`.
+    pub(crate) fn set_spill_above(&mut self, index: Option<u64>) {
+        self.spill_above = index;
+        if index.is_none_or(|index| index + 1 >= self.first) {
+            self.spilled.clear();
+        }
+    }
+
+    /// Whether it has more bytes than are kept for slow followers.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.bytes > self.keep_bytes_max || self.spilled.first().is_some()
     }
 
     pub(crate) fn last(&self) -> u64 {
@@ -156,22 +181,29 @@ impl Log {
             if held.is_some_and(|held| self.first > held.above && fits(held)) {
                 return;
             }
-            self.remove_first();
+            let (prev_term, entry) = (self.prev_term, self.remove_first());
+            if self.spill_above.is_some_and(|above| entry.index > above)
+                && !self.spilled.push(prev_term, entry_from_raft(&entry))
+            {
+                self.spill_above = None;
+            }
         }
     }
 
     /// Removes entries up to the applied index `upto`, while the log has more than `bytes_max`.
     pub(crate) fn trim_to_bytes(&mut self, upto: u64, bytes_max: usize) {
         while self.first <= upto && self.bytes > bytes_max {
+            self.set_spill_above(None);
             self.remove_first();
         }
     }
 
-    fn remove_first(&mut self) {
+    fn remove_first(&mut self) -> Entry {
         let entry = self.entries.pop_front().expect("an applied entry is in the log");
         self.bytes -= bytes(&entry);
         self.prev_term = entry.term;
         self.first = entry.index + 1;
+        entry
     }
 }
 
@@ -187,23 +219,22 @@ impl raft::Storage for Log {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
+        let max_size = max_size.into().unwrap_or(u64::MAX);
         if low < self.first {
-            return Err(StorageError::Compacted.into());
+            // Only an append for a follower reads applied entries. raft-rs repeats it with the follower's next response.
+            return match self.spilled.read(low) {
+                Poll::Ready(Some(entries)) => {
+                    let entries = entries.into_iter().take((high - low) as usize);
+                    Ok(up_to_size(entries.map(entry_to_raft), max_size))
+                }
+                Poll::Ready(None) => Err(StorageError::Compacted.into()),
+                Poll::Pending => Err(StorageError::LogTemporarilyUnavailable.into()),
+            };
         }
         assert!(high <= self.last() + 1, "entries up to {high} asked of a log to {}", self.last());
         let from = (low - self.first) as usize;
         let until = (high - self.first) as usize;
-        let mut left = max_size.into().unwrap_or(u64::MAX);
-        let mut out = Vec::with_capacity(until - from);
-        for entry in self.entries.range(from..until) {
-            let size = bytes(entry) as u64 + ENTRY_OVERHEAD;
-            if size > left && !out.is_empty() {
-                break;
-            }
-            left = left.saturating_sub(size);
-            out.push(entry.clone());
-        }
-        Ok(out)
+        Ok(up_to_size(self.entries.range(from..until).cloned(), max_size))
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -211,7 +242,7 @@ impl raft::Storage for Log {
             return Ok(self.prev_term);
         }
         if index < self.first {
-            return Err(StorageError::Compacted.into());
+            return Ok(self.spilled.term(index).ok_or(StorageError::Compacted)?);
         }
         let at = (index - self.first) as usize;
         let entry = self.entries.get(at).ok_or(StorageError::Unavailable)?;
@@ -219,7 +250,7 @@ impl raft::Storage for Log {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.first)
+        Ok(self.spilled.first().unwrap_or(self.first))
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -236,6 +267,21 @@ impl raft::Storage for Log {
         snapshots.requested.insert(to);
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
+}
+
+/// The first entry, and those after it that fit.
+fn up_to_size(entries: impl ExactSizeIterator<Item = Entry>, max_size: u64) -> Vec<Entry> {
+    /// A follower can lack a million entries, of which few fit.
+    const RESERVED_MAX: usize = 1024;
+    let (mut out, mut size) = (Vec::with_capacity(entries.len().min(RESERVED_MAX)), 0);
+    for entry in entries {
+        size += bytes(&entry) as u64 + ENTRY_OVERHEAD;
+        if size > max_size && !out.is_empty() {
+            break;
+        }
+        out.push(entry);
+    }
+    out
 }
 
 /// Bytes of an entry. A membership change has them in the context.

@@ -7,6 +7,7 @@ mod forwarded;
 mod preference;
 mod removed_leader;
 mod replicated;
+mod retention;
 mod stale_candidate;
 mod stall;
 mod types;
@@ -26,7 +27,7 @@ use crate::convert::{
     ConfChange, ConfChangeKind, conf_state_from_raft, conf_state_to_raft, entry_to_raft,
     hard_state_to_raft,
 };
-use crate::log::{Log, RetainedEntries};
+use crate::log::Log;
 use crate::reads::ReadContexts;
 use crate::{Error, logger, message};
 
@@ -38,6 +39,7 @@ use forwarded::Forwarded;
 pub use forwarded::{Binding, Proposed};
 use preference::Preference;
 use removed_leader::RemovedLeader;
+use retention::SnapshotHold;
 pub use stall::DISK_STALL_MAX;
 use stall::Stall;
 pub use types::{Config, InitialState, Output, PeerProgress, Role, SoftState};
@@ -61,30 +63,8 @@ pub(crate) struct UnsyncedAppend {
     pub(crate) snapshot: Option<SnapshotMark>,
 }
 
-/// After a snapshot has arrived, the entries after it are kept for at least this long, because the peer needs time to
-/// install it. As in etcd.
-const HOLD_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
-
-/// Bytes of entries that are kept for a follower that gets a snapshot. If they do not suffice, the follower needs
-/// another snapshot, and the limit doubles for that one.
-const HOLD_BYTES: usize = 512 << 20;
-/// The limit does not grow above this.
-const HOLD_BYTES_MAX: usize = 2 << 30;
-/// Most entries and bytes that a leader keeps because the store's file lacks them.
-const UNSTORED_MAX: u64 = 1 << 20;
-const UNSTORED_BYTES_MAX: usize = 320 << 20;
-/// A peer's higher limit is forgotten after this time.
-const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
 /// The most election timeouts that a candidate allows for the syncs of its voters. Its own disk may have hung for long.
 const VOTER_SYNC_ELECTION_TIMEOUTS: usize = 2;
-
-/// Entries that are kept for a follower that gets a snapshot.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SnapshotHold {
-    held: RetainedEntries,
-    since: Duration,
-    until: Duration,
-}
 
 /// An acknowledgement to a leader: the log of this member matches up to `index`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -230,6 +210,7 @@ impl Node {
     /// Called once for each heartbeat interval. `now` is the time of a monotonic clock.
     pub fn tick(&mut self, now: Duration) {
         self.now = now;
+        self.tick_spill();
         self.commits.tick();
         self.send_commit_index();
         self.tick_failover();
@@ -440,51 +421,6 @@ impl Node {
         Some(id)
     }
 
-    /// Reports that a snapshot can be made at `index`, but at no later one. A leader keeps the entries after it, because
-    /// a follower needs them after that snapshot. Without this call, a snapshot can be made at the applied index.
-    pub fn set_stored(&mut self, index: u64) {
-        self.stored = Some(index);
-    }
-
-    /// Lets a leader retain all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log
-    /// in memory is at most `bytes_max`.
-    pub fn set_backlog_bytes_max(&mut self, bytes_max: usize) {
-        self.raw.mut_store().backlog_bytes_max = bytes_max;
-    }
-
-    /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
-    /// memory, see [`Config::catch_up_entries`].
-    pub fn applied(&mut self, index: u64) {
-        self.raw.advance_apply_to(index);
-        let keep = if self.is_alone() { 0 } else { self.config.catch_up_entries };
-        let unstored = self.stored.filter(|_| self.is_leader() && !self.is_alone()).map(|stored| {
-            let above = stored.max(index.saturating_sub(UNSTORED_MAX));
-            RetainedEntries { above, bytes_max: UNSTORED_BYTES_MAX }
-        });
-        let now = self.now;
-        let progress = self.raw.raft.prs();
-        // Without the followers that have left, or did not get a snapshot after all.
-        let waits = |peer: u64, until: Duration| {
-            progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
-        };
-        self.snapshot_holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_LIMIT_TTL));
-        let followers =
-            progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
-        let lacked = followers.filter_map(|(_, of)| self.raw.store().backlog_after(of.matched));
-        let lacked = lacked.min_by_key(|lacked| lacked.above);
-        let holds = || {
-            let active =
-                self.snapshot_holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
-            active.map(|(_, hold)| hold.held).chain(unstored).chain(lacked)
-        };
-        let held = holds().map(|held| held.above).min().map(|above| RetainedEntries {
-            above,
-            bytes_max: holds().map(|held| held.bytes_max).max().unwrap_or_default(),
-        });
-        self.raw.mut_store().trim(index, keep, held);
-        self.free_replicated_entries(index);
-    }
-
     /// Applies a committed membership change, and returns the new members. A leader that is no voter any more becomes a
     /// follower, and tells the other members that its removal is committed. So its process should run until one of them
     /// has the message. Its followers have no leader from then on.
@@ -516,51 +452,9 @@ impl Node {
         self.raw.report_unreachable(peer);
     }
 
-    /// Reports whether the snapshot for `peer` has arrived.
-    pub fn report_snapshot(&mut self, peer: u64, arrived: bool) {
-        let status =
-            if arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
-        self.raw.report_snapshot(peer, status);
-        if let Some(hold) = self.snapshot_holds.get_mut(&peer) {
-            // Installing the snapshot is expected to take no longer than sending it.
-            let took = self.now.saturating_sub(hold.since).max(HOLD_AFTER_SNAPSHOT);
-            hold.until = if arrived { self.now + took } else { self.now };
-        }
-    }
-
     /// Whether this leader is transferring its leadership. It accepts no proposals during that time.
     pub fn is_transferring_leadership(&self) -> bool {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
-    }
-
-    /// Offers a snapshot at `mark` for `peer`. The `MsgSnap` is sent now or, if the peer is not active, later; the
-    /// caller must keep the snapshot until then. Returns false if the peer does not need it any more, or if the log
-    /// begins after it; then the caller can drop the snapshot. A later offer replaces an earlier one. A `MsgSnap` for
-    /// the earlier one may still be on its way, so check its index.
-    #[must_use]
-    pub fn offer_snapshot(&mut self, peer: u64, mark: &SnapshotMark) -> bool {
-        if !self.is_leader() || peer == self.config.id || self.raw.raft.prs().get(peer).is_none() {
-            return false;
-        }
-        self.raw.mut_store().set_snapshot(peer, crate::convert::mark_to_raft(mark));
-        self.raw.raft.send_append(peer);
-        let progress = self.raw.raft.prs().get(peer).expect("it was there");
-        let is_sent = progress.pending_snapshot == mark.index;
-        let log = &self.raw.raft.raft_log;
-        let log_reaches = progress.next_idx >= log.first_index();
-        let is_kept = !is_sent && !log_reaches && self.raw.store().has_snapshot(peer);
-        if is_sent || is_kept {
-            let until = self.now + HOLD_AFTER_SNAPSHOT;
-            let bytes_max = self.snapshot_holds.get(&peer).map_or(HOLD_BYTES, |before| {
-                let again = before.held.above < mark.index;
-                (before.held.bytes_max << usize::from(again)).min(HOLD_BYTES_MAX)
-            });
-            let held = RetainedEntries { above: mark.index, bytes_max };
-            self.snapshot_holds.insert(peer, SnapshotHold { held, since: self.now, until });
-        } else {
-            self.raw.mut_store().remove_snapshot(peer);
-        }
-        is_sent || is_kept
     }
 
     /// The members after the last applied change.

@@ -2,8 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
 use bytes::Bytes;
-use etched_consensus::{ConfChange, ConfChangeKind, InvalidMessage};
+use etched_consensus::{ConfChange, ConfChangeKind, InvalidMessage, Spill};
 use etched_proto::raftpb::{Entry, Message, MessageType};
 use etched_wal::SnapshotMark;
 
@@ -241,4 +245,109 @@ fn twice_as_many_bytes_stay_for_a_member_that_needs_a_newer_snapshot() {
     assert!(!are_600_mib_kept(&mut group), "the same snapshot was offered twice");
     offer_again(&mut group);
     assert!(are_600_mib_kept(&mut group));
+}
+
+#[derive(Debug, Clone, Default)]
+struct SpillInMemory(Arc<Mutex<Spilled>>);
+
+#[derive(Debug, Default)]
+struct Spilled {
+    entries: Vec<etched_wal::Entry>,
+    /// Later entries are still being read.
+    readable: u64,
+    has_failed: bool,
+}
+
+impl Spill for SpillInMemory {
+    fn push(&mut self, entry: etched_wal::Entry) -> bool {
+        let mut spilled = self.0.lock().unwrap();
+        assert!(spilled.entries.last().is_none_or(|last| last.index + 1 == entry.index));
+        spilled.entries.push(entry);
+        !spilled.has_failed
+    }
+
+    fn read(&self, index: u64) -> Poll<Option<Vec<etched_wal::Entry>>> {
+        let spilled = self.0.lock().unwrap();
+        if index > spilled.readable && !spilled.has_failed {
+            return Poll::Pending;
+        }
+        let entry = spilled.entries.iter().find(|entry| entry.index == index).unwrap();
+        Poll::Ready((!spilled.has_failed).then(|| vec![entry.clone()]))
+    }
+
+    fn clear(&mut self) {
+        self.0.lock().unwrap().entries.clear();
+    }
+}
+
+/// Member 3 has installed the snapshot at index 21. Most of the 40 entries after it are in the leader's spill.
+fn after_a_long_snapshot() -> (Group, Arc<Mutex<Spilled>>) {
+    let (mut group, spill) = (lagging(), SpillInMemory::default());
+    group.at(1).node.limit_memory(usize::MAX, 50);
+    group.at(1).node.set_spill(Box::new(spill.clone()));
+    let snapshot = offered(&mut group);
+    group.at(1).wanted.clear();
+    for round in 0..40 {
+        group.propose(1, &format!("during {round}"));
+        group.run();
+    }
+    assert_eq!(spill.0.lock().unwrap().entries[0].index, 22);
+    group.at(3).node.step(snapshot).unwrap();
+    group.at(1).node.report_snapshot(3, true);
+    group.run();
+    (group, spill.0)
+}
+
+fn write_after(group: &mut Group, seconds: u64) {
+    group.now += Duration::from_secs(seconds);
+    group.tick(1);
+    group.run();
+    assert!(group.propose(1, &format!("at {:?}", group.now)));
+    group.run();
+}
+
+#[test]
+fn a_member_catches_up_from_the_spill_however_long_that_takes() {
+    let (mut group, spilled) = after_a_long_snapshot();
+    for readable in (24..90).step_by(5) {
+        spilled.lock().unwrap().readable = readable;
+        write_after(&mut group, 20);
+    }
+    assert_eq!(group.at(1).wanted, []);
+    let expected = group.at(1).texts().split_off(20);
+    assert_eq!(group.at(3).texts(), expected);
+    assert_eq!(spilled.lock().unwrap().entries, []);
+}
+
+#[test]
+fn a_member_gets_another_snapshot_if_the_spill_fails_or_it_makes_no_progress() {
+    for (has_failed, seconds) in [(true, 0), (false, 31)] {
+        let (mut group, spilled) = after_a_long_snapshot();
+        spilled.lock().unwrap().has_failed = has_failed;
+        for _ in 0..3 {
+            write_after(&mut group, seconds);
+        }
+        assert_eq!(group.at(1).wanted.first(), Some(&3));
+        assert_eq!(spilled.lock().unwrap().entries, []);
+    }
+}
+
+#[test]
+fn a_former_leader_drops_its_spill() {
+    let (mut group, spilled) = after_a_long_snapshot();
+    group.at(1).node.transfer_leader(2);
+    group.run();
+    assert_eq!(spilled.lock().unwrap().entries, []);
+}
+
+#[test]
+fn the_spill_is_freed_without_further_writes() {
+    let (mut group, spilled) = after_a_long_snapshot();
+    spilled.lock().unwrap().readable = u64::MAX;
+    for _ in 0..2 {
+        group.tick(1);
+        group.run();
+    }
+    assert_eq!(group.at(3).texts().len(), 40);
+    assert_eq!(spilled.lock().unwrap().entries, []);
 }

@@ -49,6 +49,7 @@ mod peers;
 mod proposals;
 mod read_index;
 mod run;
+mod spill;
 pub mod state;
 #[cfg(any(test, feature = "testing"))]
 pub mod stepped;

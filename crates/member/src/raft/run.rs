@@ -12,6 +12,7 @@ use std::task::Poll;
 use etched_wal::disk::Disk;
 use tokio::time::{Instant, sleep_until};
 
+use super::spill::LogSpill;
 use super::{Fatal, RaftThread};
 use crate::state::clock;
 
@@ -20,8 +21,11 @@ impl<D: Disk> RaftThread<D> {
     ///
     /// # Errors
     /// [`Fatal`]: the process must stop.
-    pub fn run(self) -> Result<(), Fatal> {
+    pub fn run(mut self) -> Result<(), Fatal> {
         let shared = Arc::clone(&self.shared);
+        let queued_bytes_max = shared.raft.budgets.peer_messages;
+        self.node
+            .set_spill(Box::new(LogSpill::new(shared.config.paths().member, queued_bytes_max)));
         let served = self.serve();
         shared.raft.inbox.close();
         let Some(Self { apply, log, .. }) = served? else { return Ok(()) };

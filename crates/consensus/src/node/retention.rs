@@ -1,0 +1,153 @@
+//! Decides which applied entries stay in the log: for slow or absent followers, and for those that get a snapshot.
+
+use std::time::Duration;
+
+use etched_wal::SnapshotMark;
+
+use super::Node;
+use crate::CATCH_UP_ENTRIES;
+use crate::log::RetainedEntries;
+use crate::spill::Spill;
+
+/// After a snapshot has arrived, the entries after it are kept for at least this long, because the peer needs time to
+/// install it. As in etcd.
+const HOLD_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
+
+/// Bytes of entries that are kept in memory for a follower that gets a snapshot. Older ones go to the [`Spill`]. If that fails,
+/// the follower needs another snapshot, and the limit doubles for that one.
+const HOLD_BYTES: usize = 512 << 20;
+/// The limit does not grow above this.
+const HOLD_BYTES_MAX: usize = 2 << 30;
+/// Most entries and bytes that a leader keeps because the store's file lacks them.
+const UNSTORED_MAX: u64 = 1 << 20;
+const UNSTORED_BYTES_MAX: usize = 320 << 20;
+/// A peer's higher limit is forgotten after this time.
+const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
+
+/// Entries that are kept for a follower that gets a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SnapshotHold {
+    held: RetainedEntries,
+    since: Duration,
+    until: Duration,
+    /// How long the follower may make no progress.
+    timeout: Duration,
+}
+
+impl Node {
+    /// Gives a leader a place for the entries after a snapshot that exceed their memory.
+    pub fn set_spill(&mut self, spill: Box<dyn Spill>) {
+        self.raw.mut_store().spilled.spill = Some(spill);
+    }
+
+    /// Reports that a snapshot can be made at `index`, but at no later one. A leader keeps the entries after it, because
+    /// a follower needs them after that snapshot. Without this call, a snapshot can be made at the applied index.
+    pub fn set_stored(&mut self, index: u64) {
+        self.stored = Some(index);
+    }
+
+    /// Lets a leader retain all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log
+    /// in memory is at most `bytes_max`.
+    pub fn set_backlog_bytes_max(&mut self, bytes_max: usize) {
+        self.raw.mut_store().backlog_bytes_max = bytes_max;
+    }
+
+    /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
+    /// memory, see [`Config::catch_up_entries`].
+    pub fn applied(&mut self, index: u64) {
+        self.raw.advance_apply_to(index);
+        self.advance_holds(index);
+        let keep = if self.is_alone() { 0 } else { self.config.catch_up_entries };
+        let unstored = self.stored.filter(|_| self.is_leader() && !self.is_alone()).map(|stored| {
+            let above = stored.max(index.saturating_sub(UNSTORED_MAX));
+            RetainedEntries { above, bytes_max: UNSTORED_BYTES_MAX }
+        });
+        let now = self.now;
+        let progress = self.raw.raft.prs();
+        // Without the followers that have left, or did not get a snapshot after all.
+        let waits = |peer: u64, until: Duration| {
+            progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
+        };
+        self.snapshot_holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_LIMIT_TTL));
+        let followers =
+            progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
+        let lacked = followers.filter_map(|(_, of)| self.raw.store().backlog_after(of.matched));
+        let lacked = lacked.min_by_key(|lacked| lacked.above);
+        let active = self.snapshot_holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
+        let active = active.map(|(_, hold)| hold.held);
+        let is_whole = |above: &u64| above + 1 >= self.raw.raft.raft_log.first_index();
+        let spill_above = active.clone().map(|held| held.above).filter(is_whole).min();
+        let holds = || active.clone().chain(unstored).chain(lacked);
+        let held = holds().map(|held| held.above).min().map(|above| RetainedEntries {
+            above,
+            bytes_max: holds().map(|held| held.bytes_max).max().unwrap_or_default(),
+        });
+        self.raw.mut_store().set_spill_above(spill_above);
+        self.raw.mut_store().trim(index, keep, held);
+        self.free_replicated_entries(index);
+    }
+
+    /// Reports whether the snapshot for `peer` has arrived.
+    pub fn report_snapshot(&mut self, peer: u64, arrived: bool) {
+        let status =
+            if arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
+        self.raw.report_snapshot(peer, status);
+        if let Some(hold) = self.snapshot_holds.get_mut(&peer) {
+            // Installing the snapshot is expected to take no longer than sending it.
+            hold.timeout = self.now.saturating_sub(hold.since).max(HOLD_AFTER_SNAPSHOT);
+            hold.until = if arrived { self.now + hold.timeout } else { self.now };
+        }
+    }
+
+    /// Offers a snapshot at `mark` for `peer`. The `MsgSnap` is sent now or, if the peer is not active, later; the
+    /// caller must keep the snapshot until then. Returns false if the peer does not need it any more, or if the log
+    /// begins after it; then the caller can drop the snapshot. A later offer replaces an earlier one. A `MsgSnap` for
+    /// the earlier one may still be on its way, so check its index.
+    #[must_use]
+    pub fn offer_snapshot(&mut self, peer: u64, mark: &SnapshotMark) -> bool {
+        if !self.is_leader() || peer == self.config.id || self.raw.raft.prs().get(peer).is_none() {
+            return false;
+        }
+        self.raw.mut_store().set_snapshot(peer, crate::convert::mark_to_raft(mark));
+        self.raw.raft.send_append(peer);
+        let progress = self.raw.raft.prs().get(peer).expect("it was there");
+        let is_sent = progress.pending_snapshot == mark.index;
+        let log = &self.raw.raft.raft_log;
+        let log_reaches = progress.next_idx >= log.first_index();
+        let is_kept = !is_sent && !log_reaches && self.raw.store().has_snapshot(peer);
+        if is_sent || is_kept {
+            let until = self.now + HOLD_AFTER_SNAPSHOT;
+            let bytes_max = self.snapshot_holds.get(&peer).map_or(HOLD_BYTES, |before| {
+                let again = before.held.above < mark.index;
+                (before.held.bytes_max << usize::from(again)).min(HOLD_BYTES_MAX)
+            });
+            let held = RetainedEntries { above: mark.index, bytes_max };
+            self.snapshot_holds.insert(
+                peer,
+                SnapshotHold { held, since: self.now, until, timeout: HOLD_AFTER_SNAPSHOT },
+            );
+        } else {
+            self.raw.mut_store().remove_snapshot(peer);
+        }
+        is_sent || is_kept
+    }
+
+    /// Frees a spill that no follower needs any more, also while nothing is applied.
+    pub(super) fn tick_spill(&mut self) {
+        if self.raw.store().spilled.first().is_some() {
+            self.applied(self.raw.raft.raft_log.applied());
+        }
+    }
+
+    /// Moves the hold of each follower that is catching up to its position, and extends it.
+    fn advance_holds(&mut self, applied: u64) {
+        for (peer, hold) in &mut self.snapshot_holds {
+            let matched = self.raw.raft.prs().get(*peer).map_or(0, |progress| progress.matched);
+            let lags = applied.saturating_sub(matched) > CATCH_UP_ENTRIES as u64;
+            if matched > hold.held.above && (lags || self.raw.store().is_oversized()) {
+                hold.held.above = matched;
+                hold.until = self.now + hold.timeout;
+            }
+        }
+    }
+}

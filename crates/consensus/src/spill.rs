@@ -1,0 +1,67 @@
+//! Applied entries that a follower needs after its snapshot, and that do not fit into memory.
+//!
+//! Without them, the follower would need another snapshot, which takes just as long. So it would never catch up.
+//! [`SpilledEntries`] knows their indexes and terms. Their bytes are behind [`Spill`], because this crate has no threads.
+
+use std::fmt::Debug;
+use std::task::Poll;
+
+use etched_wal::Entry;
+
+/// Keeps consecutive entries outside of memory. No method may wait for a disk.
+pub trait Spill: Debug + Send {
+    /// Appends an entry. Returns false if the spill has failed, or has no space.
+    fn push(&mut self, entry: Entry) -> bool;
+
+    /// The entry at `index`, which was pushed, and some of the next ones. None if the spill has failed. While they are
+    /// being read, the caller has to ask again.
+    fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>>;
+
+    /// Drops all entries, and forgets a failure.
+    fn clear(&mut self);
+}
+
+/// The entries directly before those in memory.
+#[derive(Debug, Default)]
+pub(crate) struct SpilledEntries {
+    pub(crate) spill: Option<Box<dyn Spill>>,
+    /// Index and term of the entry before the first one, and of each entry that begins a term. Empty without entries.
+    terms: Vec<(u64, u64)>,
+}
+
+impl SpilledEntries {
+    pub(crate) fn first(&self) -> Option<u64> {
+        self.terms.first().map(|(index, _)| index + 1)
+    }
+
+    pub(crate) fn term(&self, index: u64) -> Option<u64> {
+        self.terms.iter().rev().find(|(from, _)| *from <= index).map(|(_, term)| *term)
+    }
+
+    pub(crate) fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>> {
+        let has_index = self.first().is_some_and(|first| first <= index);
+        self.spill.as_ref().filter(|_| has_index).map_or(Poll::Ready(None), |it| it.read(index))
+    }
+
+    /// Appends the entry that follows one of `prev_term`. If that fails, all entries are dropped, and it returns false.
+    pub(crate) fn push(&mut self, prev_term: u64, entry: Entry) -> bool {
+        if self.terms.is_empty() {
+            self.terms.push((entry.index - 1, prev_term));
+        }
+        if entry.term != prev_term {
+            self.terms.push((entry.index, entry.term));
+        }
+        let is_kept = self.spill.as_mut().is_some_and(|spill| spill.push(entry));
+        if !is_kept {
+            self.clear();
+        }
+        is_kept
+    }
+
+    pub(crate) fn clear(&mut self) {
+        if let Some(spill) = self.spill.as_mut().filter(|_| !self.terms.is_empty()) {
+            spill.clear();
+        }
+        self.terms.clear();
+    }
+}
