@@ -248,8 +248,8 @@ func TestWritesAfterASnapshotThatExceedTheLeadersMemoryCauseNoSecondOne(t *testi
 		}
 		lags.Restart(t)
 		sameHash(t, cluster.Members)
-		require.NotEmpty(t, leads.Lines("the entries after a snapshot exceed their memory"))
 		require.Len(t, leads.Lines("sending database snapshot"), snapshots)
+		require.NotEmpty(t, leads.Lines("the entries after a snapshot exceed their memory"))
 	}
 }
 
