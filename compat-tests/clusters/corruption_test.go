@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -187,8 +186,8 @@ func eachPair(t *testing.T, body func(t *testing.T, sound, victim Kind)) {
 	}
 }
 
-// accused waits for the alarm of one of these, and then nobody writes.
-func accused(t *testing.T, members []*Server, victims ...uint64) {
+// accused waits for the alarm of this member, and then nobody writes.
+func accused(t *testing.T, members []*Server, victim uint64) {
 	t.Helper()
 	Within(t, 20*time.Second, "an alarm", func() bool { return len(alarms(t, members[0])) > 0 })
 	for _, s := range members {
@@ -197,8 +196,8 @@ func accused(t *testing.T, members []*Server, victims ...uint64) {
 			return err != nil && strings.Contains(err.Error(), "etcdserver: corrupt cluster")
 		})
 		raised := alarms(t, s)
-		if len(raised) != 1 || !slices.Contains(victims, raised[0].MemberID) || raised[0].Alarm != pb.AlarmType_CORRUPT {
-			t.Errorf("alarms at %s: %v, want one of %x", s.Kind, raised, victims)
+		if len(raised) != 1 || raised[0].MemberID != victim || raised[0].Alarm != pb.AlarmType_CORRUPT {
+			t.Errorf("alarms at %s: %v, want %x", s.Kind, raised, victim)
 		}
 	}
 }
@@ -220,14 +219,17 @@ func TestAHashOfACompactionAccusesTheMemberWhoseDataIsOther(t *testing.T) {
 			flags = append(flags, "--feature-gates=CompactHashCheck=true")
 		}
 		members := altered(t, sound, victim, flags...)
-		members[2].Restart(t)
 		answer, err := client(t, members[0]).Get(soon(t), "k0")
 		require.NoError(t, err)
 		if _, err := client(t, members[0]).Compact(soon(t), answer.Header.Revision-1); err != nil {
 			t.Fatal(err)
 		}
-		// Nobody, that is the cluster, when one member has compacted late: without it there is no majority.
-		accused(t, members, id(t, members[2]), 0)
+		// While a sound member lacks its hash, there is no majority, and a leader would accuse the whole cluster first.
+		for _, s := range members[:2] {
+			Eventually(t, "the hash of the compaction", func() bool { return strings.Contains(s.Log(), "storing new hash") })
+		}
+		members[2].Restart(t)
+		accused(t, members, id(t, members[2]))
 	})
 }
 
