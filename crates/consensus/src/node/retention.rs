@@ -46,14 +46,14 @@ impl Node {
         self.stored = Some(index);
     }
 
-    /// Lets a leader retain all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log
+    /// Lets a leader retain all entries that a follower lacks, also beyond [`crate::Config::catch_up_entries`], while the log
     /// in memory is at most `bytes_max`.
     pub fn set_backlog_bytes_max(&mut self, bytes_max: usize) {
         self.raw.mut_store().backlog_bytes_max = bytes_max;
     }
 
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
-    /// memory, see [`Config::catch_up_entries`].
+    /// memory, see [`crate::Config::catch_up_entries`].
     pub fn applied(&mut self, index: u64) {
         self.raw.advance_apply_to(index);
         self.advance_holds(index);
