@@ -47,7 +47,9 @@ func TestAcknowledgedWritesOutliveKillsOfTheApiserverAndOfTheStore(t *testing.T)
 		c.ExpectWitnessed(killed, w)
 		c.ExpectWitnessed(alive, w)
 		if alive.opened != 1 || alive.relists != 0 {
-			c.Errorf("the watch at the apiserver that lived was opened %d times", alive.opened)
+			slow, err := second.Metric(c.Context(), "apiserver_terminated_watchers_total", `"configmaps"`)
+			c.Errorf("the watch at the apiserver that lived was opened %d times; it has closed %v slow watchers (%v), and has reset %d caches",
+				alive.opened, slow, err, strings.Count(second.Log(), "Terminating all watchers"))
 		}
 		expectHealthToFollow(c)
 		c.ForgiveComplaints() // the store was gone

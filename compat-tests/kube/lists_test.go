@@ -187,7 +187,11 @@ func TestDeleteCollectionRemovesAThousandObjectsAndNoOthers(t *testing.T) {
 			kept["metadata"].(Object)["labels"] = Object{"keep": "yes"}
 			version := textAt(c.Must(http.StatusCreated, http.MethodPost, r.path(c), kept), "metadata", "resourceVersion")
 			watch := c.Watch(query(r.path(c), "resourceVersion", version))
-			c.Must(http.StatusOK, http.MethodDelete, query(r.path(c), "labelSelector", "keep!=yes"), nil)
+			// This is a thousand writes, so only the apiserver's timeout applies.
+			answer, err := c.Apiserver().Ask(c.T.Context(), http.MethodDelete, query(r.path(c), "labelSelector", "keep!=yes"), nil)
+			if err != nil || answer.Code != http.StatusOK {
+				c.Fatalf("%s: %v %d %.600s", r.name, err, answer.Code, answer.Body)
+			}
 			gone := map[string]bool{}
 			for len(gone) < 1000 {
 				event := c.Next(watch)

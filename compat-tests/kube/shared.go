@@ -27,6 +27,8 @@ var (
 	// Plain is as most are; the apiserver asks for sizes and counts more often than by itself.
 	Plain = &SharedCluster{options: Options{Flags: []string{
 		"--etcd-db-metric-poll-interval=1s", "--etcd-count-metric-poll-period=2s",
+		// One request deletes a thousand objects, with a sync after each.
+		"--request-timeout=5m",
 	}}}
 	// Compacting has an apiserver that compacts every two seconds what is older than that.
 	Compacting = &SharedCluster{options: Options{Flags: []string{"--etcd-compaction-interval=2s"}}}
