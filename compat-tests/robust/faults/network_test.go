@@ -90,9 +90,14 @@ func (h *host) inside(command ...string) []string {
 	return slices.Concat([]string{"nsenter", "--net", "--target", fmt.Sprint(h.holder.Pid())}, command)
 }
 
-// filter replaces the rule of nftables for packets that arrive. An empty rule lets all pass.
-func (h *host) filter(rule string) {
-	run(h.t, "flush ruleset\ntable ip faults {\nchain input {\ntype filter hook input priority 0\n"+rule+"\n}\n}\n", h.inside("nft", "-f", "-")...)
+// filter replaces all rules of nftables by one for packets that arrive.
+func (h *host) filter(rule string) { h.filterBothWays(rule, pass) }
+
+// filterBothWays replaces the rules for packets that arrive and for those that leave, in one step.
+func (h *host) filterBothWays(in, out string) {
+	const chain = "chain %s {\ntype filter hook %[1]s priority 0\n%s\n}\n"
+	chains := fmt.Sprintf(chain, "input", in) + fmt.Sprintf(chain, "output", out)
+	run(h.t, "flush ruleset\ntable ip faults {\n"+chains+"}\n", h.inside("nft", "-f", "-")...)
 }
 
 // throttle limits what arrives from peers to 500 KB a second.

@@ -210,11 +210,12 @@ func restartAfter(change func(c *cluster)) func(c *cluster) {
 	}
 }
 
+// fallBehind opens both directions at once. A connection that is attempted between two steps would wait for a second.
 func fallBehind(c *cluster) {
-	c.filterLinks(refuse, refuse)
+	c.target.filterBothWays("iifname peers "+refuse, "oifname peers "+refuse)
 	writeBulk(c)
 	c.waitUntil(absence)
-	reconnect(c)
+	c.target.filter(pass)
 }
 
 // writeBulk writes 400 entries with 4 MB, which take eight seconds on a throttled link.

@@ -90,7 +90,8 @@ func startWorkload(c *cluster) *workload {
 		w.groups = append(w.groups, &group{workload: w, kind: k, givenUp: map[int64]time.Time{}})
 	}
 	c.must("the first pulse", w.pulse)
-	w.repeat(pulsesPerSecond, func(ctx context.Context, _ int) { _ = w.pulse(ctx) })
+	// Only an acknowledged pulse can be late. Without the retry, a server that loses writes in an election has fewer of them.
+	w.repeat(pulsesPerSecond, func(ctx context.Context, _ int) { _ = retry(ctx, w.pulse) })
 	w.startClients()
 	return w
 }
