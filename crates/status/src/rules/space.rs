@@ -25,9 +25,9 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
                 let probe = &member.filter(|it| it.responds()).or_else(|| facts.cluster.responding().next())?.probe;
                 no_space(Finding::new("alarm-nospace", Critical, format!("{head}: the cluster takes no new data.")), probe)
             }
-            _ => Finding::new("alarm-corrupt", Critical, format!("{head}: the cluster refuses reads and writes of keys."))
+            _ => Finding::new("alarm-corrupt", Critical, format!("{head}: the cluster refuses writes, and reads can return wrong data."))
                 .evidence("The status of the members lists this alarm.")
-                .advise("Compare the members, replace the one that differs, and then run etcdctl alarm disarm.", "etcdctl endpoint hashkv --cluster"),
+                .advise("Compare the members, remove the one that differs, and run etcdctl alarm disarm. Then add that member again, without its data.", "etcdctl endpoint hashkv --cluster"),
         };
         Some(member.into_iter().fold(finding, Finding::at))
     };
