@@ -1,5 +1,5 @@
 # A sample for `etched --config-file etched.yaml`. The keys are etcd's. With a config file, the server ignores all other
-# flags and variables, except ETCD_ROOT_PASSWORD. Remove the # before a key to use it.
+# flags and their variables. Remove the # before a key to use it.
 #
 # For the systemd unit, copy this file to /etc/etched.yaml, and put ETCD_CONFIG_FILE=/etc/etched.yaml into /etc/etched.env.
 #
