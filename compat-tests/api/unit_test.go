@@ -2,6 +2,8 @@ package api
 
 import (
 	"context"
+	"crypto/sha256"
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
@@ -36,6 +38,14 @@ var (
 	sampleSetting = regexp.MustCompile(`(?m)^(ETCD_\w+=.+)$`)
 	sampleChoice  = regexp.MustCompile(`(?m)^#?(ETCD_\w+=.+)$`)
 )
+
+func TestThePackagedSettingsAreThoseOfAllReleases(t *testing.T) {
+	const released = "40adf3011c20875be03d1b3e553b51630e00ad069c4287e5fd1480d78ddb4210"
+	sample, err := os.ReadFile(sampleFile)
+	require.NoError(t, err)
+	require.Equal(t, released, fmt.Sprintf("%x", sha256.Sum256(sample)),
+		"after any change of this file, dpkg stops the upgrade of each machine with its own settings, and asks a question")
+}
 
 func TestTheUnitServesWithTheSampleOfSettings(t *testing.T) {
 	t.Parallel()
