@@ -137,15 +137,17 @@ fn a_file_without_leases_does_not_seem_to_have_other_readers() {
 
 /// Root may write to any file, so there it tests the usual way to open one.
 #[test]
-fn a_protected_file_is_locked_by_its_reader_until_the_close() {
+fn a_server_and_the_reader_of_a_protected_file_exclude_each_other() {
     let file = tempfile::NamedTempFile::new().unwrap();
+    let server = FileMedium::new(file.path()).open_main().unwrap().unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o400)).unwrap();
     let open = |()| ReadOnlyMedium::new(file.path()).open_main().unwrap().unwrap();
     let [first, second] = [(); 2].map(open);
     assert!(first.try_lock_range(Unbounded, Unbounded).unwrap());
-    assert!(!second.try_lock_range(Unbounded, Unbounded).unwrap());
+    assert!(!server.try_lock_range(Unbounded, Unbounded).unwrap());
     first.close().unwrap();
-    assert!(second.try_lock_range(Unbounded, Unbounded).unwrap());
+    assert!(server.try_lock_range(Unbounded, Unbounded).unwrap());
+    assert!(!second.try_lock_range(Unbounded, Unbounded).unwrap());
 }
 
 #[test]
