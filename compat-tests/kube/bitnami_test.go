@@ -159,6 +159,7 @@ func TestVolumesOfBitnamiWithEtcd35MoveToTheChartAndBackPodByPod(t *testing.T) {
 // BITNAMI_CHARTS has the paths of Bitnami's charts, with commas. Kubernetes's controllers replace the pods, which do not run.
 func TestAReleaseOfBitnamiKeepsItsClaimsServiceAndPassword(t *testing.T) {
 	harness.Needs(t, "$BITNAMI_CHARTS")
+	t.Parallel()
 	onEach(t, []harness.Kind{harness.Etched}, func(c *Case) {
 		manager := &process{program: filepath.Join(filepath.Dir(program("kube-apiserver")), "kube-controller-manager"),
 			logFile: filepath.Join(c.dir, "manager.log"), flags: []string{"--kubeconfig=" + c.kubeconfig(c, "manager", c.admin),

@@ -53,12 +53,18 @@ func needsRangeStream(t *testing.T) {
 // OnOwn runs the body on a fresh cluster of each kind.
 func OnOwn(t *testing.T, options Options, body func(c *Case)) {
 	t.Helper()
+	t.Parallel()
+	OnOwnAlone(t, options, body)
+}
+
+// OnOwnAlone is OnOwn while no other test of this package runs.
+func OnOwnAlone(t *testing.T, options Options, body func(c *Case)) {
+	t.Helper()
 	onEach(t, kinds, body, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) })
 }
 
 func onEach(t *testing.T, kinds []harness.Kind, body func(*Case), cluster func(*testing.T, harness.Kind) *Cluster) {
 	t.Helper()
-	t.Parallel()
 	notes := map[harness.Kind][]string{}
 	for _, kind := range kinds {
 		t.Run(string(kind), func(sub *testing.T) {

@@ -54,6 +54,7 @@ func TestAnApiserverAtAFollowerDoesNotNoticeThatTheLeaderIsKilled(t *testing.T) 
 		measured = []harness.Kind{harness.Etched}
 	}
 	cluster := func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, Options{Members: 3}) }
+	t.Parallel()
 	onEach(t, measured, func(c *Case) {
 		var running sync.WaitGroup
 		var ends atomic.Bool

@@ -14,7 +14,8 @@ const writesBetweenKills = 150
 func TestAcknowledgedWritesOutliveKillsOfTheApiserverAndOfTheStore(t *testing.T) {
 	// It is also how long an apiserver that is stopped waits for the watches that are open.
 	options := Options{Apiservers: 2, Flags: []string{"--request-timeout=10s"}}
-	OnOwn(t, options, func(c *Case) {
+	// An apiserver that lacks CPU time closes its watches as too slow.
+	OnOwnAlone(t, options, func(c *Case) {
 		first, second := c.Apiservers[0], c.Apiservers[1]
 		c.AwaitPeers()
 		version := c.List(c.ConfigMaps()).Metadata.ResourceVersion

@@ -32,6 +32,7 @@ func onEtcd35(t *testing.T, release harness.Kind, options Options, body func(c *
 	harness.Needs(t, string(release))
 	options.Secured, options.Flags = true, []string{"--request-timeout=10s"}
 	options.StoreFlags = append(options.StoreFlags, "--experimental-initial-corrupt-check=true", "--snapshot-count=10000")
+	t.Parallel()
 	onEach(t, []harness.Kind{release}, body, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) })
 }
 

@@ -46,12 +46,14 @@ const pairPrefix = "/another/place"
 // On runs the body on the shared cluster of each kind, beside other tests.
 func (s *SharedCluster) On(t *testing.T, body func(c *Case)) {
 	t.Helper()
+	t.Parallel()
 	onEach(t, kinds, body, s.get)
 }
 
 // OnEtched runs the body only on the shared cluster of etched. It is for bodies that test no store.
 func (s *SharedCluster) OnEtched(t *testing.T, body func(c *Case)) {
 	t.Helper()
+	t.Parallel()
 	onEach(t, []harness.Kind{harness.Etched}, body, s.get)
 }
 
