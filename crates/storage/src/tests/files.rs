@@ -139,15 +139,16 @@ fn a_file_without_leases_does_not_seem_to_have_other_readers() {
 #[test]
 fn a_server_and_the_reader_of_a_protected_file_exclude_each_other() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let [early, late] = [(); 2].map(|()| file.reopen().unwrap());
+    let open = |()| redb::backends::FileBackend::new(file.reopen().unwrap()).unwrap();
+    let [early, late] = [(); 2].map(open);
     fs::set_permissions(&file, fs::Permissions::from_mode(0o400)).unwrap();
     let open = |()| ReadOnlyMedium::new(file.path()).open_main().unwrap().unwrap();
     let [first, second] = [(); 2].map(open);
     assert!(first.try_lock_range(Unbounded, Unbounded).unwrap());
-    let refused = redb::Builder::new().create_file(early);
+    let refused = redb::Builder::new().create_with_backend(early);
     assert!(matches!(refused, Err(redb::DatabaseError::DatabaseAlreadyOpen)));
     first.close().unwrap();
-    let _server = redb::Builder::new().create_file(late).unwrap();
+    let _server = redb::Builder::new().create_with_backend(late).unwrap();
     assert!(!second.try_lock_range(Unbounded, Unbounded).unwrap());
 }
 
