@@ -119,6 +119,37 @@ fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
 }
 
 #[test]
+fn a_leader_loses_packets_if_its_followers_pause_longer_than_itself() {
+    let cases: [([&[u64]; 3], &str); 7] = [
+        ([&[228, 210], &[233, 231, 238, 187], &[263, 228, 353, 241]], "link-slow m1"),
+        ([&[], &[262, 249], &[241, 183]], "link-slow m1"),
+        ([&[], &[1478], &[236, 303]], "link-slow m1"),
+        // A load, an election, a defragmentation of each follower, and two pauses of one follower.
+        ([&[200, 300, 250], &[240, 330, 290], &[260, 350, 270]], ""),
+        ([&[1200], &[1200, 200], &[1300]], ""),
+        ([&[], &[900], &[900]], ""),
+        ([&[], &[], &[400, 400]], ""),
+    ];
+    for (pauses, wanted) in cases {
+        let probes = [1, 2, 3].map(|id: u8| Probe {
+            reads: calls(&[&[1], pauses[usize::from(id) - 1]].concat()),
+            ..serving(id.into(), "")
+        });
+        assert_eq!(found(&report("m", probes)), wanted, "{pauses:?}");
+    }
+}
+
+#[test]
+fn a_short_pause_of_a_read_extends_the_observation() {
+    for (reads, wanted) in [([1, 20], true), ([300, 320], true), ([1, 100], false)] {
+        let third = Probe { reads: calls(&reads), ..serving(3, "") };
+        let probes = vec![serving(1, ""), serving(2, ""), third];
+        let cluster = Cluster::new(Some(&list("m", &[1, 2, 3])), probes);
+        assert_eq!(crate::rules::is_calm(&cluster), wanted, "{reads:?}");
+    }
+}
+
+#[test]
 fn what_was_not_seen_is_not_healthy() {
     let unreachable = Probe { url: "http://m3:1".to_owned(), ..Probe::default() };
     let other_server = Probe { url: unreachable.url.clone(), ..serving(9, "") };

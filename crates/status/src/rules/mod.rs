@@ -10,7 +10,7 @@ mod speed;
 mod unseen;
 
 use crate::cluster::{Cluster, Member};
-use crate::probe::{LOCAL_PAUSE, Probe, READ_PAUSE};
+use crate::probe::{LOCAL_PAUSE, Probe};
 use crate::report::{Finding, Health, Report, Row, Severity};
 use crate::state::State;
 use crate::text::printable;
@@ -62,7 +62,8 @@ pub(crate) fn is_calm(cluster: &Cluster) -> bool {
         !probe.span().is_zero()
             && probe.local.times.iter().all(|time| *time < LOCAL_PAUSE)
             && probe.local.pauses(LOCAL_PAUSE).is_empty()
-            && probe.reads.pauses(READ_PAUSE).is_empty()
+            // The next heartbeat often shows TCP a loss before its timeout does.
+            && probe.reads.pauses(LOCAL_PAUSE).is_empty()
             && !speed::may_have_slow_disk(probe)
             && !probe.has_stuck_proposals()
             && cluster.leader().is_some_and(|id| id == member.id() || probe.hears(id))

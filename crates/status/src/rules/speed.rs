@@ -58,24 +58,32 @@ fn slow_disk(member: &Member) -> Option<Finding> {
     )
 }
 
-/// Describes the pauses of these calls, if they fill one of this many `parts` of the observation.
-fn pauses(probe: &Probe, calls: &Calls, margin: Duration, parts: u32) -> Option<String> {
+/// Describes the pauses of these calls, if they fill half of the observation.
+fn pauses(probe: &Probe, calls: &Calls, margin: Duration) -> Option<String> {
     let pauses = calls.pauses(margin);
-    let (sum, all) = (pauses.iter().sum::<Duration>(), probe.age + probe.own_delay);
     // Few pauses fit into the observation if they are so long that no read completes.
     let needed = if probe.reads.succeed() { PAUSES_MIN } else { 2 };
-    (pauses.len() >= needed && sum >= probe.own_delay + all / parts).then(|| {
-        format!(
-            "paused {} times, for {:.1} of {:.1} s",
-            pauses.len(),
-            sum.as_secs_f64(),
-            all.as_secs_f64()
-        )
-    })
+    (pauses.len() >= needed && fills(probe, pauses.iter().sum(), 2))
+        .then(|| describe(probe, &pauses))
+}
+
+/// Whether `time` is at least one of this many `parts` of the observation, beyond the delay of this process.
+fn fills(probe: &Probe, time: Duration, parts: u32) -> bool {
+    time >= probe.own_delay + (probe.age + probe.own_delay) / parts
+}
+
+fn describe(probe: &Probe, pauses: &[Duration]) -> String {
+    let (sum, all) = (pauses.iter().sum::<Duration>(), probe.age + probe.own_delay);
+    format!(
+        "paused {} times, for {:.1} of {:.1} s",
+        pauses.len(),
+        sum.as_secs_f64(),
+        all.as_secs_f64()
+    )
 }
 
 fn starved(member: &Member) -> Option<Finding> {
-    let pauses = pauses(&member.probe, &member.probe.local, LOCAL_PAUSE, 2)?;
+    let pauses = pauses(&member.probe, &member.probe.local, LOCAL_PAUSE)?;
     Some(slow_member(
         member,
         format!("Calls that need neither its disk nor another member {pauses}."),
@@ -108,26 +116,47 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     if followers.len() < 2 {
         return Vec::new();
     }
-    let count = |member: &Member| {
-        let Probe { reads, local, .. } = &member.probe;
-        reads.pauses(READ_PAUSE).len().saturating_sub(local.pauses(READ_PAUSE).len())
+    // A load or an election delays all members alike.
+    let shared = followers.iter().chain(&leader).map(|it| link_pauses(it).1).min();
+    let excess = |member: &Member| link_pauses(member).1.saturating_sub(shared.unwrap_or_default());
+    let count = |member: &Member| link_pauses(member).0;
+    let is_slow = |member: &Member| {
+        let probe = &member.probe;
+        count(member) >= PAUSES_MIN
+            && (fills(probe, excess(member), 8)
+                || pauses(probe, &probe.reads, READ_PAUSE).is_some())
     };
-    let fewest = followers.iter().chain(&leader).map(|it| count(it)).min().unwrap_or(0);
-    // The leader is the common end of all links.
-    let are_all_slow = followers.iter().all(|it| count(it) > 0);
-    let common = leader.first().copied().filter(|_| are_all_slow);
-    let findings = followers.iter().copied().filter(|it| count(it) >= PAUSES_MIN).filter_map(|member| {
-        // A load delays all members alike, so fewer pauses are enough if another member has hardly any.
-        let parts = if 4 * fewest <= count(member) { 8 } else { 2 };
-        let pauses = pauses(&member.probe, &member.probe.reads, READ_PAUSE, parts)?;
-        let others = if are_all_slow { " They pause at each follower." } else { "" };
-        Some(
-            Finding::for_member("link-slow", Warning, common.unwrap_or(member), "exchanges messages with the others slowly")
-                .evidence(format!("Linearizable reads at {} {pauses}, but local calls did not.{others}", member.name()))
-                .advise("On its machine, look for lost packets, a saturated link and slow requests in its log.", "ss -ti"),
+    let Some(leader) = leader.first().filter(|_| followers.iter().all(|it| count(it) > 0)) else {
+        return followers.iter().filter(|it| is_slow(it)).map(|it| slow_link(it, it)).collect();
+    };
+    // The leader is the common end of all links, so the pauses of its followers count together.
+    let is_leader_slow = followers.iter().any(|it| is_slow(it))
+        || followers.iter().any(|it| count(it) > 1)
+            && fills(&leader.probe, followers.iter().map(|it| excess(it)).sum(), 8);
+    let worst = followers.iter().max_by_key(|it| count(it)).filter(|_| is_leader_slow);
+    worst.map(|follower| slow_link(leader, follower)).into_iter().collect()
+}
+
+/// How much more often, and how much longer, the member's linearizable reads have paused than its local calls.
+fn link_pauses(member: &Member) -> (usize, Duration) {
+    let [reads, local] = [&member.probe.reads, &member.probe.local].map(|it| it.pauses(READ_PAUSE));
+    let longer = reads.iter().sum::<Duration>().saturating_sub(local.iter().sum());
+    (reads.len().saturating_sub(local.len()), longer)
+}
+
+/// The reads at `follower` are the evidence against `member`, which is that follower or its leader.
+fn slow_link(member: &Member, follower: &Member) -> Finding {
+    let pauses = describe(&follower.probe, &follower.probe.reads.pauses(READ_PAUSE));
+    let others = if member.id() == follower.id() { "" } else { " They pause at each follower." };
+    Finding::for_member("link-slow", Warning, member, "exchanges messages with the others slowly")
+        .evidence(format!(
+            "Linearizable reads at {} {pauses}, but local calls did not.{others}",
+            follower.name()
+        ))
+        .advise(
+            "On its machine, look for lost packets, a saturated link and slow requests in its log.",
+            "ss -ti",
         )
-    });
-    findings.take(if common.is_some() { 1 } else { followers.len() }).collect()
 }
 
 /// The address, requests and bytes in a second of the busiest client. etcd counts only all clients together.
@@ -165,7 +194,7 @@ fn flood(member: &Member, is_explained: bool) -> Option<Finding> {
     let (who, requests, bytes) = busiest(probe).filter(|client| load(client) >= 1.0)?;
     let queued = probe.lasting("etcd_server_proposals_pending");
     let harm =
-        pauses(probe, &probe.reads, LOCAL_PAUSE, 2).map(|pauses| format!(" Other reads {pauses}."));
+        pauses(probe, &probe.reads, LOCAL_PAUSE).map(|pauses| format!(" Other reads {pauses}."));
     let harm =
         harm.or_else(|| (queued >= QUEUED_PROPOSALS).then(|| format!(" {queued} proposals wait.")));
     let severity = if harm.is_some() && !is_explained { Warning } else { Note };
