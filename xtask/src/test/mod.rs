@@ -47,7 +47,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let chosen = choose(&names)?;
     prepare()?;
     let began = Instant::now();
-    report(&Schedule::new(&chosen, !strict.is_empty()).run(), began)
+    report(&chosen, &Schedule::new(&chosen, !strict.is_empty()).run(), began)
 }
 
 /// `cargo xtask stress RUNS [STAGE...]`: builds once, and then repeats the tests of the gate, or of these stages, on a busy
@@ -62,13 +62,17 @@ pub(crate) fn stress(arguments: &[String]) -> Result<(), String> {
     let began = Instant::now();
     let built = Schedule::new(&chosen, false).build();
     if built.iter().any(|outcome| outcome.totals.failed > 0) {
-        return report(&built, began);
+        return report(&chosen, &built, began);
     }
     for run in 1..=runs {
         output::line("stress", &format!("== run {run} of {runs}"), true);
         let (schedule, began) = (Schedule::new(&chosen, false).for_busy_machine(), Instant::now());
         let outcomes = noise::during(|| schedule.run());
-        report(&outcomes.map_err(|error| format!("cannot keep the disk busy: {error}"))?, began)?;
+        report(
+            &chosen,
+            &outcomes.map_err(|error| format!("cannot keep the disk busy: {error}"))?,
+            began,
+        )?;
     }
     Ok(())
 }
@@ -80,13 +84,19 @@ fn prepare() -> Result<(), String> {
     Ok(())
 }
 
-fn report(outcomes: &[Outcome], began: Instant) -> Result<(), String> {
-    let is_left = |stage: &&Stage| outcomes.iter().all(|outcome| outcome.name != stage.name);
-    let left = STAGES.iter().filter(|stage| stage.set <= Set::All).filter(is_left);
-    let left: Vec<_> =
-        left.map(|stage| stage.name).filter(|name| !name.ends_with(PART_SUFFIX)).collect();
-    let sum = summary::print(outcomes, &left, began.elapsed());
+fn report(chosen: &[&Stage], outcomes: &[Outcome], began: Instant) -> Result<(), String> {
+    let jobs: Vec<_> = outcomes.iter().map(|outcome| outcome.name).collect();
+    let sum = summary::print(outcomes, &stages_left(chosen, &jobs), began.elapsed());
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
+}
+
+/// The stages of `all` that these jobs have not run. A stage can have all its tests in `timed`, which is the last job.
+fn stages_left(chosen: &[&Stage], jobs: &[&str]) -> Vec<&'static str> {
+    let has_run = |name: &str| {
+        jobs.contains(&name) || jobs.contains(&"timed") && chosen.iter().any(|it| it.name == name)
+    };
+    let all = STAGES.iter().filter(|stage| stage.set <= Set::All).map(|stage| stage.name);
+    all.filter(|name| !has_run(name) && !name.ends_with(PART_SUFFIX)).collect()
 }
 
 fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
@@ -144,5 +154,15 @@ mod tests {
         for stage in STAGES {
             assert!(page.contains(&format!("| `{}` |", stage.name)), "{}", stage.name);
         }
+    }
+
+    #[test]
+    fn a_stage_with_only_timed_tests_has_run_if_their_job_has() {
+        let is_left = |stage, jobs: &[&str]| {
+            stages_left(&choose(&[stage]).unwrap(), jobs).contains(&"faults")
+        };
+        assert!(!is_left("faults", &["server", "timed"]));
+        assert!(is_left("faults", &["server"]));
+        assert!(is_left("rust", &["rust", "timed"]));
     }
 }
