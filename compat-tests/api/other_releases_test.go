@@ -61,16 +61,17 @@ func TestKeysOnlyHasTheLeasesOfEtcd35(t *testing.T) {
 			require.NoError(t, err)
 		}
 		// The keys take 2 MB, so etched sends them in several windows. Then half of them get another lease.
-		for round := range 3 {
-			txn := then()
-			for i := range 100 {
+		// The transactions are small, because etcd 3.5 logs all keys of a slow one before it responds.
+		for batch := range 30 {
+			round, first, txn := batch/10, batch%10*10, then()
+			for i := first; i < first+10; i++ {
 				request := &pb.PutRequest{Key: fmt.Appendf(nil, "%010000d", 2*i+round%2), Value: []byte("v"), Lease: leases[(i+round)%4]}
 				txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: request}})
 			}
 			_, err := kv.Txn(t.Context(), txn)
 			require.NoError(t, err)
 		}
-		for _, request := range []*pb.RangeRequest{{}, {Limit: 5}, {Revision: 3}, {SortOrder: pb.RangeRequest_DESCEND}} {
+		for _, request := range []*pb.RangeRequest{{}, {Limit: 5}, {Revision: 21}, {SortOrder: pb.RangeRequest_DESCEND}} {
 			request.Key, request.RangeEnd, request.KeysOnly = []byte("0"), []byte("1"), true
 			plain, err := kv.Range(t.Context(), request)
 			require.NoError(t, err)
