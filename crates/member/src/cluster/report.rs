@@ -14,7 +14,8 @@ use crate::state::member::MemberState;
 const NOSPACE_ADVICE: &str = "delete keys and compact old revisions (etcdctl compact), or raise --quota-backend-bytes, \
                               or make space on a full disk; \
                               etcdctl defrag and etcdctl alarm disarm are needed only if the alarm then stays";
-const CORRUPT_ADVICE: &str = "compare the members (etcdctl endpoint hashkv), replace the one that differs, then etcdctl alarm disarm";
+const CORRUPT_ADVICE: &str = "compare the members (etcdctl endpoint hashkv), remove the one that differs, \
+                              run etcdctl alarm disarm, then add that member again with an empty data directory";
 
 /// Runs `work` without logging.
 pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {

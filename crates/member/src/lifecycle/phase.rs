@@ -243,7 +243,9 @@ impl Impairment {
             Self::Unpublished => ("unpublished", "has had no quorum since its start"),
             Self::NoLeader | Self::Electing => ("no_leader", "has no leader"),
             Self::CutOff => ("cut_off", "gets no responses from its leader"),
-            Self::Behind => ("behind", "does not apply committed writes; check its disk"),
+            Self::Behind => {
+                ("behind", "does not apply committed writes; check its disk and network")
+            }
             Self::Stalled => ("stalled", "applies no writes; check the disks of all members"),
             Self::Recovering => ("recovering", "catches up after an interruption"),
             Self::Defragmenting => ("defragmenting", "defragments its store"),
