@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -496,6 +497,29 @@ func TestASlowWatcherLosesNothing(t *testing.T) {
 				}
 				next++
 			}
+		}
+	})
+}
+
+func TestABurstOfLargeEventsThatIsNotReadOutlivesACompaction(t *testing.T) {
+	OnBoth(t, func(c *Case) {
+		const last = 101
+		// With a fixed window, the client's library buffers almost nothing.
+		stream, err := pb.NewWatchClient(c.Server.Dial(c, grpc.WithStaticStreamWindowSize(1<<16))).Watch(c.T.Context())
+		require.NoError(c, err)
+		require.NoError(c, stream.Send(CreateRequest(watchKey("k"))))
+		_, err = stream.Recv()
+		require.NoError(c, err)
+		for range last - 1 {
+			c.Put("k", string(make([]byte, 50_000)))
+		}
+		_, err = c.KV.Compact(c.T.Context(), &pb.CompactionRequest{Revision: last})
+		require.NoError(c, err)
+		for revision := int64(2); revision <= last; revision++ {
+			response, err := stream.Recv()
+			require.NoError(c, err)
+			require.False(c, response.Canceled, "before revision %d", revision)
+			require.Equal(c, revision, response.Events[0].Kv.ModRevision)
 		}
 	})
 }

@@ -20,7 +20,8 @@
 //! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
 //! 4. An outbox has events of at most twice its limit and two revisions, for any behaviour of the client. Answers to
 //!    the client's requests come in addition, so the caller asks [`Stream::poll_capacity`] before it reads the next
-//!    request. [`Hub::enable_spill`] also limits the memory of large revisions.
+//!    request. [`Hub::set_reserve`] allows more for all outboxes together, and [`Hub::enable_spill`] also limits the
+//!    memory of large revisions.
 //!
 //! This crate does not use gRPC, a runtime or a clock. Its callers have the threads and the timers.
 
@@ -32,6 +33,7 @@ mod hub;
 mod index;
 mod interval;
 mod outbox;
+mod reserve;
 mod slab;
 mod spill;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! hub (under its lock) ── push / offer ──> queue ── poll_responses ──> network thread ──> client
-//!                                            │ at or above the limit: `offer` refuses
+//!                                            │ at the limit, and no reserve is left for it: `offer` refuses
 //!                                            └ below half of it: the reader of the queue tells the hub
 //! ```
 //! The queue holds small items. Its reader makes the replies, and splits them when the client asked for fragments. Lock
@@ -19,6 +19,7 @@ use etched_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use etched_proto::raw::{RawWatchResponse, Wire};
 
 use super::event::field_len;
+use super::reserve::Reserve;
 use super::spill::{SpillBuffer, SpillableEvents};
 
 /// A large response without its events, and a handle to those events.
@@ -28,7 +29,7 @@ pub type SpillableResponse = (WatchResponse, SpillableEvents);
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// A stream with this many queued bytes is slow. Its watchers then wait until half of these bytes are sent, and
-    /// read their events from the store. A single response may be larger.
+    /// read their events from the store. A single response may be larger, and the hub's reserve can add more.
     pub outbox_bytes: usize,
     /// If a watcher asked for fragments, answers of at least this encoded size are split. In etcd this is the request
     /// limit plus 512 KiB.
@@ -106,6 +107,7 @@ pub(super) enum Events {
 pub(super) struct Outbox {
     limits: Limits,
     spill_buffer: Option<Arc<SpillBuffer>>,
+    reserve: Arc<Reserve>,
     state: Mutex<State>,
 }
 
@@ -113,6 +115,12 @@ pub(super) struct Outbox {
 struct State {
     queue: VecDeque<Item>,
     bytes: usize,
+    /// The part of `bytes` that is above the limit.
+    reserved: usize,
+    /// Whether `offer` has refused an item since the last creation or cancellation.
+    has_overflowed: bool,
+    /// Whether the catch-up may use the reserve.
+    reads_ahead: bool,
     events: usize,
     events_taken: u64,
     closed: bool,
@@ -131,8 +139,12 @@ pub(super) struct Drained {
 }
 
 impl Outbox {
-    pub(super) fn new(limits: Limits, spill_buffer: Option<Arc<SpillBuffer>>) -> Self {
-        Self { limits, spill_buffer, state: Mutex::default() }
+    pub(super) fn new(
+        limits: Limits,
+        spill_buffer: Option<Arc<SpillBuffer>>,
+        reserve: Arc<Reserve>,
+    ) -> Self {
+        Self { limits, spill_buffer, reserve, state: Mutex::default() }
     }
 
     /// Queues an item, even if the stream is full.
@@ -144,7 +156,7 @@ impl Outbox {
     pub(super) fn offer(&self, item: Item, wakes: &mut WakeList) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
-            state.capacity_wanted = true;
+            (state.capacity_wanted, state.has_overflowed) = (true, true);
             return false;
         }
         self.put(&mut state, item, wakes);
@@ -159,23 +171,48 @@ impl Outbox {
         }
     }
 
-    /// Whether the stream is full. If it is, the hub gets a message when there is capacity.
-    pub(super) fn register_if_full(&self) -> bool {
+    /// Whether the stream is full for an unsynced watcher. If it is, the hub gets a message when there is capacity.
+    ///
+    /// Only a watcher that is alone in its stream uses the reserve, because others would wait behind its old events.
+    /// It must also have been synced, because a client that reconnects creates its watchers one after the other.
+    pub(super) fn register_if_full(&self, is_alone: bool) -> bool {
         let mut state = self.state.lock();
-        let full = self.is_full(&state);
+        state.reads_ahead = is_alone && state.has_overflowed;
+        let full = self.catch_up_capacity(&state) == 0;
         state.capacity_wanted |= full;
         full
     }
 
-    /// Bytes that may be added before the stream is full.
+    /// Bytes that one round of the catch-up may add.
     pub(super) fn capacity(&self) -> usize {
-        self.limits.outbox_bytes.saturating_sub(self.state.lock().bytes)
+        self.catch_up_capacity(&self.state.lock())
     }
 
-    /// Closes the stream. Waiting responses can still be taken out, but nothing can be added.
+    pub(super) fn reads_ahead(&self) -> bool {
+        self.may_read_ahead(&self.state.lock())
+    }
+
+    /// The revision of the next response, if it has events and later ones wait in the reserve.
+    pub(super) fn lagging_revision(&self) -> Option<i64> {
+        let state = self.state.lock();
+        match state.queue.front().filter(|_| state.ends_in_reserve())? {
+            Item::Events { revision, .. } | Item::Spillable(revision, _) => Some(*revision),
+            Item::Control(..) | Item::Progress { .. } => None,
+        }
+    }
+
+    /// Closes the stream. Waiting responses can still be taken out, but nothing can be added. Those in the reserve are
+    /// dropped, so that a slow client does not delay a stop. It gets them when it resumes.
     pub(super) fn close(&self, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         state.closed = true;
+        while state.ends_in_reserve()
+            && let Some(item) = state.queue.pop_back()
+        {
+            state.bytes -= item.cost();
+            state.events -= item.events();
+            self.update_reserve(&mut state);
+        }
         wakes.0.extend(state.reader.take().map(|waker| (self.limits.group, waker)));
         wakes.0.extend(state.requester.take().map(|waker| (self.limits.group, waker)));
     }
@@ -224,13 +261,36 @@ impl Outbox {
         Poll::Ready(())
     }
 
+    /// While watchers wait for capacity, the others get no reserve, so that the queue becomes short again.
     fn is_full(&self, state: &State) -> bool {
         state.bytes >= self.limits.outbox_bytes.max(1)
+            && (state.capacity_wanted || !self.has_reserve(state))
+    }
+
+    fn may_read_ahead(&self, state: &State) -> bool {
+        state.reads_ahead && self.has_reserve(state)
+    }
+
+    fn has_reserve(&self, state: &State) -> bool {
+        self.reserve.has_capacity(state.queue.len(), state.reserved)
+    }
+
+    fn catch_up_capacity(&self, state: &State) -> usize {
+        let limit = self.limits.outbox_bytes.max(1);
+        if self.may_read_ahead(state) { limit } else { limit.saturating_sub(state.bytes) }
+    }
+
+    fn update_reserve(&self, state: &mut State) {
+        let excess = state.bytes.saturating_sub(self.limits.outbox_bytes);
+        self.reserve.resize(&mut state.reserved, excess);
     }
 
     fn put(&self, state: &mut State, item: Item, wakes: &mut WakeList) {
         if state.closed {
             return;
+        }
+        if matches!(item, Item::Control(..)) {
+            (state.has_overflowed, state.reads_ahead) = (false, false);
         }
         let cost = item.cost();
         state.events += item.events();
@@ -251,6 +311,7 @@ impl Outbox {
                 state.queue.push_back(item);
             }
         }
+        self.update_reserve(state);
         wakes.0.extend(state.reader.take().map(|waker| (self.limits.group, waker)));
     }
 
@@ -274,14 +335,28 @@ impl Outbox {
             }
         }
         state.bytes -= taken;
+        self.update_reserve(state);
         if state.queue.is_empty() && state.queue.capacity() > QUEUE_CAPACITY_MAX {
             state.queue = VecDeque::new();
         }
-        let low = state.bytes <= self.limits.outbox_bytes / 2;
+        let low = state.bytes <= self.limits.outbox_bytes / 2 || self.may_read_ahead(state);
         let capacity_made = low && std::mem::take(&mut state.capacity_wanted);
         let requester = if low { state.requester.take() } else { None };
         let open = !state.closed || !items.is_empty();
         (Drained { open, capacity_freed: capacity_made }, requester)
+    }
+}
+
+impl State {
+    /// Whether the last response is wholly above the limit.
+    fn ends_in_reserve(&self) -> bool {
+        self.queue.back().is_some_and(|item| item.cost() <= self.reserved)
+    }
+}
+
+impl Drop for Outbox {
+    fn drop(&mut self) {
+        self.reserve.resize(&mut self.state.get_mut().reserved, 0);
     }
 }
 

@@ -73,6 +73,12 @@ impl Memory {
         }
     }
 
+    /// The bytes that slow watch streams may queue beyond their own limits.
+    pub(crate) fn watch_reserve(&self) -> usize {
+        const BYTES_MAX: usize = 64 << 20;
+        self.limit.map_or(BYTES_MAX, |limit| BYTES_MAX.min(limit / 64))
+    }
+
     /// The limits for large events. Without a memory limit, they all stay in memory.
     pub(crate) fn spill_limits(&self) -> Option<SpillLimits> {
         let outboxes = self.events;

@@ -75,6 +75,7 @@ impl Api {
     pub fn new(member: Arc<MemberState>) -> Self {
         let (memory, spill) =
             (Memory::new(member.raft.budgets), SpillFile::new(Arc::downgrade(&member)));
+        member.hub.set_reserve(memory.watch_reserve());
         if let Some(limits) = memory.spill_limits() {
             member.hub.enable_spill(limits, spill.clone());
         }

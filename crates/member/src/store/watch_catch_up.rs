@@ -4,7 +4,7 @@
 //! these threads too. So the next round begins only after the network threads have sent the events of this one. While
 //! there are writes, a pause follows that is as long as the round. So catching up takes at most half of the time of a
 //! network thread, in pieces of [`Budget::sent`] bytes, and less on a busy machine. It never stops altogether, because
-//! a pause is at most [`PAUSE_MAX`] long.
+//! a pause is at most [`PAUSE_MAX`] long. No pause follows an [urgent](etched_watch::RoundOutcome::is_urgent) round.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -42,7 +42,7 @@ pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), Unreadable
             if !round.more {
                 break;
             }
-            if writes.are_recent(&shared.raft.status) {
+            if writes.are_recent(&shared.raft.status) && !round.is_urgent {
                 std::thread::sleep(began.elapsed().min(PAUSE_MAX));
             }
         }

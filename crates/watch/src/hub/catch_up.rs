@@ -55,12 +55,14 @@ impl Default for Budget {
 }
 
 /// The result of a round.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RoundOutcome {
     /// Whether a watcher was served.
     pub worked: bool,
     /// Whether there is more to do at once.
     pub more: bool,
+    /// Whether all its watchers have fallen behind the writes, and use the reserve. A pause would increase their lag.
+    pub is_urgent: bool,
     /// Streams that have something to send.
     pub wakes: WakeList,
 }
@@ -92,9 +94,8 @@ impl CatchUp {
             spill_buffer.spill_excess();
         }
         let begun = self.hub.lock().begin_round(budget);
-        let Some(mut round) = begun else {
-            return Ok(RoundOutcome { worked: false, more: false, wakes: WakeList::default() });
-        };
+        let Some(mut round) = begun else { return Ok(RoundOutcome::default()) };
+        let is_urgent = round.is_urgent;
         let read = round.read(history, budget);
         // This is read after the scan. If any record of the scan was removed, this revision is above the start of the
         // scan.
@@ -109,6 +110,7 @@ impl CatchUp {
         inner.finish_round(round, history, &mut wakes)?;
         Ok(RoundOutcome {
             worked: true,
+            is_urgent,
             more: !inner.ready.is_empty() || self.hub.needs_spill(),
             wakes,
         })
@@ -143,12 +145,13 @@ impl NewRecords {
 /// A round in progress.
 #[derive(Debug)]
 struct ActiveRound {
+    /// Sorted by their next revisions.
     watchers: Vec<RoundWatcher>,
     /// Finds the watchers of a key.
     index: Index<usize>,
     /// For each stream, the bytes that may still be added.
     capacities: Vec<usize>,
-    from: i64,
+    is_urgent: bool,
     /// The hub's revision when the round began.
     current: i64,
     /// First revision that was not read.
@@ -187,7 +190,7 @@ impl Inner {
             watchers: Vec::with_capacity(ids.len()),
             index: Index::new(),
             capacities: Vec::new(),
-            from,
+            is_urgent: true,
             current: self.current,
             until: self.current + 1,
             records: Vec::new(),
@@ -199,6 +202,7 @@ impl Inner {
             watcher.state = State::Reading(cursor);
             let stream_index = *index_of.entry(watcher.stream).or_insert_with(|| {
                 capacities.push(watcher.outbox.capacity().max(1));
+                round.is_urgent &= watcher.outbox.reads_ahead();
                 capacities.len() - 1
             });
             round.index.insert(&watcher.span, round.watchers.len());
@@ -343,31 +347,44 @@ impl ActiveRound {
 
     /// Collects the records that a watcher gets. Previous values are read later, because the history may hold a lock
     /// during the scan.
+    ///
+    /// When all watchers that it has reached are stopped, it skips to the next one. Otherwise each round would read the
+    /// whole distance between them, and the first watcher would get slower the more it lags.
     fn scan(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
-        let mut seen = 0;
-        let mut bytes = 0;
-        let mut main = self.from;
-        let mut active = self.watchers.len();
-        let (from, end) = (self.from, self.current + 1);
-        history.scan(from, end, &mut |revision, record| {
-            if revision.main != main {
-                if seen > 0 && (seen >= budget.records || bytes >= budget.bytes) {
-                    self.until = revision.main;
-                    return ControlFlow::Break(());
+        let (mut seen, mut bytes, mut main) = (0, 0, 0);
+        let (mut reached, mut active, end) = (0, 0, self.current + 1);
+        while active == 0
+            && let Some(from) = self.start_of(reached).filter(|from| *from < end)
+        {
+            (reached, active) = (reached + 1, 1);
+            history.scan(from, end, &mut |revision, record| {
+                if revision.main != main {
+                    if seen > 0 && (seen >= budget.records || bytes >= budget.bytes) {
+                        self.until = revision.main;
+                        return ControlFlow::Break(());
+                    }
+                    main = revision.main;
+                    while self.start_of(reached).is_some_and(|start| start <= main) {
+                        (reached, active) = (reached + 1, active + 1);
+                    }
                 }
-                main = revision.main;
-            }
-            seen += 1;
-            if self.distribute(revision, &record, &mut active) {
-                bytes += record.bytes.len();
-                self.records.push((revision, record));
-            }
-            if active == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
+                seen += 1;
+                if self.distribute(revision, &record, &mut active) {
+                    bytes += record.bytes.len();
+                    self.records.push((revision, record));
+                }
+                if active == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn start_of(&self, position: usize) -> Option<i64> {
+        self.watchers.get(position).map(|watcher| watcher.cursor.next)
     }
 
     /// Gives a record to the watchers that want it. Returns false if there are none. `active` is the number of watchers
-    /// that are not stopped.
+    /// that the scan has reached, and that are not stopped.
     fn distribute(&mut self, revision: Revision, record: &Record, active: &mut usize) -> bool {
         // A restore that raises the revision writes a record without a key. It is not a change.
         if record.bytes.is_empty() {
@@ -419,7 +436,9 @@ impl RoundWatcher {
             return false;
         }
         self.current_revision = main;
-        *capacity = capacity.saturating_sub(EVENT_BYTES + record.bytes.len());
+        // A previous value usually has the size of the new one. Records that do not fit would be read again.
+        let values = 1 + usize::from(self.wants.prev_kv);
+        *capacity = capacity.saturating_sub(EVENT_BYTES + values * record.bytes.len());
         true
     }
 

@@ -19,6 +19,7 @@ use super::guard::Access;
 use super::history::EventStore;
 use super::index::Index;
 use super::outbox::{Item, Limits, Outbox, WakeList};
+use super::reserve::Reserve;
 use super::slab::{Id, Slab};
 use super::spill::{SpillBuffer, SpillLimits, SpillStore};
 use super::watcher::{Cursor, ReadyQueue, State, Watcher};
@@ -57,6 +58,7 @@ pub(super) struct Shared {
     signal: Mutex<Signal>,
     signaled: Condvar,
     spill_buffer: OnceLock<Arc<SpillBuffer>>,
+    reserve: Arc<Reserve>,
 }
 
 /// Wakes the catch-up thread.
@@ -122,6 +124,7 @@ impl Hub {
             signal: Mutex::default(),
             signaled: Condvar::new(),
             spill_buffer: OnceLock::new(),
+            reserve: Arc::default(),
         };
         let hub = Self { shared: Arc::new(shared) };
         (hub.clone(), CatchUp::new(hub))
@@ -129,7 +132,12 @@ impl Hub {
 
     /// Opens a stream without watchers. If the hub is closed, the stream is closed too.
     pub fn open_stream(&self, limits: Limits) -> Stream {
-        self.open(Outbox::new(limits, None))
+        self.open(limits, None)
+    }
+
+    /// Sets the bytes that all outboxes together may queue beyond their own limits. At first there are none.
+    pub fn set_reserve(&self, bytes: usize) {
+        self.shared.reserve.set_size(bytes);
     }
 
     /// Limits the memory for the large responses of [`Self::open_stream_with_spill`]. Only the first call has an effect.
@@ -142,11 +150,11 @@ impl Hub {
     /// Like [`Self::open_stream`], for a client that might stop reading. Its responses come from
     /// [`Stream::poll_with_spill`].
     pub fn open_stream_with_spill(&self, limits: Limits) -> Stream {
-        self.open(Outbox::new(limits, self.shared.spill_buffer.get().cloned()))
+        self.open(limits, self.shared.spill_buffer.get().cloned())
     }
 
-    fn open(&self, outbox: Outbox) -> Stream {
-        let outbox = Arc::new(outbox);
+    fn open(&self, limits: Limits, spill_buffer: Option<Arc<SpillBuffer>>) -> Stream {
+        let outbox = Arc::new(Outbox::new(limits, spill_buffer, Arc::clone(&self.shared.reserve)));
         let mut inner = self.lock();
         if inner.closed {
             outbox.close(&mut WakeList::default());
@@ -381,7 +389,8 @@ impl Inner {
     /// Adds an unsynced watcher to the queue of the catch-up, or to the parked ones if its stream is full.
     pub(super) fn enqueue_unsynced(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be queued exists");
-        if watcher.outbox.register_if_full() {
+        let is_alone = self.streams.get(watcher.stream).is_some_and(|it| it.watchers.len() == 1);
+        if watcher.outbox.register_if_full(is_alone) {
             return self.park_at(id, cursor);
         }
         watcher.state = State::Ready(cursor);

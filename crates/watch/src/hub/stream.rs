@@ -79,6 +79,10 @@ impl Stream {
             backlog.slow_watchers += 1;
             backlog.revisions = backlog.revisions.max(inner.current + 1 - cursor.next);
         }
+        if let Some(revision) = self.outbox.lagging_revision() {
+            backlog.slow_watchers = backlog.slow_watchers.max(1);
+            backlog.revisions = backlog.revisions.max(inner.current + 1 - revision);
+        }
         backlog
     }
 

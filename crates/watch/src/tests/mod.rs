@@ -1,6 +1,7 @@
 //! Specs of the hub: each row of etcd's behaviour, slow streams, and a model under random interleavings.
 
 mod guards;
+mod lagging;
 mod model;
 mod past;
 mod rows;

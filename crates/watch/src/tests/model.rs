@@ -202,6 +202,7 @@ impl World {
         let outbox_bytes = self.random.pick(&[1, 300, 1_000, 100_000]);
         let fragment_bytes = self.random.pick(&[1, 60, 200]);
         let limits = Limits { outbox_bytes, fragment_bytes, group: 0 };
+        self.apply.hub.set_reserve(self.random.pick(&[0, 0, 500, 5_000]));
         let stream = self.apply.hub.open_stream(limits);
         let (expected, watchers) = (Vec::new(), BTreeMap::new());
         self.clients.push(Client { stream, fragment_bytes, expected, watchers });

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use etched_mvcc::{Record, RecordsError, Revision};
@@ -33,6 +34,8 @@ pub(super) struct Change {
 
 pub(super) struct Past {
     log: Mutex<Log>,
+    /// The records that scans have visited.
+    pub(super) scanned: AtomicUsize,
 }
 
 struct Log {
@@ -43,7 +46,10 @@ struct Log {
 
 impl Past {
     pub(super) fn new() -> Self {
-        Self { log: Mutex::new(Log { changes: Vec::new(), current: 1, compacted: 0 }) }
+        Self {
+            log: Mutex::new(Log { changes: Vec::new(), current: 1, compacted: 0 }),
+            scanned: AtomicUsize::new(0),
+        }
     }
 
     /// Runs one transaction. Deletions of missing keys change nothing. A transaction without changes makes no revision.
@@ -134,6 +140,7 @@ impl EventStore for Past {
         let log = self.log.lock();
         let begin = log.changes.partition_point(|change| change.revision.main < from);
         for change in log.changes[begin..].iter().filter(|change| !change.pruned) {
+            self.scanned.fetch_add(1, Ordering::Relaxed);
             if change.revision.main >= until || visit(change.revision, change.record()).is_break() {
                 break;
             }

@@ -24,6 +24,7 @@ impl Wake for Unpark {
 #[test]
 fn readers_see_every_revision_while_apply_compaction_and_catch_up_run() {
     let Server { apply, mut catch_up } = Server::new();
+    apply.hub.set_reserve(2_000);
     thread::scope(|scope| {
         let past = Arc::clone(&apply.past);
         scope.spawn(move || {

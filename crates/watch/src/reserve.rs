@@ -1,0 +1,35 @@
+//! The bytes that all outboxes together may queue beyond their own limits.
+//!
+//! etcd queues 128 responses of any size for a stream, and a compaction cannot take those events away. The reserve gives
+//! a slow client the same grace in bounded memory. When it is used up, each outbox has only its own limit.
+
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// An outbox with this many responses gets no more of the reserve.
+const RESPONSES_MAX: usize = 128;
+
+#[derive(Debug, Default)]
+pub(super) struct Reserve {
+    size: AtomicUsize,
+    used: AtomicUsize,
+}
+
+impl Reserve {
+    pub(super) fn set_size(&self, bytes: usize) {
+        self.size.store(bytes, Relaxed);
+    }
+
+    /// Whether an outbox with this many responses may take another one. It leaves as much as its own `part`, so one
+    /// client that never reads does not take everything.
+    pub(super) fn has_capacity(&self, responses: usize, part: usize) -> bool {
+        responses < RESPONSES_MAX && self.used.load(Relaxed) + part < self.size.load(Relaxed)
+    }
+
+    /// Changes the part of one outbox.
+    pub(super) fn resize(&self, part: &mut usize, bytes: usize) {
+        if *part != bytes {
+            self.used.fetch_add(bytes.wrapping_sub(std::mem::replace(part, bytes)), Relaxed);
+        }
+    }
+}
