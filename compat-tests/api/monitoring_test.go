@@ -80,6 +80,9 @@ func TestBothServersHaveTheMetricsOfOurDashboardAndAlerts(t *testing.T) {
 	}
 	// It exists only while a link is broken. The tests of `etchedutl status` depend on it.
 	delete(names, "etched_peer_stream_failed")
+	// A single server has no peer. The faults with packet loss depend on these.
+	delete(names, "etched_peer_sent_segments_total")
+	delete(names, "etched_peer_lost_segments_total")
 	require.Greater(t, len(names), 10)
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")

@@ -353,3 +353,19 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{alertname="EtcdLinkBroken", peer="2f"}', value: 1}]
       - {expr: ALERTS, eval_time: 20m, exp_samples: []}
+
+  - name: one link keeps losing packets, one loses few, and one has a short outage
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x30}
+      - {series: 'etched_peer_sent_segments_total{job="etcd", instance="a", peer="2f"}', values: 0+600x30}
+      - {series: 'etched_peer_lost_segments_total{job="etcd", instance="a", peer="2f"}', values: 0+30x15 450x14}
+      - {series: 'etched_peer_sent_segments_total{job="etcd", instance="a", peer="3f"}', values: 0+600x30}
+      - {series: 'etched_peer_lost_segments_total{job="etcd", instance="a", peer="3f"}', values: 0+3x30}
+      - {series: 'etched_peer_sent_segments_total{job="etcd", instance="a", peer="4f"}', values: 0+600x30}
+      - {series: 'etched_peer_lost_segments_total{job="etcd", instance="a", peer="4f"}', values: 0x11 300x18}
+    promql_expr_test:
+      - expr: count by (alertname, peer) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples: [{labels: '{alertname="EtcdPacketLoss", peer="2f"}', value: 1}]
+      - {expr: ALERTS, eval_time: 25m, exp_samples: []}

@@ -55,6 +55,15 @@ groups:
           description: The next election may fail. `etchedutl status` names the cause.
           runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
+      - alert: EtcdPacketLoss
+        expr: rate(etched_peer_lost_segments_total[5m]) / rate(etched_peer_sent_segments_total[5m]) > 0.02
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Packets from member {{ $labels.instance }} to member {{ $labels.peer }} get lost.
+          description: Calls wait while TCP repeats {{ $value | humanizePercentage }} of the segments.
+          runbook: docs/TROUBLESHOOTING.md#a-link-loses-packets
+
       - alert: EtcdMemberMissing
         expr: >-
           count by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"})

@@ -69,7 +69,7 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 		return symptoms{findings: ids("member-cut-off link-broken"), alert: "EtcdLinkBroken", cure: byOperator, cause: "firewall",
 			faulty: func(c *cluster) []*member { return c.members[:2] }}
 	case "packet-loss":
-		return symptoms{findings: ids("link-slow"), cure: byOperator, cause: "lost packets"}
+		return symptoms{findings: ids("link-slow"), alert: "EtcdPacketLoss", cure: byOperator, cause: "lost packets"}
 	case "slow-disk":
 		return symptoms{findings: ids("disk-slow"), alert: "EtcdSlowDisk", cure: byOperator, cause: "disk"}
 	case "hanging-disk":

@@ -1,5 +1,7 @@
 //! The counters of the transport under etcd's names. As in etcd, a metric appears with its first sample.
 
+use std::sync::Arc;
+
 use etched_cluster::state::Cluster;
 use etched_exposition::Family;
 use etched_transport::metrics::{
@@ -48,6 +50,28 @@ pub fn render_known_peers(text: &mut String, own: u64, cluster: &Cluster) {
     }
 }
 
+type Pick = fn(&PeerMetrics) -> u64;
+
+/// The lost segments appear with the sent ones, so that a rate includes the first loss.
+fn render_segments(text: &mut String, peers: &[(u64, Arc<PeerMetrics>)]) {
+    let counters: [(&str, &str, Pick); 2] = [
+        (
+            "etched_peer_sent_segments_total",
+            "TCP segments with raft messages for a peer.",
+            |peer| peer.sent_segments.value(),
+        ),
+        ("etched_peer_lost_segments_total", "TCP segments that did not reach a peer.", |peer| {
+            peer.lost_segments.value()
+        }),
+    ];
+    for (name, help, pick) in counters {
+        let mut family = Family::new(text, name, "counter", help);
+        for (id, peer) in peers.iter().filter(|(_, peer)| peer.sent_segments.value() > 0) {
+            family.sample(&format!("peer=\"{id:x}\""), pick(peer));
+        }
+    }
+}
+
 /// All families of other members; `own` is this one.
 pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     let peers = metrics.peers();
@@ -67,12 +91,12 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
             family.sample(&format!("cause=\"{cause}\",peer=\"{id:x}\""), 1);
         }
     }
+    render_segments(text, &peers);
     let help = "The total number of disconnected peers.";
     let mut family = network_family(text, "disconnected_peers_total", "counter", help);
     for (id, peer) in &peers {
         count(&mut family, &between(*id), peer.disconnected.value());
     }
-    type Pick = fn(&PeerMetrics) -> u64;
     let counters: [(&str, &str, bool, Pick); 3] = [
         ("peer_sent_bytes_total", "The total number of bytes sent to peers.", true, |peer| {
             peer.sent_bytes.value()

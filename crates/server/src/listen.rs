@@ -27,7 +27,7 @@ use etched_member::state::config::{Config, Listen, ListenAddress};
 use etched_net::grpc;
 use etched_net::http2::{self, RequestBody};
 use etched_net::read_ahead::ReadAhead;
-use etched_transport::IdleTimeout;
+use etched_transport::{IdleTimeout, Transport, shorten_retransmission_timeouts};
 use http::header::CONTENT_TYPE;
 use http::{Request, Version};
 use hyper::service::service_fn;
@@ -232,6 +232,9 @@ pub(crate) fn bind_all(
             let plain = addresses.iter().filter(same).any(|listen| !listen.secure);
             let endpoint = Arc::new(ListenEndpoint { service, plain, tls });
             let socket = ports.listen(service, &address.place, config.reuse_port)?;
+            if let (Service::Http(PortKind::Peer), ListenSocket::Tcp(socket)) = (service, &socket) {
+                shorten_retransmission_timeouts(socket.as_fd());
+            }
             bound.push(Listener { endpoint, socket, permits: limits.for_service(service) });
         }
     }
@@ -477,20 +480,21 @@ where
 {
     if connection.is_peer() {
         let stream = IdleTimeout::for_writes(stream, shared.member.config.raft_write_timeout);
-        return Box::pin(serve_stream(shared, connection, stream, None, stop)).await;
+        let serving =
+            serve_stream(shared, connection, stream, move |it| socket_of(it.get_ref()), stop);
+        return Box::pin(serving).await;
     }
-    serve_stream(shared, connection, stream, Some(socket_of), stop).await
+    serve_stream(shared, connection, stream, socket_of, stop).await
 }
 
 /// Finds the socket below a stream.
 type SocketFdFn<S> = fn(&S) -> BorrowedFd<'_>;
 
-/// `client_socket` is None for another member, whose buffers are not limited.
 async fn serve_stream<S>(
     shared: Arc<Api>,
     connection: Connection,
     stream: S,
-    client_socket: Option<SocketFdFn<S>>,
+    socket_of: impl Fn(&S) -> BorrowedFd<'_> + 'static,
     stop: watch::Receiver<bool>,
 ) -> Result<(), BoxError>
 where
@@ -515,13 +519,16 @@ where
         Service::GrpcAndHttp | Service::Http(_) => begins_http2,
     };
     if !is_http2 {
-        let limited = client_socket.zip(shared.member.raft.budgets.limit);
-        if limited.is_some() {
+        let is_peer = connection.is_peer();
+        let limit = shared.member.raft.budgets.limit.filter(|_| !is_peer);
+        if limit.is_some() {
             socket.shorten_reads();
         }
         let (buffer, handle) = (ReceiveBuffer::new(), socket.handle());
-        let before_body = move |request: &Request<hyper::body::Incoming>| {
-            if let Some((socket_of, limit)) = limited
+        let before_body = move |request: &mut Request<hyper::body::Incoming>| {
+            if is_peer {
+                handle.with_stream(|it| Transport::attach_socket(request, socket_of(it.stream())));
+            } else if let Some(limit) = limit
                 && buffer.must_be_fixed(request, limit)
             {
                 handle
@@ -567,7 +574,7 @@ async fn serve_with_hyper<S>(
     shared: Arc<Api>,
     connection: Connection,
     socket: gather_writes::BufferedSocket<S>,
-    before_body: impl Fn(&Request<hyper::body::Incoming>) + 'static,
+    before_body: impl Fn(&mut Request<hyper::body::Incoming>) + 'static,
     stop: watch::Receiver<bool>,
 ) -> Result<(), BoxError>
 where
@@ -576,8 +583,8 @@ where
     let (ending, is_peers) = (Arc::clone(&shared), connection.is_peer());
     let builder = builder(&shared.member.config, &connection);
     let upgraded = connection.upgraded.clone();
-    let response = service_fn(move |request: Request<hyper::body::Incoming>| {
-        before_body(&request);
+    let response = service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        before_body(&mut request);
         let answering =
             handle_http(Arc::clone(&shared), &connection, request.map(HttpRequestBody::Hyper));
         async { Ok::<_, std::convert::Infallible>(answering.await) }

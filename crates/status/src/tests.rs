@@ -140,6 +140,34 @@ fn a_leader_loses_packets_if_its_followers_pause_longer_than_itself() {
 }
 
 #[test]
+fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
+    let counts = |peer, sent, lost| {
+        format!(
+            "etched_peer_sent_segments_total{{peer=\"{peer}\"}} +{sent}\n\
+             etched_peer_lost_segments_total{{peer=\"{peer}\"}} {lost}\n"
+        )
+    };
+    for (sent, [to_second, to_third, from_third], wanted) in [
+        (200, ["+20", "+9", "+9"], "link-slow m1"),
+        (20, ["+2", "+1", "+1"], "link-slow m1"),
+        (200, ["+1", "+20", "+20"], "link-slow m3"),
+        (200, ["0", "0", "+20"], "link-slow m3"),
+        // Few segments, a small share, and losses before the observation.
+        (20, ["0", "+3", "0"], ""),
+        (9000, ["+50", "+50", "+50"], ""),
+        (200, ["90", "90", "90"], ""),
+    ] {
+        let leader = serving(1, &(counts(2, sent, to_second) + &counts(3, sent, to_third)));
+        let probes = vec![leader, serving(2, ""), serving(3, &counts(1, sent, from_third))];
+        let cluster = Cluster::new(Some(&list("m", &[1, 2, 3])), probes);
+        assert_eq!(found(&diagnose(&cluster)), wanted, "{to_second} {to_third} {from_third}");
+        assert_eq!(crate::rules::is_calm(&cluster), to_second == "90");
+    }
+    let only_link = with_third(serving(3, &counts(1, 200, "+20")));
+    assert!(format!("{:?}", only_link.findings).contains("can also be on the leader"));
+}
+
+#[test]
 fn a_short_pause_of_a_read_extends_the_observation() {
     for (reads, wanted) in [([1, 20], true), ([300, 320], true), ([1, 100], false)] {
         let third = Probe { reads: calls(&reads), ..serving(3, "") };

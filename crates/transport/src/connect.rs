@@ -24,6 +24,7 @@ use crate::idle::IdleTimeout;
 use crate::request_body::RequestBody;
 use crate::resolver::Resolver;
 use crate::routes::Routes;
+use crate::tcp::SocketOptions;
 use crate::url::{Address, PeerUrl};
 use crate::{Error, tcp};
 
@@ -141,7 +142,8 @@ impl Dialer {
                     Some(address) => vec![address],
                     None => self.resolver.resolve(host, *port).await?,
                 };
-                let stream = tcp::connect(self.local, addresses, self.timeout).await?;
+                let options = SocketOptions { local: self.local, is_peer: true };
+                let stream = tcp::connect(options, addresses, self.timeout).await?;
                 stream.set_nodelay(true)?;
                 let address = stream.peer_addr()?;
                 Ok((self.wrap_tls(url, stream).await?, Some(address)))

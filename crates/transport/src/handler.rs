@@ -5,6 +5,7 @@
     reason = "an answer that comes early is moved up two callers at most"
 )]
 
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,13 +14,14 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use etched_proto::raftpb::MessageType;
 use http::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION};
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use crate::codec::{MESSAGE_BYTES_MAX, StreamType, parse_message};
 use crate::local::Hex;
+use crate::packet_loss::SegmentCounter;
 use crate::peer::Peer;
 use crate::stream_writer::Stream;
 use crate::{MessageRefused, SnapshotRefused, Transport, identity, probe, snapshot, wire};
@@ -103,6 +105,17 @@ impl Transport {
     /// Whether [`Self::serve`] answers requests for a path.
     pub fn serves(path: &str) -> bool {
         path.strip_prefix(PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
+    /// If this request opens a stream, the metrics will count the TCP segments of its `socket`.
+    pub fn attach_socket<B>(request: &mut Request<B>, socket: BorrowedFd<'_>) {
+        // With HTTP/2, one connection could take any number of file descriptors.
+        if request.version() == Version::HTTP_11
+            && request.uri().path().starts_with(STREAMS)
+            && let Some(segments) = SegmentCounter::new(socket)
+        {
+            request.extensions_mut().insert(segments);
+        }
     }
 
     /// Checks the [`Recipient`](crate::Recipient) of any request at the peer port. If it has one, returns the value of
@@ -264,7 +277,8 @@ impl Transport {
         }
         match self.find_stream(request) {
             Ok((peer, kind)) => {
-                let stream = Box::new(RaftStream(peer.attach(kind)));
+                let mut stream = Box::new(RaftStream(peer.attach(kind)));
+                stream.0.segments = request.extensions().get().cloned();
                 Ok(with_member_headers(Response::new(Body::Stream(stream))))
             }
             Err((status, reason)) => Err(with_member_headers(text(status, reason))),

@@ -35,6 +35,11 @@ impl<S> IdleTimeout<S> {
         Self { limits_reads: false, ..Self::new(io, limit) }
     }
 
+    /// The connection below.
+    pub const fn get_ref(&self) -> &S {
+        &self.io
+    }
+
     /// Called when the connection is not ready.
     fn poll_timeout<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         loop {

@@ -79,6 +79,10 @@ pub struct PeerMetrics {
     pub sent_bytes: Counter,
     /// `peer_sent_failures_total`.
     pub sent_failures: Counter,
+    /// TCP segments with data that the streams have sent.
+    pub sent_segments: Counter,
+    /// Those of them that were lost.
+    pub lost_segments: Counter,
     /// `peer_received_bytes_total`.
     pub received_bytes: Counter,
     /// `peer_received_failures_total`: messages that were dropped.

@@ -21,6 +21,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use crate::codec::{Encoder, StreamType, link_heartbeat};
 use crate::link::{Link, StreamGuard};
 use crate::local::Hex;
+use crate::packet_loss::SegmentCounter;
 
 /// Messages that may wait in one stream, as in etcd. Further ones are dropped, and raft gets a report.
 pub const STREAM_QUEUE_MAX: usize = 4096;
@@ -139,7 +140,8 @@ impl StreamWriter {
         if kind == StreamType::Message {
             link.local.raft.report_connected(link.id);
         }
-        Stream { kind, link, queue, bytes, encoder: Encoder::new(kind), heartbeat, _open }
+        let encoder = Encoder::new(kind);
+        Stream { kind, link, queue, bytes, encoder, heartbeat, segments: None, _open }
     }
 
     /// Ends the stream, and refuses later ones.
@@ -163,6 +165,7 @@ pub(crate) struct Stream {
     bytes: Arc<AtomicUsize>,
     encoder: Encoder,
     heartbeat: Interval,
+    pub(crate) segments: Option<SegmentCounter>,
     _open: StreamGuard,
 }
 
@@ -198,6 +201,9 @@ impl Stream {
             return Poll::Pending;
         }
         self.link.metrics.sent_bytes.add(sent);
+        if let Some(segments) = &mut self.segments {
+            segments.sample(&self.link.metrics);
+        }
         Poll::Ready(Some(chunk.freeze()))
     }
 }

@@ -5,18 +5,28 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
+use crate::packet_loss::shorten_retransmission_timeouts;
 use crate::resolver::Resolver;
 
 /// The longest time for which an attempt delays the next one.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Addresses that are tried. Further ones are ignored.
 const ADDRESSES_MAX: usize = 32;
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SocketOptions {
+    /// Without one, the system chooses the local address.
+    pub(crate) local: Option<IpAddr>,
+    /// Whether the connection is between members. Such a connection waits less for a lost packet.
+    pub(crate) is_peer: bool,
+}
 
 /// Connects to `host:port`. The caller limits the time. All attempts begin within a second after the look-up.
 ///
@@ -25,18 +35,20 @@ const ADDRESSES_MAX: usize = 32;
 pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     // tokio's look-up panics if the system refuses a thread.
     static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(Arc::default);
-    connect(None, RESOLVER.resolve_now(address).await?, Duration::from_secs(2)).await
+    let addresses = RESOLVER.resolve_now(address).await?;
+    connect(SocketOptions::default(), addresses, Duration::from_secs(2)).await
 }
 
-/// Connects from `local`, if there is one. All attempts begin in the first half of `timeout`.
+/// The attempts for all addresses begin in the first half of `timeout`.
 pub(crate) async fn connect(
-    local: Option<IpAddr>,
+    options: SocketOptions,
     mut addresses: Vec<SocketAddr>,
     timeout: Duration,
 ) -> io::Result<TcpStream> {
+    let local = options.local;
     addresses.retain(|address| local.is_none_or(|local| local.is_ipv6() == address.is_ipv6()));
     if let [only] = addresses[..] {
-        return attempt(local, only).await;
+        return repeated_attempt(options, only).await;
     }
     let mut waiting = interleave_families(addresses).into_iter().take(ADDRESSES_MAX);
     let head_start = ATTEMPT_DELAY.min(timeout / 2 / waiting.len().max(1) as u32);
@@ -45,7 +57,7 @@ pub(crate) async fn connect(
     let mut attempts = JoinSet::new();
     loop {
         if let Some(address) = waiting.next() {
-            attempts.spawn(attempt(local, address));
+            attempts.spawn(attempt(options, address));
         }
         tokio::select! {
             done = attempts.join_next() => match done.transpose()? {
@@ -58,9 +70,26 @@ pub(crate) async fn connect(
     }
 }
 
-async fn attempt(local: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+/// TCP repeats a lost SYN only after a second, so up to two more attempts begin before that.
+async fn repeated_attempt(options: SocketOptions, address: SocketAddr) -> io::Result<TcpStream> {
+    let after = |delay| async move {
+        tokio::time::sleep(delay).await;
+        attempt(options, address).await
+    };
+    tokio::select! {
+        biased;
+        result = attempt(options, address) => result,
+        Ok(stream) = after(ATTEMPT_DELAY), if options.is_peer => Ok(stream),
+        Ok(stream) = after(2 * ATTEMPT_DELAY), if options.is_peer => Ok(stream),
+    }
+}
+
+async fn attempt(options: SocketOptions, address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
-    if let Some(local) = local {
+    if options.is_peer {
+        shorten_retransmission_timeouts(socket.as_fd());
+    }
+    if let Some(local) = options.local {
         socket.bind(SocketAddr::new(local, 0))?;
     }
     socket.connect(address).await
@@ -90,6 +119,23 @@ mod tests {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().thread_name_fn(|| panic!("tokio starts a thread"));
         runtime.build().unwrap().block_on(connect_tcp(&address)).unwrap();
+    }
+
+    /// Linux drops a SYN while the backlog is full. The paused clock does not advance TCP's own timer.
+    #[cfg(target_os = "linux")]
+    #[tokio::test(start_paused = true)]
+    async fn another_attempt_follows_a_lost_syn() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap().into_std().unwrap();
+        listener.set_nonblocking(false).unwrap();
+        let address = listener.local_addr().unwrap();
+        let _in_backlog = std::net::TcpStream::connect(address).unwrap();
+        let options = SocketOptions { local: None, is_peer: true };
+        let mut connecting = std::pin::pin!(connect(options, vec![address], Duration::MAX));
+        tokio::time::timeout(ATTEMPT_DELAY / 2, &mut connecting).await.unwrap_err();
+        listener.accept().unwrap();
+        tokio::time::timeout(3 * ATTEMPT_DELAY, connecting).await.unwrap().unwrap();
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod certificates;
 mod facts;
 mod links;
 mod members;
+mod packet_loss;
 mod quorum;
 mod space;
 mod speed;
@@ -64,6 +65,7 @@ pub(crate) fn is_calm(cluster: &Cluster) -> bool {
             && probe.local.pauses(LOCAL_PAUSE).is_empty()
             // The next heartbeat often shows TCP a loss before its timeout does.
             && probe.reads.pauses(LOCAL_PAUSE).is_empty()
+            && !packet_loss::has_lost_segments(probe)
             && !speed::may_have_slow_disk(probe)
             && !probe.has_stuck_proposals()
             && cluster.leader().is_some_and(|id| id == member.id() || probe.hears(id))

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::facts::{DISK_LOAD, Facts};
+use super::packet_loss;
 use crate::cluster::Member;
 use crate::probe::{ALL, Calls, LOCAL_PAUSE, Probe, READ_PAUSE};
 use crate::report::Finding;
@@ -36,6 +37,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     // A slow member delays the reads of the others too, and so does a flood.
     let is_explained = !findings.is_empty();
     findings.extend(members.iter().filter_map(|member| flood(member, is_explained)));
+    findings.extend(packet_loss::findings(&members, facts.cluster.leader()));
     if findings.iter().all(|finding| finding.severity == Note) {
         findings.extend(slow_links(facts));
     }
@@ -108,6 +110,7 @@ pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
         )
 }
 
+/// Pauses also show a saturated link, and packets that a proxy or etcd has lost.
 fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let serving = facts.voters(|state| state == State::Serving).into_iter();
     let (leader, followers): (Vec<_>, Vec<_>) =
@@ -148,15 +151,10 @@ fn link_pauses(member: &Member) -> (usize, Duration) {
 fn slow_link(member: &Member, follower: &Member) -> Finding {
     let pauses = describe(&follower.probe, &follower.probe.reads.pauses(READ_PAUSE));
     let others = if member.id() == follower.id() { "" } else { " They pause at each follower." };
-    Finding::for_member("link-slow", Warning, member, "exchanges messages with the others slowly")
-        .evidence(format!(
-            "Linearizable reads at {} {pauses}, but local calls did not.{others}",
-            follower.name()
-        ))
-        .advise(
-            "On its machine, look for lost packets, a saturated link and slow requests in its log.",
-            "ss -ti",
-        )
+    let name = follower.name();
+    let evidence =
+        format!("Linearizable reads at {name} {pauses}, but local calls did not.{others}");
+    packet_loss::slow_link(member, evidence)
 }
 
 /// The address, requests and bytes in a second of the busiest client. etcd counts only all clients together.

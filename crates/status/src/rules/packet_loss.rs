@@ -1,0 +1,77 @@
+//! The rule about the TCP segments that members of etched count as lost.
+//!
+//! Only the links of the leader carry enough segments during an observation.
+
+use crate::cluster::Member;
+use crate::probe::{ALL, Probe};
+use crate::report::Finding;
+use crate::report::Severity::Warning;
+
+const SENT: &str = "etched_peer_sent_segments_total";
+const LOST: &str = "etched_peer_lost_segments_total";
+/// As in the alert `EtcdPacketLoss`.
+const LOST_SHARE: f64 = 0.02;
+/// Fewer lost segments may be chance.
+const LOST_MIN: f64 = 4.0;
+
+/// The segments between the leader and some followers, in both directions.
+struct Segments {
+    sent: f64,
+    lost: f64,
+}
+
+impl Segments {
+    fn between(leader: &Member, followers: &[&Member]) -> Self {
+        let count = |name| {
+            let one_way = |from: &Member, to: &Member| {
+                from.probe.growth(name, ("peer", &format!("{:x}", to.id()))).max(0.0)
+            };
+            followers.iter().map(|it| one_way(leader, it) + one_way(it, leader)).sum()
+        };
+        Self { sent: count(SENT), lost: count(LOST) }
+    }
+
+    /// None if too few were lost.
+    fn evidence(&self, other_end: &str) -> Option<String> {
+        let Self { sent, lost } = *self;
+        (lost >= LOST_MIN.max(sent * LOST_SHARE)).then(|| {
+            format!("Between it and {other_end}, {lost} of {sent} TCP segments were lost.")
+        })
+    }
+}
+
+pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding> {
+    let Some(leader) = members.iter().find(|it| Some(it.id()) == leader) else { return Vec::new() };
+    let link = |follower: &Member| Segments::between(leader, &[follower]);
+    // Neither end of a link between members of etcd has counts.
+    let followers: Vec<_> = members.iter().copied().filter(|it| link(it).sent > 0.0).collect();
+    // The leader is the common end of all links.
+    let all = Segments::between(leader, &followers);
+    let takes_part = |link: Segments| link.lost / link.sent > all.lost / all.sent / 4.0;
+    if followers.len() > 1
+        && followers.iter().all(|it| takes_part(link(it)))
+        && let Some(evidence) = all.evidence("its followers")
+    {
+        return vec![slow_link(leader, evidence)];
+    }
+    let doubt = match followers.len() {
+        1 => " No other link has counts, so the fault can also be on the leader's machine.",
+        _ => "",
+    };
+    let other_end = format!("the leader {}", leader.name());
+    let finding = |it| Some(slow_link(it, link(it).evidence(&other_end)? + doubt));
+    followers.into_iter().filter_map(finding).collect()
+}
+
+pub(super) fn has_lost_segments(probe: &Probe) -> bool {
+    probe.growth(LOST, ALL) > 0.0
+}
+
+pub(super) fn slow_link(member: &Member, evidence: String) -> Finding {
+    Finding::for_member("link-slow", Warning, member, "exchanges messages with the others slowly")
+        .evidence(evidence)
+        .advise(
+            "On its machine, look for lost packets, a saturated link and slow requests in its log.",
+            "ss -ti",
+        )
+}

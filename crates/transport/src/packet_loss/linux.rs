@@ -1,0 +1,65 @@
+//! The socket options of Linux for retransmissions.
+#![allow(unsafe_code, reason = "no library that is used here offers TCP_INFO or TCP_RTO_MIN_US")]
+
+use std::ffi::c_int;
+use std::mem::{MaybeUninit, offset_of};
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+
+use libc::{IPPROTO_TCP, TCP_INFO, TCP_THIN_LINEAR_TIMEOUTS, socklen_t, tcp_info};
+
+/// Linux has it from 6.15 on. The crate `libc` lacks it.
+const TCP_RTO_MIN_US: c_int = 45;
+const TCPI_OPT_SACK: u8 = 2;
+/// TCP adds the round trip to it. Linux's default is 200 ms.
+const RTO_MIN_MICROS: c_int = 20_000;
+
+/// Makes TCP repeat a lost segment sooner. A socket that refuses an option still works.
+///
+/// Call it before the handshake, because the timeout of an open connection shrinks slowly. Accepted sockets inherit the
+/// options of their listener.
+pub fn shorten_retransmission_timeouts(socket: BorrowedFd<'_>) {
+    // While fewer than four segments are in flight, the first six timeouts do not double.
+    set(socket, TCP_THIN_LINEAR_TIMEOUTS, 1);
+    // The operator may have chosen a shorter time for the machine.
+    let mut micros: c_int = 0;
+    // SAFETY: All bytes are a valid integer.
+    unsafe { get(socket, TCP_RTO_MIN_US, &mut micros) };
+    if micros > RTO_MIN_MICROS {
+        set(socket, TCP_RTO_MIN_US, RTO_MIN_MICROS);
+    }
+}
+
+/// The segments with data that this socket has sent, and how many of them were lost. A retransmission is no loss if the
+/// peer reports that it has got the data twice, which needs SACK.
+///
+/// None without SACK, for a Unix socket, and before Linux 4.19. Also None after a timeout until the peer responds, so
+/// that a peer that is down does not look like packet loss.
+pub(super) fn sent_and_lost_segments(socket: BorrowedFd<'_>) -> Option<(u32, u32)> {
+    // SAFETY: The struct consists of integers, so all bytes are valid.
+    let (length, info) = unsafe {
+        let mut info = MaybeUninit::<tcp_info>::zeroed().assume_init();
+        (get(socket, TCP_INFO, &mut info), info)
+    };
+    let lost = info.tcpi_total_retrans.wrapping_sub(info.tcpi_dsack_dups);
+    let counts_duplicates =
+        length > offset_of!(tcp_info, tcpi_dsack_dups) && info.tcpi_options & TCPI_OPT_SACK != 0;
+    (counts_duplicates && info.tcpi_retransmits == 0).then_some((info.tcpi_data_segs_out, lost))
+}
+
+fn set(socket: BorrowedFd<'_>, option: c_int, value: c_int) {
+    let (from, length) = ((&raw const value).cast(), size_of_val(&value) as socklen_t);
+    // SAFETY: The call reads at most `length` bytes, which `value` has.
+    unsafe { libc::setsockopt(socket.as_raw_fd(), IPPROTO_TCP, option, from, length) };
+}
+
+/// Returns the number of bytes that the kernel has written to `value`.
+///
+/// # Safety
+/// All bytes must be a valid `T`.
+unsafe fn get<T>(socket: BorrowedFd<'_>, option: c_int, value: &mut T) -> usize {
+    let (to, mut length) = (std::ptr::from_mut(value).cast(), size_of::<T>() as socklen_t);
+    // SAFETY: The call writes at most `length` bytes, which `value` has.
+    let result =
+        unsafe { libc::getsockopt(socket.as_raw_fd(), IPPROTO_TCP, option, to, &raw mut length) };
+    if result == 0 { length as usize } else { 0 }
+}

@@ -1,0 +1,82 @@
+//! Packet loss between members: TCP repeats a lost segment sooner, and the streams count such segments.
+//!
+//! A stream of raft often has only one segment in flight. No later segment shows TCP that it is lost, so all calls wait
+//! for a retransmission timeout. Only Linux has the options and the counts. See `docs/decisions/0190-packet-loss.md`.
+
+#[cfg(target_os = "linux")]
+mod linux;
+
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::metrics::PeerMetrics;
+
+#[cfg(target_os = "linux")]
+pub use linux::shorten_retransmission_timeouts;
+
+/// The least time between two readings of a socket's counts.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Does nothing on this system.
+#[cfg(not(target_os = "linux"))]
+pub const fn shorten_retransmission_timeouts(_: BorrowedFd<'_>) {}
+
+/// Adds the segments of one connection to the metrics of its peer. It keeps the socket open.
+#[derive(Clone)]
+pub(crate) struct SegmentCounter {
+    socket: Arc<OwnedFd>,
+    next_sample: Instant,
+    sent: u32,
+    lost: u32,
+}
+
+impl SegmentCounter {
+    /// None if no file descriptor is left.
+    pub(crate) fn new(socket: BorrowedFd<'_>) -> Option<Self> {
+        let socket = Arc::new(socket.try_clone_to_owned().ok()?);
+        Some(Self { socket, next_sample: Instant::now(), sent: 0, lost: 0 })
+    }
+
+    pub(crate) fn sample(&mut self, metrics: &PeerMetrics) {
+        let now = Instant::now();
+        if now < self.next_sample {
+            return;
+        }
+        self.next_sample = now + SAMPLE_INTERVAL;
+        if let Some((sent, lost)) = sent_and_lost_segments(self.socket.as_fd()) {
+            metrics.sent_segments.add(advance(&mut self.sent, sent));
+            metrics.lost_segments.add(advance(&mut self.lost, lost));
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+use linux::sent_and_lost_segments;
+
+#[cfg(not(target_os = "linux"))]
+const fn sent_and_lost_segments(_: BorrowedFd<'_>) -> Option<(u32, u32)> {
+    None
+}
+
+/// Raises `counted` to the kernel's count, and returns the difference. That count wraps around, and it falls when a
+/// retransmission turns out to be needless.
+fn advance(counted: &mut u32, count: u32) -> usize {
+    let growth = count.wrapping_sub(*counted).cast_signed().max(0).cast_unsigned();
+    *counted = counted.wrapping_add(growth);
+    growth as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_that_falls_or_wraps_adds_only_its_growth() {
+        let mut counted = u32::MAX - 3;
+        let counts = [u32::MAX, 1, 0, 1, 3];
+        assert_eq!(counts.map(|count| advance(&mut counted, count)), [3, 2, 0, 0, 2]);
+    }
+}
