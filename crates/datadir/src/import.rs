@@ -15,32 +15,23 @@ use etched_bolt::etcd::{self, Revision};
 use etched_bolt::{Bucket, Database, Source};
 use etched_cluster::version::{self, OWN, Version};
 use etched_mvcc::{IndexLoader, Record, RecordsError};
-use etched_storage::{Applied, Commit, Durability, EncodedCommit, Options, Storage, Table};
+use etched_storage::{
+    Applied, Commit, Durability, EncodedCommit, FillLimits, Options, Storage, Table,
+};
 
 use crate::known_versions::supported_version;
 
-/// A commit has this many bytes of records and rows, a quarter of redb's write buffer with [`options`]. If the buffer
-/// were full in the middle of a commit, redb would write some pages twice.
-const COMMIT_BYTES: usize = limit(2 << 20, 4 << 10);
-/// The file is synced after this many bytes. They may be many, because no sync of a log waits for them.
-const SYNC_BYTES: usize = limit(16 << 20, 32 << 10);
-/// A commit has at most this many records and rows, because each needs some hundred bytes besides its own.
-const COMMIT_ROWS: usize = limit(50_000, 100);
-/// An index that is built during the import is usually dropped above this size. The sender of a snapshot decides how
-/// large it gets, and a member that still serves requests has another index in memory.
-const INDEXING_BYTES_MAX: usize = limit(256 << 20, 16 << 10);
 /// The highest revision that a restore accepts: half of the highest one that a start accepts. So a member can start
 /// again after any number of writes.
 pub const REVISION_MAX: i64 = etched_mvcc::Revision::MAIN_MAX / 2;
 
-/// A limit that is lower in tests, so that a small store already reaches it.
-const fn limit(usual: usize, in_tests: usize) -> usize {
-    if cfg!(any(test, feature = "testing")) { in_tests } else { usual }
-}
-
 /// The options for the file of a new store that will be filled.
 pub fn options() -> Options {
-    Options { unsynced_bytes: SYNC_BYTES, write_behind: true, ..Options::default() }
+    Options {
+        unsynced_bytes: FillLimits::DEFAULT.sync_bytes,
+        write_behind: true,
+        ..Options::default()
+    }
 }
 
 /// The reason why a database cannot be imported.
@@ -97,6 +88,7 @@ pub fn fill(
     progress: &mut dyn FnMut(u64),
     feed: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
+    let limits = storage.map_or(FillLimits::DEFAULT, |storage| storage.options().fill);
     std::thread::scope(|scope| {
         let mut importer = Import {
             scope,
@@ -110,7 +102,7 @@ pub fn fill(
             last_revision: 0,
             source_applied: Applied::default(),
             indexing,
-            indexing_bytes_max: INDEXING_BYTES_MAX,
+            limits,
             progress,
         };
         feed(&mut importer)?;
@@ -158,8 +150,8 @@ pub struct Import<'scope, 'env> {
     /// The position in the log that the database names in its rows.
     pub source_applied: Applied,
     indexing: &'scope mut Option<IndexLoader>,
-    /// Above this size, the index is dropped.
-    pub indexing_bytes_max: usize,
+    /// When a commit ends, and when the index is dropped.
+    pub limits: FillLimits,
     /// Called after each commit with the number of bytes that were read so far.
     progress: &'scope mut dyn FnMut(u64),
 }
@@ -237,7 +229,7 @@ impl Import<'_, '_> {
     fn commit_if_full(&mut self, bytes: usize) -> Result<(), ImportError> {
         self.bytes += bytes;
         let rows = self.commit.records.len() + self.commit.rows.len();
-        if self.bytes >= COMMIT_BYTES || rows >= COMMIT_ROWS {
+        if self.bytes >= self.limits.commit_bytes || rows >= self.limits.commit_rows {
             self.commit(Durability::Buffered)?;
         }
         Ok(())
@@ -285,7 +277,7 @@ impl Import<'_, '_> {
             Some(indexing) => indexing.add(at, record.raw()),
             None => record.check(at),
         }?;
-        self.indexing.take_if(|indexing| indexing.bytes() > self.indexing_bytes_max);
+        self.indexing.take_if(|indexing| indexing.bytes() > self.limits.index_bytes);
         self.commit.records.push((at, record));
         Ok(())
     }
@@ -360,28 +352,29 @@ mod tests {
     #[test]
     fn a_commit_is_bounded_by_its_bytes_and_by_its_rows() {
         let directory = tempfile::tempdir().expect("a folder");
-        let options = Options::default();
+        let FillLimits { commit_bytes, commit_rows, .. } = FillLimits::SMALL;
+        let options = Options { fill: FillLimits::SMALL, ..Options::default() };
         let (storage, _) =
             Storage::open(&directory.path().join("db"), options).expect("a new file");
         let filled = fill(Some(&storage), Members::Replaced, &mut None, &mut |_| (), |importer| {
-            for number in 0..COMMIT_ROWS as u64 + 10 {
+            for number in 0..commit_rows as u64 + 10 {
                 importer.row(Table::Lease, &number.to_be_bytes(), Bytes::new())?;
-                assert!(importer.commit.rows.len() < COMMIT_ROWS);
+                assert!(importer.commit.rows.len() < commit_rows);
             }
             assert_eq!(importer.commit.rows.len(), 10);
-            importer.row(Table::Alarm, b"large", vec![0; COMMIT_BYTES].into())?;
+            importer.row(Table::Alarm, b"large", vec![0; commit_bytes].into())?;
             assert_eq!(importer.commit.rows.len(), 0);
             Ok(())
         });
         filled.expect("there is room");
         let counts = *storage.view().counts();
-        assert_eq!(counts.rows_in(Table::Lease), COMMIT_ROWS as u64 + 10);
+        assert_eq!(counts.rows_in(Table::Lease), commit_rows as u64 + 10);
         assert_eq!(counts.rows_in(Table::Alarm), 1);
     }
 
     #[test]
     fn an_index_that_becomes_too_large_is_dropped_but_the_import_continues() {
-        let usual = INDEXING_BYTES_MAX;
+        let usual = FillLimits::SMALL.index_bytes;
         for (records, most, stays) in
             [(3, usual, true), (1000, usual, false), (1000, 1 << 20, true)]
         {
@@ -391,7 +384,7 @@ mod tests {
             let mut indexing = Some(IndexLoader::default());
             let filled =
                 fill(Some(&storage), Members::Replaced, &mut indexing, &mut |_| (), |importer| {
-                    importer.indexing_bytes_max = most;
+                    importer.limits.index_bytes = most;
                     for main in 2..2 + records as i64 {
                         let at = etched_mvcc::Revision::start_of(main);
                         let record = Record { tombstone: false, bytes: Bytes::new() };

@@ -273,7 +273,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let (mut indexing, mut term) = (Some(IndexLoader::default()), 0);
         import::fill(Some(&storage), Members::Replaced, &mut indexing, &mut read, |importer| {
             // The check at the end needs this memory anyway.
-            importer.indexing_bytes_max = usize::MAX;
+            importer.limits.index_bytes = usize::MAX;
             contents.import_into(importer)?;
             term = importer.source_applied.term;
             if let Some(bump) = plan.bump_revision {

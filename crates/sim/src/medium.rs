@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etched_storage::{
-    DiskSpace, Medium, OpenedState, Options, ReplacedFile, Result, Storage, StorageBackend,
+    DiskSpace, FillLimits, Medium, OpenedState, Options, ReplacedFile, Result, Storage,
+    StorageBackend,
 };
 use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode};
 
@@ -27,11 +28,15 @@ pub struct SimMedium {
 struct SimBackend(SimFile);
 
 impl SimDisk {
-    /// Opens the store's file at `path`, or makes it.
+    /// Opens the store's file at `path`, or makes it. A new file is filled in small steps.
     ///
     /// # Errors
     /// As [`Storage::open`].
-    pub fn open_store(&self, path: &Path, options: Options) -> Result<(Storage, OpenedState)> {
+    pub fn open_store(&self, path: &Path, mut options: Options) -> Result<(Storage, OpenedState)> {
+        if options.unsynced_bytes == options.fill.sync_bytes {
+            options.unsynced_bytes = FillLimits::SMALL.sync_bytes;
+        }
+        options.fill = FillLimits::SMALL;
         Storage::open_on(Arc::new(SimMedium::at(self, path)), options)
     }
 }

@@ -89,7 +89,7 @@ pub use redb::StorageBackend;
 pub use retired::RetiredFile;
 pub use storage::{COMMIT_BYTES, Defragmentation, IndexStatus, IndexWriter, Storage, record_bytes};
 pub use types::{
-    Applied, BlockChecksums, CheckProgress, Commit, Counts, Durability, FORMAT_VERSION, Margin,
-    OpenedState, Options, Sizes, Table,
+    Applied, BlockChecksums, CheckProgress, Commit, Counts, Durability, FORMAT_VERSION, FillLimits,
+    Margin, OpenedState, Options, Sizes, Table,
 };
 pub use view::View;

@@ -231,6 +231,40 @@ pub struct Options {
     /// [unclosed](crate::is_unclosed) while it lacks a refused commit. One that was found unclosed stays so until it
     /// reaches [the end of the log](crate::Storage::set_log_end). Default false.
     pub has_log: bool,
+    /// The limits for filling a new file from a snapshot or from etcd's database. Default [`FillLimits::DEFAULT`].
+    pub fill: FillLimits,
+}
+
+/// The sizes of the steps in which a new file is filled. Tests lower them, so that a small store reaches them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FillLimits {
+    /// A commit ends after this many bytes of records and rows.
+    pub commit_bytes: usize,
+    /// A commit ends after this many records and rows, because each needs some hundred bytes of memory besides its own.
+    pub commit_rows: usize,
+    /// The value for [`Options::unsynced_bytes`].
+    pub sync_bytes: usize,
+    /// A key index that is built along with the file is dropped above this size. The sender of a snapshot decides how
+    /// large the index gets, and a member that still serves requests has another index in memory.
+    pub index_bytes: usize,
+}
+
+impl FillLimits {
+    /// A commit takes a quarter of redb's write buffer. If the buffer filled up in the middle of a commit, redb would
+    /// write some pages twice. Syncs can be rare, because no sync of a log waits for them.
+    pub const DEFAULT: Self = Self {
+        commit_bytes: 2 << 20,
+        commit_rows: 50_000,
+        sync_bytes: 16 << 20,
+        index_bytes: 256 << 20,
+    };
+    /// For tests.
+    pub const SMALL: Self = Self {
+        commit_bytes: 4 << 10,
+        commit_rows: 100,
+        sync_bytes: 32 << 10,
+        index_bytes: 16 << 10,
+    };
 }
 
 impl Default for Options {
@@ -244,6 +278,7 @@ impl Default for Options {
             survives_full_disk: false,
             margin_file: None,
             has_log: false,
+            fill: FillLimits::DEFAULT,
         }
     }
 }

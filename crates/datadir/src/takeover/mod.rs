@@ -249,7 +249,7 @@ impl<D: Disk> Conversion<'_, D> {
             // Only a cluster of one member can have a higher version here.
             importer.lowers_version = true;
             // The start needs this memory next anyway.
-            importer.indexing_bytes_max = usize::MAX;
+            importer.limits.index_bytes = usize::MAX;
             importer.import_database(database)?;
             importer.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
             (importer.commit.applied, importer.commit.conf_state) =

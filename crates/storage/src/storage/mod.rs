@@ -141,6 +141,11 @@ impl Storage {
         Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, boot))
     }
 
+    /// The options with which the file was opened.
+    pub fn options(&self) -> &Options {
+        &self.options
+    }
+
     /// Tells the last index of the log, before the first commit. A file that was found unclosed is complete there.
     pub fn set_log_end(&self, index: u64) {
         let mut writer = self.writer();
