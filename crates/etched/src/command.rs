@@ -26,6 +26,14 @@ use etched_cli::go_values::quote;
 
 /// Runs the command of this process to its end.
 pub fn main() -> ExitCode {
+    etched_server::disable_huge_pages();
+    let arguments: Vec<String> =
+        std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    texts::run(&arguments).unwrap_or_else(run_server)
+}
+
+fn run_server() -> ExitCode {
+    abort_on_panic();
     let arguments: Result<Vec<String>, OsString> =
         std::env::args_os().map(OsString::into_string).collect();
     let arguments = match arguments {
@@ -57,6 +65,15 @@ pub fn main() -> ExitCode {
             start::start(*settings)
         }
     }
+}
+
+/// Makes a panic in any thread end the process, as it does in a release build. Cargo builds tests with unwinding.
+fn abort_on_panic() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        std::process::abort();
+    }));
 }
 
 /// The action that the arguments select.
