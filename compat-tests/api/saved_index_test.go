@@ -87,33 +87,30 @@ func TestALargeStoreStartsFromItsSavedIndexWithTheSameKeysAndFindsDamageLater(t 
 		require.Equal(t, before, state())
 	}
 
-	// A debug build of redb reads all pages at the start, and fails at any damage.
-	if !strings.Contains(Binary("etched"), "/debug/") {
-		// In a block of the index, this key has two bytes in common with the one before it, and eight others.
-		inIndex := []byte("\x02\x08released")
-		const removed = "cannot read the saved key index; defragmenting to remove it"
-		server.Stop(t)
-		damageFile(t, server, inIndex)
-		server.Restart(t)
-		require.NotEmpty(t, server.Lines(removed), server.Log())
-		Within(t, 2*time.Minute, "a new index", hasSaved)
+	// In a block of the index, this key has two bytes in common with the one before it, and eight others.
+	inIndex := []byte("\x02\x08released")
+	const removed = "cannot read the saved key index; defragmenting to remove it"
+	server.Stop(t)
+	damageFile(t, server, inIndex)
+	server.Restart(t)
+	require.NotEmpty(t, server.Lines(removed), server.Log())
+	Within(t, 2*time.Minute, "a new index", hasSaved)
 
-		// The same while it runs. The hash takes the index out of the cache, and the writes make the next save due.
-		require.Equal(t, before, state())
-		damageFile(t, server, inIndex)
-		kv = pb.NewKVClient(server.Dial(t))
-		writes := 0
-		Within(t, 2*time.Minute, "another removal and index", func() bool {
-			if writes < 30 && len(server.Lines(removed)) < 2 {
-				if _, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("zz"), Value: value}); err == nil {
-					writes++
-				}
+	// The same while it runs. The hash takes the index out of the cache, and the writes make the next save due.
+	require.Equal(t, before, state())
+	damageFile(t, server, inIndex)
+	kv = pb.NewKVClient(server.Dial(t))
+	writes := 0
+	Within(t, 2*time.Minute, "another removal and index", func() bool {
+		if writes < 30 && len(server.Lines(removed)) < 2 {
+			if _, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("zz"), Value: value}); err == nil {
+				writes++
 			}
-			_, after, _ := strings.Cut(server.Log(), "starting anew to check it")
-			return strings.Contains(after, removed) && strings.Contains(after, `"saved the key index"`)
-		})
-		require.Equal(t, before[0], state()[0])
-	}
+		}
+		_, after, _ := strings.Cut(server.Log(), "starting anew to check it")
+		return strings.Contains(after, removed) && strings.Contains(after, `"saved the key index"`)
+	})
+	require.Equal(t, before[0], state()[0])
 
 	// Nobody reads the value, so the check has to find it.
 	server.Stop(t)

@@ -101,7 +101,6 @@ macro_rules! requests {
             }
 
             /// The field number, and the encoded request.
-            #[cfg(any(test, feature = "testing"))]
             pub fn encoded(&self) -> (u32, Vec<u8>) {
                 match self {
                     $(Self::$variant(request) => ($tag, request.encode_to_vec()),)*

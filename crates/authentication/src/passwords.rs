@@ -133,7 +133,6 @@ impl Passwords {
     }
 }
 
-#[cfg(any(test, feature = "testing"))]
 impl Passwords {
     /// True if no password has been hashed or checked yet.
     pub fn are_unused(&self) -> bool {

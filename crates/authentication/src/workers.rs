@@ -33,7 +33,6 @@ struct ThreadGroup {
     jobs: Sender<Job>,
     queue: Arc<Mutex<Receiver<Job>>>,
     started: Mutex<usize>,
-    #[cfg(any(test, feature = "testing"))]
     started_jobs: AtomicUsize,
 }
 
@@ -59,7 +58,6 @@ impl WorkerPool {
                 jobs,
                 queue: Arc::new(Mutex::new(queue)),
                 started: Mutex::new(0),
-                #[cfg(any(test, feature = "testing"))]
                 started_jobs: AtomicUsize::new(0),
             }
         };
@@ -92,7 +90,6 @@ impl WorkerPool {
     }
 
     /// Number of jobs that have been started.
-    #[cfg(any(test, feature = "testing"))]
     pub(super) fn started_jobs(&self) -> usize {
         [&self.primary, &self.helpers]
             .iter()
@@ -131,7 +128,6 @@ impl WorkerPermit<'_> {
             let _ = sender.send(work());
             drop(permit);
         });
-        #[cfg(any(test, feature = "testing"))]
         self.group.started_jobs.fetch_add(1, Ordering::Relaxed);
         self.group.start_threads()?;
         self.group.jobs.send(job).map_err(|_| Error::Stopped)?;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! rust                               compat           ──>   kube, console, common, ...
-//! server  profile `tested`    ──>    crash, robust, fixtures                              ──>   timed
+//! server  the programs        ──>    crash, robust, fixtures                              ──>   timed
 //! tools   etcd, Go's tests           sim, lint, publish, with the lowest priority
 //! ```
 //! Tests of servers often wait. Work that does not depend on the clock uses the CPU time that they leave. The programs of
@@ -62,7 +62,7 @@ impl Schedule {
         schedule.timed.extend(job("timed", Set::Default, all_timed));
         let needs_server = |stage: &&Stage| !matches!(stage.lane, Lane::Sources | Lane::Background);
         if chosen.iter().any(needs_server) && std::env::var_os("ETCHED_BIN").is_none() {
-            for_server.push(tools::cargo(&["build", "--profile=tested", "--package=etched"]));
+            for_server.push(tools::cargo(&["build", "--package=etched", "--bins", "--examples"]));
         }
         for (name, builds) in [("server", for_server), ("tools", for_tools)] {
             let build = job(name, Set::Default, builds);

@@ -377,9 +377,9 @@ fn search() -> Plan {
     all
 }
 
-/// The server under test: `ETCHED_BIN`, or what the profile `tested` makes.
+/// The server under test: `ETCHED_BIN`, or the unoptimised one.
 fn server() -> PathBuf {
-    let built = || tools::target().join("tested").join("etched");
+    let built = || tools::target().join("debug").join("etched");
     std::env::var_os("ETCHED_BIN").map_or_else(built, PathBuf::from)
 }
 

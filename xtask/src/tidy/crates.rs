@@ -18,7 +18,8 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const RULES: [CrateRule; 38] = [
+const RULES: [CrateRule; 39] = [
+    CrateRule { name: "etched-test-features", may_use: &["etched-proto"], must_not_reach: &[] },
     CrateRule { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -333,8 +334,8 @@ const OWNED: [(&str, &[&str]); 5] = [
     ("prometheus", &["etched-metrics"]),
 ];
 
-/// The fakes, and what drives decoders with damaged input: any crate's tests may use them, no crate may ship them.
-const FAKES: [&str; 2] = ["etched-sim", "etched-fuzz"];
+/// The crates that support tests: any crate's tests may use them, no crate may ship them.
+const FAKES: [&str; 3] = ["etched-sim", "etched-fuzz", "etched-test-features"];
 
 /// Our own crates that only the tests of a crate may use: they start a whole server, or a member without its listeners.
 const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
@@ -356,6 +357,9 @@ const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
         ],
     ),
 ];
+
+/// Tests that are built with these crates name them, to select the same features as all other tests.
+const FOR_THEIR_FEATURES: [&str; 2] = ["etched-apply", "etched-member"];
 
 /// One dependency line of a crate.
 struct Edge {
@@ -401,6 +405,10 @@ fn without_rule(names: &[&str]) -> Vec<String> {
 
 fn refuse(edge: &Edge) -> Option<String> {
     let Edge { from, to, only_in_tests } = edge;
+    // It names libraries only to select their features.
+    if from == "etched-test-features" && !to.starts_with("etched") {
+        return None;
+    }
     let owners = OWNED.iter().find(|(package, _)| package == to).map(|(_, owners)| owners);
     if let Some(owners) = owners.filter(|owners| !owners.contains(&from.as_str())) {
         return Some(format!("{from} names {to}, which belongs to {}", owners.join(" and ")));
@@ -414,6 +422,7 @@ fn refuse(edge: &Edge) -> Option<String> {
 
 fn is_for_tests(from: &str, to: &str) -> bool {
     FAKES.contains(&to)
+        || FOR_THEIR_FEATURES.contains(&to)
         || ONLY_IN_TESTS.iter().any(|(tested, used)| *tested == from && used.contains(&to))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cargo metadata, cargo tree ──> crates    which crate may know which
+//!                            ├─> features  whether all tests share one build
 //!                            └─> programs  which package has programs
 //! git ls-files               ──> sources   length, module doc, dead files
 //!                            ├─> circles   modules that import each other
@@ -17,6 +18,7 @@
 mod circles;
 mod corpora;
 mod crates;
+mod features;
 mod links;
 mod programs;
 mod sources;
@@ -38,6 +40,7 @@ pub(crate) fn run() -> Result<(), String> {
 fn failures(files: &[TextFile]) -> Result<Vec<String>, String> {
     let mut all = crates::check()?;
     all.extend(programs::check()?);
+    all.extend(features::check()?);
     all.extend(sources::check(files));
     all.extend(circles::check(files));
     all.extend(texts::check(files));
