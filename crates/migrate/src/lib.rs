@@ -13,6 +13,7 @@
 //! - After every step, the store has complete revisions without a gap.
 //! - The directory gets its name only if its keys have the same hash as those of the source.
 //! - No key outlives its lease: the copy has every lease that a key is attached to at the last revision.
+//! - It has no other lease that had ended at the source by that revision.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
@@ -51,8 +52,6 @@ const TICK: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Requests for leases that are sent at the same time.
 const LEASE_REQUESTS_MAX: usize = 64;
-/// TTL in the copy of a lease that has expired at the source, in seconds.
-const EXPIRED_LEASE_TTL: i64 = 1;
 /// Exit code after a second interrupt, as in a shell.
 const INTERRUPTED: i32 = 130;
 
@@ -170,7 +169,7 @@ impl Copier<'_> {
         let SourceCheck { hash, alarms } = compared;
         let copied = UnversionedState {
             auth: self.target.auth()?,
-            leases: self.target.seen_leases(),
+            leases: self.target.listed_leases(),
             alarms,
         };
         self.target.finish(&copied.alarms, &hash)?;
@@ -347,14 +346,11 @@ impl Copier<'_> {
         let hash = session.hash().await?;
         let alarms = session.alarms().await?;
         self.target.forget_leases();
+        // Asking for each TTL takes long, so it comes before the last changes.
         self.fetch_leases(session).await?;
-        // So a key whose lease ended before these responses is deleted in the copy as well.
         self.catch_up(session, watch).await?;
-        for id in self.target.leases_without_ttl() {
-            // The keys of an expired lease may exist for another moment. In the copy they must end with the lease, too.
-            let ttl = session.granted_ttl(id).await?.unwrap_or(EXPIRED_LEASE_TTL);
-            self.target.add_lease(id, ttl);
-        }
+        // Only a list that is newer than the last change shows which leases are left. It asks only for new TTLs.
+        self.fetch_leases(session).await?;
         Ok(SourceCheck { hash, alarms })
     }
 }

@@ -16,7 +16,7 @@ use etched_datadir::import::{self, ImportError, Members, REVISION_MAX};
 use etched_datadir::load::{LoadedStore, OFFLINE_LEASE_OPTIONS, compact_state};
 use etched_datadir::paths::Paths;
 use etched_datadir::restore::{self, Restore, RestoreDisk};
-use etched_mvcc::{IndexLoader, KvHash, Record, Revision};
+use etched_mvcc::{Attachment, IndexLoader, KvHash, Record, Revision};
 use etched_proto::leasepb::Lease;
 use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
@@ -30,6 +30,8 @@ use super::source::AuthState;
 
 /// Row of the table `meta` with the cluster that the store is a copy of. It is removed when the copy is complete.
 const COPY_OF: &[u8] = b"copyOf";
+/// TTL in seconds of a lease that has ended at the source, but still has keys in the copy.
+const ENDED_LEASE_TTL: i64 = 1;
 /// Rows of the table `auth`.
 const AUTH_REVISION: &[u8] = b"authRevision";
 const AUTH_ENABLED: &[u8] = b"authEnabled";
@@ -66,7 +68,9 @@ pub(super) struct Target {
     last: Revision,
     /// The granted TTLs in seconds, by the ids of the leases. Leases whose TTL is not known yet are missing.
     leases: BTreeMap<i64, i64>,
-    /// The leases that the source had when it was last asked, and those of the keys that were put since.
+    /// The leases that the source had when it was last asked.
+    listed: BTreeSet<i64>,
+    /// The leases in all lists and changes since [`Self::forget_leases`], including those that have ended.
     seen: BTreeSet<i64>,
     checkpointed: Instant,
     /// Whether there are changes after the last checkpoint.
@@ -91,6 +95,7 @@ impl Target {
             storage: None,
             last: Revision::default(),
             leases: BTreeMap::new(),
+            listed: BTreeSet::new(),
             seen: BTreeSet::new(),
             checkpointed: Instant::now(),
             unsaved: false,
@@ -254,23 +259,25 @@ impl Target {
 
     /// Sets the leases that the source has.
     pub(super) fn retain_leases(&mut self, leases: &[i64]) {
-        self.seen = leases.iter().copied().collect();
-        self.leases.retain(|id, _| self.seen.contains(id));
+        self.listed = leases.iter().copied().collect();
+        self.seen.extend(leases);
+        self.leases.retain(|id, _| self.listed.contains(id));
     }
 
     /// Forgets the TTLs of all leases: a client may have revoked a lease and granted another one with the same id.
     pub(super) fn forget_leases(&mut self) {
+        self.seen.clear();
         self.leases.clear();
     }
 
-    /// Leases whose TTL is not known.
+    /// Listed leases whose TTL is not known.
     pub(super) fn leases_without_ttl(&self) -> Vec<i64> {
-        self.seen.iter().copied().filter(|id| !self.leases.contains_key(id)).collect()
+        self.listed.iter().copied().filter(|id| !self.leases.contains_key(id)).collect()
     }
 
-    /// All known leases of the source.
-    pub(super) fn seen_leases(&self) -> BTreeSet<i64> {
-        self.seen.clone()
+    /// The leases that the source had when it was last asked.
+    pub(super) fn listed_leases(&self) -> BTreeSet<i64> {
+        self.listed.clone()
     }
 
     /// Sets the granted TTL of a lease, in seconds.
@@ -287,7 +294,9 @@ impl Target {
             return Err(RestoreError::TooHigh(opened.current_revision()).into());
         }
         let ours = opened.hash_kv(theirs.revision).map_err(unstartable)?;
+        let ended_leases = self.ended_leases(&opened.attachments);
         drop(opened);
+        self.commit(&ended_leases, Durability::Buffered)?;
         if ours.hash != theirs.hash {
             let dir = &self.unfinished.member;
             RealDisk.remove_dir(dir).map_err(restore::io("remove", dir))?;
@@ -311,15 +320,22 @@ impl Target {
         Ok(self.disk().publish(&self.plan, &self.unfinished, &members, 0, last)?)
     }
 
+    /// Adds the leases that ended at the source after the last change, and whose keys the copy therefore still has.
+    /// Without a lease, these keys would never expire.
+    fn ended_leases(&self, attachments: &[Attachment]) -> Commit {
+        let attached: BTreeSet<i64> = attachments.iter().map(|key| key.lease).collect();
+        let ended = attached.intersection(&self.seen).filter(|id| !self.leases.contains_key(id));
+        let rows = ended.map(|id| lease_row(*id, ENDED_LEASE_TTL));
+        let rows = rows.map(|(key, value)| (Table::Lease, key, Some(value))).collect();
+        Commit { rows, ..Commit::default() }
+    }
+
     /// Stores what a watch does not report: leases, alarms, and the compact revision. Removes a downgrade, because it
     /// concerns the members of the source and would never end here.
     fn put_unversioned_state(&self, alarms: &BTreeSet<Bytes>, floor: i64) -> Result<(), CopyError> {
         let mut commit = Commit::default();
-        let lease = |(&id, &ttl): (&i64, &i64)| {
-            let row = Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec();
-            (Bytes::copy_from_slice(&id.to_be_bytes()), row.into())
-        };
-        self.replace(&mut commit, Table::Lease, self.leases.iter().map(lease).collect())?;
+        let leases = self.leases.iter().map(|(id, ttl)| lease_row(*id, *ttl));
+        self.replace(&mut commit, Table::Lease, leases.collect())?;
         let alarms = alarms.iter().map(|alarm| (alarm.clone(), Bytes::new()));
         self.replace(&mut commit, Table::Alarm, alarms.collect())?;
         commit.rows.push((Table::Cluster, Bytes::from_static(DOWNGRADE), None));
@@ -347,6 +363,12 @@ impl Target {
         commit.rows.extend(rows.into_iter().map(|(key, value)| (table, key, Some(value))));
         Ok(())
     }
+}
+
+/// The key and the value of a lease in the table `lease`.
+fn lease_row(id: i64, ttl: i64) -> (Bytes, Bytes) {
+    let row = Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec();
+    (Bytes::copy_from_slice(&id.to_be_bytes()), row.into())
 }
 
 fn number(value: Bytes) -> Option<u64> {
