@@ -42,19 +42,40 @@ fn config_file(path: &Path) -> Result<Invocation, String> {
 }
 
 fn from_variables(all: Environment) -> Result<Invocation, String> {
-    let is_known = |name: &str| name == "DAEMON_ARGS" || name.starts_with("ETC");
-    if !all.is_empty() && !all.iter().any(|(name, value)| is_known(name) || value.starts_with("--"))
-    {
+    let (lists, environment): (Environment, Environment) =
+        all.into_iter().partition(|(name, value)| has_server_flags(name, value));
+    let has_settings = !lists.is_empty() || environment.keys().any(|name| name.starts_with("ETC"));
+    if !has_settings && !environment.is_empty() {
         return Err(UNKNOWN.to_owned());
     }
-    // Debian's unit passes `DAEMON_ARGS` as arguments. Units that people write have other names.
-    let (lists, environment): (Environment, Environment) =
-        all.into_iter().partition(|(name, value)| {
-            matches!(name.as_str(), "DAEMON_ARGS" | "ETCD_OPTS" | "ETCD_ARGS")
-                || (value.starts_with("--") && !name.ends_with("PASSWORD"))
-        });
+    for (name, value) in &environment {
+        if value.starts_with("--") && !name.ends_with("PASSWORD") {
+            tracing::warn!(
+                "the flags in {name} were not checked; if etcd gets them, give its unit to --settings"
+            );
+        }
+    }
     let arguments = words::split(&Vec::from_iter(lists.into_values()).join(" "))?;
     Ok(Invocation { arguments, environment, ..Invocation::default() })
+}
+
+/// Whether the variable has arguments of the server. Only the unit says so for certain, and the file can have the options
+/// of other programs too. So a name counts only if it cannot be that of another program.
+fn has_server_flags(name: &str, value: &str) -> bool {
+    const GENERIC_WORDS: [&str; 10] = [
+        "ETCD",
+        "ETCHED",
+        "DAEMON",
+        "EXTRA",
+        "ARGS",
+        "ARGUMENTS",
+        "FLAGS",
+        "OPTIONS",
+        "OPTS",
+        "PARAMS",
+    ];
+    matches!(name, "DAEMON_ARGS" | "ETCD_OPTS" | "ETCD_ARGS")
+        || (value.starts_with("--") && name.split('_').all(|word| GENERIC_WORDS.contains(&word)))
 }
 
 fn command(container: &Node) -> Vec<String> {

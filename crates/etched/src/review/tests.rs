@@ -50,9 +50,12 @@ fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
         compose(
             "environment: [ETCD_CONFIG_FILE=/c]\n    volumes: [{source: ./conf/etcd.yml, target: /c}]",
         ),
+        "ETCD_NAME=a\nETCD_QUOTA_BACKEND_BYTES=7".to_owned(),
+        "name: a\nquota-backend-bytes: 7".to_owned(),
         "OPTIONS=\"--name a \\\n --quota-backend-bytes=7\"".to_owned(),
     ] {
-        for text in [format!("\u{feff}{}", text.replace('\n', "\r\n")), text] {
+        let with_cr = format!("# etcd\n{text}").replace('\n', "\r");
+        for text in [format!("\u{feff}{}", text.replace('\n', "\r\n")), with_cr, text] {
             let found = reviewed(&[
                 ("etcd.service", &text),
                 ("etcd", "ETCD_QUOTA_BACKEND_BYTES=7"),
@@ -64,6 +67,24 @@ fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
             assert!(found.refused.is_empty(), "{text}: {found:?}");
             assert_eq!(found.member.unwrap().quota_bytes, Some(7), "{text}");
         }
+    }
+}
+
+#[test]
+fn the_options_of_another_program_are_named_and_not_read_as_flags() {
+    for (name, value) in [
+        ("ETCDCTL_OPTS", "--endpoints=http://127.0.0.1:2379 --user root:secret"),
+        ("BACKUP_ARGS", "--name secret"),
+        ("ETCD_EXPORTER_FLAGS", "--port 9000"),
+    ] {
+        let text =
+            format!("ETCD_NAME=a\nETCD_EXTRA_FLAGS=--quota-backend-bytes=7\n{name}='{value}'");
+        let found = reviewed(&[("etcd", &text)]).unwrap();
+        assert!(found.refused.is_empty(), "{found:?}");
+        let notes = found.notes.join("\n");
+        assert!(notes.contains(&format!("{name} were not checked")), "{notes}");
+        assert!(!notes.contains("secret"), "{notes}");
+        assert_eq!(found.member.unwrap().quota_bytes, Some(7));
     }
 }
 

@@ -12,7 +12,7 @@ use crate::yaml;
 /// A larger file is refused.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The text of a file, without a byte order mark and carriage returns.
+/// The text of a file, without a byte order mark. As for systemd and YAML, a line can end with LF, CR LF or CR.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read =
@@ -21,7 +21,7 @@ pub(super) fn read_text(path: &Path) -> Result<String, String> {
         return Err("it is too large for a file of settings".to_owned());
     }
     let text = yaml::utf8(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
-    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
+    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// The text without comment lines. A line that ends with a backslash is joined to the next one with `separator`.
