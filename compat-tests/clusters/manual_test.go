@@ -257,6 +257,7 @@ ssh n3 sed -i '\\,/mnt/full,d' /etc/etched.env
 interrupted n1 @{Restore a snapshot}
 PATIENCE=1s sh @{Restore a snapshot}
 serves 3
+grep -x ETCD_INITIAL_CLUSTER_STATE=existing $MACHINES/n3/etc/etched.env
 no_copies
 test $(ls $MACHINES/n1/lib/etched/before/*/member/snap/db $MACHINES/n1/mnt/fast/wal/before/*/*.wal | wc -l) = 4
 revision() { etcdctl put $1 write -w fields | sed -n 's/^"Revision" : //p'; }
@@ -346,6 +347,65 @@ refuses 'add --lost' sh cluster/manage.sh remove n2
 sh cluster/manage.sh remove n2 --lost
 . cluster/admin/etcdctl.env
 serves 2
+`)
+	})
+}
+
+func TestAMemberOfASecureClusterDoesNotVoteAgainAfterItHasLostItsData(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+# The emptied member starts while nobody can tell it that it has served.
+exits() { ssh $1 "systemctl start etched; flock -w 30 lock true"; tail -n 1 $MACHINES/$1/log | grep "$2"; }
+. @{Bootstrap}
+ssh n3 systemctl stop etched
+until etcdctl put /app/greeting acknowledged; do sleep 0.1; done
+for n in n1 n2; do ssh $n 'kill -9 $(cat pid); flock lock true'; done
+ssh n2 rm -r /var/lib/etched/member
+exits n2 'cannot fetch cluster info'
+for n in n3 n1; do ssh $n systemctl start etched; done
+until ETCDCTL_ENDPOINTS=https://10.0.0.3:2379 etcdctl get /app/greeting >said; do sleep 0.1; done
+grep -x acknowledged said
+# Neither does a machine that was installed anew, and is started like the first time.
+ssh n2 'rm -r /etc/etched; sed -i /INITIAL_CLUSTER_STATE/d /etc/etched.env'
+ssh n2 sh < cluster/members/n2/install.sh
+grep -x ETCD_INITIAL_CLUSTER_STATE=existing $MACHINES/n2/etc/etched.env
+exits n2 'already been bootstrapped'
+refuses 'Remove it first' sh cluster/manage.sh add n2=10.0.0.2
+`)
+	})
+}
+
+func TestAnOlderFolderGetsTheStateExistingWithItsNextInstallation(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+etchedutl cluster init n1=10.0.0.1
+sed -i '/has_started/d; /redirects_clients/d' cluster/cluster.json
+ssh n1 sh -s start < cluster/members/n1/install.sh
+etchedutl cluster renew root
+grep -x ETCD_INITIAL_CLUSTER_STATE=new cluster/members/n1/etched.env
+pids=$(running)
+sh cluster/manage.sh install
+test "$(running)" = "$pids"
+grep -x ETCD_INITIAL_CLUSTER_STATE=existing $MACHINES/n1/etc/etched.env
+sh cluster/manage.sh restart
+`)
+	})
+}
+
+func TestAddingTLSNamesTheAddressOnWhichAServerDoesNotListen(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+etchedutl cluster init store-1=10.0.0.4
+ssh n4 systemctl start etched
+refuses 'does not answer at http://10.0.0.4:2379' env ETCHED_WAIT=0 PATIENCE=1s sh @{Add TLS to a running cluster}
+grep 'client URLs http://127.0.0.1:2379' said
+grep ETCD_LISTEN_CLIENT_URLS said
 `)
 	})
 }

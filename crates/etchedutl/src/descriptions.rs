@@ -78,10 +78,11 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "cluster init",
-        "Writes a CA for members, a CA for clients, a folder for each member, and one for the administrator.\nThe first host of a member is in its URLs. All of its hosts are in its certificates.",
+        "Writes a CA for members, a CA for clients, a folder for each member, and one for the administrator.\nThe first host of a member is in its URLs. All of its hosts are in its certificates.\nmanage.sh runs it with --finish when the members have started.",
         &[
             "cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
             "cluster init n1=n1.example.com,10.0.0.1 --dir store",
+            "cluster init --finish",
         ],
     ),
     (
@@ -121,7 +122,7 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "defrag",
-        "Makes the file of a stopped member smaller. For a running member, use etcdctl defrag.",
+        "Makes the file of a stopped member of etched or etcd smaller. For a running member, use etcdctl defrag.",
         &["defrag --data-dir default.etcd"],
     ),
     (

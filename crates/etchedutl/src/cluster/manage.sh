@@ -67,6 +67,8 @@ host() { column "$1" 2; }
 peer_url() { column "$1" 3; }
 endpoints() { for one; do column "$one" 4; done | sed "s/^https/$scheme/" | paste -s -d , -; }
 variable() { sed -n "s/^ETCD_$2=//p" "$dir/members/$1/etched.env"; }
+# Only the first members have the password for a new store.
+was_added() { [ -z "$(variable "$1" ROOT_PASSWORD_FILE)" ]; }
 first_host() { echo "${1#*=}" | cut -d , -f 1 | tr -d '[]' | tr '[:upper:]' '[:lower:]'; }
 
 # Their machines.
@@ -122,6 +124,7 @@ install_each() {
 
 # A member whose settings name only itself would start a second cluster after it has lost its data.
 update_others() {
+    folder init --finish
     install_each $(others "$1")
     [ -z "$missed" ] || echo "Warning: these members keep their old settings:$missed. Later, run: sh $0 install" >&2
 }
@@ -150,7 +153,7 @@ retry() {
 }
 
 # A linearizable read shows that the member has a quorum, and has caught up.
-await() { for awaited; do retry "$awaited does not serve" ctl "$awaited" get health; done; }
+await() { for awaited; do retry "$awaited does not serve at $(endpoints "$awaited")" ctl "$awaited" get health; done; }
 
 # Whether $report shows the alarm NOSPACE in a cluster whose members all serve and reach each other.
 lacks_only_space() {
@@ -177,7 +180,7 @@ Warning: the alarm NOSPACE is still on. When there is space, run: etcdctl alarm 
 }
 
 read_list() {
-    retry "the cluster does not answer" ctl "$1" member list
+    retry "the cluster does not answer at $(endpoints $1)" ctl "$1" member list
     list=$(echo "$said" | grep '^[0-9a-f]*, ')
 }
 
@@ -222,6 +225,15 @@ update_url() {
 
 # The procedures.
 
+# Call it when the members serve. With the state `new`, a member that loses its data while the others are down would vote
+# again under its old id, and acknowledged writes could be lost. The members read the new state at their next start.
+finish_init() {
+    grep -q '^ETCD_INITIAL_CLUSTER_STATE=new$' "$dir"/members/*/etched.env || return 0
+    folder init --finish
+    install_each $(members) >/dev/null
+    [ -z "$missed" ] || fail "these members still have the settings for a first start:$missed. Run: sh $0 install"
+}
+
 # After an expiry, the machines that answer need their certificates to form a quorum again.
 install_files() {
     for each in $(members); do
@@ -232,6 +244,7 @@ install_files() {
     install_each $(members)
     [ -z "$missed" ] || fail "only these members have not got their files:$missed."
     status
+    finish_init
 }
 
 restart() {
@@ -254,6 +267,7 @@ change_ca() {
     folder change-ca "$1"
     install_all
     status
+    finish_init
     echo "Now give each client its files, and wait until it uses them."
 }
 
@@ -268,7 +282,7 @@ add() {
     await $(others "$name")
     is_new=
     is_member "$name" || { folder add-member "$1"; is_new=yes; }
-    [ "$(host "$name") $(variable "$name" INITIAL_CLUSTER_STATE)" = "$(first_host "$1") existing" ] ||
+    { [ "$(host "$name")" = "$(first_host "$1")" ] && was_added "$name"; } ||
         fail "the folder already has a member $name at $(host "$name"). Remove it first."
     # A recovery and `remove --lost` leave the keys and data of a former member on its machine.
     if [ "$(echo "$list" | grep -c .)" = "$(others "$name" | grep -c .)" ] &&
@@ -323,6 +337,7 @@ move() {
     [ "$reached" -ge 2 ] || fail "finish add-tls first, with $name at its former address."
     await $(others "$name")
     folder move-member "$1"
+    folder init --finish
     installer "$name"
     # Until require-tls, the settings of add-tls contain the address too.
     if [ "$reached" = 2 ]; then step "$name" tls_restart 2; else step "$name" restart; fi
@@ -348,6 +363,7 @@ switch() {
     done
     for name in $(members); do step "$name" start; done
     status
+    finish_init
 }
 
 revision() { "$@" -w fields 2>/dev/null | sed -n 's/^"Revision" : //p'; }
@@ -440,10 +456,21 @@ check_tls() {
     done
 }
 
+# A server that was installed from the package listens only on 127.0.0.1.
+explain_no_answer() {
+    for name in $(members); do
+        listens=$(machine "$name" setting listen-client-urls LISTEN_CLIENT_URLS </dev/null)
+        echo "$name must answer at $(endpoints "$name"). Its settings have the client URLs ${listens:-http://localhost:2379}." >&2
+    done
+    fail "if a member does not listen on that address, add it to ETCD_LISTEN_CLIENT_URLS in /etc/etched.env, and restart the member.
+Until require-tls, that port accepts clients without a certificate."
+}
+
 add_tls() {
     check_tls
     if [ "$least" -lt 2 ]; then
         scheme=http
+        (read_list "$(members)") || explain_no_answer
         read_list "$(members)"
         # A single server may have any peer URL, and needs no peer port without TLS.
         if [ "$(echo "$list" | awk -F ', ' '{ print $3 }')" != "$(members | paste -s -)" ]; then
@@ -454,6 +481,7 @@ add_tls() {
     fi
     scheme=https
     status
+    finish_init
 }
 
 require_tls() {
@@ -471,7 +499,7 @@ command -v etchedutl >/dev/null || fail "etchedutl is not installed."
 case $1 in start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
 case $patience in *[!0-9]*) fail "ETCHED_WAIT must be a number of seconds." ;; esac
 case "$# $*" in
-    '1 start') install_all start; status ;;
+    '1 start') install_all start; status; finish_init ;;
     '1 install') install_files ;;
     '1 restart') restart ;;
     '2 change-ca trust' | '2 change-ca sign' | '2 change-ca finish') change_ca "$2" ;;

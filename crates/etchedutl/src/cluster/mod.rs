@@ -43,6 +43,12 @@ const RENEWED_DAYS: Flag = Flag {
 };
 const CLIENT_PORT: Flag = flag("client-port", Kind::Number32, "2379", "The port for clients");
 const PEER_PORT: Flag = flag("peer-port", Kind::Number32, "2380", "The port for other members");
+const FINISH: Flag = flag(
+    "finish",
+    Kind::Switch,
+    "",
+    "Without members, once the cluster runs: write settings with which a member that has lost its data cannot vote again",
+);
 const NO_USER: Flag = flag(
     "no-user",
     Kind::Switch,
@@ -66,7 +72,7 @@ pub(crate) const CLUSTER: Command = Command {
         command(
             "init <name>=<host>[,<host>...]...",
             "Makes the files of a new cluster",
-            &[DIR, DAYS, CLIENT_PORT, PEER_PORT],
+            &[DIR, DAYS, CLIENT_PORT, PEER_PORT, FINISH],
         ),
         command("list", "Shows when each certificate expires", &[DIR]),
         command("move-member <name>=<host>[,<host>...]", "Gives a member other addresses", &[DIR]),
@@ -100,7 +106,8 @@ pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, 
     let mut open =
         || ClusterDir::open(path).inspect(|directory| missing = directory.missing_keys());
     let summary = match (command.name(), &given.positionals[..]) {
-        ("init", [_, ..]) => init(path, given),
+        ("init", []) if given.is_on(FINISH.name) => finish_init(open()?),
+        ("init", [_, ..]) if !given.is_on(FINISH.name) => init(path, given),
         ("add-member", [member]) => add_member(open()?, Member::parse(member)?),
         ("move-member", [member]) => move_member(open()?, &Member::parse(member)?),
         ("add-client", [name]) => add_client(open()?, name, !given.is_on(NO_USER.name)),
@@ -138,6 +145,7 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
         signing_ca: 1,
         other_ca: None,
         redirects_clients: true,
+        has_started: false,
         members: given
             .positionals
             .iter()
@@ -161,6 +169,12 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
          Start the members, and set the variables of etcdctl:\n  sh {script} start\n  . {variables}\n",
         path.display()
     ))
+}
+
+fn finish_init(mut directory: ClusterDir) -> Result<String, Failure> {
+    directory.plan.has_started = true;
+    directory.save(|_| false)?;
+    Ok("Run install.sh of each member on its machine. No restart is needed.\n".to_owned())
 }
 
 /// The command that installs the files of a member, and starts it.
@@ -250,6 +264,7 @@ fn change_ca(mut directory: ClusterDir, step: &str) -> Result<String, Failure> {
 
 fn new_token(mut directory: ClusterDir) -> Result<String, Failure> {
     directory.plan.token = certificates::random_hex()?;
+    directory.plan.has_started = false;
     directory.save(|_| false)?;
     Ok("Run install.sh of each member on its machine, before you restore its data.\n".to_owned())
 }

@@ -30,8 +30,14 @@ pub(super) struct Plan {
     /// During a change of the CAs: the number of the next or of the former ones, which are trusted too.
     pub(super) other_ca: Option<u32>,
     /// Whether the members get the gate `RedirectClients`. A cluster that was made without it keeps its settings.
+    ///
+    /// Add no further gate to the settings: a release that does not know it refuses to start, which blocks a downgrade.
     #[serde(default)]
     pub(super) redirects_clients: bool,
+    /// Whether the members have formed the cluster of this token. From then on, a member without data must not take its
+    /// start for the first one: it would vote again under its old id.
+    #[serde(default)]
+    pub(super) has_started: bool,
     pub(super) members: Vec<Member>,
     pub(super) clients: Vec<Client>,
 }

@@ -14,6 +14,7 @@ pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
     let (client, peer) = (plan.client_port, plan.peer_port);
     let all = plan.members.iter().map(|one| format!("{}={}", one.name, one.url(peer)));
     let file = |name| format!("/etc/etched/{name}");
+    let state = if member.joins || plan.has_started { "existing" } else { "new" };
     let variables = [
         ("NAME", member.name.clone()),
         ("LISTEN_CLIENT_URLS", member.listen_url(client)),
@@ -21,7 +22,7 @@ pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
         ("LISTEN_PEER_URLS", member.listen_url(peer)),
         ("INITIAL_ADVERTISE_PEER_URLS", member.url(peer)),
         ("INITIAL_CLUSTER", all.collect::<Vec<_>>().join(",")),
-        ("INITIAL_CLUSTER_STATE", if member.joins { "existing" } else { "new" }.to_owned()),
+        ("INITIAL_CLUSTER_STATE", state.to_owned()),
         ("INITIAL_CLUSTER_TOKEN", plan.token.clone()),
         ("CERT_FILE", file("server.crt")),
         ("KEY_FILE", file("server.key")),

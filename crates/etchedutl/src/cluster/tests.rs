@@ -40,7 +40,8 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
         }
     }
     let settings = &last[&path.join("members/b/etched.env")];
-    assert!(settings.contains("ETCHED_FEATURE_GATES=RedirectClients=true"), "{settings}");
+    // A further gate would keep earlier releases from starting with these settings.
+    assert!(settings.contains("ETCHED_FEATURE_GATES=RedirectClients=true\n"), "{settings}");
     assert!(settings.contains("ETCD_LISTEN_PEER_URLS=https://[2001:db8::2]:2380\n"), "{settings}");
     assert!(
         settings.contains("=a=https://a.example:2380,b=https://b.example:2380\n"),
@@ -53,6 +54,25 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
 }
 
 #[test]
+fn the_state_is_existing_from_the_end_of_init_until_a_new_token() {
+    let directory = tempfile::tempdir().unwrap();
+    for (line, state) in [
+        ("init a=192.0.2.1 b=192.0.2.2", "new"),
+        ("renew", "new"),
+        ("init --finish", "existing"),
+        ("renew", "existing"),
+        ("new-token", "new"),
+    ] {
+        run(directory.path(), line).unwrap();
+        let files = contents(directory.path());
+        for file in ["members/a/etched.env", "members/b/install.sh"] {
+            let text = &files[&directory.path().join(file)];
+            assert!(text.contains(&format!("ETCD_INITIAL_CLUSTER_STATE={state}\n")), "{line}");
+        }
+    }
+}
+
+#[test]
 fn a_mistake_is_named_and_changes_no_file() {
     let directory = tempfile::tempdir().unwrap();
     run(directory.path(), "init a=192.0.2.1").unwrap();
@@ -61,6 +81,7 @@ fn a_mistake_is_named_and_changes_no_file() {
     for (line, error) in [
         ("init b=192.0.2.2", "not empty"),
         ("init", "expected: etchedutl cluster init"),
+        ("init b=192.0.2.2 --finish", "expected: etchedutl cluster init"),
         ("init b=b --peer-port 2379", "different ports"),
         ("add-member b", "write NAME=HOST"),
         ("add-member A=192.0.2.2", "already"),
