@@ -3,7 +3,7 @@
 //! ```text
 //! arguments ──> commands ──> status ──> output
 //!                  │    ├──> restore
-//!                  │    ├──> offline (hashkv, defrag)
+//!                  │    ├──> offline (hashkv, defrag) ──> etcd_database
 //!                  │    ├──> migrate ──> copy
 //!                  │    ├──> console, status (of a cluster)
 //!                  │    ├──> recover ──> report
@@ -21,10 +21,13 @@ mod backup;
 mod cluster;
 mod commands;
 mod console;
+mod data_dir;
 mod descriptions;
+mod etcd_database;
 mod migrate;
 mod offline;
 mod output;
+mod plain;
 mod progress;
 mod recover;
 mod reference;
@@ -43,14 +46,18 @@ pub fn main() -> ExitCode {
     match commands::run(&words) {
         Ok(text) => {
             // An error only means that the reader has closed the pipe.
-            let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
+            let _ =
+                std::io::Write::write_all(&mut std::io::stdout(), plain::lines(&text).as_bytes());
             ExitCode::SUCCESS
         }
         Err(failure) => {
             if let Failure::Unhealthy { output, .. } = &failure {
-                let _ = std::io::Write::write_all(&mut std::io::stdout(), output.as_bytes());
+                let _ = std::io::Write::write_all(
+                    &mut std::io::stdout(),
+                    plain::lines(output).as_bytes(),
+                );
             } else {
-                eprint!("{failure}");
+                eprint!("{}", plain::lines(&failure.to_string()));
             }
             ExitCode::from(failure.code())
         }

@@ -1,15 +1,17 @@
-//! `etchedutl hashkv` and `etchedutl defrag`, for the store of a stopped server.
+//! `etchedutl hashkv` and `etchedutl defrag`, for the store of a stopped etched or etcd. `hashkv` also takes a snapshot.
 
 use std::path::Path;
 use std::time::Duration;
 
 use etched_cli::go_values::{GoDuration, io_reason};
-use etched_server::{Offline, StartError, store_file};
+use etched_recover::{ReadError, hash_etcd_database};
+use etched_server::{KvHash, Offline, StartError, store_file};
 
-use crate::Failure;
+use crate::data_dir::require_store;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::usage::{TIMEOUT, WRITE_OUT};
+use crate::{Failure, etcd_database};
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 
 const REVISION: Flag = Flag {
@@ -43,9 +45,36 @@ pub(crate) fn hash_kv(given: &ParsedArguments, usage: String) -> Result<String, 
     let format = Format::parse(given.text(&WRITE_OUT))?;
     check_exists(Path::new(file)).map_err(Failure::Failed)?;
     let revision = given.text(&REVISION).parse().unwrap_or_default();
-    let hash =
-        with_progress_bar(|progress| offline(given).hash_kv(Path::new(file), revision, progress));
-    hash.map(|hash| format.hash(&hash)).map_err(|error| Failure::Failed(message(&error)))
+    let file = Path::new(file);
+    let hash = with_progress_bar(|progress| {
+        if is_of_etcd(file) {
+            return hash_of_etcd(given, file, revision);
+        }
+        offline(given).hash_kv(file, revision, progress).map_err(|error| message(&error))
+    });
+    hash.map(|hash| format.hash(&hash)).map_err(Failure::Failed)
+}
+
+/// Whether the file has the format of etcd's databases and snapshots, even if it is damaged.
+fn is_of_etcd(file: &Path) -> bool {
+    // A value in a store of etched can look like a meta page of bbolt.
+    if Offline::is_store(file).unwrap_or(true) {
+        return false;
+    }
+    let Ok(file) = std::fs::File::open(file) else { return false };
+    !matches!(
+        etched_bolt::Database::open(file),
+        Err(etched_bolt::Error::Invalid | etched_bolt::Error::Io(_))
+    )
+}
+
+fn hash_of_etcd(given: &ParsedArguments, file: &Path, revision: i64) -> Result<KvHash, String> {
+    etcd_database::wait_until_unused(file, offline(given).lock_timeout)
+        .map_err(|error| error.to_string())?;
+    hash_etcd_database(file, revision).map_err(|error| match error {
+        ReadError::Start(error) => message(&error),
+        error => error.to_string(),
+    })
 }
 
 /// Gives a store's free pages back.
@@ -58,10 +87,17 @@ pub(crate) fn defragment(given: &ParsedArguments, usage: String) -> Result<Strin
         let error = ArgumentError::Required(DATA_DIR.name);
         return Err(Failure::Arguments { error, usage });
     }
-    let done = check_exists(&store_file(Path::new(data_dir))).and_then(|()| {
-        let done =
-            with_progress_bar(|progress| offline(given).defragment(Path::new(data_dir), progress));
-        done.map_err(|error| message(&error))
+    let store = store_file(Path::new(data_dir));
+    let done = require_store(Path::new(data_dir)).and_then(|()| {
+        with_progress_bar(|progress| {
+            if is_of_etcd(&store) {
+                let done = etcd_database::defragment(&store, offline(given).lock_timeout);
+                return done.map(|()| false).map_err(|error| error.to_string());
+            }
+            offline(given)
+                .defragment(Path::new(data_dir), progress)
+                .map_err(|error| message(&error))
+        })
     });
     if done == Ok(true) {
         eprintln!("warning: the store now has a newer format, which an older etched refuses");

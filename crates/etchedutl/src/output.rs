@@ -4,8 +4,8 @@ use etched_bolt::snapshot::Status;
 use etched_cli::cobra::ParsedArguments;
 use etched_server::KvHash;
 
-use crate::Failure;
 use crate::usage::WRITE_OUT;
+use crate::{Failure, plain};
 
 /// Names of the formats that print something.
 pub(crate) const FORMATS: [&str; 4] = ["simple", "json", "fields", "table"];
@@ -63,7 +63,8 @@ impl Format {
             }
             Self::Fields => format!(
                 "\"Hash\" : {hash}\n\"Revision\" : {revision}\n\"Keys\" : {total_key}\n\
-                 \"Size\" : {total_size}\n\"Version\" : {version}\n"
+                 \"Size\" : {total_size}\n\"Version\" : {}\n",
+                plain::line(version)
             ),
             Self::Simple => cells(status).join(", ") + "\n",
             Self::Table => {
@@ -99,7 +100,7 @@ fn cells(status: &Status) -> [String; 5] {
         revision.to_string(),
         total_key.to_string(),
         format_size(*total_size),
-        version.clone(),
+        plain::line(version),
     ]
 }
 

@@ -14,11 +14,13 @@
 //!
 //! The memory holds what a server with the same data holds, for one directory at a time.
 //!
-//! [`rehearsal`] uses the same readers and the same replay to try a move from etcd.
+//! [`rehearsal`] uses the same readers and the same replay to try a move from etcd, and [`hash_etcd_database`] uses
+//! the reader of etcd's database.
 
 mod compare;
 mod directory;
 mod error;
+mod etcd_hash;
 mod log;
 pub mod rehearsal;
 mod replay;
@@ -27,4 +29,5 @@ mod state_file;
 pub use compare::{Comparison, Incomparable, Note, compare};
 pub use directory::{Alarm, Directory, MemberRole, Position, recover};
 pub use error::{ReadError, RecoverError};
+pub use etcd_hash::hash_etcd_database;
 pub use state_file::Software;

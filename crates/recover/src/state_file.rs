@@ -174,7 +174,7 @@ impl Records for EtcdDatabase {
         self.record(revision).map_err(|error| records_error(&error))
     }
 
-    /// Reads all earlier records too. Only the first read of the whole bucket comes here.
+    /// Reads all earlier records too. Only reads of the whole bucket come here: for the index, and for a hash.
     fn scan(
         &self,
         from: Revision,

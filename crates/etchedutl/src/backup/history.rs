@@ -10,7 +10,7 @@ use serde_json::json;
 use super::moment::message;
 use super::show::{self, base64, indent};
 use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
-use crate::Failure;
+use crate::{Failure, plain};
 
 pub(super) const FLAGS: [Flag; 3] = [FROM, IDENTITY, TIMELINE];
 
@@ -55,7 +55,10 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
                     Err(error)
                         if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) =>
                     {
-                        eprintln!("revisions up to {} are left out, because {error}", span.last);
+                        plain::note(&format!(
+                            "revisions up to {} are left out, because {error}",
+                            span.last
+                        ));
                         failure = Some(error);
                         continue;
                     }

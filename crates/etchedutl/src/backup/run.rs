@@ -73,7 +73,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         retention: keep,
     };
     super::allocator::disable_purge_delay();
-    etched_backup::run(&settings, &mut |line| eprintln!("{line}"))
+    etched_backup::run(&settings, &mut crate::plain::note)
         .map_err(|error| Failure::Failed(error.to_string()))?;
     Ok(String::new())
 }

@@ -9,6 +9,7 @@ use etched_console::differing_lines;
 use serde_json::json;
 
 use super::format_time;
+use crate::plain;
 
 /// The words for a created, a changed and a deleted key.
 pub(super) type ChangeLabels = [&'static str; 3];
@@ -18,20 +19,22 @@ pub(super) type ChangeLabels = [&'static str; 3];
 /// # Errors
 /// The reader has closed the pipe.
 pub(super) fn print(text: &str) -> io::Result<()> {
-    io::stdout().write_all(text.as_bytes())
+    io::stdout().write_all(plain::lines(text).as_bytes())
 }
 
 /// A key as text. A key with control characters is escaped, because they could change the terminal.
 pub(super) fn key(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
-        Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+        Ok(text) if !text.contains(char::is_control) => plain::line(text),
         _ => key.escape_ascii().to_string(),
     }
 }
 
 /// Warns of the bases that a view has left out.
 pub(super) fn warn_of_damage(view: &View) {
-    view.damages().iter().for_each(|reason| eprintln!("another base was used, because {reason}"));
+    view.damages()
+        .iter()
+        .for_each(|reason| plain::note(&format!("another base was used, because {reason}")));
 }
 
 /// Says how many keys are different.

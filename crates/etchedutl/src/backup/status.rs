@@ -8,7 +8,7 @@ use etched_cli::go_values::GoDuration;
 use serde_json::json;
 
 use super::{FROM, IDENTITY, TIMELINE, flag, format_time, is_json, with_backup};
-use crate::Failure;
+use crate::{Failure, plain};
 
 const MAX_BEHIND: Flag = flag(
     "max-behind",
@@ -65,7 +65,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         eprintln!("warning: the clock of the backup is {} s ahead of this one", ahead / 1000);
     }
     for reason in &damaged_bases {
-        eprintln!("warning: a restore needs an older base, because {reason}");
+        plain::note(&format!("warning: a restore needs an older base, because {reason}"));
     }
     Ok(match is_json {
         true => {

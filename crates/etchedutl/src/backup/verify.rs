@@ -14,9 +14,9 @@ use super::moment::clock_overlap_warning;
 use super::{
     FROM, IDENTITY, TIMELINE, flag, format_time, format_time_ceil, is_json, show, with_backup,
 };
-use crate::Failure;
 use crate::access::{self, explicit_client_config};
 use crate::usage::concat_flags;
+use crate::{Failure, plain};
 
 const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore; 0 is the last one of the backup");
@@ -125,9 +125,10 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
         // A base that cannot be read has its own line, and must not end the report.
         match uncertain_auth_ranges(backup, timeline).await {
             Ok(ranges) => report_users(timeline, &ranges),
-            Err(error) => {
-                eprintln!("warning: the users of {} were not checked: {error}", timeline.name)
-            }
+            Err(error) => plain::note(&format!(
+                "warning: the users of {} were not checked: {error}",
+                timeline.name
+            )),
         }
         if !is_json {
             let _ = show::print(&extent_text(timeline));

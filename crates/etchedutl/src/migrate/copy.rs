@@ -8,7 +8,7 @@ use etched_migrate::plan::{Copied, CopyError};
 use crate::Failure;
 use crate::access::client_config_for;
 use crate::output::Format;
-use crate::restore;
+use crate::{plain, restore};
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
@@ -37,12 +37,13 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let access = client_config_for(given, FROM.name, given.text(&FROM))?;
     let target = restore::plan(given, Path::new(""), 0, &single_member_cluster(given))?;
     let follow = given.is_on(FOLLOW.name);
-    let copied = copy_from(&access, &target, follow, &mut |line| eprintln!("{line}"));
+    let copied = copy_from(&access, &target, follow, &mut plain::note);
     let copied = copied.map_err(|error| {
         let reason = match &error {
             CopyError::Restore(error) => restore::message(error),
             error => error.to_string(),
         };
+        let reason = plain::line(&reason);
         Failure::Failed(format!("cannot copy {} to {data_dir}: {reason}", given.text(&FROM)))
     })?;
     Ok(text(data_dir, &copied, format))

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::settings;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
-use crate::{Failure, restore};
+use crate::{Failure, data_dir, restore};
 
 const fn switch(name: &'static str, help: &'static str) -> Flag {
     Flag { name, short: None, kind: Kind::Switch, default: "", help }
@@ -46,7 +46,8 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
             Ok(format!("{dir} already is a data directory of etcd; nothing has changed\n"))
         }
         (InPlaceOutcome::NotNeeded, _) => {
-            Ok(format!("{dir} has no data of etched; nothing has changed\n"))
+            let message = format!("{dir} has no data of etched; nothing has changed");
+            Ok(data_dir::with_hint(message, Path::new(dir)) + "\n")
         }
         (InPlaceOutcome::Converted(kept), _) => {
             let kept: Vec<_> = kept.iter().map(|dir| dir.to_string_lossy()).collect();

@@ -26,10 +26,11 @@ use etched_server::{
     EtcdDirectory, Export, Exported, Offline, Progress, check_take_over, free_beside, store_file,
 };
 
+use crate::data_dir::require_store;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::usage::concat_flags;
-use crate::{Failure, access, restore};
+use crate::{Failure, access, plain, restore};
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default: "", help }
@@ -154,12 +155,6 @@ fn wal_dir(given: &ParsedArguments) -> Option<PathBuf> {
     Some(given.text(&WAL_DIR)).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
-fn check_exists(store: &Path) -> Result<(), Failure> {
-    std::fs::metadata(store).map(drop).map_err(|error| {
-        Failure::Failed(format!("stat {}: {}", store.display(), io_reason(&error)))
-    })
-}
-
 fn is_etcd_data_dir(data_dir: &str) -> bool {
     let file = std::fs::File::open(store_file(Path::new(data_dir)));
     file.is_ok_and(|file| etched_bolt::Database::open(file).is_ok())
@@ -170,7 +165,7 @@ fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, F
     let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
     let format = Format::simple_or_json(given)?;
     let to = given.text(&TO);
-    check_exists(&store_file(Path::new(data_dir)))?;
+    require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
     if is_etcd_data_dir(data_dir) {
         return Err(Failure::Failed(format!(
             "{data_dir} already is a data directory of etcd; --to converts only one of etched"
@@ -250,7 +245,7 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let data_dir = given.text(&DATA_DIR);
     let format = Format::simple_or_json(given)?;
     let store = store_file(Path::new(data_dir));
-    check_exists(&store)?;
+    require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
     let caveats = review_start(given)?;
     if Offline::is_store(&store).unwrap_or(false) {
         return Ok(match format {
@@ -264,6 +259,7 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let look =
         |progress: &Arc<Progress>| check_take_over(Path::new(data_dir), wal_dir(given), progress);
     let found = with_progress_bar(look).map_err(|reason| {
+        let reason = plain::line(&reason.to_string());
         Failure::Failed(format!("cannot convert the etcd data directory {data_dir}: {reason}"))
     })?;
     let found = found.ok_or_else(|| {
@@ -284,7 +280,7 @@ fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     if !review.refused.is_empty() {
         return Err(Failure::Failed(format!(
             "etched would not start: {}",
-            review.refused.join("; ")
+            plain::line(&review.refused.join("; "))
         )));
     }
     if !review.lockouts.is_empty() {
@@ -364,7 +360,7 @@ fn text(
             took.as_secs_f64(),
             start.as_secs_f64(),
             low_space_warning(*database_bytes, free_bytes),
-            caveats.iter().flat_map(|line| [line.as_str(), "\n"]).collect::<String>()
+            caveats.iter().map(|line| plain::line(line) + "\n").collect::<String>()
         ),
     }
 }

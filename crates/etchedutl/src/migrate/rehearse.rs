@@ -12,9 +12,9 @@ use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalR
 use serde_json::{Value, json};
 
 use super::settings;
-use crate::Failure;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
+use crate::{Failure, data_dir, plain};
 
 const fn flag(name: &'static str, help: &'static str) -> Flag {
     Flag { name, short: None, kind: Kind::Text, default: "", help }
@@ -39,7 +39,8 @@ pub(super) fn run(
 ) -> Result<String, Failure> {
     let format = Format::simple_or_json(given)?;
     let copy = Directory { data_dir: data_dir.clone(), wal_dir: wal_dir.clone(), is_copy: true };
-    let review = settings::review(given, Some(&copy))?;
+    let mut review = settings::review(given, Some(&copy))?;
+    review.notes.extend(data_dir::hint(&data_dir));
     let work_dir = match given.text(&WORK_DIR) {
         "" => std::env::temp_dir(),
         dir => dir.into(),
@@ -59,8 +60,8 @@ pub(super) fn run(
     };
     let Some(first) = report.obstacles().into_iter().next() else { return Ok(text) };
     // An error only means that the reader has closed the pipe.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    Err(Failure::Failed(format!("the rehearsal has failed: {first}")))
+    let _ = std::io::stdout().write_all(plain::lines(&text).as_bytes());
+    Err(Failure::Failed(format!("the rehearsal has failed: {}", plain::line(&first))))
 }
 
 struct Report {
@@ -238,6 +239,7 @@ impl Report {
             ("Next", self.next_steps()),
         ] {
             if !lines.is_empty() {
+                let lines: Vec<String> = lines.iter().map(|line| plain::line(line)).collect();
                 text += &format!("\n{title}:\n  {}\n", lines.join("\n  "));
             }
         }

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::ReadResult;
 use super::backup::NewestBackup;
+use crate::{data_dir, plain};
 
 /// Everything that the command says.
 #[derive(Serialize)]
@@ -98,7 +99,10 @@ impl Report {
                     DirectoryInfo::Readable(Box::new(Member::new(directory, committed.next())))
                 }
                 Err(error) => DirectoryInfo::Unreadable {
-                    error: with_go_error_texts(&error.to_string()).into_owned(),
+                    error: data_dir::with_hint(
+                        with_go_error_texts(&error.to_string()).into_owned(),
+                        path,
+                    ),
                 },
             },
         });
@@ -142,7 +146,9 @@ impl Report {
     /// A line for each directory that cannot be read.
     pub(super) fn errors(&self) -> String {
         let lines = self.directories.iter().filter_map(|row| match &row.facts {
-            DirectoryInfo::Unreadable { error } => Some(format!("{}: {error}", row.dir)),
+            DirectoryInfo::Unreadable { error } => {
+                Some(plain::line(&format!("{}: {error}", row.dir)))
+            }
             DirectoryInfo::Readable(_) => None,
         });
         lines.collect::<Vec<_>>().join("\n")
@@ -167,6 +173,7 @@ impl Report {
             lines.push(self.missing());
         }
         lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
+        let mut lines: Vec<String> = lines.iter().map(|line| plain::line(line)).collect();
         lines.extend(self.backup.as_ref().map(NewestBackup::text));
         lines.extend(self.made.as_ref().map(NewCluster::text));
         lines.join("\n") + "\n"

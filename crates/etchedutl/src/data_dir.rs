@@ -1,0 +1,42 @@
+//! Checks that a data directory has a store, and names the right directory if the store is one level away.
+//!
+//! Debian's etcd has its data in `/var/lib/etcd/default`, and most instructions say `/var/lib/etcd`.
+
+use std::path::{Path, PathBuf};
+
+use etched_cli::go_values::io_reason;
+use etched_server::store_file;
+
+use crate::plain;
+
+/// A hint names at most this many directories.
+const NAMED_MAX: usize = 5;
+
+/// Fails with etcdutl's text if `data_dir` has no store. A hint may follow that text.
+pub(crate) fn require_store(data_dir: &Path) -> Result<(), String> {
+    let store = store_file(data_dir);
+    let Err(error) = store.metadata() else { return Ok(()) };
+    Err(with_hint(format!("stat {}: {}", store.display(), io_reason(&error)), data_dir))
+}
+
+/// Appends the [`hint`] to a message, if there is one.
+pub(crate) fn with_hint(message: String, data_dir: &Path) -> String {
+    match hint(data_dir) {
+        Some(hint) => format!("{message}; {hint}"),
+        None => message,
+    }
+}
+
+/// Names the subdirectories or the parent of `data_dir` that have a store, if it has none itself.
+pub(crate) fn hint(data_dir: &Path) -> Option<String> {
+    if store_file(data_dir).exists() {
+        return None;
+    }
+    let below = data_dir.read_dir().ok()?.flatten().map(|entry| entry.path());
+    let above = data_dir.parent().filter(|_| data_dir.ends_with("member")).map(Path::to_owned);
+    let mut found: Vec<PathBuf> =
+        below.chain(above).filter(|dir| store_file(dir).is_file()).take(NAMED_MAX).collect();
+    found.sort();
+    let names: Vec<String> = found.iter().map(|dir| plain::line(&dir.to_string_lossy())).collect();
+    (!names.is_empty()).then(|| format!("did you mean the data directory {}?", names.join(" or ")))
+}

@@ -1,0 +1,25 @@
+//! Computes HashKV from a snapshot or a database of etcd. Only the key index is held in memory.
+
+use std::path::Path;
+
+use etched_datadir::load::{LoadedStore, OFFLINE_LEASE_OPTIONS};
+use etched_mvcc::KvHash;
+use etched_storage::Table;
+
+use crate::error::ReadError;
+use crate::state_file::{EtcdDatabase, StateFile};
+
+/// The hash of the keys at `revision`, where 0 is the last one. The file does not change.
+///
+/// # Errors
+/// The file cannot be read, or it does not have that revision.
+pub fn hash_etcd_database(path: &Path, revision: i64) -> Result<KvHash, ReadError> {
+    let file = StateFile::Etcd(EtcdDatabase::open(path)?);
+    // The hash depends only on the keys and their compaction, so no cluster version is refused.
+    let rows = |table| match table {
+        Table::Meta => file.rows(table),
+        _ => Ok(Vec::new()),
+    };
+    let loaded = LoadedStore::read_parts(OFFLINE_LEASE_OPTIONS, file.records(), None, &rows)?;
+    Ok(loaded.hash_kv(revision)?)
+}
