@@ -137,7 +137,7 @@ impl Phase {
         self.impairments().0 & (1 << impairment as u8) != 0
     }
 
-    /// Whether the cluster has committed this member's name and URLs in this run.
+    /// Whether the cluster has committed this member's name and URLs in this run, or in one that a snapshot has ended.
     pub fn is_published(self) -> bool {
         match self {
             Self::Stopping { is_published, .. } => is_published,

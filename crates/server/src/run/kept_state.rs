@@ -7,12 +7,15 @@ use std::time::{Duration, Instant};
 
 use etched_api::state::HeldKeys;
 use etched_authentication::KeptTokens;
+use etched_member::lifecycle::Transition;
 use etched_member::state::member::MemberState;
 
 pub(crate) struct KeptState {
     tokens: KeptTokens,
     /// The keys of failed calls of Lock and Campaign that are not deleted yet.
     held_keys: Arc<HeldKeys>,
+    /// A published member accepts clients again at once. Under load it may never catch up with a new proposal of its own.
+    is_published: bool,
     taken_at: Instant,
     /// The time of the old run's clock at `taken_at`.
     uptime: Duration,
@@ -22,14 +25,18 @@ impl KeptState {
     /// Takes the state of a member whose threads have ended.
     pub(super) fn take(shared: &MemberState, held_keys: Arc<HeldKeys>) -> Self {
         let tokens = shared.auth.take_tokens();
-        Self { tokens, held_keys, taken_at: Instant::now(), uptime: shared.now() }
+        let is_published = shared.lifecycle.is_published();
+        Self { tokens, held_keys, is_published, taken_at: Instant::now(), uptime: shared.now() }
     }
 
-    /// Gives the tokens to a member that has replayed its log, and whose raft thread does not run yet. Returns the keys
+    /// Gives the state to a member that has replayed its log, and whose raft thread does not run yet. Returns the keys
     /// for its services.
     pub(super) fn restore(self, shared: &MemberState) -> Arc<HeldKeys> {
         let later = (self.uptime + self.taken_at.elapsed()).saturating_sub(shared.now());
         shared.auth.restore_tokens(self.tokens, later);
+        if self.is_published {
+            shared.lifecycle.advance(Transition::Published);
+        }
         self.held_keys
     }
 }
