@@ -56,6 +56,59 @@ func TestACallWithoutADeadlineWaitsForALateQuorum(t *testing.T) {
 	require.NoError(t, <-written)
 }
 
+// nextResponse returns the next response of a watch, which must not be an error.
+func nextResponse(t *testing.T, watch clientv3.WatchChan) *clientv3.WatchResponse {
+	t.Helper()
+	select {
+	case response, isOpen := <-watch:
+		require.True(t, isOpen)
+		require.NoError(t, response.Err())
+		return &response
+	case <-time.After(Patience(time.Minute)):
+		t.Fatal("the watch is silent")
+		return nil
+	}
+}
+
+func TestAnOutageOfAllLinksEndsNoQuietWatch(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0, redirectClients)
+	writer := client(t, members[0])
+	watch := func(c *clientv3.Client, options ...clientv3.OpOption) clientv3.WatchChan {
+		events := c.Watch(t.Context(), "quiet", append(options, clientv3.WithCreatedNotify())...)
+		require.True(t, nextResponse(t, events).Created)
+		return events
+	}
+	// The watchers of one client share a stream.
+	mixed := client(t, members[0])
+	staying := []clientv3.WatchChan{watch(client(t, members[0])), watch(mixed), watch(mixed, clientv3.WithProgressNotify())}
+	moving := watch(client(t, members[0]), clientv3.WithProgressNotify())
+	// A watch that resumed at its creation would now ask for a compacted revision.
+	for range 3 {
+		put(t, writer, "k", "v")
+	}
+	latest, err := writer.Get(soon(t), "k")
+	require.NoError(t, err)
+	_, err = writer.Compact(soon(t), latest.Header.Revision)
+	require.NoError(t, err)
+
+	for _, relay := range relays {
+		relay.Stop()
+	}
+	progress := nextResponse(t, moving)
+	require.True(t, progress.IsProgressNotify())
+	require.Equal(t, latest.Header.Revision, progress.Header.Revision)
+	Eventually(t, "a moved watch", func() bool { return hasRefused(members[0], "Watch") })
+	for _, relay := range relays {
+		relay.Start(t)
+	}
+	put(t, writer, "quiet", "v")
+	for _, events := range append(staying, moving) {
+		require.NotEmpty(t, nextResponse(t, events).Events)
+	}
+}
+
 //test:timed
 func TestAShortPauseOfTheDiskEndsNoQuietWatch(t *testing.T) {
 	t.Parallel()

@@ -1,4 +1,4 @@
-// A member that cannot serve sends clients with a choice to the others, and serves those without one as well as it can.
+// A member that cannot serve sends Go's clients to the others, if it has the gate RedirectClients.
 package clusters
 
 import (
@@ -18,7 +18,6 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -60,6 +59,16 @@ func hasRefused(s *Server, method string) bool {
 	return false
 }
 
+// hasStarted reports whether the member has received exactly this many calls of the method.
+func hasStarted(s *Server, method string, calls int) bool {
+	for line := range strings.Lines(page(s, "/metrics")) {
+		if strings.HasPrefix(line, `grpc_server_started_total{grpc_method="`+method+`"`) {
+			return strings.HasSuffix(line, fmt.Sprintf(" %d\n", calls))
+		}
+	}
+	return false
+}
+
 func isolate(relays map[*Server]*PeerRelay, s *Server, member uint64) {
 	relays[s].Stop()
 	for _, relay := range relays {
@@ -86,59 +95,6 @@ func writesPass(t *testing.T, c *clientv3.Client, unfit *Server) {
 	}
 }
 
-func TestAMemberThatHasNotJoinedServesOnlyClientsWithoutAChoice(t *testing.T) {
-	t.Parallel()
-	NeedsEtched(t)
-	members, relays := behindRelays(t, threeEtched, 0)
-	lost, lostID := members[2], id(t, members[2])
-	put(t, client(t, lost), "k", "old")
-	lost.Stop(t)
-	isolate(relays, lost, lostID)
-	put(t, client(t, members[0]), "k", "new")
-	get(t, client(t, members[1]), "k", "new")
-	lost.Launch(t)
-	awaitImpairment(t, lost, "unpublished")
-
-	all, single := clientOfAll(t, members), client(t, lost)
-	writesPass(t, all, lost)
-	for c, want := range map[*clientv3.Client]string{all: "new", single: "old"} {
-		for range 3 {
-			response, err := c.Get(soon(t), "k", clientv3.WithSerializable())
-			require.NoError(t, err)
-			require.Equal(t, want, string(response.Kvs[0].Value))
-		}
-	}
-	for range 3 {
-		watcher := clientv3.NewWatcher(all)
-		response := <-watcher.Watch(clientv3.WithRequireLeader(soon(t)), "counted", clientv3.WithRev(1))
-		require.NotEmpty(t, response.Events, response.Err())
-		watcher.Close()
-	}
-	require.True(t, hasRefused(lost, "Watch"))
-	for n := range 3 {
-		list, err := all.GetStream(soon(t), fmt.Sprint("k", n))
-		require.NoError(t, err)
-		_, err = clientv3.GetStreamToGetResponse(list)
-		require.NoError(t, err)
-	}
-	require.True(t, hasRefused(lost, "RangeStream"))
-	for c, isCurrent := range map[*clientv3.Client]bool{all: true, single: false} {
-		for range 3 {
-			snapshot, err := c.SnapshotWithVersion(soon(t))
-			require.NoError(t, err)
-			file, err := io.ReadAll(snapshot.Snapshot)
-			require.NoError(t, err)
-			require.Equal(t, isCurrent, strings.Contains(string(file), "counted"))
-		}
-	}
-	health, err := healthpb.NewHealthClient(lost.Dial(t)).Check(soon(t), &healthpb.HealthCheckRequest{})
-	require.NoError(t, err)
-	require.Equal(t, healthpb.HealthCheckResponse_NOT_SERVING, health.Status)
-}
-
-// A write is admitted only if its attempts come less than 100 ms apart.
-//
-//test:timed
 func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -156,13 +112,21 @@ func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {
 			require.False(t, hasRefused(cut, "Range") || hasRefused(cut, "Status"))
 			_, err = single.Delete(clientv3.WithRequireLeader(soon(t)), "k")
 			require.ErrorIs(t, err, rpctypes.ErrNoLeader)
-			if flags != nil {
-				writesPass(t, clientOfAll(t, members), cut)
+			if flags == nil {
+				go single.Txn(soon(t)).Then(clientv3.OpPut("k", "v")).Commit()
+				Eventually(t, "a proposal", func() bool { return Metric(t, cut, "etcd_server_proposals_pending") > 0 })
+				require.False(t, hasRefused(cut, "Txn"))
+				return
 			}
-			// A write without a choice waits for a leader.
-			go single.Txn(soon(t)).Then(clientv3.OpPut("k", "v")).Commit()
-			Eventually(t, "a proposal", func() bool { return Metric(t, cut, "etcd_server_proposals_pending") > 0 })
-			require.Equal(t, flags != nil, hasRefused(cut, "Txn"))
+			writesPass(t, clientOfAll(t, members), cut)
+			// Equal requests in quick succession may be different calls of a client that has other endpoints.
+			impatient, err := clientv3.New(clientv3.Config{Endpoints: []string{cut.Client}, MaxUnaryRetries: 20, Logger: zap.NewNop()})
+			require.NoError(t, err)
+			defer impatient.Close()
+			ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+			defer cancel()
+			_, err = impatient.Put(ctx, "k", "v")
+			require.ErrorContains(t, err, "there is no connection available")
 		})
 	}
 }
@@ -176,7 +140,7 @@ func TestAMemberWhoseDiskHangsRedirectsCallsAndWatchesButRenewsLeases(t *testing
 	single, moving := client(t, slow), client(t, slow)
 	lease, err := single.Grant(soon(t), 600)
 	require.NoError(t, err)
-	events := moving.Watch(t.Context(), "k", clientv3.WithCreatedNotify())
+	events := moving.Watch(t.Context(), "k", clientv3.WithCreatedNotify(), clientv3.WithProgressNotify())
 	<-events
 	moving.SetEndpoints(slow.Client, first.Client)
 	resume := sync.OnceFunc(hang(t, slow, "log"))
@@ -184,12 +148,8 @@ func TestAMemberWhoseDiskHangsRedirectsCallsAndWatchesButRenewsLeases(t *testing
 	put(t, client(t, first), "k", "v")
 	awaitImpairment(t, slow, "behind", "stalled")
 	writesPass(t, clientOfAll(t, members), slow)
-	select {
-	case response := <-events:
-		require.NotEmpty(t, response.Events, response.Err())
-	case <-soon(t).Done():
-		t.Fatal("the watch is silent")
-	}
+	require.True(t, nextResponse(t, events).IsProgressNotify())
+	require.NotEmpty(t, nextResponse(t, events).Events)
 	_, err = single.KeepAliveOnce(soon(t), lease.ID)
 	require.NoError(t, err)
 
@@ -274,4 +234,9 @@ func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing
 	response := <-c.Watch(soon(t), "counted", clientv3.WithRev(1))
 	require.NotEmpty(t, response.Events, response.Err())
 	require.True(t, hasRefused(cut, "Watch"))
+
+	// Unlike the streams above, this one is not repeated by gRPC, and each attempt begins with a login.
+	renewals, err := c.KeepAlive(t.Context(), lease.ID)
+	require.NoError(t, err)
+	require.NotNil(t, <-renewals, "the client has given its lease up")
 }

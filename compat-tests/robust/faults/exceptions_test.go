@@ -18,7 +18,7 @@ var exceptions = []exception{
 	{"snapshot-while-running", "failed calls", whereEtcdIsSlow,
 		"The calls that wait at the member end with its connections. Only as many may fail as are slow on etcd."},
 	{"restart-firewall|restart-wrong-certificate|all-start-apart", "old values", whereEtcdHasNone,
-		"A member that starts without a quorum serves serializable reads. Only as many may be old as fail or wait on etcd."},
+		"A member that has not joined serves serializable reads through JSON, and through gRPC if it finds no quorum. Only as many may be old as fail or wait on etcd."},
 	{"hanging-disk", "old values", whereEtcdHasNone,
 		"A serializable read does not wait for a sync. Only as many may be old as fail or wait on etcd."},
 }

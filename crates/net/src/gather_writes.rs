@@ -92,6 +92,28 @@ impl<S: AsyncRead + Unpin> BufferedSocket<S> {
         .await
     }
 
+    /// The received bytes at `offset`, or None if the stream ends before them. The next reader still gets all bytes, so
+    /// the caller must limit `offset`.
+    pub(crate) async fn peek_at<const N: usize>(
+        &self,
+        offset: usize,
+    ) -> io::Result<Option<[u8; N]>> {
+        poll_fn(|cx| {
+            let state = &mut *self.0.borrow_mut();
+            while state.peeked.len() < offset + N {
+                let mut part = [0; 256];
+                let mut part = ReadBuf::new(&mut part);
+                ready!(Pin::new(&mut state.stream).poll_read(cx, &mut part))?;
+                if part.filled().is_empty() {
+                    return Poll::Ready(Ok(None));
+                }
+                state.peeked.extend_from_slice(part.filled());
+            }
+            Poll::Ready(Ok(state.peeked[offset..].first_chunk().copied()))
+        })
+        .await
+    }
+
     /// The first received byte, after a call of [`Self::begins_with`].
     pub fn first_byte(&self) -> Option<u8> {
         self.0.borrow().peeked.first().copied()
@@ -134,7 +156,7 @@ where
 
 struct SocketState<S> {
     stream: S,
-    /// Bytes that [`BufferedSocket::begins_with`] has read.
+    /// Bytes that were read ahead of the connection's reader.
     peeked: Vec<u8>,
     /// Bytes that were read since the turn began.
     read: usize,

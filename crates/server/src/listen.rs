@@ -24,6 +24,7 @@ use etched_api::v3rpc;
 use etched_datadir::error::StartError;
 use etched_member::lifecycle::StopReason;
 use etched_member::state::config::{Config, Listen, ListenAddress};
+use etched_member::state::member::MemberState;
 use etched_net::grpc;
 use etched_net::http2::{self, RequestBody};
 use etched_net::read_ahead::ReadAhead;
@@ -537,13 +538,17 @@ where
         };
         return Box::pin(serve_with_hyper(shared, connection, socket, before_body, stop)).await;
     }
-    if !matches!(connection.service, Service::Http(_)) {
+    let has_grpc = !matches!(connection.service, Service::Http(_));
+    if has_grpc && begins_http2 {
         tokio::select! {
-            () = Box::pin(connection.info.redirects.delay_handshake(&shared.member.lifecycle)) => {}
+            is_open = Box::pin(hold_handshake(&shared.member, &socket)) => if !is_open? {
+                return Ok(());
+            },
             () = wait_for_stop(stop.clone()) => return Ok(()),
         }
     }
     let (api, remote) = (Arc::clone(&shared), connection.remote);
+    let info = Rc::clone(&connection.info);
     let config = &api.member.config;
     let keepalive = config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
     let settings = http2::Settings {
@@ -555,10 +560,34 @@ where
     let mut connection = http2::Connection::new(socket.handle(), remote, settings, response);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
-        () = wait_for_stop(stop) => connection.graceful_shutdown(),
+        () = wait_for_stop(stop.clone()) => {}
+        () = info.redirects.until_closing(&api.member), if has_grpc => {}
+    }
+    connection.graceful_shutdown();
+    // Until the server stops, open streams such as a snapshot may take any time.
+    tokio::select! {
+        result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
+        () = wait_for_stop(stop) => {}
     }
     let rest = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
     tokio::time::timeout(drain_timeout(&api, false), rest).await.unwrap_or(Ok(()))
+}
+
+/// Leaves the HTTP/2 handshake unanswered while gRPC clients should use other members, as etcd does before it has joined.
+/// A client that sends a request anyway has chosen this member, and is served. False if the client has left.
+async fn hold_handshake<S: AsyncRead + Unpin>(
+    member: &MemberState,
+    socket: &gather_writes::BufferedSocket<S>,
+) -> io::Result<bool> {
+    let is_usable = async {
+        member.lifecycle.visible().await;
+        v3rpc::Redirects::delay_handshake(member).await;
+    };
+    tokio::select! {
+        biased;
+        () = is_usable => Ok(true),
+        has_request = http2::first_request(socket) => has_request,
+    }
 }
 
 /// On an address for HTTP only, the first byte of a client has the same timeout as the headers of a request.

@@ -2,22 +2,19 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_member::lifecycle::{Lifecycle, Phase};
 use http::Response;
-use tokio::time::timeout;
 use tonic::Status;
 
 use etched_net::grpc::{Body, ChunkSource};
 
-/// Makes a streaming response end with `error` when the phase has matched for the time `lasting`.
+/// Makes a streaming response end with `error` when the phase matches.
 pub(super) fn end_when(
     lifecycle: &Lifecycle,
     matches: fn(Phase) -> bool,
-    lasting: Duration,
     error: Error,
     response: Response<Body>,
 ) -> Response<Body> {
@@ -25,17 +22,10 @@ pub(super) fn end_when(
     response.map(|body| match body {
         Body::Stream(source) => {
             let lost = Box::pin(async move {
-                while phase.wait_for(|phase| matches(*phase)).await.is_ok() {
-                    let recovery = phase.wait_for(|phase| !matches(*phase));
-                    if lasting.is_zero() || timeout(lasting, recovery).await.is_err() {
-                        return;
-                    }
-                    if phase.has_changed().is_err() {
-                        break;
-                    }
+                if phase.wait_for(|phase| matches(*phase)).await.is_err() {
+                    // The server has stopped, which ends the stream anyway.
+                    std::future::pending::<()>().await;
                 }
-                // The server has stopped, which ends the stream anyway.
-                std::future::pending::<()>().await;
             });
             Body::Stream(Box::pin(PhaseBoundStream { source, lost, error, ended: false }))
         }

@@ -33,6 +33,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Sleep;
 use tonic::Status;
 
+use super::call::redirect::{self, WatchMove};
 use super::call::{Call, decode_streamed};
 use super::intake;
 use super::watch_chunks::Chunks;
@@ -67,6 +68,7 @@ pub(super) fn watch(
         fragment_bytes: shared.member.config.message_limit(),
         group: network_thread::current(),
     }));
+    let moving = redirect::watch_move(&call, &stream);
     let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
     let ignores_cancellations = agent.is_some_and(|agent| agent.contains("grpc-python/"));
     let ordered_progress = request.headers().get(ORDERED_PROGRESS).cloned();
@@ -87,6 +89,7 @@ pub(super) fn watch(
         spillable: None,
         caller: call.origin.caller,
         delay: None,
+        moving,
         encoding,
     };
     let mut response = ending.stream(replies, encoding, deadline);
@@ -177,6 +180,7 @@ struct WatchResponses {
     caller: CallerId,
     /// Set while a failpoint holds `chunks` back.
     delay: Option<Pin<Box<Sleep>>>,
+    moving: Option<WatchMove>,
     encoding: Encoding,
 }
 
@@ -195,7 +199,13 @@ impl ChunkSource for WatchResponses {
         if this.chunks.is_empty() && this.spillable.is_none() {
             let (header, out, mut last) =
                 (this.shared.member.header(0), &mut this.chunks.replies, None);
-            if !ready!(this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last)) {
+            let is_open = this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last);
+            if is_open.is_pending()
+                && this.moving.take_if(|moving| moving.as_mut().poll(cx).is_ready()).is_some()
+            {
+                return Poll::Ready(Some(Err(Error::Redirect.into())));
+            }
+            if !ready!(is_open) {
                 // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
             }

@@ -41,6 +41,8 @@ pub struct Lifecycle {
     failure: OnceLock<Failure>,
     /// Until then, the last message of a leader shows that this member is about to be published.
     joins_until: Mutex<Duration>,
+    /// Whether gRPC clients may use this member before it is published.
+    is_visible: Sender<bool>,
     /// Threads for single jobs. A stop waits for them.
     pub(crate) threads: Threads,
 }
@@ -52,6 +54,7 @@ impl Lifecycle {
             phase: Sender::new(Phase::Starting.next(Transition::Opened)),
             failure: OnceLock::new(),
             joins_until: Mutex::default(),
+            is_visible: Sender::new(false),
             threads: Threads::default(),
         }
     }
@@ -95,6 +98,35 @@ impl Lifecycle {
     /// Called for a leader's heartbeat, and for each chunk of its snapshot.
     pub(crate) fn record_leader_contact(&self) {
         *self.joins_until.lock() = self.now() + LEADER_SILENCE_MAX;
+    }
+
+    /// Whether a leader has sent a message in the last seconds.
+    pub(crate) fn hears_leader(&self) -> bool {
+        *self.joins_until.lock() > self.now()
+    }
+
+    pub(crate) fn set_visible(&self, is_visible: bool) {
+        self.is_visible.send_replace(is_visible);
+    }
+
+    /// Waits until gRPC clients may use this member: it is published, or no other member is better for them.
+    pub async fn visible(&self) {
+        tokio::select! {
+            () = self.published() => {}
+            () = self.wait_for_visibility(true) => {}
+        }
+    }
+
+    /// Waits until an unpublished member has been visible, and is hidden again.
+    pub async fn hides_again(&self) {
+        self.wait_for_visibility(true).await;
+        self.wait_for_visibility(false).await;
+    }
+
+    async fn wait_for_visibility(&self, wanted: bool) {
+        let mut is_visible = self.is_visible.subscribe();
+        // There is no error, because `self` has the sender.
+        let _ = is_visible.wait_for(|is_visible| *is_visible == wanted).await;
     }
 
     /// Waits until the member is published. Gives up after `timeout`, or later while it catches up with a leader.

@@ -3,3 +3,4 @@
 pub mod bootstrap;
 pub mod supervisor;
 pub mod tasks;
+pub mod visibility;

@@ -46,6 +46,7 @@ gates! {
     FastFailover, Own, true, "replace a dead leader at once, and repeat the writes it lost";
     AvoidLeadership, Own, false, "lead only while no other member can";
     SelfRepair, Own, true, "compare data with the other members, and replace a damaged store by theirs";
+    HideUnjoinedMember, Own, true, "hold gRPC connections while this member cannot join the others, and they have a quorum";
     AutoJoin, Own, false, "join as a learner without a command, also after the loss of the log or the volume";
     AlwaysJoin, Own, false, "with AutoJoin: also after a removal, and however many members have lost their volumes";
     AutoDisarm, Own, true, "disarm NOSPACE when there is space again";

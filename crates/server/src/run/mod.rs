@@ -35,7 +35,7 @@ use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::start::bootstrap::{self, MemberParts};
 use etched_member::start::supervisor::Exit;
-use etched_member::start::tasks;
+use etched_member::start::{tasks, visibility};
 use etched_member::state::blocking::Pool;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
@@ -653,7 +653,7 @@ type AcceptedConnection<Permit = OwnedSemaphorePermit> =
     (Arc<ListenEndpoint>, AcceptedStream, Permit);
 
 /// Accepts clients as soon as the cluster knows this member. A member with data that hears no leader accepts them a moment
-/// later, for what needs no quorum. The ports for metrics are open at once.
+/// later, for what needs no quorum; [`visibility`] decides whether gRPC clients see it then. The ports for metrics are open at once.
 async fn accept_clients(
     shared: &MemberState,
     bound: Vec<Listener>,
@@ -669,14 +669,12 @@ async fn accept_clients(
         let (lifecycle, may_serve_alone) =
             (&shared.lifecycle, is_restart && publish::may_serve_without_quorum(shared));
         lifecycle.wait_while_joining(QUORUM_WAIT).await;
-        if may_serve_alone && lifecycle.advance(Transition::Set(Impairment::Unpublished, true)) {
-            tracing::warn!(
-                "there is no quorum yet; serving serializable reads, status and snapshots"
-            );
+        if may_serve_alone {
+            lifecycle.advance(Transition::Set(Impairment::Unpublished, true));
         }
         lifecycle.wait_for(Phase::accepts_clients).await;
         spawn_accept(&local, clients, senders, &stopped);
-        lifecycle.published().await;
+        visibility::run(shared).await;
         log_serving(shared, &served);
     };
     let mut stop = stopped.clone();

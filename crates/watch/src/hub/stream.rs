@@ -237,6 +237,27 @@ impl Stream {
         })
     }
 
+    /// Tells each watcher the revision at which it can resume on another stream. If a watcher has not set
+    /// `progress_notify` or is catching up, returns false and queues nothing.
+    pub fn queue_final_progress(&self) -> bool {
+        let mut wakes = WakeList::default();
+        {
+            let inner = self.hub.lock();
+            let stream = inner.streams.get(self.id).expect("an open stream is in the hub");
+            let watchers = || stream.watchers.values().filter_map(|id| inner.watchers.get(*id));
+            if watchers().any(|it| !it.options.progress || it.state.cursor().is_some()) {
+                return false;
+            }
+            // A watcher that waits for a later revision resumes there.
+            for watcher in watchers().filter(|it| it.is_up_to_date(inner.current)) {
+                let item = Item::Progress { watch_id: watcher.watch_id, revision: inner.current };
+                self.outbox.push(item, &mut wakes);
+            }
+        }
+        wakes.wake_all();
+        true
+    }
+
     /// Ready if there is capacity for the responses to the client's next request. Otherwise the task of `cx` is woken when
     /// half of the outbox is free. Only the last task that asked is woken.
     pub fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {

@@ -52,7 +52,7 @@ pub struct ConnectionInfo {
     pub requests: ClientCounters,
     /// Maps each call to the caller whose queue and memory it uses.
     pub origins: CallerResolver,
-    /// The calls that were sent to other members.
+    /// Whether the client is being sent to other members.
     pub redirects: Redirects,
     /// Becomes true when the server stops.
     pub stop: watch_channel::Receiver<bool>,
@@ -259,9 +259,9 @@ impl Call {
                 grpc::unary(message, self.encoding, self.deadline)
             }
             Err(status) => {
-                self.guard.fail(&status);
                 let mut response = grpc::error(&status);
-                redirect::mark_refused_stream(self.method, &status, &mut response);
+                redirect::on_failure(&self, &status, &mut response);
+                self.guard.fail(&status);
                 response
             }
         }

@@ -133,13 +133,8 @@ impl CallGuard {
         let mut response = grpc::stream(source, encoding, deadline);
         if self.requires_leader {
             let lacks_leader = |phase: Phase| phase.has(Impairment::NoLeader);
-            response = end_when(
-                &self.shared.member.lifecycle,
-                lacks_leader,
-                std::time::Duration::ZERO,
-                Error::NoLeader,
-                response,
-            );
+            response =
+                end_when(&self.shared.member.lifecycle, lacks_leader, Error::NoLeader, response);
         }
         response.map(|body| match body {
             Body::Stream(source) => Body::Stream(Box::pin(GuardedStream { source, guard: self })),

@@ -1,0 +1,182 @@
+//! Decides whether a member that cannot join its cluster is visible to gRPC clients
+//! (`docs/decisions/0171-an-unjoined-member-hides.md`).
+//!
+//! While the other members work without it, it stays hidden, and clients use those. Otherwise it becomes visible, because
+//! it may have the last copy of the data. The decision follows from what [`probe`] learns about the other voters.
+
+mod probe;
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+
+use crate::state::clock;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use probe::Voter;
+
+/// A change of visibility needs the same result for this many election timeouts. Neither an election among the others
+/// nor a normal join takes that long.
+const PATIENCE_ELECTIONS: u32 = 5;
+
+/// What one round of probes says about the cluster without this member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Others {
+    /// They have a leader, or a quorum of them runs and does not say otherwise.
+    Work,
+    /// A quorum of them runs, but has no leader.
+    LackLeader,
+    TooFew,
+}
+
+impl Others {
+    /// `voters` includes this member, unless it is a learner.
+    fn judge(others: &[Voter], voters: usize) -> Self {
+        let is_quorum =
+            |counts: fn(&&Voter) -> bool| others.iter().filter(counts).count() > voters / 2;
+        if others.contains(&Voter::HasLeader) || is_quorum(|it| **it == Voter::Runs) {
+            Self::Work
+        } else if is_quorum(|it| **it != Voter::Absent) {
+            Self::LackLeader
+        } else {
+            Self::TooFew
+        }
+    }
+}
+
+/// The visibility that follows from a sequence of rounds.
+#[derive(Debug, Default)]
+struct Decision {
+    is_visible: bool,
+    has_probed: bool,
+    /// Since when each round has contradicted `is_visible`.
+    contradicted_since: Option<Instant>,
+}
+
+impl Decision {
+    /// Returns whether the visibility has changed.
+    fn update(&mut self, others: Others, now: Instant, patience: Duration) -> bool {
+        let is_first = !std::mem::replace(&mut self.has_probed, true);
+        if self.is_visible == (others != Others::Work) {
+            self.contradicted_since = None;
+            return false;
+        }
+        let since = *self.contradicted_since.get_or_insert(now);
+        let changes = now - since >= patience || is_first && others == Others::TooFew;
+        if changes {
+            self.is_visible = !self.is_visible;
+            self.contradicted_since = None;
+        }
+        changes
+    }
+}
+
+/// Keeps the visibility of an unpublished member up to date, and returns when the member is published.
+pub async fn run(shared: &MemberState) {
+    tokio::select! {
+        biased;
+        () = shared.lifecycle.published() => {}
+        () = follow_others(shared) => shared.lifecycle.published().await,
+    }
+}
+
+async fn follow_others(shared: &MemberState) {
+    if !shared.config.has(Gate::HideUnjoinedMember) {
+        return set_visible(shared, true);
+    }
+    let interval = shared.config.election_timeout;
+    let mut decision = Decision::default();
+    loop {
+        let others = survey(shared).await;
+        let is_first = !decision.has_probed;
+        if decision.update(others, clock::now(), PATIENCE_ELECTIONS * interval) || is_first {
+            set_visible(shared, decision.is_visible);
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+async fn survey(shared: &MemberState) -> Others {
+    if shared.lifecycle.hears_leader() {
+        return Others::Work;
+    }
+    let members = shared.members();
+    let voters = || members.iter().filter(|member| !member.is_learner);
+    let others = voters().filter(|voter| voter.id != shared.member_id);
+    let answers = join_all(others.map(|voter| probe::ask(shared, voter, &members))).await;
+    Others::judge(&answers, voters().count())
+}
+
+fn set_visible(shared: &MemberState, is_visible: bool) {
+    shared.lifecycle.set_visible(is_visible);
+    if is_visible {
+        tracing::warn!("there is no quorum yet; serving serializable reads, status and snapshots");
+    } else {
+        tracing::warn!(
+            "what-to-do" = "check the peer network and the peer certificates. To read this member's data with \
+                            etcdctl, restart it with --feature-gates=HideUnjoinedMember=false",
+            "a quorum of the other members runs, but this member has not joined them; holding gRPC connections"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Others::{LackLeader, TooFew, Work};
+    use super::Voter::{Absent, HasLeader, Leaderless, Runs};
+    use super::*;
+
+    #[test]
+    fn the_others_work_if_one_has_a_leader_or_a_quorum_runs_without_objection() {
+        let rows: [(&str, &[Voter], usize, Others); 13] = [
+            ("healthy peers", &[HasLeader, HasLeader], 3, Work),
+            ("only one healthy peer is reachable", &[HasLeader, Absent, Absent, Absent], 5, Work),
+            ("peers that refuse the certificate, or run etcd", &[Runs, Runs], 3, Work),
+            ("a lone survivor", &[Absent, Absent], 3, TooFew),
+            ("one is dead, and the link to the other is blocked", &[Absent, Leaderless], 3, TooFew),
+            ("one is dead, and the other refuses the certificate", &[Absent, Runs], 3, TooFew),
+            ("no member can talk to another", &[Leaderless, Leaderless], 3, LackLeader),
+            ("one of two has no leader", &[Runs, Leaderless], 3, LackLeader),
+            ("two survivors of five", &[Runs, Absent, Absent, Absent], 5, TooFew),
+            ("three others of five", &[Runs, Runs, Runs, Leaderless], 5, Work),
+            ("the other one of two voters", &[Runs], 2, TooFew),
+            ("a learner whose only voter runs", &[Runs], 1, Work),
+            ("a learner whose only voter is dead", &[Absent], 1, TooFew),
+        ];
+        for (name, others, voters, expected) in rows {
+            assert_eq!(Others::judge(others, voters), expected, "{name}");
+        }
+    }
+
+    /// The visibility after each round, with one round a second: `v` is visible, and `.` hidden.
+    fn timeline(rounds: &[&[Others]]) -> String {
+        let mut decision = Decision::default();
+        let start = clock::now();
+        let states = (0..).zip(rounds.concat()).map(|(second, others)| {
+            decision.update(others, start + Duration::from_secs(second), Duration::from_secs(5));
+            if decision.is_visible { 'v' } else { '.' }
+        });
+        states.collect()
+    }
+
+    #[test]
+    fn a_lone_survivor_is_visible_at_once_and_stays_so_while_it_joins() {
+        assert_eq!(timeline(&[&[TooFew, LackLeader], &[Work; 5], &[TooFew, Work]]), "vvvvvvvvv");
+    }
+
+    #[test]
+    fn a_member_hides_again_if_the_others_work_and_it_still_cannot_join() {
+        assert_eq!(timeline(&[&[TooFew], &[Work; 7]]), "vvvvvv..");
+    }
+
+    #[test]
+    fn neither_an_election_among_the_others_nor_a_lost_round_reveals_a_member() {
+        assert_eq!(timeline(&[&[LackLeader; 3], &[Work, TooFew, Work, LackLeader]]), ".......");
+    }
+
+    #[test]
+    fn a_member_becomes_visible_if_the_others_stop_working() {
+        assert_eq!(timeline(&[&[Work], &[TooFew; 7]]), "......vv");
+        assert_eq!(timeline(&[&[LackLeader; 7]]), ".....vv");
+    }
+}

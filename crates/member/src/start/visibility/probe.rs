@@ -1,0 +1,198 @@
+//! Finds out whether another voter runs and has a leader, also if this member cannot take part in raft.
+//!
+//! It asks at the voter's peer URLs, and then at its client URLs, which a firewall between members often leaves open. An
+//! accepted connection proves nothing, because proxies accept connections for dead processes.
+//!
+//! The requests name no recipient. They change nothing, and each response is checked for the ids in it.
+
+use std::io;
+use std::time::Duration;
+
+use etched_cluster::member::Member;
+use etched_transport::Error;
+use futures_util::future::join_all;
+use http::StatusCode;
+
+use crate::peers::state::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
+use crate::repair::state::protocol::{Caller, STATUS, Status, StatusRequest};
+use crate::state::member::MemberState;
+
+/// What is known about a voter. Of several answers, the greatest one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Voter {
+    /// Nothing answers for it, or it is in standby.
+    Absent,
+    /// It does not say whether it has a leader: it runs etcd, or TLS with it fails.
+    Runs,
+    Leaderless,
+    HasLeader,
+}
+
+/// Asks `voter`, which is one of `members`.
+pub(super) async fn ask(shared: &MemberState, voter: &Member, members: &[Member]) -> Voter {
+    let prober = Prober {
+        client: &shared.peers.client,
+        own: Caller { cluster_id: shared.cluster_id, member_id: shared.member_id },
+        voter: voter.id,
+        // As long as connecting may take.
+        timeout: shared.config.election_timeout + Duration::from_secs(1),
+    };
+    let at_peer_urls = best(voter.peer_urls.iter().map(|url| prober.ask_peer_url(url))).await;
+    if at_peer_urls > Voter::Runs {
+        return at_peer_urls;
+    }
+    let urls = exclusive_client_urls(voter, members);
+    at_peer_urls.max(best(urls.map(|url| prober.ask_client_url(url))).await)
+}
+
+async fn best(answers: impl Iterator<Item = impl Future<Output = Voter>>) -> Voter {
+    join_all(answers).await.into_iter().max().unwrap_or(Voter::Absent)
+}
+
+/// A URL that several members advertise, such as that of `localhost` or of a load balancer, may lead to any of them.
+fn exclusive_client_urls<'m>(
+    voter: &'m Member,
+    members: &'m [Member],
+) -> impl Iterator<Item = &'m String> {
+    voter.client_urls.iter().filter(move |url| {
+        !members.iter().any(|other| other.id != voter.id && other.client_urls.contains(url))
+    })
+}
+
+struct Prober<'c> {
+    client: &'c PeerClient,
+    own: Caller,
+    voter: u64,
+    timeout: Duration,
+}
+
+impl Prober<'_> {
+    async fn ask_peer_url(&self, url: &str) -> Voter {
+        let body = serde_json::to_vec(&StatusRequest::default()).expect("it has only plain fields");
+        match self.client.request(url, PeerRequest::post(STATUS, body), self.timeout).await {
+            Ok(response) if response.status == StatusCode::NOT_FOUND => self.ask_etcd(url).await,
+            Ok(response) => read_status(&response.body, self.own, self.voter),
+            Err(error) => read_error(&error),
+        }
+    }
+
+    async fn ask_etcd(&self, url: &str) -> Voter {
+        let own_cluster = format!("{:x}", self.own.cluster_id);
+        let is_own = |response: PeerResponse| {
+            response.headers.get(CLUSTER_ID).is_some_and(|id| *id == own_cluster)
+        };
+        let response = self.client.request(url, PeerRequest::get("/members"), self.timeout).await;
+        if response.is_ok_and(is_own) { Voter::Runs } else { Voter::Absent }
+    }
+
+    /// The metrics need no login, and name the member in etcd and in etched.
+    async fn ask_client_url(&self, url: &str) -> Voter {
+        match self.client.request(url, PeerRequest::get("/metrics"), self.timeout).await {
+            Ok(response) => read_metrics(&response.body, self.voter),
+            Err(error) => read_error(&error),
+        }
+    }
+}
+
+fn read_status(body: &[u8], own: Caller, voter: u64) -> Voter {
+    let Ok(Status::Running(view)) = serde_json::from_slice(body) else { return Voter::Absent };
+    // Another member may have replaced the voter at its URL. A learner never forgets its leader.
+    let votes = view.members.iter().any(|it| it.id == view.member_id && !it.is_learner);
+    if view.cluster_id != own.cluster_id || view.member_id == own.member_id {
+        Voter::Absent
+    } else if view.has_leader && votes {
+        Voter::HasLeader
+    } else if view.member_id == voter {
+        Voter::Leaderless
+    } else {
+        Voter::Absent
+    }
+}
+
+fn read_metrics(body: &[u8], voter: u64) -> Voter {
+    let has = |sample: &str| body.split(|byte| *byte == b'\n').any(|it| it == sample.as_bytes());
+    if !has(&format!("etcd_server_id{{server_id=\"{voter:x}\"}} 1")) {
+        Voter::Absent
+    } else if has("etcd_server_has_leader 1") {
+        Voter::HasLeader
+    } else {
+        Voter::Leaderless
+    }
+}
+
+/// A server that has sent an unacceptable certificate or a TLS alert runs. rustls reports both as invalid data.
+fn read_error(error: &Error) -> Voter {
+    let first: &dyn std::error::Error = error;
+    let mut causes = std::iter::successors(Some(first), |cause| cause.source());
+    let is_tls = causes.any(|cause| {
+        cause.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::InvalidData)
+    });
+    if is_tls { Voter::Runs } else { Voter::Absent }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::repair::state::protocol::{ClusterView, Standby};
+
+    const OWN: Caller = Caller { cluster_id: 7, member_id: 1 };
+    const LEARNER: u64 = 4;
+
+    /// The answer of a running member at the peer URL of the voter 2.
+    fn answer(cluster_id: u64, member_id: u64, has_leader: bool) -> Voter {
+        let member = |id| Member { id, is_learner: id == LEARNER, ..Member::default() };
+        let members = (1..=LEARNER).map(member).collect();
+        let view = ClusterView { cluster_id, member_id, members, has_leader, ..Default::default() };
+        read_status(&serde_json::to_vec(&Status::Running(view)).unwrap(), OWN, 2)
+    }
+
+    #[test]
+    fn only_another_voter_of_this_cluster_counts_at_a_peer_url() {
+        assert_eq!(answer(7, 2, true), Voter::HasLeader);
+        assert_eq!(answer(7, 2, false), Voter::Leaderless);
+        assert_eq!(answer(7, 3, true), Voter::HasLeader, "its successor");
+        assert_eq!(answer(7, 3, false), Voter::Absent, "it would count twice");
+        assert_eq!(answer(8, 2, true), Voter::Absent, "another cluster");
+        assert_eq!(answer(7, OWN.member_id, true), Voter::Absent, "this member");
+        assert_eq!(answer(7, LEARNER, true), Voter::Absent, "a learner");
+        let standby = serde_json::to_vec(&Status::Standby(Standby::default())).unwrap();
+        assert_eq!(read_status(&standby, OWN, 2), Voter::Absent);
+        assert_eq!(read_status(b"no healthy upstream", OWN, 2), Voter::Absent);
+    }
+
+    #[test]
+    fn only_the_metrics_of_the_voter_itself_count_at_a_client_url() {
+        let read = |id: &str, has_leader: u8| {
+            let page = format!(
+                "etcd_server_has_leader {has_leader}\netcd_server_id{{server_id=\"{id}\"}} 1\n"
+            );
+            read_metrics(page.as_bytes(), 0xab)
+        };
+        assert_eq!(read("ab", 1), Voter::HasLeader);
+        assert_eq!(read("ab", 0), Voter::Leaderless);
+        assert_eq!(read("abc", 1), Voter::Absent);
+        assert_eq!(read_metrics(b"no healthy upstream", 0xab), Voter::Absent);
+    }
+
+    #[test]
+    fn a_client_url_that_several_members_advertise_is_not_asked() {
+        let member = |id| Member {
+            id,
+            client_urls: vec!["https://localhost:2379".to_owned(), format!("https://m{id}:2379")],
+            ..Member::default()
+        };
+        let members = [member(1), member(2)];
+        let urls: Vec<_> = exclusive_client_urls(&members[1], &members).collect();
+        assert_eq!(urls, ["https://m2:2379"]);
+    }
+
+    #[test]
+    fn a_failure_counts_only_if_the_server_has_spoken_tls() {
+        use io::ErrorKind::{ConnectionRefused, ConnectionReset, InvalidData, UnexpectedEof};
+        assert_eq!(read_error(&Error::Io(InvalidData.into())), Voter::Runs);
+        for kind in [ConnectionRefused, ConnectionReset, UnexpectedEof] {
+            assert_eq!(read_error(&Error::Io(kind.into())), Voter::Absent);
+        }
+        assert_eq!(read_error(&Error::Timeout("request")), Voter::Absent);
+    }
+}

@@ -1,0 +1,74 @@
+//! Waits for the first request of a connection without answering its handshake.
+//!
+//! A gRPC client that balances its calls uses a connection only after the server's SETTINGS frame, so it sends no request
+//! here. Other clients, such as curl and Prometheus, send their request at once.
+
+use std::io;
+
+use tokio::io::AsyncRead;
+
+use super::filter::PREFACE;
+use crate::gather_writes::BufferedSocket;
+
+const FRAME_HEADER_BYTES: usize = 9;
+const HEADERS_FRAME: u8 = 1;
+/// Most bytes before the first request. A client that sends more is dropped.
+const BYTES_MAX: usize = 4 << 10;
+
+/// Waits until a connection that begins with the preface has a request. False if it ends first. The next reader still gets
+/// all bytes, also if this future is dropped.
+///
+/// # Errors
+/// The error of the read.
+pub async fn first_request<S: AsyncRead + Unpin>(socket: &BufferedSocket<S>) -> io::Result<bool> {
+    let mut offset = PREFACE.len();
+    while offset <= BYTES_MAX {
+        let Some(header) = socket.peek_at::<FRAME_HEADER_BYTES>(offset).await? else { break };
+        let [high, middle, low, kind, ..] = header;
+        if kind == HEADERS_FRAME {
+            return Ok(true);
+        }
+        offset += FRAME_HEADER_BYTES + u32::from_be_bytes([0, high, middle, low]) as usize;
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const SETTINGS: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x01\0\0\x01\x01";
+    const REQUEST: &[u8] = b"\0\0\x01\x01\x05\0\0\0\x01\x82";
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_request_ends_the_wait_and_no_byte_is_lost() {
+        let (mut client, server) = tokio::io::duplex(1024);
+        let mut socket = BufferedSocket::new(server);
+        let sent = [PREFACE, SETTINGS, REQUEST].concat();
+        let (before, rest) = sent.split_at(sent.len() - 2);
+        for byte in before {
+            client.write_all(&[*byte]).await.unwrap();
+            assert!(timeout(Duration::from_secs(1), first_request(&socket)).await.is_err());
+        }
+        client.write_all(rest).await.unwrap();
+        assert!(first_request(&socket).await.unwrap());
+        drop(client);
+        let mut received = Vec::new();
+        socket.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, sent);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_leaves_or_sends_too_much_is_dropped() {
+        let too_many = [SETTINGS.repeat(300), REQUEST.to_vec()].concat();
+        for frames in [SETTINGS, &too_many, b"\xff\xff\xff\x04\0\0\0\0\0"] {
+            let sent = [PREFACE, frames].concat();
+            assert!(!first_request(&BufferedSocket::new(&sent[..])).await.unwrap());
+        }
+    }
+}
