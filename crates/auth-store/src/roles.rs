@@ -5,6 +5,7 @@ use etched_proto::authpb;
 use etched_proto::authpb::permission::Type;
 use etched_proto::etcdserverpb as pb;
 
+use crate::row::StoredUser;
 use crate::users::lossy_name;
 use crate::{Error, ROOT, Row, Store, Table, go_sort};
 
@@ -136,7 +137,7 @@ impl Store {
         Ok(&mut role.key_permission)
     }
 
-    fn users_with_role(&self, role: &str) -> Vec<authpb::User> {
+    fn users_with_role(&self, role: &str) -> Vec<StoredUser> {
         let holders = self.users.values().filter(|user| user.has_role(role));
         holders.map(|user| user.stored.clone()).collect()
     }

@@ -21,6 +21,29 @@ pub enum Table {
     Roles,
 }
 
+/// `authpb.User`, with the names of the roles as bytes. etcd 3.6 and older store names that are not UTF-8.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct StoredUser {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) name: Bytes,
+    /// The bcrypt hash as text; empty for a user without a password.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) password: Bytes,
+    /// Sorted.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub(crate) roles: Vec<Bytes>,
+    /// None in rows of old releases, whose users all have a password.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) options: Option<authpb::UserAddOptions>,
+}
+
+impl StoredUser {
+    /// The position of a role in `roles`, or the position at which to insert it.
+    pub(crate) fn find_role(&self, role: &str) -> Result<usize, usize> {
+        self.roles.binary_search_by(|own| own[..].cmp(role.as_bytes()))
+    }
+}
+
 /// One change of a table: write `value` under `key`, or delete `key`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
@@ -47,7 +70,7 @@ impl Row {
         Self { table: Table::Auth, key: Bytes::from_static(REVISION), value }
     }
 
-    pub(crate) fn user(user: &authpb::User) -> Self {
+    pub(crate) fn user(user: &StoredUser) -> Self {
         let value = Some(user.encode_to_vec().into());
         Self { table: Table::Users, key: user.name.clone(), value }
     }

@@ -8,7 +8,7 @@ use etched_proto::authpb;
 use prost::Message;
 
 use crate::permissions::Permissions;
-use crate::row::{ENABLED, REVISION};
+use crate::row::{ENABLED, REVISION, StoredUser};
 use crate::{Error, ROOT, RestoreError, Row};
 
 /// The users, the roles, and whether authentication is enabled.
@@ -27,7 +27,7 @@ pub struct Store {
 /// A user with its merged permissions.
 #[derive(Debug, Clone)]
 pub(crate) struct User {
-    pub(crate) stored: authpb::User,
+    pub(crate) stored: StoredUser,
     /// The first request after a change merges the permissions. A role may get thousands of ranges one by one, and
     /// merging them each time would delay apply.
     permissions: OnceLock<Permissions>,
@@ -41,7 +41,7 @@ impl PartialEq for User {
 }
 
 impl User {
-    fn new(stored: authpb::User) -> Self {
+    fn new(stored: StoredUser) -> Self {
         Self { stored, permissions: OnceLock::new() }
     }
 
@@ -56,7 +56,7 @@ impl User {
 
     /// This is asked for each key of a request. It relies on the order of the roles, as etcd does.
     pub(crate) fn is_root(&self) -> bool {
-        self.stored.roles.binary_search_by(|own| own.as_str().cmp(ROOT)).is_ok()
+        self.stored.find_role(ROOT).is_ok()
     }
 
     pub(crate) fn has_password(&self) -> bool {
@@ -103,7 +103,7 @@ impl Store {
             store.roles.insert(Bytes::copy_from_slice(key.as_ref()), role);
         }
         for (key, value) in users {
-            let stored = authpb::User::decode(value).map_err(|error| RestoreError::User {
+            let stored = StoredUser::decode(value).map_err(|error| RestoreError::User {
                 name: lossy_name(key.as_ref()),
                 reason: error.to_string(),
             })?;
@@ -195,7 +195,7 @@ impl Store {
     }
 
     /// Stores a user. Returns its row.
-    pub(crate) fn put_user(&mut self, stored: authpb::User) -> Row {
+    pub(crate) fn put_user(&mut self, stored: StoredUser) -> Row {
         let row = Row::user(&stored);
         self.users.insert(row.key.clone(), User::new(stored));
         row
@@ -204,7 +204,7 @@ impl Store {
     /// The permissions from the roles of a user. A role that does not exist allows nothing.
     pub(crate) fn permissions<'a>(&self, user: &'a User) -> &'a Permissions {
         user.permissions.get_or_init(|| {
-            let roles = user.stored.roles.iter().filter_map(|role| self.role(role));
+            let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
             Permissions::merge(roles.flat_map(|role| &role.key_permission))
         })
     }

@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
-use etched_proto::authpb;
 use etched_proto::etcdserverpb as pb;
 
+use crate::row::StoredUser;
 use crate::{Error, ROOT, Row, Store, Table};
 
 impl Store {
@@ -28,7 +28,7 @@ impl Store {
         } else {
             password_hash(&request.password, &request.hashed_password)?
         };
-        let user = authpb::User {
+        let user = StoredUser {
             name: Bytes::copy_from_slice(request.name.as_bytes()),
             password,
             roles: Vec::new(),
@@ -63,7 +63,7 @@ impl Store {
         } else {
             Bytes::new()
         };
-        let user = authpb::User { password, ..user.stored.clone() };
+        let user = StoredUser { password, ..user.stored.clone() };
         Ok(vec![self.put_user(user), self.next_revision()])
     }
 
@@ -76,11 +76,11 @@ impl Store {
         if role != ROOT && self.role(role).is_none() {
             return Err(Error::RoleNotFound);
         }
-        let Err(position) = user.stored.roles.binary_search_by(|own| own.as_str().cmp(role)) else {
+        let Err(position) = user.stored.find_role(role) else {
             return Ok(Vec::new());
         };
         let mut user = user.stored.clone();
-        user.roles.insert(position, role.to_owned());
+        user.roles.insert(position, Bytes::copy_from_slice(role.as_bytes()));
         Ok(vec![self.put_user(user), self.next_revision()])
     }
 
@@ -107,7 +107,8 @@ impl Store {
     /// # Errors
     /// [`Error::UserNotFound`].
     pub fn user_roles(&self, name: &str) -> Result<Vec<String>, Error> {
-        Ok(self.user(name).ok_or(Error::UserNotFound)?.stored.roles.clone())
+        let user = self.user(name).ok_or(Error::UserNotFound)?;
+        Ok(user.stored.roles.iter().map(|role| lossy_name(role)).collect())
     }
 
     /// The names of all users, in byte order.
@@ -142,6 +143,8 @@ pub(crate) fn lossy_name(name: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use etched_proto::authpb;
+
     use super::*;
 
     #[test]
