@@ -31,8 +31,13 @@ var failedWritebackSource string
 func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	for _, failure := range []syscall.Errno{syscall.EIO, syscall.EPERM} {
-		server := StartIn(t, Etched, []string{Preload(t, failedWritebackSource), fmt.Sprintf("ERROR=%d", failure)})
+	library := Preload(t, failedWritebackSource)
+	for _, row := range []struct {
+		failure syscall.Errno
+		// A sandbox refuses every call. A failed write is reported only once.
+		sandbox bool
+	}{{syscall.EIO, false}, {syscall.EINVAL, false}, {syscall.EOPNOTSUPP, false}, {syscall.EPERM, true}} {
+		server := StartIn(t, Etched, []string{library, fmt.Sprintf("ERROR=%d", row.failure), fmt.Sprint("SANDBOX=", row.sandbox)})
 		var volume unix.Statfs_t
 		require.NoError(t, unix.Statfs(server.DataDir, &volume))
 		if volume.Type != unix.EXT4_SUPER_MAGIC && volume.Type != unix.XFS_SUPER_MAGIC {
@@ -42,16 +47,17 @@ func TestAFailedWritebackFailsTheCheckpointButARefusedCallDoesNot(t *testing.T) 
 		rand.New(rand.NewSource(0)).Read(value)
 		_, err := pb.NewKVClient(server.Dial(t)).Put(soon(t), &pb.PutRequest{Key: listKey(0), Value: value})
 		// The checkpoint of this Put may end the server before the response is sent. The log has the Put even then.
-		if failure != syscall.EIO || status.Code(err) != codes.Unavailable {
+		if row.sandbox || status.Code(err) != codes.Unavailable {
 			require.NoError(t, err)
 		}
-		Within(t, patience, "a checkpoint", func() bool { return strings.Contains(server.Log(), "the writeback fails") })
-		if failure == syscall.EIO {
-			Within(t, patience, "the error", func() bool { return strings.Contains(server.Log(), "input/output error") })
-			require.NotZero(t, server.Ended(t))
-		} else {
+		Within(t, patience, "the call", func() bool { return strings.Contains(server.Log(), "the writeback fails") })
+		if row.sandbox {
 			server.Stop(t)
 			require.NotContains(t, server.Log(), "not permitted")
+			require.Equal(t, 1, strings.Count(server.Log(), "the writeback fails"), "only the probe makes the call")
+		} else {
+			Within(t, patience, "the error", func() bool { return strings.Contains(server.Log(), row.failure.Error()) })
+			require.NotZero(t, server.Ended(t))
 		}
 		server.SetEnv("LD_PRELOAD=")
 		server.Restart(t)

@@ -143,31 +143,31 @@ fn pieces(dirty: &BTreeSet<u64>) -> Vec<Piece> {
     pieces
 }
 
-/// Whether this is ext4 or XFS. Some other file systems accept [`write_range`], and do nothing.
+/// Whether [`write_range`] works in this directory. That needs ext4 or XFS, because some other file systems accept the
+/// call and do nothing, and a sandbox that allows the call.
+///
+/// The probe uses the directory. On the store's file, it could consume the report of a failed write.
 #[cfg(target_os = "linux")]
 pub(super) fn is_supported(directory: &Path) -> bool {
-    rustix::fs::statfs(directory).is_ok_and(|volume| matches!(volume.f_type, 0xef53 | 0x5846_5342))
+    use std::os::fd::AsRawFd as _;
+
+    let Ok(directory) = std::fs::File::open(directory) else { return false };
+    rustix::fs::fstatfs(&directory)
+        .is_ok_and(|volume| matches!(volume.f_type, 0xef53 | 0x5846_5342))
+        && write_range(directory.as_raw_fd(), 0..BLOCK as u64).is_ok()
 }
 
-/// Writes the dirty pages of a range to the disk, and waits for that.
+/// Writes the dirty pages of a range to the disk, and waits for that. Each error may be that of a failed write, which
+/// the next sync would not report again.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "no library offers sync_file_range")]
 pub(super) fn write_range(file: RawFd, bytes: Range<u64>) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     let [offset, length] = [bytes.start, bytes.end - bytes.start].map(u64::cast_signed);
     // SAFETY: the call takes only numbers, and touches no memory of this process.
-    if unsafe { libc::sync_file_range(file, offset, length, flags) } == 0 {
-        return Ok(());
-    }
-    let error = io::Error::last_os_error();
-    // A sandbox may refuse the call. Then the sync writes these pages.
-    if matches!(
-        error.raw_os_error(),
-        Some(libc::ENOSYS | libc::EPERM | libc::EACCES | libc::EINVAL | libc::EOPNOTSUPP)
-    ) {
-        Ok(())
-    } else {
-        Err(error)
+    match unsafe { libc::sync_file_range(file, offset, length, flags) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
     }
 }
 
