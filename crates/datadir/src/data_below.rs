@@ -21,7 +21,10 @@ pub fn check<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
     }
     // If the directory is missing, it has no directories. The start reports all other errors when it makes its files.
     let names = disk.list(data_dir).unwrap_or_default();
-    let has_data = |dir: &Path| disk.open(&Paths::below(dir, None).store, OpenMode::Read).is_ok();
+    let has_data = |dir: &Path| {
+        let store = etched_storage::locate_store(&Paths::below(dir, None).store);
+        disk.open(&store, OpenMode::Read).is_ok()
+    };
     match names.iter().map(|name| data_dir.join(name)).find(|dir| has_data(dir)) {
         Some(found) => Err(StartError::DataBelow { dir: data_dir.to_owned(), found }),
         None => Ok(()),

@@ -80,8 +80,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Does the steps that remain.
-    pub(crate) fn finish(&self) -> Result<(), ExportError> {
+    /// Does the steps that remain. `source` keeps the store locked until it is replaced.
+    pub(crate) fn finish(&self, source: Option<SourceDirectory>) -> Result<(), ExportError> {
         let [first, second] = [MOVING_OUT, MOVING_IN].map(|marker| self.data_dir.join(marker));
         if first.try_exists().map_err(io_error("stat", &first))? {
             self.move_out()?;
@@ -91,6 +91,8 @@ impl Exchange {
         let staged_snap = self.staged.member.join("snap");
         move_files(&self.staged.wal, &self.own.wal, |_| true)?;
         move_files(&staged_snap, &self.snap, |name| name != "db")?;
+        // On an SMB share, a rename onto an open file fails and deletes that file.
+        drop(source);
         move_files(&staged_snap, &self.snap, |_| true)?;
         self.remove_staged()?;
         RealDisk.remove_dir(&second).map_err(io_error("remove", &second))?;

@@ -55,13 +55,16 @@ pub fn convert(
     }
     let _lock = lock_directory(data_dir)?;
     let exchange = Exchange::new(data_dir);
-    let finish_exchange =
-        || exchange.finish().map(|()| InPlaceOutcome::Converted(exchange.backup_dirs().into()));
+    let finish_exchange = |source| {
+        exchange.finish(source).map(|()| InPlaceOutcome::Converted(exchange.backup_dirs().into()))
+    };
     if exchange.is_unfinished() {
-        return finish_exchange();
+        return finish_exchange(None);
     }
     let (own, new) = (Paths::below(data_dir, None), data_dir.join(Restore::UNFINISHED));
     let (leaving, kept) = (data_dir.join(LEAVING), data_dir.join(KEPT));
+    etched_storage::undo_interrupted_replacement(&own.store)
+        .map_err(io_error("open", &own.store))?;
     let is_etched = exists(&own.store)?
         && Offline::is_store(&own.store).map_err(io_error("open", &own.store))?;
     if is_etched {
@@ -76,7 +79,7 @@ pub fn convert(
         let ownership = Ownership::new(&own, None).map_err(io_error("stat", &own.store))?;
         if exchange.is_needed() {
             exchange.prepare(&source, &ownership, progress)?;
-            return finish_exchange();
+            return finish_exchange(Some(source));
         }
         if let Err(error) = source.write(&Paths::inside(new.clone(), None), &ownership, progress) {
             // The first error is the one to report.
@@ -86,6 +89,8 @@ pub fn convert(
         for dir in [&new, data_dir] {
             RealDisk.sync_dir(dir).map_err(io_error("sync", dir))?;
         }
+        // An SMB share does not rename a directory with open files.
+        drop(source);
         rename(&own.member, &leaving)?;
     } else if !exists(&leaving)? {
         return Ok(InPlaceOutcome::NotNeeded);

@@ -66,7 +66,7 @@ impl Offline {
     /// # Errors
     /// [`StartError::Storage`].
     pub fn defragment(self, data_dir: &Path, progress: &Progress) -> Result<bool, StartError> {
-        let (storage, found) = self.open(&store_file(data_dir), Storage::open)?;
+        let (storage, found) = self.open(&Paths::below(data_dir, None).store, Storage::open)?;
         let records = storage.view().counts().records;
         progress.set(0, records);
         let mut copy = storage.begin_defragment()?;
@@ -100,7 +100,7 @@ impl Offline {
 
 /// The path of the store's file in a data directory.
 pub fn store_file(data_dir: &Path) -> PathBuf {
-    Paths::below(data_dir, None).store
+    etched_storage::locate_store(&Paths::below(data_dir, None).store)
 }
 
 /// Free bytes for another file in the directory of this one; `u64::MAX` if the file system reports no size.

@@ -24,7 +24,8 @@ pub(crate) struct Ownership {
 impl Ownership {
     /// Takes the first owner other than root among the `target` directory, the old store, and the directories above it.
     pub(crate) fn new(old: &Paths, target: Option<&Path>) -> io::Result<Self> {
-        let (directory, file) = (old.member.metadata()?, old.store.metadata()?);
+        let directory = old.member.metadata()?;
+        let file = etched_storage::locate_store(&old.store).metadata()?;
         let candidates = target.into_iter().chain(old.store.ancestors().take(3));
         let owner =
             candidates.filter_map(|path| path.metadata().ok()).find(|found| found.uid() != 0);

@@ -218,10 +218,12 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let was_unfinished = dir_exists(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
         let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
-            self.publish(plan, &unfinished, &initial_members(plan), term, || Ok(()))?;
-            // Open until now: where directories cannot be locked, this is how another restore notices this one.
-            drop(store);
-            Ok(())
+            // Open until the rename: where directories cannot be locked, this is how another restore notices this one.
+            let close_store = || {
+                drop(store);
+                Ok(())
+            };
+            self.publish(plan, &unfinished, &initial_members(plan), term, close_store)
         });
         if made.is_err() {
             // The first error is the one to report.
@@ -293,7 +295,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         Ok((storage, term))
     }
 
-    /// Creates the log, calls `last`, and then gives the directory its final name.
+    /// Creates the log, calls `last`, and then gives the directory its final name. `last` must close the store, because
+    /// an SMB share does not rename a directory with open files.
     pub fn publish(
         &self,
         plan: &Restore,

@@ -168,7 +168,8 @@ struct OpenDirectory {
 
 impl OpenDirectory {
     fn open(path: &Path, has_log: bool) -> Result<Self, ReadError> {
-        let paths = Paths::below(path, None);
+        let mut paths = Paths::below(path, None);
+        paths.store = etched_storage::locate_store(&paths.store);
         check_is_data_dir(path, &paths)?;
         let (mut file, mut applied) = StateFile::open(&paths.store)?;
         if !has_log {

@@ -81,9 +81,11 @@ impl OpenFile {
         guard: &Arc<ErrorGuard>,
         options: &Options,
     ) -> Result<Option<(Arc<Self>, u32, FileState)>> {
-        let Some(backend) = medium.open_main().map_err(|error| guard.io("open it", error))? else {
-            return Ok(None);
-        };
+        let backend = medium.open_main().map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => Error::InUse { file: guard.file() },
+            _ => guard.io("open it", error),
+        })?;
+        let Some(backend) = backend else { return Ok(None) };
         guard.run(|| {
             let head = check_magic(guard, backend.as_ref());
             let was_unclosed = head.as_ref().is_ok_and(|head| is_unclosed(head));

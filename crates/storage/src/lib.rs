@@ -34,6 +34,7 @@
 //! | `storage/space` | is there space for a commit |
 //! | `storage/defragment` | a new file for the live rows |
 //! | `saved_index`, `index_state`, `index_view`, `storage/save_index` | the key index in the file, for a fast start |
+//! | `replace` | the renames that replace an open file, and the recovery from a crash between them |
 //! | `retired` | the file that was replaced, given back in steps |
 //! | `medium` | where the file lies |
 //! | `device` | a real disk: notices a cold page cache, and writes back in order |
@@ -67,6 +68,7 @@ mod parts;
 mod prefetch;
 mod read_only;
 mod removal;
+mod replace;
 mod retired;
 mod saved_index;
 mod scan;
@@ -86,6 +88,7 @@ pub use margin::release_margin;
 pub use medium::{DiskSpace, Medium, ReplacedFile};
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;
+pub use replace::{locate_store, undo_interrupted_replacement};
 pub use retired::RetiredFile;
 pub use storage::{COMMIT_BYTES, Defragmentation, IndexStatus, IndexWriter, Storage, record_bytes};
 pub use types::{

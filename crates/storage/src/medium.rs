@@ -18,7 +18,11 @@ use std::{
 
 use redb::StorageBackend;
 
-use crate::{device::Device, margin};
+use crate::{
+    device::Device,
+    margin,
+    replace::{self, directory, if_present},
+};
 
 /// The space of a medium, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +93,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// the file may have been killed before it synced the name, and a power cut must not bring back the previous file.
     ///
     /// # Errors
-    /// The operating system's.
+    /// [`io::ErrorKind::WouldBlock`] if another process is replacing the file; else the operating system's.
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>>;
 
     /// Whether the file that [`open_main`](Self::open_main) opened last is still the main file. The caller asks this
@@ -117,7 +121,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// [`io::ErrorKind::WouldBlock`] if another process is making one; else the operating system's.
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>>;
 
-    /// Removes the copy, if there is one.
+    /// Removes what an unfinished replacement has left behind.
     ///
     /// # Errors
     /// The operating system's.
@@ -132,7 +136,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Replaces the main file by the synced copy, in one durable step.
+    /// Replaces the main file by the synced copy. After a crash, [`open_main`](Self::open_main) finds one of the two.
     ///
     /// # Errors
     /// The operating system's.
@@ -183,13 +187,11 @@ pub(crate) struct FileMedium {
 
 impl FileMedium {
     pub(crate) fn new(main: &Path) -> Self {
-        let mut copy = main.as_os_str().to_owned();
-        copy.push(".new");
         let (opened, current, margin, had_margin) = Default::default();
         let device = Arc::new(Device::new(directory(main)));
         Self {
             main: main.to_owned(),
-            copy: copy.into(),
+            copy: replace::copy_path(main),
             device,
             opened,
             current,
@@ -207,14 +209,6 @@ impl FileMedium {
     }
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -223,18 +217,18 @@ fn file_id(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
-fn directory(file: &Path) -> &Path {
-    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 impl Medium for FileMedium {
     fn name(&self) -> String {
         self.main.display().to_string()
     }
 
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
-        let opened = OpenOptions::new().read(true).write(true).open(&self.main);
-        let Some(file) = if_present(opened)? else { return Ok(None) };
+        let open = || if_present(OpenOptions::new().read(true).write(true).open(&self.main));
+        let file = match open()? {
+            Some(file) => Some(file),
+            None => replace::undo_interrupted_replacement(&self.main).and_then(|()| open())?,
+        };
+        let Some(file) = file else { return Ok(None) };
         self.sync_directory()?;
         let opened = Some(file_id(&file.metadata()?));
         (*lock(&self.opened), *lock(&self.current)) = (opened, opened);
@@ -261,12 +255,14 @@ impl Medium for FileMedium {
                 Err(TryLockError::Error(error)) => return Err(error),
             };
         }
+        replace::remove_replaced(&self.main);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(0o600);
         self.device.backend(options.open(&self.copy)?)
     }
 
     fn discard_copy(&self) -> io::Result<()> {
+        replace::remove_replaced(&self.main);
         if_present(std::fs::remove_file(&self.copy)).map(|_| ())
     }
 
@@ -276,10 +272,13 @@ impl Medium for FileMedium {
     }
 
     fn install_copy(&self) -> io::Result<()> {
-        // An error before the rename costs only the copy.
-        let (directory, copy) = (File::open(self.directory())?, std::fs::metadata(&self.copy)?);
-        std::fs::rename(&self.copy, &self.main)?;
-        directory.sync_all()?;
+        let copy = std::fs::metadata(&self.copy)?;
+        let is_first = lock(&self.current).is_none();
+        if is_first {
+            replace::install_first(&self.main)?;
+        } else {
+            replace::replace_open_file(&self.main)?;
+        }
         *lock(&self.current) = Some(file_id(&copy));
         Ok(())
     }

@@ -12,7 +12,9 @@
 //! files: the database keeps every byte under its second name, and etched continues the log, because both have the same
 //! log format.
 //!
-//! Invariant: the database is locked as etcd locks it, from the beginning until the start has locked the log.
+//! Invariant: the database is locked as etcd locks it, from the beginning until the start has locked the log. The
+//! exception is the switch, because on an SMB share a rename onto an open file fails and deletes that file. During the
+//! switch the log is locked instead, which stops an etcd or another conversion that gets the database.
 
 pub mod error;
 pub mod examine;
@@ -130,6 +132,12 @@ pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined
     Ok(Some(found))
 }
 
+/// etcd's database after the switch.
+struct KeptDatabase<F> {
+    path: PathBuf,
+    lock: LockedDatabase<F>,
+}
+
 /// The hard link that preserves etcd's database.
 struct BackupLink {
     path: PathBuf,
@@ -148,8 +156,15 @@ struct Conversion<'s, D> {
 
 impl<D: Disk> Conversion<'_, D> {
     fn run(&self, open: &OpenStore<'_>) -> Result<Option<TakenOver<D::File>>, TakeOverError> {
-        let to_write = |disk: &D, path: &Path| disk.open(path, OpenMode::Write);
-        let Some(file) = self.lock(to_write)? else { return Ok(None) };
+        if !self.is_bbolt()? {
+            return Ok(None);
+        }
+        let file = {
+            // No other conversion can replace the database between its open and its lock.
+            let _log = self.lock_log()?;
+            self.lock(|disk, path| disk.open(path, OpenMode::Write))?
+        };
+        let Some(file) = file else { return Ok(None) };
         let database = Database::open(&file)?;
         let examined = examine(self.disk, self.paths, &database, self.learners_max)?;
         let found = &examined.found;
@@ -164,15 +179,15 @@ impl<D: Disk> Conversion<'_, D> {
         );
         self.remove_unfinished()?;
         let filled = self.fill(&database, &examined, open);
-        match filled.and_then(|prepared| Ok((prepared, self.install(found)?))) {
+        match filled.and_then(|prepared| Ok((prepared, self.install(found, file)?))) {
             Ok((prepared, kept)) => {
                 tracing::info!(
-                    "kept-as" = %kept.display(),
+                    "kept-as" = %kept.path.display(),
                     took = ?self.began.elapsed(),
                     "took the data directory over; etcd's database is kept and can be removed when it is not needed any \
                      more"
                 );
-                Ok(Some((LockedDatabase(file), prepared)))
+                Ok(Some((kept.lock, prepared)))
             }
             Err(error) => {
                 // The first error is the one to report.
@@ -195,8 +210,19 @@ impl<D: Disk> Conversion<'_, D> {
         if !file.try_lock().map_err(io_error("lock", store))? {
             return Err(TakeOverError::InUse);
         }
-        // The previous owner of the lock may have converted the directory.
-        Ok(self.is_bbolt()?.then_some(DiskSource(file)))
+        Ok(Some(DiskSource(file)))
+    }
+
+    /// Locks the last segment of the log, as a running server does. None if there is no log, which `examine` reports.
+    fn lock_log(&self) -> Result<Option<D::File>, TakeOverError> {
+        let names = self.disk.list(&self.paths.wal).unwrap_or_default();
+        let Some(last) = names.iter().rfind(|name| name.ends_with(".wal")) else { return Ok(None) };
+        let path = self.paths.wal.join(last);
+        let segment = self.disk.open(&path, OpenMode::Write).map_err(io_error("open", &path))?;
+        if !segment.try_lock_segment().map_err(io_error("lock", &path))? {
+            return Err(TakeOverError::InUse);
+        }
+        Ok(Some(segment))
     }
 
     /// Whether the file is a database of etcd. For other and missing files, opening the store reports the error.
@@ -261,27 +287,37 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(())
     }
 
-    /// Replaces etcd's database by the new store. Returns the new path of the database.
-    fn install(&self, found: &EtcdDirectory) -> Result<PathBuf, TakeOverError> {
+    /// Replaces etcd's database by the new store.
+    fn install(
+        &self,
+        found: &EtcdDirectory,
+        database: DiskSource<D::File>,
+    ) -> Result<KeptDatabase<D::File>, TakeOverError> {
         let store = &self.paths.store;
         let directory = store.parent().expect("the store lies in a folder");
         // If etcd was killed, the end of its log may not be on the disk yet.
         etched_wal::make_durable(self.disk, &self.paths.wal)?;
-        let BackupLink { path: kept, is_new } = self.link_backup(found)?;
-        let unfinished = self.sibling(UNFINISHED);
-        let sync = || self.disk.sync_dir(directory);
-        let switched = sync().map_err(io_error("sync", directory)).and_then(|()| {
-            self.disk.rename(&unfinished, store).map_err(io_error("rename", &unfinished))
-        });
-        if let Err(reason) = switched {
-            // If the rename was done in spite of the error, this is the only name of the database.
-            if is_new && self.is_bbolt().unwrap_or(false) {
-                let _ = self.disk.remove(&kept);
+        let _log = self.lock_log()?;
+        drop(database);
+        let BackupLink { path, is_new } = self.link_backup(found)?;
+        if let Err(error) = self.disk.sync_dir(directory) {
+            if is_new {
+                let _ = self.disk.remove(&path);
             }
-            return Err(reason);
+            return Err(io_error("sync", directory)(error));
         }
-        sync().map_err(TakeOverError::NotSynced)?;
-        Ok(kept)
+        // The link stays even if this fails, because a failed rename may have removed the database's first name.
+        let unfinished = self.sibling(UNFINISHED);
+        self.disk.rename(&unfinished, store).map_err(io_error("rename", &unfinished))?;
+        let sync_and_lock = || {
+            self.disk.sync_dir(directory)?;
+            let file = self.disk.open(&path, OpenMode::Write)?;
+            // A process that has got the database in the meantime cannot get the log, so it ends soon.
+            file.lock()?;
+            Ok(LockedDatabase(DiskSource(file)))
+        };
+        let lock = sync_and_lock().map_err(TakeOverError::NotSynced)?;
+        Ok(KeptDatabase { path, lock })
     }
 
     /// Creates a hard link to etcd's database, with the version in its name.

@@ -308,12 +308,16 @@ fn write_to_file<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot)
 /// At a start: if the newest snapshot mark of the log belongs to a received snapshot, puts its store in place of the
 /// older one, and returns its index. Removes all other received files.
 ///
+/// Calls `close_store` just before the older store is replaced. On an SMB share, a rename onto an open file fails and
+/// deletes that file.
+///
 /// # Errors
 /// [`StartError`]: nothing is lost, and the next start tries again.
 pub(crate) fn install<D: Disk>(
     disk: &D,
     paths: &Paths,
     applied: Applied,
+    close_store: impl FnOnce(),
 ) -> Result<Option<u64>, StartError> {
     let directory = paths.store.parent().unwrap_or(&paths.member);
     let failed = |action: &'static str| {
@@ -336,6 +340,7 @@ pub(crate) fn install<D: Disk>(
         // lose its mark.
         etched_wal::make_durable(disk, &paths.wal)?;
         hit(Failpoint::ApplyBeforeOpenSnapshot);
+        close_store();
         disk.rename(&snapshot_path(directory, mark.index), &paths.store)
             .map_err(failed("rename in"))?;
         hit(Failpoint::RaftAfterApplySnap);

@@ -10,7 +10,7 @@
 //! Invariant: after a step, the copy has all records below `from` and all other rows of the step's view. So when `from`
 //! is above the last record, the copy is complete.
 //!
-//! After a crash before the rename, the old file is there, and the next open removes the copy. After a crash later, the
+//! After a crash before the copy's rename, the next open uses the old file and removes the copy. After a crash later, the
 //! file has the state of the last step, as after a checkpoint.
 
 use std::{

@@ -25,6 +25,7 @@ use crate::{
     pages::{SyncInterval, with_sync_interval},
     read_only::ReadOnlyMedium,
     removal::remove_records,
+    replace::locate_store,
     types::{
         Applied, CheckProgress, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options,
         Sizes, Table,
@@ -94,7 +95,7 @@ impl Storage {
     /// As [`open`](Self::open); [`Error::Missing`] if there is no file.
     pub fn open_read_only(path: &Path, options: Options) -> Result<(Self, OpenedState)> {
         let options = Options { create: false, ..options };
-        Self::open_on(Arc::new(ReadOnlyMedium::new(path)), options)
+        Self::open_on(Arc::new(ReadOnlyMedium::new(&locate_store(path))), options)
     }
 
     /// As [`open`](Self::open), on any medium.

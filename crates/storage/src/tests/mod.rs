@@ -13,5 +13,6 @@ mod packing;
 mod pages;
 mod races;
 mod records;
+mod replace;
 mod sizes;
 mod walks;

@@ -16,6 +16,7 @@ use std::time::SystemTime;
 
 use etched_cluster::member::Member;
 use etched_datadir::paths::Paths;
+use etched_storage::locate_store;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -112,10 +113,9 @@ impl<D: Disk> RepairFiles<D> {
     /// Why a quorum has outvoted the store. The verdict is dropped when an operator has moved that store away, or
     /// `is_forced` to go on with it.
     pub(crate) fn outvoted(&self, is_forced: bool) -> io::Result<Option<String>> {
+        let is_moved = || self.disk.open(&locate_store(&self.paths.store), OpenMode::Read).is_err();
         match self.read_marker(OUTVOTED, |reason| reason) {
-            Some(_) if is_forced || self.disk.open(&self.paths.store, OpenMode::Read).is_err() => {
-                self.remove(OUTVOTED).map(|()| None)
-            }
+            Some(_) if is_forced || is_moved() => self.remove(OUTVOTED).map(|()| None),
             reason => Ok(reason),
         }
     }

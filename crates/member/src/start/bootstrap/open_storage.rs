@@ -77,7 +77,7 @@ pub fn open_storage<D: Disk>(
         Some((opened, indexing)) => Ok((opened, Some(indexing))),
         None => wait_for_storage(&paths, &options, open).map(|opened| (opened, None)),
     };
-    let (mut opened, mut indexing) = open_with(converted.flatten())?;
+    let (opened, indexing) = open_with(converted.flatten())?;
     two_logs::check(disk, &paths, opened.1.applied.index)?;
     if opened.1.format < FORMAT_VERSION {
         tracing::warn!(
@@ -87,9 +87,13 @@ pub fn open_storage<D: Disk>(
             "the store gets a newer format, which an older etched refuses; to go back, restore a snapshot with the older etchedutl"
         );
     }
-    if let Some(index) = receive_snapshot::install(disk, &paths, opened.1.applied)? {
-        (opened, indexing) = open_with(received.take_prepared(index))?;
-    }
+    let applied = opened.1.applied;
+    let mut current = Some((opened, indexing));
+    let installed = receive_snapshot::install(disk, &paths, applied, || current = None)?;
+    let (mut opened, indexing) = match current {
+        Some(current) => current,
+        None => open_with(installed.and_then(|index| received.take_prepared(index)))?,
+    };
     if let Err(damage) = opened.0.check_index() {
         drop(opened);
         opened = drop_saved_index(&damage, &|| wait_for_storage(&paths, &options, open))?;

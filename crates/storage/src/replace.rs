@@ -1,0 +1,102 @@
+//! Replaces the store's file while it is open.
+//!
+//! ```text
+//! db ──rename──> db.replaced;   db.new ──rename──> db;   sync the directory;   remove db.replaced
+//! ```
+//! A single rename would be atomic, but it is unsafe on an SMB share. There, a rename onto an open file fails and
+//! still deletes that file when it is closed. Any such attempt would lose the store, so all file systems get two renames.
+//!
+//! Invariant: if `db` is missing while both other files exist, `db.replaced` is the store. It is complete at its last
+//! checkpoint, and the next open renames it back. In any other state, `db.replaced` is a leftover.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub(crate) fn copy_path(main: &Path) -> PathBuf {
+    main.with_added_extension("new")
+}
+
+fn replaced_path(main: &Path) -> PathBuf {
+    main.with_added_extension("replaced")
+}
+
+pub(crate) fn directory(file: &Path) -> &Path {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+pub(crate) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Installs the copy as a new store. Fails if another process has created one in the meantime.
+pub(crate) fn install_first(main: &Path) -> io::Result<()> {
+    if main.try_exists()? {
+        return Err(io::ErrorKind::AlreadyExists.into());
+    }
+    fs::rename(copy_path(main), main)?;
+    File::open(directory(main))?.sync_all()
+}
+
+/// Replaces `main` by its copy. The caller holds the locks of both files.
+pub(crate) fn replace_open_file(main: &Path) -> io::Result<()> {
+    let directory = File::open(directory(main))?;
+    // The recovery relies on the name of the copy.
+    directory.sync_all()?;
+    let replaced = replaced_path(main);
+    fs::rename(main, &replaced)?;
+    if let Err(error) = fs::rename(copy_path(main), main) {
+        // On a network file system, a rename can take effect although it has failed.
+        if matches!(main.try_exists(), Ok(false)) {
+            // If this fails too, the next open does it.
+            let _ = fs::rename(&replaced, main).and_then(|()| directory.sync_all());
+        }
+        return Err(error);
+    }
+    directory.sync_all()?;
+    remove_replaced(main);
+    Ok(())
+}
+
+/// Removes the old file of a finished replacement. An error costs only space, until the next open or copy.
+pub(crate) fn remove_replaced(main: &Path) {
+    if matches!(is_interrupted(main), Ok(false)) {
+        let _ = fs::remove_file(replaced_path(main));
+    }
+}
+
+/// Whether a replacement is between its two renames.
+fn is_interrupted(main: &Path) -> io::Result<bool> {
+    Ok(!main.try_exists()? && replaced_path(main).try_exists()? && copy_path(main).try_exists()?)
+}
+
+/// The path at which a reader finds the store `main`. It differs only after a crash in the middle of a replacement.
+pub fn locate_store(main: &Path) -> PathBuf {
+    if matches!(is_interrupted(main), Ok(true)) { replaced_path(main) } else { main.to_owned() }
+}
+
+/// Gives the store its name `main` back after a crash in the middle of a replacement.
+///
+/// # Errors
+/// [`io::ErrorKind::WouldBlock`] if the process that replaces it is still running; else the operating system's.
+pub fn undo_interrupted_replacement(main: &Path) -> io::Result<()> {
+    if !is_interrupted(main)? {
+        return Ok(());
+    }
+    let replaced = replaced_path(main);
+    // NFS gives an exclusive lock only on a file that is open for writing.
+    let Some(old) = if_present(OpenOptions::new().write(true).open(&replaced))? else {
+        return Ok(());
+    };
+    old.try_lock()?;
+    // The previous owner of the lock may have finished or undone the replacement.
+    if is_interrupted(main)? {
+        fs::rename(&replaced, main)?;
+        File::open(directory(main))?.sync_all()?;
+    }
+    Ok(())
+}
