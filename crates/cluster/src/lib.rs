@@ -8,7 +8,6 @@ pub mod conf_change;
 pub mod id;
 pub mod initial;
 pub mod member;
-pub mod peer_urls;
 pub mod same_urls;
 pub mod state;
 pub mod v2store;

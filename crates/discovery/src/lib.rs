@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etched_cluster::initial::InitialMember;
-use etched_cluster::peer_urls;
 use etched_datadir::error::StartError;
 use tokio::time::sleep;
 
@@ -91,8 +90,7 @@ pub fn read_members(text: &str) -> Option<Vec<InitialMember>> {
         members.entry(name).or_default().push(url.to_owned());
     }
     let member = |(name, urls): (&str, Vec<String>)| {
-        let mut peer_urls = peer_urls::peer_urls(&urls)?;
-        peer_urls.sort();
+        let peer_urls = etched_transport::peer_urls(&urls)?;
         Some(InitialMember { name: name.to_owned(), peer_urls })
     };
     members.into_iter().map(member).collect()

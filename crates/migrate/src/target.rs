@@ -286,7 +286,11 @@ impl Target {
     }
 
     /// Completes the data directory, if its keys have the same hash as those of the source.
-    pub(super) fn finish(self, alarms: &BTreeSet<Bytes>, theirs: &KvHash) -> Result<(), CopyError> {
+    pub(super) fn finish(
+        mut self,
+        alarms: &BTreeSet<Bytes>,
+        theirs: &KvHash,
+    ) -> Result<(), CopyError> {
         self.put_unversioned_state(alarms, theirs.compact_revision)?;
         let opened =
             LoadedStore::read(OFFLINE_LEASE_OPTIONS, self.storage(), None).map_err(unstartable)?;
@@ -298,6 +302,7 @@ impl Target {
         drop(opened);
         self.commit(&ended_leases, Durability::Buffered)?;
         if ours.hash != theirs.hash {
+            self.storage = None;
             let dir = &self.unfinished.member;
             RealDisk.remove_dir(dir).map_err(restore::io("remove", dir))?;
             let (ours, theirs, revision) = (ours.hash, theirs.hash, theirs.revision);
@@ -308,13 +313,15 @@ impl Target {
             // The log of an attempt that was killed at this point.
             let _ = RealDisk.remove_dir(&self.unfinished.wal);
         }
+        let storage = self.storage.take().expect("a copy goes on from a whole snapshot");
         // This runs after the log was created. Until then, the same command would continue the copy.
         let last = || {
             let (applied, conf_state) = restore::initial_raft_state(&members);
             let mut rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), None)];
             rows.extend(members.values().map(etched_cluster::member::Member::row));
             let whole = Commit { rows, applied, conf_state: Some(conf_state), ..Commit::default() };
-            let committed = self.storage().commit(&whole, Durability::Checkpoint);
+            let committed = storage.commit(&whole, Durability::Checkpoint);
+            drop(storage);
             Ok(committed.map_err(ImportError::from)?)
         };
         Ok(self.disk().publish(&self.plan, &self.unfinished, &members, 0, last)?)

@@ -317,7 +317,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let transport = Arc::new(Transport::new(config, Arc::new(Inbox(to)))?);
     for peer in peers {
         let (id, url) = peer.split_once('=').ok_or("a peer is ID=URL")?;
-        transport.add_peer(id_of(id)?, &[url])?;
+        transport.add_peer(id_of(id)?, &[url]);
     }
     let member = Member { me, ..Member::default() };
     tokio::spawn(live(member, inbox, Arc::clone(&transport)));

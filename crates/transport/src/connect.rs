@@ -151,6 +151,7 @@ impl Dialer {
             Address::Unix(path) => {
                 Ok((self.wrap_tls(url, UnixStream::connect(path).await?).await?, None))
             }
+            Address::Invalid => Err(io::Error::other("the member has no valid peer URL")),
         }
     }
 

@@ -5,7 +5,6 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::time::Duration;
 
 use etched_proto::raftpb::Message;
 use http::StatusCode;
@@ -18,39 +17,59 @@ use crate::codec::{Decoder, StreamType, is_link_heartbeat};
 use crate::connect::drive;
 use crate::link::{Link, StreamGuard};
 use crate::local::Hex;
+use crate::redial::{DOWN_AFTER, RETRY_INTERVAL, Redial};
 use crate::url::PeerUrl;
 use crate::{Error, MessageRefused, wire};
 
-/// Time from one attempt to dial to the next, at least; etcd's.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The same for the first attempts after the end of a stream, and their number.
-const QUICK_RETRY_INTERVAL: Duration = Duration::from_millis(4);
-const QUICK_ATTEMPTS: u32 = 12;
-/// A peer is down when it has refused connections for this long. A proxy that stops has closed all its links by then.
-const DOWN_AFTER: Duration = Duration::from_millis(10);
-
 /// Reads a stream until the task is aborted.
 pub(crate) async fn run(link: Arc<Link>, kind: StreamType) {
-    let (mut quick_attempts, mut refusals) = (0_u32, Refusals::default());
+    match kind {
+        StreamType::Message => read_messages(&link).await,
+        StreamType::MsgApp => read_appends(&link).await,
+    }
+}
+
+/// Reads the general stream, and reports a peer that is down.
+async fn read_messages(link: &Arc<Link>) {
+    let mut redial = Redial::default();
+    let mut refusals = Refusals::default();
     loop {
         let began = Instant::now();
         let url = link.picker.pick();
-        let result = connect_and_read(&link, kind, &url).await;
+        let result = attempt(link, StreamType::Message, &url).await;
         match &result {
-            Ok(()) if began.elapsed() >= RETRY_INTERVAL => quick_attempts = QUICK_ATTEMPTS,
+            Ok(()) if began.elapsed() >= RETRY_INTERVAL => redial = Redial::after_stream(),
             Ok(()) => {}
-            Err(error) => link.report_failure(&url, kind.name(), "dial", error),
+            Err(error) => link.status.set_stream_failure(Some(cause(error))),
         }
-        if let (Err(error), StreamType::Message) = (&result, kind) {
-            link.status.set_stream_failure(Some(cause(error)));
-        }
-        if refusals.record_attempt(&link, url, &result) && kind == StreamType::Message {
+        let is_down = refusals.record_attempt(link, url, &result);
+        if is_down {
             link.local.raft.report_down(link.id);
         }
-        let pause = if quick_attempts > 0 { QUICK_RETRY_INTERVAL } else { RETRY_INTERVAL };
-        quick_attempts = quick_attempts.saturating_sub(1);
-        tokio::time::sleep_until(began + pause).await;
+        let may_be_down = refusals.since.is_some() && !is_down;
+        tokio::time::sleep_until(began + redial.next_pause(may_be_down)).await;
     }
+}
+
+/// Reads the stream of appends. Without it the peer sends appends on the general stream, so it is dialed again only
+/// while another stream shows that the peer is alive.
+async fn read_appends(link: &Arc<Link>) {
+    loop {
+        let began = Instant::now();
+        // A failure has been reported, and changes nothing here.
+        let _ = attempt(link, StreamType::MsgApp, &link.picker.pick()).await;
+        // The other streams of a dead peer end within `DOWN_AFTER`.
+        tokio::time::sleep_until((began + RETRY_INTERVAL).max(Instant::now() + DOWN_AFTER)).await;
+        while !link.has_streams() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Dials, reads the stream to its end, and reports a failed dial.
+async fn attempt(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
+    let result = connect_and_read(link, kind, url).await;
+    result.inspect_err(|error| link.report_failure(url, kind.name(), "dial", error))
 }
 
 /// The label of an error in the metrics.

@@ -101,15 +101,12 @@ impl Transport {
     }
 
     /// Connects to a peer, and keeps connecting until the peer is removed. Does nothing for a known peer, for this
-    /// member itself, and after [`Self::stop`].
-    ///
-    /// # Errors
-    /// [`Error::Url`].
-    pub fn add_peer(&self, id: u64, urls: &[impl AsRef<str>]) -> Result<(), Error> {
-        let parsed = PeerUrl::parse_all(urls)?;
+    /// member itself, and after [`Self::stop`]. Invalid URLs are skipped; a peer without a valid one is unreachable.
+    pub fn add_peer(&self, id: u64, urls: &[impl AsRef<str>]) {
+        let parsed = PeerUrl::parse_stored(id, urls);
         let mut members = self.members.write();
         if members.stopped || id == self.local.config.id || members.peers.contains_key(&id) {
-            return Ok(());
+            return;
         }
         members.forget_remote(id);
         members.peers.insert(id, Arc::new(Peer::start(&self.local, id, parsed)));
@@ -120,13 +117,12 @@ impl Transport {
             "remote-peer-urls" = ?texts(urls),
             "added remote peer"
         );
-        Ok(())
     }
 
     /// Remembers the URLs of a member that is no peer yet, so that it can be answered.
     ///
     /// # Errors
-    /// [`Error::Url`].
+    /// [`Error::Url`]. The member is not remembered then, so its next request can supply valid URLs.
     pub fn add_remote(&self, id: u64, urls: &[impl AsRef<str>]) -> Result<(), Error> {
         if id == self.local.config.id || self.members.read().contains(id) {
             return Ok(());
@@ -175,20 +171,15 @@ impl Transport {
     }
 
     /// Changes the URLs of a peer, from its next connection on. Does nothing for an unknown peer.
-    ///
-    /// # Errors
-    /// [`Error::Url`].
-    pub fn update_peer(&self, id: u64, urls: &[impl AsRef<str>]) -> Result<(), Error> {
-        let parsed = PeerUrl::parse_all(urls)?;
-        let Some(peer) = self.peer(id) else { return Ok(()) };
-        peer.link.picker.update(parsed);
+    pub fn update_peer(&self, id: u64, urls: &[impl AsRef<str>]) {
+        let Some(peer) = self.peer(id) else { return };
+        peer.link.picker.update(PeerUrl::parse_stored(id, urls));
         tracing::info!(
             "local-member-id" = %Hex(self.local.config.id),
             "updated-remote-peer-id" = %Hex(id),
             "updated-remote-peer-urls" = ?texts(urls),
             "updated remote peer"
         );
-        Ok(())
     }
 
     /// The time since which a peer is reachable; None if it is unreachable or unknown.

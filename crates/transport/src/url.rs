@@ -1,14 +1,29 @@
-//! The addresses of a peer, and the choice among them.
+//! The parser of peer URLs, and the choice among the URLs of a peer.
+//!
+//! Requests and stored members go through the same parser, so the transport can dial each URL that [`peer_urls`]
+//! accepts. The reverse does not hold: etcd and earlier releases have stored other URLs, which must not prevent a start.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 
 use http::HeaderValue;
 use parking_lot::Mutex;
 
 use crate::Error;
 
-/// Addresses of one peer. More are refused.
+/// The URLs of one peer that are dialed. Further ones are ignored.
 const URLS_MAX: usize = 64;
+
+/// Validates the peer URLs of a request, and returns them normalized and sorted. None if one is invalid, or if there
+/// are none.
+pub fn peer_urls(given: &[String]) -> Option<Vec<String>> {
+    let validate = |text: &String| {
+        PeerUrl::parse(text).ok().filter(PeerUrl::is_well_formed).map(|url| url.text)
+    };
+    let mut urls: Vec<String> = given.iter().map(validate).collect::<Option<_>>()?;
+    urls.sort();
+    (!urls.is_empty()).then_some(urls)
+}
 
 /// An address of a peer: scheme, host and port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +42,8 @@ pub(crate) enum Address {
     Tcp { host: String, port: u16 },
     /// A path. In the URL it takes the place of host and port.
     Unix(String),
+    /// The peer has no valid URL, so each dial fails.
+    Invalid,
 }
 
 impl fmt::Display for PeerUrl {
@@ -36,34 +53,35 @@ impl fmt::Display for PeerUrl {
 }
 
 impl PeerUrl {
+    /// Parses each URL that some release of etcd can dial.
+    ///
     /// # Errors
     /// [`Error::Url`] in etcd's words.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let text = text.trim();
         let refuse = |reason: &str| Error::Url(format!("{reason}: {text}"));
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-        let (secure, unix) = match scheme {
-            "http" => (false, false),
-            "https" => (true, false),
-            "unix" => (false, true),
-            "unixs" => (true, true),
+        let scheme = scheme.to_ascii_lowercase();
+        let secure = matches!(scheme.as_str(), "https" | "unixs");
+        let (authority, address) = match scheme.as_str() {
+            "unix" | "unixs" => (rest, Address::Unix(rest.to_owned())),
+            "http" | "https" => {
+                let authority = authority(rest);
+                let authority = authority.ok_or_else(|| refuse("URL must not contain a path"))?;
+                let address = tcp_address(authority, if secure { 443 } else { 80 })
+                    .ok_or_else(|| refuse(r#"URL address does not have the form "host:port""#))?;
+                (authority, address)
+            }
             _ => return Err(refuse("URL scheme must be http, https, unix, or unixs")),
         };
-        let authority = HeaderValue::from_str(rest).map_err(|_| refuse("URL is no URL"))?;
-        let address = if unix {
-            Address::Unix(rest.to_owned())
-        } else if rest.contains(['/', '?', '#', '@']) {
-            return Err(refuse("URL must not contain a path"));
-        } else {
-            let (host, port) = host_and_port(rest)
-                .ok_or_else(|| refuse(r#"URL address does not have the form "host:port""#))?;
-            // In a URL the sign before an address's zone is escaped.
-            Address::Tcp { host: host.replacen("%25", "%", 1), port }
-        };
-        Ok(Self { text: text.to_owned(), secure, address, authority })
+        if rest.contains(|character: char| character.is_ascii_control()) {
+            return Err(refuse("invalid control character in URL"));
+        }
+        let authority = HeaderValue::from_str(authority).expect("no control characters");
+        Ok(Self { text: format!("{scheme}://{rest}"), secure, address, authority })
     }
 
-    /// All of a member's addresses, in order.
+    /// Parses a list of URLs, and sorts it.
     ///
     /// # Errors
     /// [`Error::Url`]: a URL is invalid, or the list is empty or too long.
@@ -77,25 +95,88 @@ impl PeerUrl {
         Ok(parsed)
     }
 
+    /// Parses the stored URLs of the member `id`, and skips invalid ones with a warning. The result is never empty. A
+    /// member without a valid URL is an unreachable peer, until an operator updates or removes it.
+    pub(crate) fn parse_stored<S: AsRef<str>>(id: u64, urls: &[S]) -> Vec<Self> {
+        let mut parsed = Vec::new();
+        for url in urls {
+            match Self::parse(url.as_ref()) {
+                Ok(url) => parsed.push(url),
+                Err(error) => tracing::warn!(
+                    "remote-peer-id" = %format!("{id:x}"),
+                    %error,
+                    "ignored an invalid peer URL; correct it with etcdctl member update"
+                ),
+            }
+        }
+        parsed.sort_by(|one, other| one.text.cmp(&other.text));
+        parsed.truncate(URLS_MAX);
+        if parsed.is_empty() {
+            parsed.push(Self {
+                text: String::new(),
+                secure: false,
+                address: Address::Invalid,
+                authority: HeaderValue::from_static(""),
+            });
+        }
+        parsed
+    }
+
+    /// Whether a request may store this URL. Members that run etcd crash on a stored URL that Go's parser rejects, and
+    /// that parser has become stricter over time. User information and queries are refused too: they have no effect.
+    fn is_well_formed(&self) -> bool {
+        let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
+        if !self.text.bytes().all(is_allowed) {
+            return false;
+        }
+        let Address::Tcp { host, .. } = &self.address else { return true };
+        if self.text.contains(['@', '?', '#']) {
+            return false;
+        }
+        if !self.authority.as_bytes().starts_with(b"[") {
+            return !host.contains(['[', ']', '%']);
+        }
+        let has_valid_zone =
+            !host.contains('%') || (self.text.contains("%25") && !host.ends_with('%'));
+        has_valid_zone && self.host().parse::<Ipv6Addr>().is_ok()
+    }
+
     /// The name that a certificate must be for.
     pub(crate) fn host(&self) -> &str {
         match &self.address {
             // Strips the IPv6 zone, which is not part of the address in a certificate.
             Address::Tcp { host, .. } => host.split('%').next().unwrap_or_default(),
             Address::Unix(path) => path.split(':').next().unwrap_or_default(),
+            Address::Invalid => "",
         }
     }
 }
 
-/// Takes brackets off an IPv6 address.
-fn host_and_port(text: &str) -> Option<(&str, u16)> {
-    let (host, port) = text.rsplit_once(':')?;
-    let port = port.parse().ok()?;
-    match host.strip_prefix('[') {
-        Some(rest) => Some((rest.strip_suffix(']')?, port)),
-        None if host.is_empty() || host.contains(':') => None,
-        None => Some((host, port)),
+/// Extracts `host:port` from the text after `://`. None if the URL has a path.
+fn authority(rest: &str) -> Option<&str> {
+    let before_query = rest.split(['?', '#']).next()?;
+    if before_query.contains('/') {
+        return None;
     }
+    before_query.rsplit('@').next()
+}
+
+/// Parses `host:port`. As in Go, an empty host is the local machine, and an empty port is the scheme's default.
+fn tcp_address(authority: &str, default_port: u16) -> Option<Address> {
+    let (host, port) = authority.rsplit_once(':')?;
+    let port = match port {
+        "" => default_port,
+        _ if port.starts_with('+') => return None,
+        _ => port.parse().ok()?,
+    };
+    let host = match host.strip_prefix('[') {
+        // In a URL, the `%` before an IPv6 zone is escaped.
+        Some(bracketed) => bracketed.strip_suffix(']')?.replacen("%25", "%", 1),
+        None if host.contains(':') => return None,
+        None if host.is_empty() => "127.0.0.1".to_owned(),
+        None => host.to_owned(),
+    };
+    Some(Address::Tcp { host, port })
 }
 
 /// Picks one of a peer's URLs: the same until it fails, then the next.
@@ -148,6 +229,12 @@ mod tests {
             ("https://[fe80::1%25eth0]:2380", true, tcp("fe80::1%eth0", 2380)),
             (" http://a.example:1 ", false, tcp("a.example", 1)),
             ("unix://localhost:m1", false, Address::Unix("localhost:m1".to_owned())),
+            ("HTTPS://a:1", true, tcp("a", 1)),
+            ("http://:1", false, tcp("127.0.0.1", 1)),
+            ("http://a:", false, tcp("a", 80)),
+            ("https://a:", true, tcp("a", 443)),
+            ("http://[a]:1", false, tcp("a", 1)),
+            ("http://user:word@a:1?b=/#c", false, tcp("a", 1)),
             ("unixs://m1", true, Address::Unix("m1".to_owned())),
         ] {
             let url = PeerUrl::parse(text).unwrap();
@@ -159,7 +246,7 @@ mod tests {
             ("http://127.0.0.1", r#"URL address does not have the form "host:port""#),
             ("http://::1:1", r#"URL address does not have the form "host:port""#),
             ("http://[::1:1", r#"URL address does not have the form "host:port""#),
-            ("http://:1", r#"URL address does not have the form "host:port""#),
+            ("http://a:1?\0b", "invalid control character in URL"),
             ("http://a:70000", r#"URL address does not have the form "host:port""#),
             ("http://a:1/", "URL must not contain a path"),
             ("http://a:1\n", ""),
@@ -168,6 +255,50 @@ mod tests {
                 Ok(_) => assert!(reason.is_empty(), "{text}"),
                 Err(error) => assert_eq!(error.to_string(), format!("{reason}: {text}")),
             }
+        }
+    }
+
+    #[test]
+    fn peer_urls_have_a_scheme_a_host_and_a_port_and_no_path() {
+        let read = |urls: &[&str]| {
+            peer_urls(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>())
+        };
+        let sorted = ["http://a:1".to_owned(), "https://[::1]:2".to_owned()];
+        assert_eq!(read(&["HTTPS://[::1]:2", " http://a:1 "]).as_deref(), Some(&sorted[..]));
+        assert!(read(&["unix://x/y:1"]).is_some());
+        assert!(read(&["http://[fe80::1%25eth0]:1"]).is_some());
+        for bad in [
+            "",
+            "a:1",
+            "ftp://a:1",
+            "http://a",
+            "http://a:1/",
+            "http://a:1/path",
+            "http://a:x",
+            "http://a:+1",
+            "http://a:65536",
+            "http://a b:1",
+            "http://a%b:1",
+            "http://::1:2380",
+            "http://u@a:1",
+            "http://a:1?b",
+            "http://[fe80::1%25]:1",
+            "http://[fe80::1%eth0]:1",
+            "http://[127.0.0.1]:1",
+        ] {
+            assert_eq!(read(&[bad]), None, "{bad}");
+            assert_eq!(read(&["http://a:1", bad]), None, "{bad}");
+        }
+        assert_eq!(read(&[]), None);
+    }
+
+    #[test]
+    fn invalid_stored_urls_are_skipped() {
+        let valid = PeerUrl::parse("http://a:1").unwrap();
+        assert_eq!(PeerUrl::parse_stored(1, &["http://a:238000", "http://a:1", ""]), [valid]);
+        assert_eq!(PeerUrl::parse_stored(1, &["http://a:1"; URLS_MAX + 1]).len(), URLS_MAX);
+        for urls in [&[][..], &["http://a:238000"]] {
+            assert_eq!(PeerUrl::parse_stored(1, urls)[0].address, Address::Invalid);
         }
     }
 

@@ -123,6 +123,7 @@ const RULES: [CrateRule; 39] = [
             "etched-cluster",
             "etched-datadir",
             "etched-client",
+            "etched-transport",
         ],
         must_not_reach: &[],
     },

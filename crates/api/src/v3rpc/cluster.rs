@@ -6,11 +6,11 @@ use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
-use etched_cluster::peer_urls;
 use etched_member::cluster::member_changes;
 use etched_member::repair::running::promote;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
+use etched_transport::peer_urls;
 use tonic::Request;
 
 use super::reply::Reply;
@@ -42,7 +42,7 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberAddRequest>,
     ) -> Reply<pb::MemberAddResponse> {
         let request = request.into_inner();
-        let urls = peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        let urls = peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
         self.member.authorize(&self.credentials, Action::Admin)?;
         // Without a quorum, this gives its reason at once.
         member_changes::check_add(&self.member, request.is_learner)?;
@@ -72,7 +72,7 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         // etcd does not check the URLs here, and its other members crash on invalid ones.
-        peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
         let members = member_changes::update(&self.member, request.id, request.peer_ur_ls).await?;
         let members = protos(&members);
         Ok(pb::MemberUpdateResponse { header: Some(self.member.header(0)), members }.into())

@@ -245,20 +245,18 @@ impl NetworkSetup {
 }
 
 /// Connects to the other members. `remotes` are the members of a cluster that this one is about to join.
-///
-/// # Errors
-/// [`StartError::Bootstrap`]: a peer URL is not valid.
-pub fn connect(shared: &MemberState, remotes: &[Member]) -> Result<(), StartError> {
-    let Some(transport) = shared.peers.transport() else { return Ok(()) };
-    let bad = |error: etched_transport::Error| StartError::Bootstrap(error.to_string());
+pub fn connect(shared: &MemberState, remotes: &[Member]) {
+    let Some(transport) = shared.peers.transport() else { return };
     for remote in remotes {
-        transport.add_remote(remote.id, &remote.peer_urls).map_err(bad)?;
+        if let Err(error) = transport.add_remote(remote.id, &remote.peer_urls) {
+            let id = format!("{:x}", remote.id);
+            tracing::warn!("remote-peer-id" = id, %error, "a member has an invalid peer URL");
+        }
     }
     let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
     for member in members.iter().filter(|member| member.id != shared.member_id) {
-        transport.add_peer(member.id, &member.peer_urls).map_err(bad)?;
+        transport.add_peer(member.id, &member.peer_urls);
     }
-    Ok(())
 }
 
 /// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than

@@ -253,19 +253,13 @@ impl<D: Disk> RaftThread<D> {
             self.snapshots.cancel(*id);
         }
         let Some(transport) = self.shared.peers.transport() else { return };
-        let connected = match change {
+        match change {
             Change::Add(member) if member.id != own => {
-                transport.add_peer(member.id, &member.peer_urls)
+                transport.add_peer(member.id, &member.peer_urls);
             }
             Change::PeerUrls(id, urls) if *id != own => transport.update_peer(*id, urls),
-            Change::Remove(id) if *id != own => {
-                transport.remove_peer(*id);
-                Ok(())
-            }
-            _ => Ok(()),
-        };
-        if let Err(error) = connected {
-            tracing::error!(error = %error, "a member has peer URLs that are none");
+            Change::Remove(id) if *id != own => transport.remove_peer(*id),
+            _ => {}
         }
     }
 }

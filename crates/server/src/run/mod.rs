@@ -328,7 +328,7 @@ pub(crate) fn start_on<D: Disk>(
     let shared = Arc::clone(&booted.shared);
     first.block_on(standby::check_opened(&booted, &survey, initialized))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::peers::connect(&shared, &remotes)?;
+    etched_member::peers::connect(&shared, &remotes);
     let flusher = booted.flusher.take().expect("taken once");
     let flusher = spawn_critical("flusher", &shared, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {

@@ -340,16 +340,14 @@ impl Disk for NoRename {
 }
 
 #[test]
-fn a_switch_that_fails_leaves_no_second_name() {
+fn a_switch_that_fails_keeps_the_second_name_for_the_next_one() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let paths = config().paths();
     let taken = take_over(&NoRename(disk.clone()), &paths, 1, &|path, _| open(&disk, path));
     let error = taken.expect_err("no rename").to_string();
     assert!(error.contains("cannot take over") && error.contains("rename"), "{error}");
-    assert_eq!(names(&disk), ["db"]);
-    // A name of another time stays.
-    disk.put(Path::new(KEPT), &etcds.database).expect("a working disk");
+    assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);
     let taken = take_over(&NoRename(disk.clone()), &paths, 1, &|path, _| open(&disk, path));
     assert!(taken.is_err());
     assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);

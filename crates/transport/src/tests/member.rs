@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
 use crate::{
@@ -49,6 +49,8 @@ pub(crate) struct Fake {
     pub(crate) removed: Mutex<HashSet<u64>>,
     /// Why messages are refused.
     pub(crate) refuse: Mutex<Option<MessageRefused>>,
+    /// Notified when a peer is reported as down.
+    pub(crate) down: Notify,
 }
 
 impl Fake {
@@ -75,7 +77,9 @@ impl Raft for Fake {
         self.tell(Event::Unreachable(id));
     }
 
-    fn report_down(&self, _: u64) {}
+    fn report_down(&self, _: u64) {
+        self.down.notify_one();
+    }
 
     fn report_connected(&self, _: u64) {}
 
@@ -147,8 +151,12 @@ impl Member {
         };
         change(&mut config);
         let (told, events) = mpsc::unbounded_channel();
-        let raft =
-            Arc::new(Fake { events: told, removed: Mutex::default(), refuse: Mutex::default() });
+        let raft = Arc::new(Fake {
+            events: told,
+            removed: Mutex::default(),
+            refuse: Mutex::default(),
+            down: Notify::new(),
+        });
         let transport = Arc::new(Transport::new(config, Arc::clone(&raft) as _).unwrap());
         let connections = Arc::new(Mutex::new(JoinSet::new()));
         let mut listening = JoinSet::new();
@@ -172,7 +180,7 @@ impl Member {
     }
 
     pub(crate) fn add(&self, other: &Self) {
-        self.transport.add_peer(other.id, &[other.url()]).unwrap();
+        self.transport.add_peer(other.id, &[other.url()]);
     }
 
     /// The first event for which there is a response; others are passed over.

@@ -1,5 +1,6 @@
 //! Members with real sockets between them.
 
+mod dials;
 mod distance;
 mod identity;
 pub(crate) mod member;

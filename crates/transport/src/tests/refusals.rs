@@ -264,7 +264,6 @@ fn the_path_says_whether_a_request_is_the_transports() {
 async fn addresses_that_are_none_are_refused() {
     let one = Member::start(1).await;
     for urls in [&[][..], &["127.0.0.1:1"], &["http://a"]] {
-        assert!(matches!(one.transport.add_peer(2, urls), Err(Error::Url(_))));
         assert!(matches!(one.transport.add_remote(2, urls), Err(Error::Url(_))));
     }
 }

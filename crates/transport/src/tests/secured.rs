@@ -51,7 +51,7 @@ async fn peers_are_dialed_with_the_certificates_of_the_moment() {
         });
     })
     .await;
-    one.transport.add_peer(2, &[url]).unwrap();
+    one.transport.add_peer(2, &[url]);
     one.transport.send([message(MessageType::MsgVote, 1, 2)]);
     let acceptor = TlsAcceptor::from(Arc::new(server));
     let (stream, _) = listener.accept().await.unwrap();
@@ -77,7 +77,7 @@ async fn without_certificates_a_peer_with_tls_cannot_be_reached() {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    one.transport.add_peer(2, &[url]).unwrap();
+    one.transport.add_peer(2, &[url]);
     one.transport.send([message(MessageType::MsgVote, 1, 2)]);
     // Neither a handshake without verification nor a request in plain text may follow.
     let (mut stream, _) = listener.accept().await.unwrap();

@@ -96,7 +96,7 @@ async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
 async fn what_the_receiver_does_not_take_is_not_made() {
     let mut one = Member::start(1).await;
     let deaf = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    one.transport.add_peer(2, &[format!("http://{}", deaf.local_addr().unwrap())]).unwrap();
+    one.transport.add_peer(2, &[format!("http://{}", deaf.local_addr().unwrap())]);
     // Far more than the sockets between them hold.
     let (database, made) = source(16 << 10);
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
@@ -182,7 +182,7 @@ async fn the_end_of_a_snapshot_is_reported_when_its_peer_is_removed() {
     let (database, _) = source(1);
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
     one.wait_for(&Event::Sent(2, false)).await;
-    one.transport.add_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let (chunks, (_never, waiting)) = (1, mpsc::channel(1));
     one.transport
         .send_snapshot(snapshot(1, 2, 78), SnapshotSource { size: Some(chunks), chunks: waiting });

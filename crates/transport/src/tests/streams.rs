@@ -123,7 +123,7 @@ async fn a_peer_that_reads_nothing_loses_its_messages_and_holds_up_nobody() {
     let [mut one, mut two] = cluster().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
-    one.transport.add_peer(3, &[url]).unwrap();
+    one.transport.add_peer(3, &[url]);
     let _deaf = deaf(&one, 3).await;
     let proposal = append(1, 3, 1, vec![7; 4096]);
     let beat = message(MessageType::MsgHeartbeat, 1, 2);
@@ -140,7 +140,7 @@ async fn a_peer_that_reads_nothing_loses_its_messages_and_holds_up_nobody() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_is_not_there_is_reported_for_each_message() {
     let mut one = Member::start(1).await;
-    one.transport.add_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     one.transport.send((0..500).map(|_| message(MessageType::MsgPreVote, 1, 2)));
     for _ in 0..500 {
         one.wait_for(&Event::Unreachable(2)).await;
@@ -153,7 +153,7 @@ async fn a_read_request_whose_answer_is_lost_is_not_sent_again() {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    one.transport.add_peer(2, &[url]).unwrap();
+    one.transport.add_peer(2, &[url]);
     one.transport.send([message(MessageType::MsgReadIndex, 1, 2)]);
     let mut posts = 0;
     // Reads and drops each connection, so that the two streams connect again and again.
@@ -178,7 +178,7 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
     let short = Duration::from_millis(300);
     let one = Member::start_with(1, |config| config.read_timeout = short).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    one.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
+    one.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]);
     let (mut open, mut streams) = (Vec::new(), 0);
     while streams < 4 {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -199,13 +199,13 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_several_addresses_one_that_answers_is_found() {
     let (one, mut two) = (Member::start(1).await, Member::start(2).await);
-    one.transport.add_peer(2, &["http://127.0.0.1:1".to_owned(), two.url()]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1".to_owned(), two.url()]);
     two.add(&one);
     two.asked_by([1]).await;
     two.transport.remove_peer(1);
-    one.transport.update_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.update_peer(2, &["http://127.0.0.1:1"]);
     assert_eq!(two.transport.active_since(1), None);
-    one.transport.update_peer(2, &[two.url()]).unwrap();
+    one.transport.update_peer(2, &[two.url()]);
     two.add(&one);
     two.asked_by([1]).await;
 }
@@ -252,7 +252,7 @@ async fn a_stopped_transport_ends_its_streams_and_takes_no_peers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_waits_in_a_stream_that_is_replaced_is_lost_and_reported() {
     let mut one = Member::start(1).await;
-    one.transport.add_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let peer = one.transport.peer(2).unwrap();
     let mut first = peer.attach(StreamType::Message);
     one.transport.send((0..3).map(|_| message(MessageType::MsgReadIndex, 1, 2)));
@@ -270,7 +270,7 @@ async fn what_waits_in_a_stream_that_is_replaced_is_lost_and_reported() {
 async fn a_stream_that_has_nothing_to_say_says_that_it_lives() {
     let short = Duration::from_millis(300);
     let one = Member::start_with(1, |config| config.read_timeout = short).await;
-    one.transport.add_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let peer = one.transport.peer(2).unwrap();
     for (kind, heartbeat) in
         [(StreamType::MsgApp, &[0][..]), (StreamType::Message, &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])]
@@ -287,7 +287,7 @@ async fn a_stream_that_has_nothing_to_say_says_that_it_lives() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_waits_is_bounded_in_bytes_too() {
     let mut one = Member::start(1).await;
-    one.transport.add_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let _unread = one.transport.peer(2).unwrap().attach(StreamType::MsgApp);
     let mut large = append(1, 2, 1, vec![7; 1 << 20]);
     // All of them share the memory of one.
@@ -302,7 +302,7 @@ async fn what_waits_is_bounded_in_bytes_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
     let one = Member::start(1).await;
-    one.transport.add_peer(2, &["http://127.0.0.1:1"]).unwrap();
+    one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let _unread = one.transport.peer(2).unwrap().attach(StreamType::Message);
     let mut proposal = append(1, 2, 1, vec![7; 1 << 20]);
     proposal.r#type = Some(MessageType::MsgProp as i32);
@@ -316,7 +316,7 @@ async fn result_of_response(head: &str) -> Event {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    one.transport.add_peer(2, &[url]).unwrap();
+    one.transport.add_peer(2, &[url]);
     one.transport.send([message(MessageType::MsgVote, 1, 2)]);
     loop {
         let (mut stream, _) = listener.accept().await.unwrap();

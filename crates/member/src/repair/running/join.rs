@@ -10,8 +10,8 @@
 use etched_audit::{Origin, Outcome};
 use etched_cluster::id;
 use etched_cluster::member::Member;
-use etched_cluster::peer_urls::peer_urls;
 use etched_proto::etcdserverpb as pb;
+use etched_transport::peer_urls;
 use prost::Message;
 
 use super::{donor, monitor, sender};

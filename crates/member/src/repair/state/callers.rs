@@ -1,7 +1,7 @@
 //! Collects the peer URLs of processes that take this one for a member of their cluster. Anybody can claim that, so they
 //! are only addresses to ask.
 
-use etched_cluster::peer_urls::peer_urls;
+use etched_transport::peer_urls;
 use parking_lot::Mutex;
 
 /// Further callers are ignored until the list is taken.

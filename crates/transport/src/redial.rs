@@ -1,0 +1,77 @@
+//! Decides how soon a stream is dialed again.
+//!
+//! The first attempts after the end of a stream are quick, so that a dead leader is noticed within milliseconds. They
+//! are also few, because a proxy in front of the dead peer has to handle each one.
+
+use std::time::Duration;
+
+/// The usual time from one attempt to the next, as in etcd.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// A peer is down when it has refused connections for this long. A proxy that stops has closed all its links by then.
+pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(10);
+/// The first pause after the end of a stream. It grows by this factor until it reaches [`RETRY_INTERVAL`].
+const FIRST_BACKOFF: Duration = Duration::from_millis(4);
+const BACKOFF_FACTOR: u32 = 3;
+/// The pause while refusals suggest that the peer is down. After this many such pauses, only the backoff applies.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(5);
+const CONFIRMATIONS_MAX: u32 = 10;
+
+/// The schedule of the next attempts.
+#[derive(Debug)]
+pub(crate) struct Redial {
+    backoff: Duration,
+    confirmations_left: u32,
+}
+
+impl Default for Redial {
+    fn default() -> Self {
+        Self { backoff: RETRY_INTERVAL, confirmations_left: 0 }
+    }
+}
+
+impl Redial {
+    /// The schedule after a working stream has ended. The first attempt follows immediately.
+    pub(crate) const fn after_stream() -> Self {
+        Self { backoff: Duration::ZERO, confirmations_left: CONFIRMATIONS_MAX }
+    }
+
+    /// The time from the start of the last attempt to the next one. `may_be_down` means that the last attempt was
+    /// refused, but the peer does not count as down yet.
+    pub(crate) fn next_pause(&mut self, may_be_down: bool) -> Duration {
+        let backoff = self.backoff;
+        self.backoff = (backoff * BACKOFF_FACTOR).clamp(FIRST_BACKOFF, RETRY_INTERVAL);
+        if may_be_down && self.confirmations_left > 0 {
+            self.confirmations_left -= 1;
+            return CONFIRM_INTERVAL;
+        }
+        backoff
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The times of the attempts, in milliseconds after the end of a stream.
+    fn times<const N: usize>(may_be_down: [bool; N]) -> [u128; N] {
+        let mut redial = Redial::after_stream();
+        let mut elapsed = Duration::ZERO;
+        may_be_down.map(|may_be_down| {
+            elapsed += redial.next_pause(may_be_down);
+            elapsed.as_millis()
+        })
+    }
+
+    #[test]
+    fn attempts_back_off_to_the_usual_interval() {
+        assert_eq!(times([false; 6]), [0, 4, 16, 52, 152, 252]);
+        assert_eq!(Redial::default().next_pause(true), RETRY_INTERVAL);
+    }
+
+    #[test]
+    fn a_refusal_is_confirmed_quickly_but_not_forever() {
+        assert_eq!(times([false, true, true, false, false]), [0, 5, 10, 46, 146]);
+        assert_eq!(times([false, false, false, true, true, false]), [0, 4, 16, 21, 26, 126]);
+        assert_eq!(times([true; 12])[9..], [50, 150, 250]);
+    }
+}

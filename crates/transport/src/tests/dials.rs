@@ -1,0 +1,66 @@
+//! Peers that cannot be reached: dead ones, and those without a valid URL.
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, timeout};
+
+use super::member::{Member, PATIENCE};
+use crate::redial::RETRY_INTERVAL;
+
+/// Accepts the next request for a stream. Also returns whether it asks for the stream of appends.
+async fn accept_stream(listener: &TcpListener) -> (TcpStream, bool) {
+    loop {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut head = [0; 23];
+        if stream.read_exact(&mut head).await.is_ok() && head.starts_with(b"GET /raft/stream/") {
+            return (stream, head.ends_with(b"msgapp"));
+        }
+    }
+}
+
+/// Plays a peer of `member`, until both streams have been open for long enough to count as working.
+async fn working_peer(member: &Member) -> (TcpListener, Vec<TcpStream>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    member.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]);
+    let mut streams = Vec::new();
+    while streams.len() < 2 {
+        let (mut stream, _) = accept_stream(&listener).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
+        streams.push(stream);
+    }
+    // The age of the streams is the input of this test.
+    tokio::time::sleep(RETRY_INTERVAL).await;
+    (listener, streams)
+}
+
+#[tokio::test]
+async fn a_dead_peer_behind_a_proxy_gets_no_burst_of_dials() {
+    let member = Member::start_with(1, |config| config.read_timeout = PATIENCE).await;
+    let (proxy, streams) = working_peer(&member).await;
+    let died = Instant::now();
+    drop(streams);
+    let mut append_dials = 0;
+    for _ in 0..6 {
+        append_dials += u32::from(accept_stream(&proxy).await.1);
+    }
+    assert!(died.elapsed() >= 2 * RETRY_INTERVAL, "six dials in {:?}", died.elapsed());
+    assert_eq!(append_dials, 0, "dials for the stream of appends");
+}
+
+#[tokio::test]
+async fn a_peer_that_closes_its_streams_and_its_port_is_reported_as_down() {
+    let member = Member::start(1).await;
+    drop(working_peer(&member).await);
+    timeout(PATIENCE, member.raft.down.notified()).await.expect("a report");
+}
+
+#[tokio::test]
+async fn a_peer_without_a_valid_url_is_served_and_is_dialed_after_an_update() {
+    let mut one = Member::start(1).await;
+    let mut two = Member::start(2).await;
+    one.transport.add_peer(2, &["http://127.0.0.1:238000"]);
+    two.add(&one);
+    one.asked_by([2]).await;
+    one.transport.update_peer(2, &[two.url().to_uppercase()]);
+    two.asked_by([1]).await;
+}
