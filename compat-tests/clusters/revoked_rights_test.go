@@ -97,6 +97,7 @@ func (s services) localCalls() map[string]func(context.Context) error {
 
 // laggingCluster has a follower that gets heartbeats but no entries while it lags. Lease 1 has the key "k".
 type laggingCluster struct {
+	members          []*Server
 	leader, follower services
 	narrow           func(bytes int)
 }
@@ -110,7 +111,7 @@ func startLaggingCluster(t *testing.T) laggingCluster {
 	members[2].RestartWith(t, "--election-timeout=20000")
 	lead(t, members, members[0])
 	ids := []uint64{id(t, members[0]), id(t, members[1]), id(t, members[2])}
-	c := laggingCluster{dialServices(t, members[0]), dialServices(t, members[2]), func(bytes int) {
+	c := laggingCluster{members, dialServices(t, members[0]), dialServices(t, members[2]), func(bytes int) {
 		relays[members[0]].Narrow(bytes, ids[2])
 		relays[members[1]].Narrow(bytes, ids[2])
 		relays[members[2]].Narrow(bytes, ids[:2]...)
@@ -199,6 +200,35 @@ func TestAMemberThatLagsRenewsLeasesButNamesNoForbiddenKey(t *testing.T) {
 	c.narrow(0)
 	require.ErrorIs(t, <-result, rpctypes.ErrGRPCPermissionDenied)
 	require.Len(t, succeeds(t, root, c.follower.LeaseTimeToLive, keys).Keys, 1)
+}
+
+func TestAMemberThatLagsServesUsersWhoseRightsHaveNotChanged(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	c := startLaggingCluster(t)
+	s, key := c.follower, []byte("k")
+	succeeds(t, soon(t), s.RoleGrantPermission, &pb.AuthRoleGrantPermissionRequest{Name: "app", Perm: &authpb.Permission{Key: key}})
+	root, admin, app := s.enableAuth(t), s.login(t, "admin"), s.login(t, "app")
+	c.lag(t, root)
+	succeeds(t, root, c.leader.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "admin", Password: "new"})
+	timeToLive := asked(s.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: 1, Keys: true})
+	calls := s.localCalls()
+	calls["LeaseTimeToLive"] = timeToLive
+	// Its events would wait for the member anyway.
+	delete(calls, "Watch")
+	for name, call := range calls {
+		require.NoError(t, call(root), name)
+	}
+	require.NoError(t, timeToLive(app))
+	require.ErrorIs(t, calls["HashKV"](app), rpctypes.ErrGRPCPermissionDenied)
+
+	// Callers whose rights have changed wait for the member.
+	succeeds(t, root, c.leader.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: key})
+	for _, former := range []context.Context{admin, app} {
+		brief, cancel := context.WithTimeout(former, time.Second)
+		assert.Equal(t, codes.DeadlineExceeded, status.Code(timeToLive(brief)))
+		cancel()
+	}
 }
 
 func TestTheLastSurvivorServesItsAdministrator(t *testing.T) {

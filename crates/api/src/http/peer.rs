@@ -8,7 +8,7 @@ use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
-use etched_member::cluster::leader::{LEASES, LEASES_INTERNAL, PROMOTE};
+use etched_member::cluster::leader::{LEASES, LEASES_INTERNAL, PROMOTE, rights};
 use etched_member::leases::forward::{self, NOT_APPLIED};
 use etched_member::peers::state::client::CLUSTER_ID;
 use etched_member::repair::corruption::{self, HASH_KV, HashResponse, OTHER_CLUSTER};
@@ -76,6 +76,7 @@ async fn route(
             None => hash_kv(shared, request).await,
         },
         LEASES | LEASES_INTERNAL => lease(shared, request).await,
+        rights::PATH if request.method() == Method::POST => compare_rights(shared, request).await,
         path if path.starts_with(protocol::PREFIX) && request.method() == Method::POST => {
             let path = path.to_owned();
             match read_body(request).await {
@@ -166,6 +167,19 @@ async fn reject_unless_caught_up(shared: &MemberState) -> Option<Response<Body>>
         }
     };
     (!is_applied).then(|| text(StatusCode::REQUEST_TIMEOUT, NOT_APPLIED))
+}
+
+/// Tells a member that lags whether its copy of a user's rights is current.
+async fn compare_rights(shared: &MemberState, request: Request<Incoming>) -> Response<Body> {
+    let request = match read_body(request).await.map(rights::RightsRequest::decode) {
+        Ok(Ok(request)) => request,
+        Ok(Err(_)) => return bad_request("error unmarshalling request"),
+        Err(refused) => return refused,
+    };
+    if let Some(late) = reject_unless_caught_up(shared).await {
+        return late;
+    }
+    text(StatusCode::OK, rights::are_equal(shared, request).await.to_string())
 }
 
 async fn time_to_live(shared: &Arc<MemberState>, body: Bytes) -> Response<Body> {

@@ -9,7 +9,7 @@ use etched_apply::raft_request::RequestKind;
 use etched_apply::response::ApplyResponse;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
-use etched_member::cluster::leader;
+use etched_member::cluster::leader::{self, rights};
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
@@ -90,20 +90,25 @@ pub(super) async fn time_to_live(
         true => local_time_to_live(&api.member, &request).await,
         false => Err(Error::LeaderChanged),
     };
-    let found = match here {
-        Err(Error::LeaderChanged) => {
-            Box::pin(forward_time_to_live(&api.member, &request, &credentials)).await?
-        }
-        found => found?,
+    let is_forwarded = matches!(here, Err(Error::LeaderChanged));
+    let found = match is_forwarded {
+        true => Box::pin(leader::time_to_live(&api.member, request.id, request.keys)).await?,
+        false => here?,
     };
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
-    response.header = Some(api.member.header(api.member.reader.current_revision()));
     // The lease may have got more keys since the first check, and the caller may have lost rights.
-    let (caller, keys) = (api.member.caller(&credentials)?, ResponseKeys(&response.keys));
-    for asked in [Action::Authenticated, Action::ReadLease(request.id)] {
-        api.member.auth.authorize(&caller, asked, &keys)?;
+    let check = || authorize_response(&api.member, &credentials, &response);
+    let needs_rights =
+        !response.keys.is_empty() || api.member.may_lose_authentication(&credentials);
+    if is_forwarded && needs_rights {
+        // The leader has checked no permission, and this member may lack a revocation.
+        let catch_up = api.member.wait_for_linearizable_read();
+        Box::pin(rights::check_current(&api.member, &credentials, catch_up, check)).await?;
+    } else {
+        check()?;
     }
+    response.header = Some(api.member.header(api.member.reader.current_revision()));
     whole_response::send(api, origin, reserved, response).await
 }
 
@@ -120,19 +125,17 @@ impl LeaseKeys for ResponseKeys<'_> {
     }
 }
 
-/// Asks the leader, which checks no permission. So this member then catches up with the users that the leader had.
-async fn forward_time_to_live(
+/// Checks that the caller may see the keys in `response`.
+fn authorize_response(
     member: &MemberState,
-    request: &pb::LeaseTimeToLiveRequest,
     credentials: &Credentials,
-) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
-    let found = leader::time_to_live(member, request.id, request.keys).await?;
-    if found.as_ref().is_some_and(|lease| !lease.keys.is_empty())
-        || member.may_lose_authentication(credentials)
-    {
-        member.wait_for_linearizable_read().await?;
+    response: &pb::LeaseTimeToLiveResponse,
+) -> Result<(), Error> {
+    let caller = member.caller(credentials)?;
+    for asked in [Action::Authenticated, Action::ReadLease(response.id)] {
+        member.auth.authorize(&caller, asked, &ResponseKeys(&response.keys))?;
     }
-    Ok(found)
+    Ok(())
 }
 
 /// About the bytes of the keys in the response.
@@ -169,16 +172,17 @@ pub(super) async fn leases(
     _: pb::LeaseLeasesRequest,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    api.member.catch_up_if_quorum().await?;
+    let begin = || match api.member.auth.is_enabled() {
+        true => ListAuthorizer::begin(&api.member, &credentials),
+        false => Ok(None),
+    };
+    let catch_up = api.member.catch_up_if_quorum();
+    let check = rights::check_current(&api.member, &credentials, catch_up, begin).await?;
     let count = api.member.lessor().lease_count();
     let reserved =
         Reservation::acquire(&api, origin.caller, &api.memory.reads, count * LISTED_BYTES).await;
     let listing = api.member.lessor().listing();
     let header = Some(api.member.header(api.member.reader.current_revision()));
-    let check = match api.member.auth.is_enabled() {
-        true => ListAuthorizer::begin(&api.member, &credentials)?,
-        false => None,
-    };
     let is_short = check.is_none() && listing.count() <= INLINE_LEASES_MAX;
     let checking = Arc::clone(&api);
     let response = move || {

@@ -10,6 +10,7 @@ use etched_apply::response::ApplyResponse;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::cluster::downgrade;
+use etched_member::cluster::leader::rights;
 use etched_member::peers;
 use etched_member::repair::corruption::hash_with_permit;
 use etched_member::state::member::MemberState;
@@ -36,12 +37,13 @@ pub(super) struct MaintenanceService {
     pub(super) body: Bytes,
 }
 
-impl MaintenanceService {
-    /// Checks the caller of a method that also works without a quorum.
-    async fn require_root(&self) -> Result<(), Error> {
-        self.member.catch_up_if_quorum().await?;
-        self.member.authorize(&self.credentials, Action::Admin).map(drop)
-    }
+/// Checks the caller of a method that also works without a quorum, and at a member that lags.
+pub(super) async fn require_root(
+    member: &MemberState,
+    credentials: &Credentials,
+) -> Result<(), Error> {
+    let check = || member.authorize(credentials, Action::Admin).map(drop);
+    rights::check_current(member, credentials, member.catch_up_if_quorum(), check).await
 }
 
 #[tonic::async_trait]
@@ -94,7 +96,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn defragment(&self, _: Request<pb::DefragmentRequest>) -> Reply<pb::DefragmentResponse> {
-        self.require_root().await?;
+        require_root(&self.member, &self.credentials).await?;
         defragment::run(Arc::clone(&self.member)).await.map_err(|error| match error {
             defragment::Error::Stopped => Error::Stopped.into(),
             error => Status::unknown(error.to_string()),
@@ -103,7 +105,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash(&self, _: Request<pb::HashRequest>) -> Reply<pb::HashResponse> {
-        self.require_root().await?;
+        require_root(&self.member, &self.credentials).await?;
         // This waits here, and not on a thread of the read pool, because it may take long.
         super::commit::commit(&self.member).await?;
         let member = Arc::clone(&self.member);
@@ -119,7 +121,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Reply<pb::HashKvResponse> {
-        self.require_root().await?;
+        require_root(&self.member, &self.credentials).await?;
         let hashed = hash_with_permit(&self.member, &self.hashes, request.get_ref().revision).await;
         let (hash, revision) = hashed.ok_or(Error::Stopped)?.map_err(read_error)?;
         Ok(Response::new(pb::HashKvResponse {
@@ -135,7 +137,7 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Reply<pb::MoveLeaderResponse> {
         let request = request.into_inner();
-        self.require_root().await?;
+        require_root(&self.member, &self.credentials).await?;
         if !self.member.is_leader() {
             return Err(Error::NotLeader.into());
         }

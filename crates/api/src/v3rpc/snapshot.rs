@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_datadir::snapshot;
 use etched_member::state::member::MemberState;
@@ -56,8 +55,7 @@ pub(super) async fn snapshot(
 ) -> Response<Body> {
     let open = async {
         let _: pb::SnapshotRequest = call.read_single_message(request).await?;
-        call.shared.member.catch_up_if_quorum().await?;
-        call.shared.member.authorize(&credentials, Action::Admin)?;
+        super::maintenance::require_root(&call.shared.member, &credentials).await?;
         open(&call.shared).await
     };
     let (view, permit) = match call.with_deadline(open).await {

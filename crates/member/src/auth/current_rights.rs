@@ -2,7 +2,8 @@
 //!
 //! Apply checks the writes of keys, and a linearizable read waits for a read index anyway. This module is for the other
 //! calls. Those that need a quorum fail without a read index. Those that one member serves alone must also work at the
-//! last survivor of a cluster, so they use the local users if no quorum answers.
+//! last survivor of a cluster, so they use the local users if no quorum answers. They need not wait for a member that
+//! lags if the leader confirms the rights of their caller, see `cluster/leader/rights.rs`.
 
 use std::time::Duration;
 

@@ -7,6 +7,8 @@
 //! If the leader cannot be reached or no longer leads, the request is repeated until its timeout. A new leader is asked
 //! at once.
 
+pub mod rights;
+
 use std::time::Duration;
 
 use bytes::Bytes;

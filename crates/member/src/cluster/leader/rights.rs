@@ -1,0 +1,168 @@
+//! `POST /auth/rights`: a member that lags asks its leader whether a user's rights have changed. This module has both
+//! sides.
+//!
+//! The member sends a digest of the user's password hash, roles and permissions. The leader waits for a read index, and
+//! compares that with its own digest. If they are equal, the entries that the member lacks revoke nothing of this user,
+//! so it can authorize the call without them. In all other cases it has to catch up. That includes a leader that runs
+//! etcd or an earlier release, because these do not have the path.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::raft_request::AuthRequest;
+use etched_apply::response::AuthResponse;
+use etched_apply::users::Users;
+use etched_authentication::Credentials;
+use etched_proto::{authpb, etcdserverpb as pb};
+use http::StatusCode;
+use prost::Message;
+use tokio::time::{Instant, sleep};
+
+use super::{LeaderResponse, PROTOBUF, forward_to_leader};
+use crate::peers::state::client::PeerRequest;
+use crate::state::blocking::{self, IfRefused};
+use crate::state::member::MemberState;
+
+/// The path at the leader's peer URLs. Its response is `true` or `false`.
+pub const PATH: &str = "/auth/rights";
+
+/// A call waits this long for its member to catch up before it asks the leader, so that healthy members send no requests.
+const ASK_AFTER: Duration = Duration::from_millis(250);
+
+/// The body of a request.
+#[derive(Clone, PartialEq, Message)]
+pub struct RightsRequest {
+    /// Empty for a caller without a valid token or certificate.
+    #[prost(string, tag = "1")]
+    user: String,
+    /// The SHA-256 of the encoded [`Rights`] that the sender has for this user.
+    #[prost(bytes = "vec", tag = "2")]
+    digest: Vec<u8>,
+}
+
+/// All replicated state that the authorization of one user depends on.
+#[derive(Clone, PartialEq, Message)]
+struct Rights {
+    #[prost(bool, tag = "1")]
+    is_auth_enabled: bool,
+    /// A new password invalidates the user's simple tokens.
+    #[prost(bytes = "bytes", tag = "2")]
+    password_hash: Bytes,
+    #[prost(message, repeated, tag = "3")]
+    roles: Vec<authpb::Role>,
+}
+
+/// Identifies a state of the auth store. AuthEnable does not raise the revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct AuthVersion {
+    is_enabled: bool,
+    revision: u64,
+}
+
+impl AuthVersion {
+    fn of(users: &Users) -> Self {
+        Self { is_enabled: users.is_enabled(), revision: users.revision() }
+    }
+}
+
+/// Runs `check` when this member has the caller's current rights: after `catch_up`, or as soon as the leader has
+/// confirmed them.
+///
+/// # Errors
+/// Those of `catch_up` and of `check`.
+pub async fn check_current<T>(
+    member: &MemberState,
+    credentials: &Credentials,
+    catch_up: impl Future<Output = Result<(), Error>>,
+    check: impl Fn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    // Boxed, because few calls get here.
+    let confirmed = async { Box::pin(check_when_confirmed(member, credentials, &check)).await };
+    tokio::select! {
+        biased;
+        caught_up = catch_up => caught_up.and_then(|()| check()),
+        result = confirmed => result,
+    }
+}
+
+/// Asks the leader once for each state of the local users, until it confirms one.
+async fn check_when_confirmed<T>(
+    member: &MemberState,
+    credentials: &Credentials,
+    check: &impl Fn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let user = || member.caller(credentials).unwrap_or_default().username;
+    let mut asked = None;
+    loop {
+        sleep(ASK_AFTER).await;
+        let version = AuthVersion::of(member.auth.users());
+        if member.is_leader() || asked.replace(version) == Some(version) {
+            continue;
+        }
+        let name = user();
+        if ask_leader(member, name.clone()).await {
+            let result = check();
+            // Apply goes on meanwhile. The confirmation covers only the state and the user that were asked about.
+            if version == AuthVersion::of(member.auth.users()) && name == user() {
+                return result;
+            }
+        }
+    }
+}
+
+/// Whether the leader has the same rights for `user` as this member.
+async fn ask_leader(member: &MemberState, user: String) -> bool {
+    let Some(digest) = local_digest(member, user.clone()).await else { return false };
+    let mut request = PeerRequest::post(PATH, RightsRequest { user, digest }.encode_to_vec());
+    request.content_type = Some(PROTOBUF);
+    request.idempotent = true;
+    let deadline = Instant::now() + member.config.request_timeout();
+    let confirmed =
+        forward_to_leader(member, &request, deadline, |response| match response.status {
+            StatusCode::OK => LeaderResponse::Done(Ok(response.body == "true")),
+            StatusCode::REQUEST_TIMEOUT => LeaderResponse::Retry,
+            _ => LeaderResponse::Done(Ok(false)),
+        });
+    confirmed.await == Ok(true)
+}
+
+/// Whether this member has the same rights as the sender of `request`. Call it after a read index.
+pub async fn are_equal(member: &MemberState, request: RightsRequest) -> bool {
+    local_digest(member, request.user).await == Some(request.digest)
+}
+
+/// None if the users changed while they were read. A user may have many permissions, so this runs on another thread.
+async fn local_digest(member: &MemberState, user: String) -> Option<Vec<u8>> {
+    let users = Arc::clone(member.auth.users());
+    let work = move || {
+        let version = AuthVersion::of(&users);
+        let encoded = rights_of(&users, user).encode_to_vec();
+        (version == AuthVersion::of(&users)).then(|| digest(&SHA256, &encoded).as_ref().to_vec())
+    };
+    blocking::run(IfRefused::RunHere, work).await.flatten()
+}
+
+/// A user or a role that does not exist has no rights.
+fn rights_of(users: &Users, user: String) -> Rights {
+    let password_hash = users.password(&user).ok().and_then(|password| password.hash);
+    let names = match users.read(&AuthRequest::AuthUserGet(pb::AuthUserGetRequest { name: user })) {
+        Ok(AuthResponse::Names(names)) => names,
+        _ => Vec::new(),
+    };
+    let role = |name: String| {
+        let request = AuthRequest::AuthRoleGet(pb::AuthRoleGetRequest { role: name.clone() });
+        let key_permission = match users.read(&request) {
+            Ok(AuthResponse::Permissions(permissions)) => permissions,
+            _ => Vec::new(),
+        };
+        authpb::Role { name: name.into(), key_permission }
+    };
+    Rights {
+        is_auth_enabled: users.is_enabled(),
+        password_hash: password_hash.unwrap_or_default(),
+        roles: names.into_iter().map(role).collect(),
+    }
+}
