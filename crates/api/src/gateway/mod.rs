@@ -14,6 +14,7 @@
 //! `http/websocket.rs` turns WebSockets on these paths into such requests.
 
 mod call_metadata;
+mod departed;
 mod error;
 mod request;
 mod response;
@@ -23,6 +24,7 @@ pub use routes::half_close_timeout;
 
 use std::sync::Arc;
 
+use etched_authentication::Credentials;
 use etched_proto::schema::Schema;
 use http::{Method, Request, Response};
 use tonic::Status;
@@ -89,7 +91,17 @@ async fn call(
     };
     let inner = head.into_request(full_name, grpc::GrpcRequestBody::Gateway(body))?;
     // etcd's gateway uses a certificate of its own, whose name is ignored.
-    let response = v3rpc::serve(shared, connection, None, false, origin.waits_since, inner).await;
+    let serve = |inner| {
+        v3rpc::serve(Arc::clone(&shared), connection, None, false, origin.waits_since, inner)
+    };
+    let response = if routes::is_write(full_name) {
+        let credentials = Credentials::new(grpc::GrpcHeaders::new(&inner).token(), None, true);
+        let response = departed::run_write(&shared.member, &credentials, serve(inner)).await;
+        let Some(response) = response else { return Ok(cancelled()) };
+        response
+    } else {
+        serve(inner).await
+    };
     if method.server_streams {
         Ok(response::streaming(response, method.output).await)
     } else {

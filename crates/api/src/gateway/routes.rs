@@ -21,6 +21,36 @@ pub fn half_close_timeout(path: &str) -> Duration {
     }
 }
 
+/// Whether `method`, named as `package.Service/Method`, may change keys, leases, users, members or alarms.
+pub(super) fn is_write(method: &str) -> bool {
+    let name = method.rsplit_once('/').map_or(method, |(_, name)| name);
+    !NON_WRITES.contains(&name)
+}
+
+/// The methods that do no harm if they run after their client has left. MoveLeader has to outlast a change of the leader.
+const NON_WRITES: &[&str] = &[
+    "Range",
+    "Watch",
+    "LeaseKeepAlive",
+    "LeaseTimeToLive",
+    "LeaseLeases",
+    "MemberList",
+    "Status",
+    "Defragment",
+    "Hash",
+    "HashKV",
+    "Snapshot",
+    "MoveLeader",
+    "AuthStatus",
+    "Authenticate",
+    "UserGet",
+    "UserList",
+    "RoleGet",
+    "RoleList",
+    "Leader",
+    "Observe",
+];
+
 /// The routes of etcd. RangeStream has none.
 pub(super) const ROUTES: &[(&str, &str)] = &[
     ("/v3/kv/range", "etcdserverpb.KV/Range"),
@@ -89,6 +119,15 @@ mod tests {
             assert_eq!(method_at(path), Some(*method));
         }
         assert_eq!(method_at("/v3/kv/range/"), None);
+    }
+
+    #[test]
+    fn each_method_that_is_no_write_has_a_route() {
+        for name in NON_WRITES {
+            let is_named = |(_, method): &&(&str, &str)| method.ends_with(&format!("/{name}"));
+            assert!(ROUTES.iter().find(is_named).is_some_and(|(_, method)| !is_write(method)));
+        }
+        assert!(is_write("v3lockpb.Lock/Unlock") && is_write("etcdserverpb.KV/DeleteRange"));
     }
 
     #[test]

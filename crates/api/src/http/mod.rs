@@ -127,7 +127,7 @@ async fn serve_http1(
 }
 
 /// Ends when the client has closed its side, and its call would wait for a leader. That client has probably timed out and
-/// gone to another member. Its write would later overwrite those that it has made there.
+/// gone to another member. The gateway drops writes sooner, see `gateway/departed.rs`.
 async fn until_abandoned(member: &MemberState, answering: &PendingResponse) {
     answering.client_closed().await;
     loop {

@@ -1,6 +1,7 @@
 //! Tells a call of the JSON gateway whether its client has closed its side of the connection.
 //!
-//! Such a client may wait for the response, or may have left. So its call goes on, but must not begin a second attempt.
+//! Such a client may wait for the response, or may have left. So its call goes on unless it is a delayed write, and must not
+//! begin a second attempt.
 
 tokio::task_local! {
     static CHECK: Box<dyn Fn() -> bool + Send>;

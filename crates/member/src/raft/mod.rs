@@ -417,6 +417,9 @@ impl<D: Disk> RaftThread<D> {
         if self.node.is_sole_leader() {
             self.next_tick = now;
         } else if now >= self.next_tick {
+            let config = &self.shared.config;
+            let gap = now.duration_since(self.next_tick) + config.heartbeat_interval;
+            self.shared.raft.pauses.record_tick(now, gap, config.election_timeout / 2);
             self.tick(now);
         } else if !self.own_removal.request_ids.is_empty() {
             self.finish_own_removal();

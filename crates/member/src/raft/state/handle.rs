@@ -12,7 +12,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::network_thread::{self, Mailbox};
 use crate::raft::state::event::Event;
 use crate::raft::state::inbox::Inbox;
+use crate::raft::state::pauses::PauseDetector;
 use crate::raft::state::status::RaftStatus;
+use crate::state::clock;
+use crate::state::config::Config;
 use crate::state::request_id::IdGenerator;
 
 /// How far the log of a member is.
@@ -28,6 +31,7 @@ pub struct RaftHandle {
     /// One for each network thread.
     pub(crate) mailboxes: Vec<Arc<Mailbox>>,
     pub(crate) status: RaftStatus,
+    pub(crate) pauses: PauseDetector,
     pub(crate) ids: IdGenerator,
     /// Woken when this member begins to lead: the first entry of its term is applied.
     pub(crate) became_leader: Notify,
@@ -52,6 +56,7 @@ impl RaftHandle {
             inbox: Inbox::new(),
             mailboxes: (0..network_threads).map(|_| Arc::default()).collect(),
             status: RaftStatus::default(),
+            pauses: PauseDetector::default(),
             ids,
             became_leader: Notify::new(),
             leader_changed: Notify::new(),
@@ -86,6 +91,24 @@ impl RaftHandle {
                 return false;
             }
         }
+    }
+
+    /// Waits until the leader is another member than `former`, or none.
+    pub async fn until_leader_is_not(&self, former: u64) {
+        loop {
+            let changed = self.leader_changed.notified();
+            if self.leader() != former {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Whether the process has just been paused for more than half an election timeout. Always false for a single member,
+    /// which has no ticks, and whose clients cannot have gone on without it.
+    pub fn has_just_resumed(&self, config: &Config) -> bool {
+        !self.status.is_sole_leader.load(Ordering::Acquire)
+            && self.pauses.has_just_resumed(clock::now(), config.election_timeout / 2)
     }
 
     /// Sends an event to the raft thread.

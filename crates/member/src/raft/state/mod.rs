@@ -4,4 +4,5 @@ pub mod event;
 pub mod handle;
 pub mod inbox;
 pub(crate) mod lost_entries;
+pub(crate) mod pauses;
 pub mod status;
