@@ -65,9 +65,7 @@ func TestACallThatASnapshotEndsLosesItsKeyUnlessItMayBeRepeated(t *testing.T) {
 			waiter.call(members[1], waiter.waiter)
 			Eventually(t, "a repeated call that waits", func() bool { return Metric(t, members[1], "etcd_debugging_mvcc_watcher_total") > 0 })
 			rejoinBySnapshot(t, t.Context(), members, reconnect)
-			if second == Etched {
-				Within(t, time.Minute, "the deletion of a key that nobody wants", func() bool { return abandoned.version() == 0 })
-			}
+			Within(t, time.Minute, "the deletion of a key that nobody wants", func() bool { return abandoned.version() == 0 })
 			// A further call waits for the cleanup of this member. It would create a deleted key again.
 			waiter.wait(members[2])
 			won, _ = winner.call(members[2], winner.waiter)
@@ -75,5 +73,25 @@ func TestACallThatASnapshotEndsLosesItsKeyUnlessItMayBeRepeated(t *testing.T) {
 			require.Greater(t, waiter.version(), int64(1))
 			require.Greater(t, winner.version(), int64(1))
 		})
+	}
+}
+
+func TestACallThatASnapshotEndsLosesItsKeyWhileAnotherMemberIsDown(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5", "--strict-reconfig-check=false")
+	neverStarted := &pb.MemberAddRequest{PeerURLs: []string{"http://" + FreePort(t)}, IsLearner: true}
+	succeeds(t, soon(t), dialServices(t, members[0]).MemberAdd, neverStarted)
+	var queues []*lockQueue
+	for _, name := range []string{"lock", "election", "released"} {
+		q := newLockQueue(t, members[0], name)
+		q.wait(members[2])
+		queues = append(queues, q)
+	}
+	reconnect := separate(t, relays, members[2], id(t, members[2]))
+	queues[2].release()
+	rejoinBySnapshot(t, t.Context(), members, reconnect)
+	for _, q := range queues {
+		Eventually(t, "the deletion of the key of "+q.name, func() bool { return q.version() == 0 })
 	}
 }

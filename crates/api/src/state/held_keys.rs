@@ -47,6 +47,17 @@ struct Key {
     kept: i64,
     /// When the last call has left, if the key is being deleted.
     abandoned_at: Option<Instant>,
+    /// Whether one of the calls is a Campaign.
+    has_campaign: bool,
+}
+
+/// A key whose deletion is not applied yet.
+pub(crate) struct PendingDeletion {
+    pub(crate) key: Bytes,
+    pub(crate) last_put: LastPut,
+    /// When its last call has left.
+    pub(crate) abandoned_at: Instant,
+    pub(crate) has_campaign: bool,
 }
 
 impl HeldKeys {
@@ -71,6 +82,13 @@ impl HeldKeys {
             state.calls += 1;
         }
         state.abandoned_at.is_none()
+    }
+
+    /// Called when a Campaign has entered.
+    pub(crate) fn record_campaign(&self, key: &Bytes) {
+        if let Some(state) = self.keys.lock().get_mut(key) {
+            state.has_campaign = true;
+        }
     }
 
     /// Called when one of the calls has put the key.
@@ -104,14 +122,17 @@ impl HeldKeys {
         None
     }
 
-    /// The keys that are being deleted, each with the time at which its last call has left.
-    pub(crate) fn abandoned(&self) -> Vec<(Bytes, LastPut, Instant)> {
-        let keys = self.keys.lock();
-        keys.iter()
-            .filter_map(|(key, state)| {
-                state.abandoned_at.map(|at| (key.clone(), state.last_put, at))
+    /// The keys that are being deleted.
+    pub(crate) fn pending_deletions(&self) -> Vec<PendingDeletion> {
+        let pending = |(key, state): (&Bytes, &Key)| {
+            Some(PendingDeletion {
+                key: key.clone(),
+                last_put: state.last_put,
+                abandoned_at: state.abandoned_at?,
+                has_campaign: state.has_campaign,
             })
-            .collect()
+        };
+        self.keys.lock().iter().filter_map(pending).collect()
     }
 
     /// Called when the deletion is applied or has failed for good.

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use etched_cluster::member::Member;
+use etched_transport::RESPONDER;
+use futures_util::future::join_all;
 use serde::Deserialize;
 
 use crate::peers::state::client::{PeerClient, PeerRequest, PeerResponse};
@@ -29,15 +31,34 @@ pub async fn fetch_versions(
     serde_json::from_slice(&response.body).ok()
 }
 
-/// Whether each other member responds, and is an etched later than 0.1. Only those name themselves in a response.
-pub async fn are_all_recent_etched(shared: &MemberState, timeout: Duration) -> bool {
-    for member in shared.members().iter().filter(|member| member.id != shared.member_id) {
-        let response = get(&shared.client_for(member.id), member, "/version", timeout).await;
-        if !response.is_some_and(|it| it.headers.contains_key(etched_transport::RESPONDER)) {
-            return false;
+/// What the other members run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerReleases {
+    /// Each one is an etched later than 0.1.1.
+    AllRecent,
+    /// So is each one that responds, but some do not respond.
+    SomeUnreachable,
+    /// At least one is etcd or an earlier release.
+    SomeOlder,
+}
+
+/// Asks all other members at once. Only a recent etched names itself in its response.
+pub async fn peer_releases(shared: &MemberState, timeout: Duration) -> PeerReleases {
+    let release = async |member: &Member| {
+        // A verified client would reject etcd's response while the raft streams are not open yet.
+        let history = shared.history_header();
+        let client =
+            shared.peers.client.for_unverified_recipient(shared.cluster_id, member.id, history);
+        match get(&client, member, "/version", timeout).await {
+            Some(response) if response.headers.contains_key(RESPONDER) => PeerReleases::AllRecent,
+            Some(response) if response.status.is_success() => PeerReleases::SomeOlder,
+            // An error status may come from a proxy in front of a dead member.
+            _ => PeerReleases::SomeUnreachable,
         }
-    }
-    true
+    };
+    let members = shared.members();
+    let others = members.iter().filter(|member| member.id != shared.member_id);
+    join_all(others.map(release)).await.into_iter().max().unwrap_or(PeerReleases::AllRecent)
 }
 
 async fn get(

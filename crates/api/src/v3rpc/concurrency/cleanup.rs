@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::Outcome;
-use etched_member::cluster::peer_versions::are_all_recent_etched;
+use etched_member::cluster::peer_versions::{PeerReleases, peer_releases};
 use etched_member::lifecycle::StopReason;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::{compare_create_revision, delete_txn, op, prefix_range};
 use crate::state::Api;
-use crate::state::held_keys::{HeldKeys, LastPut};
+use crate::state::held_keys::{HeldKeys, LastPut, PendingDeletion};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op;
@@ -59,27 +59,34 @@ pub(super) struct Cleanup {
 
 /// Goes on with the deletions that the previous run has left in [`Api::held_keys`]. Call it before clients are served.
 ///
-/// The keys stay unless each member puts the key of a repeated call again. The restart has made the clients repeat
-/// their calls, and a Campaign that waits at etcd would win without its key, beside the next candidate.
+/// The restart has made the clients repeat their calls at other members, so it matters whether those put the key again.
 pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
-    let (abandoned, api) = (api.held_keys.abandoned(), Arc::clone(api));
-    if abandoned.is_empty() {
+    let deletions = api.held_keys.pending_deletions();
+    if deletions.is_empty() {
         return;
     }
+    let api = Arc::clone(api);
     local.spawn_local(async move {
-        // The member knows the current members by then.
-        api.member.lifecycle.published().await;
         let timeout = api.member.config.request_timeout();
         // A call that is repeated here waits for this check, and should not time out.
-        let is_safe = are_all_recent_etched(&api.member, timeout / 2).await;
-        for (key, last_put, abandoned_at) in abandoned {
-            if !is_safe {
-                api.held_keys.finish_deletion(&key);
-                continue;
-            }
+        let peers = peer_releases(&api.member, timeout / 2).await;
+        for PendingDeletion { key, last_put, abandoned_at, has_campaign } in deletions {
+            let late_at = match peers {
+                // Each repeated call has put the key, however long the restart took.
+                PeerReleases::AllRecent => Instant::now() + timeout,
+                // As for a cancelled call.
+                PeerReleases::SomeUnreachable => abandoned_at + timeout,
+                // A Campaign that waits at etcd would win without its key, beside the next candidate.
+                PeerReleases::SomeOlder if has_campaign => {
+                    api.held_keys.finish_deletion(&key);
+                    continue;
+                }
+                // A Lock may have won there with this key. One that still waits fails without it.
+                PeerReleases::SomeOlder => abandoned_at,
+            };
             let slash = key.iter().rposition(|byte| *byte == b'/').expect("a key is name/lease");
             let key = AbandonedKey { prefix: key.slice(..=slash), key, last_put };
-            let cleanup = Cleanup::resume(&api.member, key, abandoned_at + timeout);
+            let cleanup = Cleanup::resume(&api.member, key, late_at);
             let api = Arc::clone(&api);
             spawn_local(async move { cleanup.finish(&api.member, &api.held_keys).await });
         }

@@ -66,6 +66,9 @@ impl QueuedKey {
         if tokio::time::timeout(client.member.config.request_timeout(), entering).await.is_err() {
             return Err(Error::Timeout.into());
         }
+        if value.is_some() {
+            client.held_keys.record_campaign(&key);
+        }
         let (guard, cleanup) = oneshot::channel();
         let claim = KeyGuard {
             client: client.clone(),
