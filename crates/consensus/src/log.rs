@@ -50,6 +50,8 @@ pub(crate) struct Log {
     pub(crate) retained_bytes_max: usize,
     /// See [`Node::set_backlog_bytes_max`](crate::Node::set_backlog_bytes_max).
     pub(crate) backlog_bytes_max: usize,
+    /// See [`Node::set_catch_up_bytes_max`](crate::Node::set_catch_up_bytes_max).
+    pub(crate) catch_up_bytes_max: usize,
     /// The initial state. raft-rs reads these two fields only at the start.
     hard_state: HardState,
     conf_state: ConfState,
@@ -78,6 +80,7 @@ impl Log {
             keep_bytes_max: KEEP_BYTES_MAX,
             retained_bytes_max: usize::MAX,
             backlog_bytes_max: 0,
+            catch_up_bytes_max: 0,
             hard_state,
             conf_state,
             snapshots: RefCell::default(),
@@ -156,12 +159,16 @@ impl Log {
     }
 
     /// The entries to keep for a follower that has the log up to `matched`. None if some of those that it lacks are gone,
-    /// because then it needs a snapshot anyway.
-    pub(crate) fn backlog_after(&self, matched: u64) -> Option<RetainedEntries> {
-        let is_whole =
-            matched + 1 >= self.first && self.last().saturating_sub(matched) <= BACKLOG_ENTRIES_MAX;
-        (is_whole && self.bytes <= self.backlog_bytes_max)
-            .then_some(RetainedEntries { above: matched, bytes_max: self.backlog_bytes_max })
+    /// because then it needs a snapshot anyway. If it lacks at most `keep` entries, a higher limit of bytes may apply.
+    pub(crate) fn backlog_after(&self, matched: u64, keep: usize) -> Option<RetainedEntries> {
+        let lacked = self.last().saturating_sub(matched);
+        let is_whole = matched + 1 >= self.first && lacked <= BACKLOG_ENTRIES_MAX;
+        let bytes_max = match lacked <= keep as u64 {
+            true => self.backlog_bytes_max.max(self.catch_up_bytes_max),
+            false => self.backlog_bytes_max,
+        };
+        (is_whole && self.bytes <= bytes_max)
+            .then_some(RetainedEntries { above: matched, bytes_max })
     }
 
     /// Removes entries up to `applied`, except the newest `keep` ones and those that `held` retains, up to their limits
@@ -372,10 +379,10 @@ mod tests {
     #[test]
     fn entries_are_kept_for_a_follower_only_while_they_are_all_there_and_within_the_limit() {
         let mut log = log();
-        let above = |log: &Log, matched| log.backlog_after(matched).map(|held| held.above);
+        let above = |log: &Log, matched| log.backlog_after(matched, 0).map(|held| held.above);
         log.backlog_bytes_max = 50;
         assert_eq!((above(&log, 3), above(&log, 4)), (None, Some(4)));
-        log.trim(9, 0, log.backlog_after(6));
+        log.trim(9, 0, log.backlog_after(6, 0));
         assert_eq!(log.first_index(), Ok(7));
         log.append((10..=12).map(|index| entry(index, 2)));
         assert_eq!(above(&log, 6), None);

@@ -52,6 +52,12 @@ impl Node {
         self.raw.mut_store().backlog_bytes_max = bytes_max;
     }
 
+    /// Lets a leader retain the entries of a follower that lacks at most [`crate::Config::catch_up_entries`], while the log
+    /// in memory is at most `bytes_max`. The limit of [`Self::limit_memory`] for a snapshot applies too.
+    pub fn set_catch_up_bytes_max(&mut self, bytes_max: usize) {
+        self.raw.mut_store().catch_up_bytes_max = bytes_max;
+    }
+
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
     /// memory, see [`crate::Config::catch_up_entries`].
     pub fn applied(&mut self, index: u64) {
@@ -71,7 +77,8 @@ impl Node {
         self.snapshot_holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_LIMIT_TTL));
         let followers =
             progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
-        let lacked = followers.filter_map(|(_, of)| self.raw.store().backlog_after(of.matched));
+        let lacked =
+            followers.filter_map(|(_, of)| self.raw.store().backlog_after(of.matched, keep));
         let lacked = lacked.min_by_key(|lacked| lacked.above);
         let active = self.snapshot_holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
         let active = active.map(|(_, hold)| hold.held);

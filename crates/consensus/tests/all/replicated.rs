@@ -48,3 +48,26 @@ fn entries_that_a_learner_lacks_stay_for_the_next_leader() {
     group.run();
     assert_eq!(group.at(3).texts().len(), 8);
 }
+
+#[test]
+fn a_leader_keeps_large_entries_for_an_absent_member_up_to_their_number_and_its_limits() {
+    const MIB: usize = 1 << 20;
+    let keeps = |catch_up_entries, catch_up_bytes, memory_bytes| {
+        let mut group = Group::default();
+        for id in ALL {
+            let config = Config { catch_up_entries, ..config(id) };
+            group.members.insert(id, Member::from_config(&config, &[1, 2], &[3]));
+        }
+        group.elect(&[1]);
+        group.cut.insert(3);
+        let leader = &mut group.at(1).node;
+        leader.limit_memory(2 * MIB, memory_bytes);
+        leader.set_catch_up_bytes_max(catch_up_bytes);
+        write_mebibytes(&mut group, 8);
+        group.at(1).node.term_of(2).is_some()
+    };
+    assert!(keeps(10, 9 * MIB, 9 * MIB));
+    assert!(!keeps(5, 9 * MIB, 9 * MIB), "too many entries");
+    assert!(!keeps(10, 5 * MIB, 9 * MIB), "too many bytes");
+    assert!(!keeps(10, 9 * MIB, 5 * MIB), "too little memory");
+}

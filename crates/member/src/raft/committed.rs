@@ -14,8 +14,8 @@ use crate::apply::thread::Job;
 use crate::cluster::report;
 use crate::state::clock;
 
-/// A leader retains entries for an absent member up to twice the size of its store, but at least up to this size.
-/// Beyond that, a snapshot costs that member less time and space.
+/// For a member that lacks more than `--snapshot-catchup-entries`, a leader retains entries up to twice the size of its
+/// store, but at least up to this size. Beyond that, a snapshot costs that member less time and space.
 const BACKLOG_BYTES_MIN: usize = 16 << 20;
 
 impl<D: Disk> RaftThread<D> {

@@ -69,6 +69,10 @@ use read_index::{PendingReads, Reader};
 use store_stall::StoreStall;
 use waiters::{ResponseBatch, Waiters};
 
+/// A leader keeps `--snapshot-catchup-entries` entries for a member that lacks them, as etcd does, up to this many bytes.
+/// Beyond that, the member gets a snapshot.
+const CATCH_UP_BYTES_MAX: usize = 256 << 20;
+
 /// The state of the raft thread: the raft node, and what waits for it.
 pub struct RaftThread<D: Disk> {
     node: Node,
@@ -131,6 +135,9 @@ impl<D: Disk> RaftThread<D> {
         let shared = log.state();
         let budgets = shared.raft.budgets;
         node.limit_memory(budgets.log, budgets.log_for_snapshot);
+        if shared.config.has(Gate::KeepLogForAbsentMembers) {
+            node.set_catch_up_bytes_max(CATCH_UP_BYTES_MAX);
+        }
         if shared.config.has(Gate::ReplaceUselessLeader) {
             node.enable_fitness_checks(shared.config.heartbeat_interval);
         }
