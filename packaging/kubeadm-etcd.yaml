@@ -34,6 +34,9 @@ spec:
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
     - --quota-backend-bytes=8589934592
+    env:
+    - name: ETCHED_FEATURE_GATES
+      value: CompactNearQuota=true
     image: example.com/etcd:3.7.5-0.1.2
     imagePullPolicy: IfNotPresent
     livenessProbe:

@@ -51,6 +51,7 @@ etcd:
     imageRepository: example.com
     imageTag: 3.7.5-0.1.2
     extraArgs: [{name: quota-backend-bytes, value: "8589934592"}]
+    extraEnvs: [{name: ETCHED_FEATURE_GATES, value: CompactNearQuota=true}]
 `
 	externalStore = `
   external:

@@ -6,8 +6,9 @@
 use std::time::{Duration, Instant};
 
 use etched_mvcc::Reader;
-use etched_proto::etcdserverpb::CompactionRequest;
+use etched_proto::etcdserverpb::{AlarmType, CompactionRequest};
 
+use super::near_quota::{Sample, Schedule};
 use crate::cluster::proposer::Proposer;
 use crate::state::clock::{self, JobTicker};
 use crate::state::config::{AutoCompaction, Config};
@@ -15,10 +16,6 @@ use crate::state::gate::Gate;
 use crate::store::state::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;
-/// The leader compacts while the free quota is below the quota divided by this.
-const FREE_QUOTA_DIVISOR: u64 = 5;
-/// One compaction removes the number of retained revisions divided by this.
-const REVISIONS_DIVISOR: i64 = 4;
 /// The quota is divided into this many steps. Reaching any step but the first causes a warning.
 const STEPS: u64 = 8;
 /// For this long after a compaction, the store is assumed to be compacted regularly.
@@ -74,6 +71,7 @@ pub(crate) async fn run(
     if !warns && !compacts {
         return;
     }
+    let mut schedule = Schedule::new(quota, config.max_request_bytes as u64);
     loop {
         tokio::time::sleep_until(rounds.next_tick()).await;
         let (in_use, compacted) = (store.live_bytes(), reader.compact_revision());
@@ -86,23 +84,33 @@ pub(crate) async fn run(
                 "nobody compacts the store, and it grows towards its quota"
             );
         }
-        if compacts && proposer.is_leader() && store.is_near_quota(quota / FREE_QUOTA_DIVISOR) {
-            compact_oldest(reader, proposer).await;
+        if compacts && proposer.is_leader() {
+            compact_if_due(&mut schedule, store, reader, proposer).await;
         }
     }
 }
 
 /// Returns when the records are removed, so that the next look sees the new size.
-async fn compact_oldest(reader: &Reader, proposer: Proposer<'_>) {
-    let compacted = reader.compact_revision().max(1);
-    let revision = compacted + (reader.current_revision() - compacted) / REVISIONS_DIVISOR;
-    if revision == compacted {
-        return;
-    }
+async fn compact_if_due(
+    schedule: &mut Schedule,
+    store: &Store,
+    reader: &Reader,
+    proposer: Proposer<'_>,
+) {
+    let sample = Sample {
+        used_bytes: store.live_bytes(),
+        has_nospace_alarm: proposer.cluster().has_alarm(AlarmType::Nospace),
+        compact_revision: reader.compact_revision(),
+        current_revision: reader.current_revision(),
+    };
+    let Some(revision) = schedule.next_step(clock::now(), sample) else { return };
     tracing::warn!(revision, "the store is near its quota; compacting the oldest revisions");
-    let request = CompactionRequest { revision, physical: true };
-    if let Err(error) = proposer.compact(request).await {
-        tracing::warn!(revision, error = error.status().1, "failed auto compaction");
+    match proposer.compact(CompactionRequest { revision, physical: true }).await {
+        Ok(()) => schedule.record_step(sample, revision, store.live_bytes()),
+        Err(error) => {
+            tracing::warn!(revision, error = error.status().1, "failed auto compaction");
+            schedule.back_off(clock::now());
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //! | `alarm` | disarms NOSPACE when there is space again, or when its member is removed |
 //! | `shrink` | defragments a file that is mostly unused |
 //! | `history` | warns of a store that nobody compacts, and with a gate compacts it near the quota |
+//! | `near_quota` | decides when and how far `history` compacts |
 //! | `index` | saves the key index of a large store, for a fast start |
 //! | `preload` | reads the file into a cold page cache |
 //! | `check` | reads the whole file to find damage |
@@ -17,6 +18,7 @@ pub(crate) mod check;
 pub(crate) mod directories;
 pub(crate) mod history;
 pub(crate) mod index;
+mod near_quota;
 pub(crate) mod preload;
 pub(crate) mod shrink;
 

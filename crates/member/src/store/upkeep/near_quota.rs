@@ -1,0 +1,240 @@
+//! Decides when the gate `CompactNearQuota` compacts, and up to which revision.
+//!
+//! A round compacts in steps towards the revision at which it began, and ends as soon as the store has space.
+//!
+//! | | a step removes | if the round ends without space, the next one waits |
+//! | --- | --- | --- |
+//! | over 80 % of the quota | a quarter of the revisions, rounded down | until half of the remaining quota is used too |
+//! | during NOSPACE | half of them, rounded up, so that a final bulk deletion is compacted too | for a time that doubles |
+//!
+//! So a store that is full of live data does not lose its history over and over. Its first round even ends at the first
+//! step that frees little.
+
+use std::time::{Duration, Instant};
+
+/// The store is near its quota while less than the quota divided by this is free.
+const FREE_QUOTA_DIVISOR: u64 = 5;
+/// A step frees little if that is less than the quota divided by this.
+const LITTLE_DIVISOR: u64 = 100;
+/// The wait after a failed compaction, and after a round that has not ended NOSPACE. It doubles each time.
+const BACKOFF_MIN: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// The state of the store at one moment.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sample {
+    pub(super) used_bytes: u64,
+    pub(super) has_nospace_alarm: bool,
+    pub(super) compact_revision: i64,
+    pub(super) current_revision: i64,
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    quota: u64,
+    /// From this size on, the store is near its quota.
+    near_bytes: u64,
+    /// From this size on, NOSPACE is a reason to compact. In a small store, one request can exceed the free quota.
+    full_bytes: u64,
+    /// Without NOSPACE, a round begins at this size.
+    threshold: u64,
+    /// The revision at which the current round began.
+    goal: Option<i64>,
+    /// The revision of the last step. A compaction can end below it, see [`crate::store::compaction`].
+    requested: i64,
+    not_before: Option<Instant>,
+    backoff: Duration,
+}
+
+impl Schedule {
+    pub(super) fn new(quota: u64, request_bytes_max: u64) -> Self {
+        let near_bytes = quota - quota / FREE_QUOTA_DIVISOR;
+        Self {
+            quota,
+            near_bytes,
+            full_bytes: near_bytes.min(quota - request_bytes_max.min(quota / 2)),
+            threshold: near_bytes,
+            goal: None,
+            requested: 1,
+            not_before: None,
+            backoff: BACKOFF_MIN,
+        }
+    }
+
+    /// The revision at which to compact now, if any.
+    pub(super) fn next_step(&mut self, now: Instant, sample: Sample) -> Option<i64> {
+        let is_full = sample.has_nospace_alarm && sample.used_bytes >= self.full_bytes;
+        if !is_full && sample.used_bytes < self.near_bytes {
+            self.threshold = self.near_bytes;
+            self.goal = None;
+            self.not_before = None;
+            self.backoff = BACKOFF_MIN;
+            return None;
+        }
+        self.threshold = self.threshold.min(self.halfway(sample.used_bytes));
+        if self.not_before.is_some_and(|at| now < at) {
+            return None;
+        }
+        let compacted = sample.compact_revision.max(self.requested);
+        let may_begin = is_full || sample.used_bytes >= self.threshold;
+        if may_begin && self.goal.is_none() && sample.current_revision > compacted {
+            self.goal = Some(sample.current_revision);
+        }
+        let retained = self.goal? - compacted;
+        let removed = if is_full { (retained + 1) / 2 } else { retained / 4 };
+        if removed > 0 {
+            return Some(compacted + removed);
+        }
+        self.end_round(sample.used_bytes);
+        if is_full {
+            self.back_off(now);
+        }
+        None
+    }
+
+    /// Called when the step that followed `before` has removed its records.
+    pub(super) fn record_step(&mut self, before: Sample, revision: i64, used_bytes: u64) {
+        self.requested = revision;
+        let freed_little = before.used_bytes < used_bytes + self.quota / LITTLE_DIVISOR;
+        let is_first_round = self.threshold == self.near_bytes;
+        if freed_little && is_first_round && !before.has_nospace_alarm {
+            self.end_round(used_bytes);
+        }
+    }
+
+    /// Delays the next step.
+    pub(super) fn back_off(&mut self, now: Instant) {
+        self.not_before = Some(now + self.backoff);
+        self.backoff = BACKOFF_MAX.min(2 * self.backoff);
+    }
+
+    fn end_round(&mut self, used_bytes: u64) {
+        self.goal = None;
+        self.threshold = self.halfway(used_bytes);
+    }
+
+    /// The size halfway between `used_bytes` and the quota, but at least a little above `used_bytes`.
+    fn halfway(&self, used_bytes: u64) -> u64 {
+        let step = (self.quota.saturating_sub(used_bytes) / 2).max(self.quota / LITTLE_DIVISOR);
+        self.near_bytes.max(used_bytes + step)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const QUOTA: u64 = 100_000;
+
+    /// A store, and the schedule of its leader.
+    struct Model {
+        schedule: Schedule,
+        now: Instant,
+        sample: Sample,
+        /// The bytes that a compaction frees, by the revision that has replaced or deleted them.
+        garbage: Vec<(i64, u64)>,
+    }
+
+    impl Model {
+        /// A store whose 1,000 revisions have each created a key.
+        fn new(used_bytes: u64, has_nospace_alarm: bool) -> Self {
+            let sample = Sample {
+                used_bytes,
+                has_nospace_alarm,
+                compact_revision: 0,
+                current_revision: 1000,
+            };
+            let schedule = Schedule::new(QUOTA, 1000);
+            Self { schedule, now: Instant::now(), sample, garbage: Vec::new() }
+        }
+
+        fn write(&mut self, added: u64, replaced: u64) {
+            self.sample.current_revision += 1;
+            self.sample.used_bytes += added;
+            self.garbage.push((self.sample.current_revision, replaced));
+        }
+
+        /// Lets a second pass. Returns whether there was a compaction.
+        fn tick(&mut self) -> bool {
+            self.now += Duration::from_secs(1);
+            let before = self.sample;
+            let Some(revision) = self.schedule.next_step(self.now, before) else { return false };
+            assert!(revision > before.compact_revision && revision <= before.current_revision);
+            let freed = self.garbage.extract_if(.., |(at, _)| *at <= revision);
+            self.sample.used_bytes -= freed.map(|(_, bytes)| bytes).sum::<u64>();
+            self.sample.compact_revision = revision;
+            self.schedule.record_step(before, revision, self.sample.used_bytes);
+            true
+        }
+
+        /// Counts the compactions while `each_second` changes the store.
+        fn run(&mut self, seconds: usize, each_second: impl Fn(&mut Self)) -> usize {
+            let compacts = |_: &usize| {
+                each_second(self);
+                self.tick()
+            };
+            (0..seconds).filter(compacts).count()
+        }
+    }
+
+    #[test]
+    fn a_final_bulk_deletion_is_compacted_during_nospace() {
+        let mut model = Model::new(QUOTA, true);
+        model.run(3600, |_| {});
+        model.write(0, 90_000);
+        model.run(2, |_| {});
+        assert_eq!(model.sample.used_bytes, 10_000);
+    }
+
+    #[test]
+    fn a_round_during_nospace_ends_when_there_is_space() {
+        let mut model = Model::new(QUOTA, true);
+        model.garbage.push((400, 50_000));
+        assert_eq!(model.run(100, |_| {}), 1);
+        assert_eq!(model.sample.compact_revision, 501);
+    }
+
+    #[test]
+    fn rounds_that_do_not_end_nospace_get_rarer() {
+        let mut model = Model::new(QUOTA, true);
+        let delete_little = |model: &mut Model| model.write(1, 1);
+        model.run(200, delete_little);
+        let compactions = model.run(600, delete_little);
+        assert!((1..100).contains(&compactions), "{compactions}");
+    }
+
+    #[test]
+    fn an_alarm_compacts_nothing_while_the_quota_has_space() {
+        assert_eq!(Model::new(QUOTA / 2, true).run(100, |_| {}), 0);
+    }
+
+    #[test]
+    fn a_store_that_is_full_of_live_data_loses_one_quarter_of_its_history_once() {
+        let mut model = Model::new(85_000, false);
+        assert_eq!(model.run(3600, |model| model.write(1, 1)), 1);
+        assert_eq!(model.sample.compact_revision, 251);
+    }
+
+    #[test]
+    fn a_growing_history_is_compacted_before_it_reaches_the_quota() {
+        for live_bytes in [10_000, 75_000, 85_000] {
+            let mut model = Model::new(live_bytes, false);
+            model.run(3600, |model| {
+                model.write(100, 100);
+                let Sample { used_bytes, compact_revision, current_revision, .. } = model.sample;
+                assert!(used_bytes < QUOTA, "{live_bytes} live bytes");
+                assert!(current_revision - compact_revision > 10, "{live_bytes} live bytes");
+            });
+        }
+    }
+
+    #[test]
+    fn a_failed_step_is_repeated_after_a_backoff() {
+        let mut model = Model::new(85_000, false);
+        let revision = model.schedule.next_step(model.now, model.sample);
+        model.schedule.back_off(model.now);
+        assert!(!model.tick());
+        assert!(model.tick());
+        assert_eq!(Some(model.sample.compact_revision), revision);
+    }
+}
