@@ -142,6 +142,7 @@ impl Recipients {
             let item = Item::Events { watch_id, revision, fragment, events: list };
             if watcher.outbox.offer(item, wakes) {
                 watcher.skips_progress = true;
+                watcher.reported = revision;
             } else {
                 slow.push(recipient.watcher);
             }

@@ -163,12 +163,19 @@ impl Outbox {
         true
     }
 
-    /// Queues an item, or drops it if the stream is full.
-    pub(super) fn try_push(&self, item: Item, wakes: &mut WakeList) {
+    /// Queues an item, or drops it if the stream is full. Returns whether there was capacity.
+    pub(super) fn try_push(&self, item: Item, wakes: &mut WakeList) -> bool {
         let mut state = self.state.lock();
-        if !self.is_full(&state) {
+        let has_capacity = !self.is_full(&state);
+        if has_capacity {
             self.put(&mut state, item, wakes);
         }
+        has_capacity
+    }
+
+    /// Adds a task of this stream to `wakes`.
+    pub(super) fn add_wake(&self, waker: Waker, wakes: &mut WakeList) {
+        wakes.0.push((self.limits.group, waker));
     }
 
     /// Whether the stream is full for an unsynced watcher. If it is, the hub gets a message when there is capacity.

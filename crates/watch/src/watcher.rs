@@ -32,6 +32,8 @@ pub(super) struct Watcher {
     pub(super) recipient_position: usize,
     /// Whether it gets no progress response at the next interval, because it has just got an event with the revision.
     pub(super) skips_progress: bool,
+    /// The client can tell from the queued responses that it has all events up to this revision.
+    pub(super) reported: i64,
 }
 
 impl Watcher {

@@ -4,6 +4,7 @@ pub(crate) mod client_closed;
 mod clients;
 pub(crate) mod held_keys;
 pub(crate) mod memory;
+pub(crate) mod progress_budget;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -23,6 +24,7 @@ pub use clients::ClientCounters;
 use clients::Clients;
 pub use held_keys::HeldKeys;
 use memory::Memory;
+use progress_budget::ProgressBudget;
 
 /// Most snapshots that are made at the same time, because each has a thread. Further ones wait until their deadline.
 pub(super) const SNAPSHOTS_MAX: usize = 8;
@@ -34,6 +36,8 @@ pub struct Api {
     pub(super) writes: ProposalQueue,
     /// Number of open watch streams.
     pub(super) watch_streams: AtomicUsize,
+    /// Limits the progress notifications that no client has requested.
+    pub(super) progress_budget: ProgressBudget,
     /// The memory for requests and answers.
     pub(super) memory: Memory,
     pub(super) spill: SpillFile,
@@ -82,6 +86,7 @@ impl Api {
         Self {
             writes: ProposalQueue::new(Arc::clone(&member)),
             watch_streams: AtomicUsize::new(0),
+            progress_budget: ProgressBudget::default(),
             member,
             memory,
             spill,

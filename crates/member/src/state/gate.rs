@@ -57,6 +57,7 @@ gates! {
     ReplaceUselessLeader, Own, true, "transfer the leadership if the leader is starved, or its links lose large packets";
     NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; changes nothing here";
     RedirectClients, Own, false, "send Go's clients to their other endpoints while this member cannot serve";
+    EagerWatchProgress, Own, true, "after a progress request, notify the stream's watchers of new revisions for 120 ms";
 }
 
 impl Gate {

@@ -34,7 +34,8 @@ use tonic::Status;
 
 /// A health check with this header gets "no leader" from a member that cannot serve, whatever the cause. etcd ignores it.
 pub const FITNESS_PROBE: &str = "etched-fitness-probe";
-/// A member repeats this header of a watch request, to say that no progress response overtakes an event.
+/// A member repeats this header of a watch request, to say that no progress response overtakes an event. The gRPC proxy
+/// sets it. Its progress requests are not always those of a client, so they open no progress window.
 pub const ORDERED_PROGRESS: &str = "etched-ordered-progress";
 
 /// A response that is only a status.

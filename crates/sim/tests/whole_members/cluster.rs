@@ -295,6 +295,7 @@ impl<'r> Cluster<'r> {
                 watch.ask_progress(rng.chance(50));
             }
             watch.receive(rng.pick(&[1, 500, 1 << 20]), &mut self.world.checks());
+            watch.notify_progress();
         }
     }
 

@@ -98,6 +98,13 @@ impl Watch {
         }
     }
 
+    /// Sends the notification that a progress window would send now.
+    pub(crate) fn notify_progress(&self) {
+        if let Some((_, _, stream)) = &self.at {
+            stream.notify_progress(1);
+        }
+    }
+
     fn take(&mut self, head: &WatchResponse, events: &[Event], checks: &mut Checks) {
         let revision = head.header.as_ref().expect("every answer has a header").revision;
         if head.canceled {

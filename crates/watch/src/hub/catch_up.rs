@@ -263,7 +263,11 @@ impl Inner {
         for id in caught_up.into_iter().flatten() {
             match new_records.dropped_from {
                 Some(next) => behind.push((id, Cursor { next, ticket: self.ready.next_ticket() })),
-                None => self.enter_synced(id),
+                None => {
+                    self.enter_synced(id);
+                    let stream = self.watchers.get(id).expect("it was just synced").stream;
+                    self.resume_progress(stream, id, wakes);
+                }
             }
         }
         for (id, cursor) in behind {

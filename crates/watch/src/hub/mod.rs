@@ -5,6 +5,7 @@ mod stream;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::task::Waker;
 
 use bytes::Bytes;
 use etched_mvcc::{Record, RecordsError, Revision};
@@ -84,6 +85,8 @@ pub(super) struct Inner {
     /// The changes since the current catch-up round began. None between rounds.
     new_records: Option<NewRecords>,
     pub(super) recipients: Recipients,
+    /// Tasks that wait in [`Stream::poll_revision`], by their streams.
+    revision_waiters: BTreeMap<Id, Waker>,
     pub(super) closed: bool,
     closed_stream_events: u64,
 }
@@ -100,6 +103,8 @@ pub(super) struct StreamState {
     pub(super) next_watch_id: i64,
     /// Watchers that wait for capacity in the outbox.
     pub(super) parked: FxHashMap<Id, Cursor>,
+    /// The unsynced watcher that delays the response to a progress request.
+    progress_waits_for: Option<Id>,
 }
 
 impl Hub {
@@ -116,6 +121,7 @@ impl Hub {
             ready: ReadyQueue::default(),
             new_records: None,
             recipients: Recipients::default(),
+            revision_waiters: BTreeMap::new(),
             closed: false,
             closed_stream_events: 0,
         };
@@ -165,6 +171,7 @@ impl Hub {
             watchers: BTreeMap::new(),
             next_watch_id: 0,
             parked: FxHashMap::default(),
+            progress_waits_for: None,
         });
         Stream::new(self.clone(), id, outbox)
     }
@@ -359,6 +366,10 @@ impl Inner {
             self.enqueue_unsynced(*id, Cursor { next: *main, ticket: turn });
         }
         self.current = *main;
+        while let Some((id, waker)) = self.revision_waiters.pop_first() {
+            let stream = self.streams.get(id).expect("a waiting stream is in the hub");
+            stream.outbox.add_wake(waker, wakes);
+        }
         Ok(!slow.is_empty())
     }
 
@@ -419,6 +430,8 @@ impl Inner {
             ..WatchResponse::default()
         };
         watcher.outbox.push(Item::Control(0, Box::new(head)), wakes);
+        let stream = watcher.stream;
+        self.resume_progress(stream, id, wakes);
     }
 
     /// Cancels a watcher whose user lacks a permission.
@@ -428,13 +441,14 @@ impl Inner {
     }
 
     /// Removes a watcher of a stream, and queues the response. Returns false if there is no such watcher.
-    fn cancel(&mut self, stream: Id, watch_id: i64, reason: &str, wakes: &mut WakeList) -> bool {
-        let stream = self.streams.get_mut(stream).expect("an open stream is in the hub");
+    fn cancel(&mut self, stream_id: Id, watch_id: i64, reason: &str, wakes: &mut WakeList) -> bool {
+        let stream = self.streams.get_mut(stream_id).expect("an open stream is in the hub");
         let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
         let cancel_reason = reason.to_owned();
         let head = WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
         stream.outbox.push(Item::Control(self.current, Box::new(head)), wakes);
         self.remove_watcher(watcher);
+        self.resume_progress(stream_id, watcher, wakes);
         true
     }
 
@@ -452,6 +466,7 @@ impl Inner {
         for watcher in watchers {
             self.remove_watcher(watcher);
         }
+        self.revision_waiters.remove(&id);
         self.streams.remove(id);
     }
 

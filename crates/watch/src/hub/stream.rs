@@ -74,8 +74,7 @@ impl Stream {
         let pending_events = self.outbox.event_counts().0;
         let mut backlog = Backlog { pending_events, ..Backlog::default() };
         let inner = self.hub.lock();
-        let ids = inner.streams.get(self.id).into_iter().flat_map(|own| own.watchers.values());
-        for cursor in ids.filter_map(|id| inner.watchers.get(*id)?.state.cursor()) {
+        for cursor in inner.watchers_of(self.id).filter_map(|watcher| watcher.state.cursor()) {
             backlog.slow_watchers += 1;
             backlog.revisions = backlog.revisions.max(inner.current + 1 - cursor.next);
         }
@@ -156,18 +155,53 @@ impl Stream {
         existed
     }
 
-    /// Answers a progress request with one response for the whole stream. There is none if the stream is full or has no
-    /// watchers, or if a watcher is not synced or waits for a later revision.
+    /// Answers a progress request with one response for the whole stream. While a watcher is catching up, the response
+    /// waits for it, and further requests share that response. There is none if the stream has no watchers, or if a
+    /// watcher is compacted or waits for a later revision.
     pub fn progress(&self) {
         let mut wakes = WakeList::default();
+        self.hub.lock().answer_progress(self.id, &mut wakes);
+        wakes.wake_all();
+    }
+
+    /// Whether the stream has at most `watchers_max` watchers, and one of them has set `progress_notify`.
+    pub fn accepts_notifications(&self, watchers_max: usize) -> bool {
+        let inner = self.hub.lock();
+        let count = inner.streams.get(self.id).map_or(0, |stream| stream.watchers.len());
+        count <= watchers_max && inner.watchers_of(self.id).any(|watcher| watcher.options.progress)
+    }
+
+    /// Ready with the hub's revision once that is above `after`. Only the last task that asked is woken.
+    pub fn poll_revision(&self, cx: &Context<'_>, after: i64) -> Poll<i64> {
+        let mut inner = self.hub.lock();
+        if inner.current > after {
+            return Poll::Ready(inner.current);
+        }
+        inner.revision_waiters.insert(self.id, cx.waker().clone());
+        Poll::Pending
+    }
+
+    /// The number of notifications that [`Self::notify_progress`] would queue without a limit.
+    pub fn notifications_due(&self) -> usize {
+        let inner = self.hub.lock();
+        inner.watchers_of(self.id).filter(|watcher| watcher.is_due(inner.current)).count()
+    }
+
+    /// Queues a progress notification for up to `limit` watchers that have set `progress_notify`, are up to date, and
+    /// have not been told the hub's revision. Does nothing if the stream is full.
+    pub fn notify_progress(&self, limit: usize) {
+        let mut wakes = WakeList::default();
         {
-            let inner = self.hub.lock();
+            let mut guard = self.hub.lock();
+            let inner = &mut *guard;
             let stream = inner.streams.get(self.id).expect("an open stream is in the hub");
-            let is_synced =
-                |id: &Id| inner.watchers.get(*id).is_some_and(|w| w.is_up_to_date(inner.current));
-            if !stream.watchers.is_empty() && stream.watchers.values().all(is_synced) {
-                let item = Item::Progress { watch_id: NO_WATCH_ID, revision: inner.current };
-                self.outbox.try_push(item, &mut wakes);
+            let mut remaining = limit;
+            for id in stream.watchers.values() {
+                let Some(watcher) = inner.watchers.get_mut(*id) else { continue };
+                if remaining > 0 && watcher.is_due(inner.current) {
+                    watcher.report_progress(inner.current, &mut wakes);
+                    remaining -= 1;
+                }
             }
         }
         wakes.wake_all();
@@ -181,15 +215,14 @@ impl Stream {
             let mut guard = self.hub.lock();
             let inner = &mut *guard;
             let stream = inner.streams.get(self.id).expect("an open stream is in the hub");
-            for (watch_id, id) in &stream.watchers {
+            for id in stream.watchers.values() {
                 let Some(watcher) = inner.watchers.get_mut(*id) else { continue };
                 let skips_progress = std::mem::take(&mut watcher.skips_progress);
                 if watcher.options.progress
                     && !skips_progress
                     && watcher.is_up_to_date(inner.current)
                 {
-                    let item = Item::Progress { watch_id: *watch_id, revision: inner.current };
-                    self.outbox.try_push(item, &mut wakes);
+                    watcher.report_progress(inner.current, &mut wakes);
                 }
             }
         }
@@ -287,9 +320,50 @@ impl Watcher {
     fn is_up_to_date(&self, current: i64) -> bool {
         self.state == State::Synced && self.start.max(self.seen) <= current
     }
+
+    /// Whether the watcher may get a notification that its client did not request, and would learn something from it.
+    fn is_due(&self, current: i64) -> bool {
+        self.options.progress && self.reported < current && self.is_up_to_date(current)
+    }
+
+    fn report_progress(&mut self, revision: i64, wakes: &mut WakeList) {
+        if self.outbox.try_push(Item::Progress { watch_id: self.watch_id, revision }, wakes) {
+            self.reported = revision;
+        }
+    }
 }
 
 impl Inner {
+    fn watchers_of(&self, stream: Id) -> impl Iterator<Item = &Watcher> {
+        let ids = self.streams.get(stream).into_iter().flat_map(|own| own.watchers.values());
+        ids.filter_map(|id| self.watchers.get(*id))
+    }
+
+    /// Queues the response to a progress request, or records the watcher that it must wait for.
+    fn answer_progress(&mut self, stream: Id, wakes: &mut WakeList) {
+        let Self { streams, watchers, current, .. } = self;
+        let stream = streams.get_mut(stream).expect("an open stream is in the hub");
+        let is_synced = |id: &Id| watchers.get(*id).is_some_and(|w| w.is_up_to_date(*current));
+        if !stream.watchers.is_empty() && stream.watchers.values().all(is_synced) {
+            stream.progress_waits_for = None;
+            stream.outbox.push(Item::Progress { watch_id: NO_WATCH_ID, revision: *current }, wakes);
+            for id in stream.watchers.values() {
+                watchers.get_mut(*id).expect("a stream's watcher exists").reported = *current;
+            }
+        } else {
+            // The newest watcher usually finishes last, so this search is seldom repeated.
+            let is_behind = |id: &Id| watchers.get(*id).is_some_and(|w| w.state.cursor().is_some());
+            stream.progress_waits_for = stream.watchers.values().copied().rfind(is_behind);
+        }
+    }
+
+    /// Called when `watcher` has caught up or is canceled. A progress request may have waited for that.
+    pub(super) fn resume_progress(&mut self, stream: Id, watcher: Id, wakes: &mut WakeList) {
+        if self.streams.get(stream).is_some_and(|own| own.progress_waits_for == Some(watcher)) {
+            self.answer_progress(stream, wakes);
+        }
+    }
+
     fn create(
         &mut self,
         stream_id: Id,
@@ -321,6 +395,7 @@ impl Inner {
             index_position: 0,
             recipient_position: 0,
             skips_progress: false,
+            reported: 0,
         });
         stream.watchers.insert(watch_id, id);
         self.start_watcher(id, start, wakes);

@@ -4,6 +4,7 @@ mod guards;
 mod lagging;
 mod model;
 mod past;
+mod progress;
 mod rows;
 mod shelved;
 mod slow;

@@ -1,8 +1,10 @@
 //! Random interleavings against a model that knows the full history.
 //!
-//! Each seed runs one hub with transactions, compactions, creations, cancellations, progress requests, clients that
-//! read a part of their responses, and catch-up rounds with small limits. Other steps can also happen in the middle of a
-//! round. Each response is checked when its client reads it: events are exactly the next matching ones, in whole
+//! Each seed runs one hub with transactions, compactions, creations, cancellations, revoked permissions, progress requests
+//! and notifications, clients that read a part of their responses, and catch-up rounds with small limits. Other steps can
+//! also happen in the middle of a round.
+//!
+//! Each response is checked when its client reads it: events are exactly the next matching ones, in whole
 //! revisions, and come once; a progress response comes after all events up to its revision. In the end each client has
 //! all its events. If the test fails, it prints the seed, and `run(seed)` repeats the run.
 
@@ -19,10 +21,11 @@ use etched_proto::mvccpb::Event;
 
 use super::past::Change;
 use super::*;
-use crate::EventStore;
+use crate::{Access, EventStore, PermissionCheck};
 
 const SEEDS: u64 = 2_000;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+const DENIED: &str = "denied";
 
 #[test]
 fn every_watcher_gets_its_events_once_in_order_whatever_the_interleaving() {
@@ -31,9 +34,10 @@ fn every_watcher_gets_its_events_once_in_order_whatever_the_interleaving() {
         totals.add(run(seed));
     }
     // The seeds must reach these cases.
-    let Totals { events, caught_up, fragments, progress, compacted } = totals;
+    let Totals { events, caught_up, fragments, progress, unrequested, compacted } = totals;
     assert!(events > 100_000 && caught_up > 10_000, "{totals:?}");
     assert!(fragments > 1_000 && progress > 1_000 && compacted > 1_000, "{totals:?}");
+    assert!(unrequested > 1_000, "{totals:?}");
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -42,6 +46,7 @@ struct Totals {
     caught_up: usize,
     fragments: usize,
     progress: usize,
+    unrequested: usize,
     compacted: usize,
 }
 
@@ -51,6 +56,7 @@ impl Totals {
         self.caught_up += other.caught_up;
         self.fragments += other.fragments;
         self.progress += other.progress;
+        self.unrequested += other.unrequested;
         self.compacted += other.compacted;
     }
 }
@@ -179,16 +185,33 @@ impl World {
                 let bytes = self.random.below(1_000);
                 self.drain(client, bytes);
             }
+            14 if self.random.one_in(20) => self.revoke(),
             14 => self.cancel(client),
             15 => self.clients[client].stream.progress(),
             16 => self.clients[client].stream.progress_tick(),
             17 if self.random.one_in(3) => self.compact(),
+            17 | 18 => self.notify_progress(client),
             19 if self.random.one_in(6) => {
                 self.clients.swap_remove(client);
                 self.open();
             }
             _ => {}
         }
+    }
+
+    /// Takes the permission for one key from all present watchers.
+    fn revoke(&mut self) {
+        let forbidden = self.random.pick(&KEYS).as_bytes();
+        let check = move |key: &[u8]| (key == forbidden).then(|| DENIED.to_owned());
+        let guard = || Access::Guarded(PermissionCheck(Box::new(check)));
+        self.apply.hub.recheck_permissions(|_, _, _| guard()).wake_all();
+    }
+
+    fn notify_progress(&mut self, client: usize) {
+        let stream = &self.clients[client].stream;
+        let due = stream.notifications_due();
+        stream.notify_progress(self.random.pick(&[1, usize::MAX]));
+        self.totals.unrequested += due - stream.notifications_due();
     }
 
     fn budget(&mut self) -> Budget {
@@ -351,6 +374,8 @@ impl Client {
             assert_eq!((revision, watched.partial.len()), (0, 0));
             assert!(watched.next() < response.compact_revision, "seed {seed}: {watched:?}");
             watched.compacted = true;
+        } else if response.cancel_reason == DENIED {
+            assert!(self.watchers.remove(&id).is_some(), "seed {seed}");
         } else if response.created || response.canceled {
             let (expected_id, expected) = self.expected.remove(0);
             assert_eq!(id, expected_id, "seed {seed}");

@@ -406,7 +406,6 @@ fn a_progress_request_is_answered_once_if_all_watchers_are_in_sync() {
     stream.progress();
     assert_eq!(lines(&stream), ["2@2 created"], "one is not in sync");
     server.catch_up();
-    stream.progress();
     assert_eq!(lines(&stream), ["2@2 +c=2:2", "-1@2"]);
     stream.create(&from(9, watch_key("d"))).expect("created");
     stream.progress();

@@ -1,0 +1,146 @@
+//! Progress requests that wait for the catch-up, and notifications that no client has requested.
+
+use etched_proto::etcdserverpb::watch_create_request::FilterType;
+
+use super::*;
+use crate::{Access, PermissionCheck};
+
+fn notified(key: &str) -> WatchCreateRequest {
+    WatchCreateRequest { progress_notify: true, ..watch_key(key) }
+}
+
+fn open_with_watchers(server: &Server, requests: &[WatchCreateRequest]) -> Stream {
+    let stream = server.open();
+    for request in requests {
+        stream.create(request).unwrap();
+    }
+    drain(&stream);
+    stream
+}
+
+#[test]
+fn requests_during_the_catch_up_share_one_response_after_the_last_watcher() {
+    let mut server = Server::new();
+    for key in ["a", "b", "a"] {
+        server.put(key, "v");
+    }
+    let stream = open_with_watchers(&server, &[from(2, watch_key("a")), from(3, watch_key("b"))]);
+    stream.progress();
+    stream.progress();
+    assert!(lines(&stream).is_empty());
+    server.catch_up_with(&Budget { watchers: 1, records: 1, ..Budget::default() });
+    assert_eq!(lines(&stream), ["0@4 +a=v:2", "1@4 +b=v:3", "0@4 +a=v:4", "-1@4"]);
+    stream.create(&from(4, watch_key("b"))).unwrap();
+    server.catch_up();
+    assert_eq!(lines(&stream), ["2@4 created"], "the request is answered only once");
+}
+
+#[test]
+fn a_request_is_answered_when_the_watcher_that_delays_it_is_canceled() {
+    let server = Server::new();
+    server.put("a", "v");
+    let stream = open_with_watchers(&server, &[watch_key("a"), from(2, watch_key("a"))]);
+    stream.progress();
+    stream.cancel(1);
+    assert_eq!(lines(&stream), ["1@2 canceled", "-1@2"]);
+}
+
+#[test]
+fn a_waiting_request_gets_no_response_if_the_events_are_compacted() {
+    let mut server = Server::new();
+    server.put("a", "v");
+    let stream = open_with_watchers(&server, &[from(2, watch_key("a"))]);
+    stream.progress();
+    server.compact(server.put("a", "v"));
+    server.catch_up();
+    assert_eq!(lines(&stream), ["0@0 canceled compacted=3"]);
+}
+
+#[test]
+fn a_waiting_request_gets_no_response_beside_a_watcher_of_the_future() {
+    let mut server = Server::new();
+    server.put("a", "v");
+    let stream = open_with_watchers(&server, &[from(2, watch_key("a")), from(3, watch_key("b"))]);
+    stream.progress();
+    server.catch_up();
+    server.put("other", "v");
+    assert_eq!(lines(&stream), ["0@2 +a=v:2"]);
+}
+
+#[test]
+fn only_watchers_that_asked_and_are_up_to_date_are_notified_and_only_once() {
+    let server = Server::new();
+    server.put("old", "v");
+    let no_puts = WatchCreateRequest { filters: vec![FilterType::Noput as i32], ..notified("a") };
+    let stream = open_with_watchers(
+        &server,
+        &[
+            notified("quiet"),
+            watch_key("quiet"),
+            notified("a"),
+            no_puts,
+            from(2, notified("old")),
+            from(9, notified("quiet")),
+        ],
+    );
+    server.put("a", "v");
+    assert_eq!(stream.notifications_due(), 2);
+    stream.notify_progress(1);
+    assert_eq!(lines(&stream), ["2@3 +a=v:3", "0@3"]);
+    stream.notify_progress(usize::MAX);
+    stream.notify_progress(usize::MAX);
+    assert_eq!(lines(&stream), ["3@3"]);
+}
+
+#[test]
+fn the_response_to_a_request_is_not_repeated_as_a_notification() {
+    let server = Server::new();
+    let stream = open_with_watchers(&server, &[notified("a")]);
+    server.put("other", "v");
+    stream.progress();
+    stream.notify_progress(usize::MAX);
+    assert_eq!(lines(&stream), ["-1@2"]);
+}
+
+#[test]
+fn no_progress_passes_an_event_that_the_user_may_not_read() {
+    let mut server = Server::new();
+    let synced = open_with_watchers(&server, &[notified("b")]);
+    let behind = open_with_watchers(&server, &[from(server.put("a", "v"), notified("a"))]);
+    let deny = || Access::Guarded(PermissionCheck(Box::new(|_| Some("denied".to_owned()))));
+    server.hub.recheck_permissions(|_, _, _| deny()).wake_all();
+    behind.progress();
+    behind.notify_progress(usize::MAX);
+    server.put("b", "v");
+    server.catch_up();
+    synced.notify_progress(usize::MAX);
+    assert_eq!(lines(&synced), ["0@2 canceled 'denied'"]);
+    assert_eq!(lines(&behind), ["0@3 canceled 'denied'"]);
+}
+
+#[test]
+fn only_a_small_stream_with_progress_notify_accepts_notifications() {
+    let server = Server::new();
+    let stream = open_with_watchers(&server, &[watch_key("a")]);
+    assert!(!stream.accepts_notifications(2));
+    stream.create(&notified("a")).unwrap();
+    assert!(stream.accepts_notifications(2));
+    assert!(!stream.accepts_notifications(1));
+}
+
+#[test]
+fn a_task_that_waits_for_a_revision_is_woken_once_and_not_after_its_stream_has_ended() {
+    let server = Server::new();
+    let wakes_of_a_write = || {
+        let records = server.past.commit(&[Op::Put("other".into(), "v".into())]);
+        server.hub.notify(&records, &*server.past).unwrap().into_iter().count()
+    };
+    let cx = Context::from_waker(Waker::noop());
+    let stream = server.open();
+    assert_eq!(stream.poll_revision(&cx, 1), Poll::Pending);
+    assert_eq!([wakes_of_a_write(), wakes_of_a_write()], [1, 0]);
+    assert_eq!(stream.poll_revision(&cx, 1), Poll::Ready(3));
+    assert_eq!(stream.poll_revision(&cx, 3), Poll::Pending);
+    drop(stream);
+    assert_eq!(wakes_of_a_write(), 0);
+}
