@@ -16,7 +16,7 @@
 //! Invariants:
 //! 1. Each watcher is offered every matching event once, in revision order, a revision as a whole.
 //! 2. All responses of a stream (created, canceled, events, progress) go through one queue. So a progress response comes
-//!    after all events up to its revision.
+//!    after all events up to its revision. Only responses to creations and cancellations may pass events in the reserve.
 //! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
 //! 4. An outbox has events of at most twice its limit and two revisions, for any behaviour of the client. Answers to
 //!    the client's requests come in addition, so the caller asks [`Stream::poll_capacity`] before it reads the next

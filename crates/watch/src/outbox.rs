@@ -3,7 +3,7 @@
 //! ```text
 //! hub (under its lock) ── push / offer ──> queue ── poll_responses ──> network thread ──> client
 //!                                            │ at the limit, and no reserve is left for it: `offer` refuses
-//!                                            └ below half of it: the reader of the queue tells the hub
+//!                                            └ below half of it, or reserve left: the reader of the queue tells the hub
 //! ```
 //! The queue holds small items. Its reader makes the replies, and splits them when the client asked for fragments. Lock
 //! order: hub, then outbox.
@@ -24,6 +24,9 @@ use super::spill::{SpillBuffer, SpillableEvents};
 
 /// A large response without its events, and a handle to those events.
 pub type SpillableResponse = (WatchResponse, SpillableEvents);
+
+/// The watch id of responses that are not about one watcher.
+pub(super) const NO_WATCH_ID: i64 = -1;
 
 /// The limits of a stream.
 #[derive(Debug, Clone, Copy)]
@@ -119,8 +122,8 @@ struct State {
     reserved: usize,
     /// Whether `offer` has refused an item since the last creation or cancellation.
     has_overflowed: bool,
-    /// Whether the catch-up may use the reserve.
-    reads_ahead: bool,
+    /// Responses that were queued since the reader last took one out.
+    new_responses: usize,
     events: usize,
     events_taken: u64,
     closed: bool,
@@ -152,6 +155,25 @@ impl Outbox {
         self.put(&mut self.state.lock(), item, wakes);
     }
 
+    /// Queues the response to a creation or a cancellation ahead of the events in the reserve. Go's client creates its
+    /// watchers one after the other, and would otherwise wait for the history of each. Events of the watcher `canceled`
+    /// that would come after the response are dropped.
+    pub(super) fn push_ahead(&self, item: Item, canceled: Option<i64>, wakes: &mut WakeList) {
+        let mut state = self.state.lock();
+        let position = state.position_ahead_of_reserve();
+        let passed = state.queue.split_off(position);
+        self.put(&mut state, item, wakes);
+        for item in passed {
+            if item.watcher() == canceled {
+                state.bytes -= item.cost();
+                state.events -= item.events();
+            } else {
+                state.queue.push_back(item);
+            }
+        }
+        self.update_reserve(&mut state);
+    }
+
     /// Queues an item, unless the stream is full. If it is, the hub gets a message when there is capacity.
     pub(super) fn offer(&self, item: Item, wakes: &mut WakeList) -> bool {
         let mut state = self.state.lock();
@@ -179,12 +201,8 @@ impl Outbox {
     }
 
     /// Whether the stream is full for an unsynced watcher. If it is, the hub gets a message when there is capacity.
-    ///
-    /// Only a watcher that is alone in its stream uses the reserve, because others would wait behind its old events.
-    /// It must also have been synced, because a client that reconnects creates its watchers one after the other.
-    pub(super) fn register_if_full(&self, is_alone: bool) -> bool {
+    pub(super) fn register_if_full(&self) -> bool {
         let mut state = self.state.lock();
-        state.reads_ahead = is_alone && state.has_overflowed;
         let full = self.catch_up_capacity(&state) == 0;
         state.capacity_wanted |= full;
         full
@@ -195,8 +213,10 @@ impl Outbox {
         self.catch_up_capacity(&self.state.lock())
     }
 
-    pub(super) fn reads_ahead(&self) -> bool {
-        self.may_read_ahead(&self.state.lock())
+    /// Whether the stream has fallen behind the writes, and the reserve can take more of its events.
+    pub(super) fn is_urgent(&self) -> bool {
+        let state = self.state.lock();
+        state.has_overflowed && self.has_reserve(&state)
     }
 
     /// The revision of the next response, if it has events and later ones wait in the reserve.
@@ -274,17 +294,13 @@ impl Outbox {
             && (state.capacity_wanted || !self.has_reserve(state))
     }
 
-    fn may_read_ahead(&self, state: &State) -> bool {
-        state.reads_ahead && self.has_reserve(state)
-    }
-
     fn has_reserve(&self, state: &State) -> bool {
-        self.reserve.has_capacity(state.queue.len(), state.reserved)
+        self.reserve.has_capacity(state.new_responses, state.reserved)
     }
 
     fn catch_up_capacity(&self, state: &State) -> usize {
         let limit = self.limits.outbox_bytes.max(1);
-        if self.may_read_ahead(state) { limit } else { limit.saturating_sub(state.bytes) }
+        if self.has_reserve(state) { limit } else { limit.saturating_sub(state.bytes) }
     }
 
     fn update_reserve(&self, state: &mut State) {
@@ -297,8 +313,9 @@ impl Outbox {
             return;
         }
         if matches!(item, Item::Control(..)) {
-            (state.has_overflowed, state.reads_ahead) = (false, false);
+            state.has_overflowed = false;
         }
+        state.new_responses += 1;
         let cost = item.cost();
         state.events += item.events();
         match (item, &self.spill_buffer) {
@@ -342,11 +359,12 @@ impl Outbox {
             }
         }
         state.bytes -= taken;
+        state.new_responses = 0;
         self.update_reserve(state);
         if state.queue.is_empty() && state.queue.capacity() > QUEUE_CAPACITY_MAX {
             state.queue = VecDeque::new();
         }
-        let low = state.bytes <= self.limits.outbox_bytes / 2 || self.may_read_ahead(state);
+        let low = state.bytes <= self.limits.outbox_bytes / 2 || self.has_reserve(state);
         let capacity_made = low && std::mem::take(&mut state.capacity_wanted);
         let requester = if low { state.requester.take() } else { None };
         let open = !state.closed || !items.is_empty();
@@ -355,6 +373,23 @@ impl Outbox {
 }
 
 impl State {
+    /// The earliest position after which all items are in the reserve, and are events or progress of single watchers.
+    /// It is never between the fragments of a response.
+    fn position_ahead_of_reserve(&self) -> usize {
+        let mut position = self.queue.len();
+        let mut bytes = 0;
+        for (index, item) in self.queue.iter().enumerate().rev() {
+            if !matches!(item, Item::Spillable(_, response) if response.0.fragment) {
+                position = index + 1;
+            }
+            bytes += item.cost();
+            if bytes > self.reserved || item.watcher().is_none() {
+                break;
+            }
+        }
+        position
+    }
+
     /// Whether the last response is wholly above the limit.
     fn ends_in_reserve(&self) -> bool {
         self.queue.back().is_some_and(|item| item.cost() <= self.reserved)
@@ -406,6 +441,15 @@ impl Item {
                 Self::Spillable(_, response) => response.1.remaining(),
                 Self::Control(..) | Self::Progress { .. } => 0,
             }
+    }
+
+    /// The id of the watcher whose events or progress this item carries.
+    fn watcher(&self) -> Option<i64> {
+        match self {
+            Self::Control(..) | Self::Progress { watch_id: NO_WATCH_ID, .. } => None,
+            Self::Events { watch_id, .. } | Self::Progress { watch_id, .. } => Some(*watch_id),
+            Self::Spillable(_, response) => Some(response.0.watch_id),
+        }
     }
 
     fn events(&self) -> usize {

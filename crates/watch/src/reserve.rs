@@ -1,12 +1,13 @@
 //! The bytes that all outboxes together may queue beyond their own limits.
 //!
-//! etcd queues 128 responses of any size for a stream, and a compaction cannot take those events away. The reserve gives
-//! a slow client the same grace in bounded memory. When it is used up, each outbox has only its own limit.
+//! etcd queues 128 responses of any size for a stream, each with up to 1,000 revisions, and a compaction cannot take
+//! those events away. The reserve gives a slow client the same grace in bounded memory. When it is used up, each outbox
+//! has only its own limit.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// An outbox with this many responses gets no more of the reserve.
+/// An outbox gets no more of the reserve if this many responses were queued since its client last read one.
 const RESPONSES_MAX: usize = 128;
 
 #[derive(Debug, Default)]
@@ -20,8 +21,8 @@ impl Reserve {
         self.size.store(bytes, Relaxed);
     }
 
-    /// Whether an outbox with this many responses may take another one. It leaves as much as its own `part`, so one
-    /// client that never reads does not take everything.
+    /// Whether an outbox with this many new responses may take another one. It leaves as much as its own `part`, so one
+    /// client does not take everything.
     pub(super) fn has_capacity(&self, responses: usize, part: usize) -> bool {
         responses < RESPONSES_MAX && self.used.load(Relaxed) + part < self.size.load(Relaxed)
     }

@@ -61,7 +61,8 @@ pub struct RoundOutcome {
     pub worked: bool,
     /// Whether there is more to do at once.
     pub more: bool,
-    /// Whether all its watchers have fallen behind the writes, and use the reserve. A pause would increase their lag.
+    /// Whether all its watchers are alone in their streams, have fallen behind the writes, and use the reserve. A pause
+    /// would increase their lag.
     pub is_urgent: bool,
     /// Streams that have something to send.
     pub wakes: WakeList,
@@ -202,7 +203,9 @@ impl Inner {
             watcher.state = State::Reading(cursor);
             let stream_index = *index_of.entry(watcher.stream).or_insert_with(|| {
                 capacities.push(watcher.outbox.capacity().max(1));
-                round.is_urgent &= watcher.outbox.reads_ahead();
+                let stream = self.streams.get(watcher.stream);
+                let is_alone = stream.is_some_and(|stream| stream.watchers.len() == 1);
+                round.is_urgent &= is_alone && watcher.outbox.is_urgent();
                 capacities.len() - 1
             });
             round.index.insert(&watcher.span, round.watchers.len());

@@ -105,6 +105,8 @@ pub(super) struct StreamState {
     pub(super) parked: FxHashMap<Id, Cursor>,
     /// The unsynced watcher that delays the response to a progress request.
     progress_waits_for: Option<Id>,
+    /// Watchers that wait for [`Stream::report_compacted`]. None if the stream cancels them at once.
+    unreported: Option<Vec<Id>>,
 }
 
 impl Hub {
@@ -172,6 +174,7 @@ impl Hub {
             next_watch_id: 0,
             parked: FxHashMap::default(),
             progress_waits_for: None,
+            unreported: None,
         });
         Stream::new(self.clone(), id, outbox)
     }
@@ -400,8 +403,7 @@ impl Inner {
     /// Adds an unsynced watcher to the queue of the catch-up, or to the parked ones if its stream is full.
     pub(super) fn enqueue_unsynced(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be queued exists");
-        let is_alone = self.streams.get(watcher.stream).is_some_and(|it| it.watchers.len() == 1);
-        if watcher.outbox.register_if_full(is_alone) {
+        if watcher.outbox.register_if_full() {
             return self.park_at(id, cursor);
         }
         watcher.state = State::Ready(cursor);
@@ -434,22 +436,36 @@ impl Inner {
         self.resume_progress(stream, id, wakes);
     }
 
-    /// Cancels a watcher whose user lacks a permission.
+    /// Cancels a watcher whose user lacks a permission. It still gets the events that are queued.
     fn cancel_denied(&mut self, id: Id, reason: &str, wakes: &mut WakeList) {
         let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
-        self.cancel(watcher.stream, watcher.watch_id, reason, wakes);
+        watcher.outbox.push(self.cancellation(watcher.watch_id, reason), wakes);
+        self.remove_canceled(id, wakes);
     }
 
-    /// Removes a watcher of a stream, and queues the response. Returns false if there is no such watcher.
-    fn cancel(&mut self, stream_id: Id, watch_id: i64, reason: &str, wakes: &mut WakeList) -> bool {
-        let stream = self.streams.get_mut(stream_id).expect("an open stream is in the hub");
-        let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
+    /// Cancels a watcher at its client's request. Returns false if there is no such watcher.
+    fn cancel(&mut self, stream: Id, watch_id: i64, wakes: &mut WakeList) -> bool {
+        let stream = self.streams.get(stream).expect("an open stream is in the hub");
+        let Some(&id) = stream.watchers.get(&watch_id) else { return false };
+        stream.outbox.push_ahead(self.cancellation(watch_id, ""), Some(watch_id), wakes);
+        self.remove_canceled(id, wakes);
+        true
+    }
+
+    fn cancellation(&self, watch_id: i64, reason: &str) -> Item {
         let cancel_reason = reason.to_owned();
         let head = WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
-        stream.outbox.push(Item::Control(self.current, Box::new(head)), wakes);
-        self.remove_watcher(watcher);
-        self.resume_progress(stream_id, watcher, wakes);
-        true
+        Item::Control(self.current, Box::new(head))
+    }
+
+    /// Removes a watcher whose cancellation is queued, and frees its id.
+    fn remove_canceled(&mut self, id: Id, wakes: &mut WakeList) {
+        let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
+        let stream_id = watcher.stream;
+        let stream = self.streams.get_mut(stream_id).expect("a watcher has a stream");
+        stream.watchers.remove(&watcher.watch_id);
+        self.remove_watcher(id);
+        self.resume_progress(stream_id, id, wakes);
     }
 
     /// Removes a watcher.

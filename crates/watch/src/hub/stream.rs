@@ -14,7 +14,7 @@ use etched_proto::raw::RawWatchResponse;
 use super::{Hub, Inner};
 use crate::index::Span;
 use crate::interval::Interval;
-use crate::outbox::{Item, Outbox, SpillableResponse, WakeList};
+use crate::outbox::{Item, NO_WATCH_ID, Outbox, SpillableResponse, WakeList};
 use crate::slab::Id;
 use crate::watcher::{Cursor, State, WatchOptions, Watcher};
 
@@ -39,9 +39,6 @@ pub struct Backlog {
     /// Events that wait in the outbox.
     pub pending_events: usize,
 }
-
-/// The watch id of responses that are not about one watcher.
-const NO_WATCH_ID: i64 = -1;
 
 /// Why a watch was not created. `Display` is the reason that the client gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,9 +147,39 @@ impl Stream {
     /// Cancels a watcher and queues the response. If there is no watcher with this id, returns false and queues nothing.
     pub fn cancel(&self, watch_id: i64) -> bool {
         let mut wakes = WakeList::default();
-        let existed = self.hub.lock().cancel(self.id, watch_id, "", &mut wakes);
+        let existed = self.hub.lock().cancel(self.id, watch_id, &mut wakes);
         wakes.wake_all();
         existed
+    }
+
+    /// From now on, a watcher whose start revision is compacted stays silent until [`Self::report_compacted`].
+    pub fn defer_compacted(&self) {
+        let mut inner = self.hub.lock();
+        let stream = inner.streams.get_mut(self.id).expect("an open stream is in the hub");
+        stream.unreported.get_or_insert_default();
+    }
+
+    /// Whether a watcher waits for [`Self::report_compacted`].
+    pub fn has_unreported(&self) -> bool {
+        let inner = self.hub.lock();
+        let stream = inner.streams.get(self.id).expect("an open stream is in the hub");
+        stream.unreported.as_ref().is_some_and(|watchers| !watchers.is_empty())
+    }
+
+    /// Queues the cancellations that [`Self::defer_compacted`] has held back.
+    pub fn report_compacted(&self) {
+        let mut wakes = WakeList::default();
+        {
+            let mut inner = self.hub.lock();
+            let stream = inner.streams.get_mut(self.id).expect("an open stream is in the hub");
+            for id in stream.unreported.as_mut().map(std::mem::take).unwrap_or_default() {
+                // Its client may have canceled it meanwhile.
+                if inner.watchers.get(id).is_some() {
+                    inner.cancel_compacted(id, &mut wakes);
+                }
+            }
+        }
+        wakes.wake_all();
     }
 
     /// Answers a progress request with one response for the whole stream. While a watcher is catching up, the response
@@ -305,7 +332,7 @@ impl Stream {
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         };
-        self.outbox.push(Item::Control(inner.current, Box::new(head)), wakes);
+        self.outbox.push_ahead(Item::Control(inner.current, Box::new(head)), None, wakes);
     }
 }
 
@@ -381,7 +408,7 @@ impl Inner {
         let watch_id = stream.claim_id(request.watch_id)?;
         let outbox = Arc::clone(&stream.outbox);
         let head = WatchResponse { watch_id, created: true, ..WatchResponse::default() };
-        outbox.push(Item::Control(self.current.max(seen), Box::new(head)), wakes);
+        outbox.push_ahead(Item::Control(self.current.max(seen), Box::new(head)), None, wakes);
         let id = self.watchers.insert(Watcher {
             stream: stream_id,
             watch_id,
@@ -398,15 +425,18 @@ impl Inner {
             reported: 0,
         });
         stream.watchers.insert(watch_id, id);
-        self.start_watcher(id, start, wakes);
+        self.start_watcher(stream_id, id, start, wakes);
         Ok(watch_id)
     }
 
-    fn start_watcher(&mut self, id: Id, start: i64, wakes: &mut WakeList) {
+    fn start_watcher(&mut self, stream: Id, id: Id, start: i64, wakes: &mut WakeList) {
         if start == 0 || start > self.current {
             self.enter_synced(id);
         } else if start < self.compacted {
-            self.cancel_compacted(id, wakes);
+            match self.streams.get_mut(stream).and_then(|stream| stream.unreported.as_mut()) {
+                Some(unreported) => unreported.push(id),
+                None => self.cancel_compacted(id, wakes),
+            }
         } else {
             let turn = self.ready.next_ticket();
             self.enqueue_unsynced(id, Cursor { next: start, ticket: turn });

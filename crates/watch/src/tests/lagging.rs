@@ -60,31 +60,96 @@ fn streams_share_the_reserve_and_give_it_back() {
     assert_eq!(events(&filled()), first);
 }
 
+/// Takes out one response, and returns the number of its events.
+fn read_one(stream: &Stream) -> usize {
+    let mut responses = Vec::new();
+    let cx = Context::from_waker(Waker::noop());
+    assert!(stream.poll_responses(&cx, &HEADER, 1, &mut responses).is_ready());
+    responses[0].events.len()
+}
+
 #[test]
-fn only_a_watcher_that_was_synced_and_is_alone_in_its_stream_reads_ahead() {
-    let mut server = Server::new();
+fn a_client_that_keeps_reading_may_have_more_responses_queued() {
+    let server = Server::new();
     server.hub.set_reserve(1 << 20);
+    let stream = watching(&server, &watch_key("k"));
+    for _ in 0..4 {
+        put_kilobytes(&server, 100);
+        read_one(&stream);
+    }
+    server.compact(server.put("other", "v"));
+    assert_eq!(events(&stream), 396);
+}
+
+#[test]
+fn the_catch_up_reads_ahead_for_any_watcher_so_that_a_compaction_cancels_none() {
+    let mut server = Server::new();
+    server.hub.set_reserve(4 << 20);
     let [alone, shared] = [(); 2].map(|()| watching(&server, &watch_key("k")));
     shared.create(&watch_key("other")).unwrap();
+    read_one(&shared);
     put_kilobytes(&server, 300);
-    drain(&alone);
-    assert!(server.round(&Budget::default()).is_urgent);
-    let resumed = watching(&server, &from(2, watch_key("k")));
-    drain(&shared);
+    let resumed = server.open_with(10_000);
+    resumed.create(&from(2, watch_key("k"))).unwrap();
+    assert_eq!([&alone, &shared, &resumed].map(read_one), [1, 1, 0]);
     server.catch_up();
-    assert_eq!([&alone, &shared, &resumed].map(events), [300 - 128, 10, 10]);
-    assert!(!server.round(&Budget::default()).is_urgent);
+    server.compact(301);
+    assert_eq!([&alone, &shared, &resumed].map(events), [299, 299, 300]);
+}
+
+#[test]
+fn only_a_round_for_a_lone_watcher_that_was_synced_is_urgent() {
+    for (start, watchers, is_urgent) in [(0, 1, true), (0, 2, false), (2, 1, false)] {
+        let mut server = Server::new();
+        server.hub.set_reserve(1 << 20);
+        put_kilobytes(&server, 1);
+        let stream = watching(&server, &from(start, watch_key("k")));
+        for _ in 1..watchers {
+            stream.create(&watch_key("other")).unwrap();
+        }
+        put_kilobytes(&server, 300);
+        drain(&stream);
+        assert_eq!(server.round(&Budget::default()).is_urgent, is_urgent, "{start} {watchers}");
+    }
 }
 
 #[test]
 fn a_synced_watcher_gets_no_reserve_while_its_neighbour_waits() {
     let server = Server::new();
+    let stream = watching(&server, &watch_key("k"));
+    put_kilobytes(&server, 9);
+    stream.create(&from(2, watch_key("k"))).unwrap();
+    server.hub.set_reserve(1 << 20);
+    put_kilobytes(&server, 20);
+    assert_eq!(events(&stream), 9);
+}
+
+#[test]
+fn creations_and_cancellations_do_not_wait_behind_the_reserve() {
+    let server = Server::new();
+    server.hub.set_reserve(1 << 20);
+    let stream = watching(&server, &watch_key("k"));
+    stream.create(&watch_key("other")).unwrap();
+    drain(&stream);
+    put_kilobytes(&server, 100);
+    server.put("other", "v");
+    stream.create(&watch_key("new")).unwrap();
+    stream.cancel(0);
+    let seen = lines(&stream);
+    assert!(seen.len() < 15, "{} responses", seen.len());
+    assert_eq!(seen[seen.len() - 3..], ["2@102 created", "0@102 canceled", "1@102 +other=v:102"]);
+    assert_eq!(server.hub.counters().pending_events, 0);
+}
+
+#[test]
+fn a_creation_does_not_overtake_progress_of_the_whole_stream() {
+    let server = Server::new();
     server.hub.set_reserve(1 << 20);
     let stream = watching(&server, &watch_key("k"));
     put_kilobytes(&server, 20);
+    stream.progress();
     stream.create(&from(2, watch_key("k"))).unwrap();
-    put_kilobytes(&server, 20);
-    assert_eq!(events(&stream), 20);
+    assert_eq!(lines(&stream)[20..], ["-1@21", "1@21 created"]);
 }
 
 #[test]

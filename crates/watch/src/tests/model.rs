@@ -338,7 +338,7 @@ impl World {
         for client in &self.clients {
             assert!(client.expected.is_empty(), "seed {}: unanswered", self.seed);
             for watched in client.watchers.values().filter(|watched| !watched.compacted) {
-                let missing = watched.matching(&changes, current);
+                let missing = watched.missing(&changes, current);
                 assert!(missing.is_empty(), "seed {}: {watched:?} misses {missing:?}", self.seed);
             }
             let told =
@@ -406,7 +406,7 @@ impl Client {
                 assert!(!watched.compacted && watched.partial.is_empty());
                 assert!(revision >= watched.request.start_revision, "seed {}", check.seed);
                 assert!(revision >= watched.header, "seed {}", check.seed);
-                let missing = watched.matching(&check.changes, revision);
+                let missing = watched.missing(&check.changes, revision);
                 assert!(missing.is_empty(), "seed {}: too early for {missing:?}", check.seed);
                 watched.seen = watched.seen.max(revision);
                 watched.header = revision;
@@ -464,6 +464,18 @@ impl Watched {
         };
         let begin = changes.partition_point(|change| change.revision.main < next);
         changes[begin..].iter().map(|change| &**change).filter(wanted).collect()
+    }
+
+    /// The changes up to a revision that the watcher still lacks. If a revision changes a key twice, a compaction at that
+    /// revision removes the first change without canceling the watcher, as in etcd.
+    fn missing<'a>(&self, changes: &'a [Arc<Change>], upto: i64) -> Vec<&'a Change> {
+        let is_replaced = |change: &Change| {
+            let mut same = changes.iter().filter(|it| it.revision.main == change.revision.main);
+            same.any(|it| it.key == change.key && it.revision.sub > change.revision.sub)
+        };
+        let mut missing = self.matching(changes, upto);
+        missing.retain(|change| !(change.pruned && is_replaced(change)));
+        missing
     }
 
     fn holds(&self, key: &str) -> bool {

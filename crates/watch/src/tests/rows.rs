@@ -433,6 +433,30 @@ fn a_progress_request_is_not_answered_while_an_id_canceled_by_compaction_is_take
     assert_eq!(lines(&stream), ["1@3 canceled", "-1@3"]);
 }
 
+#[test]
+fn a_deferred_compacted_watcher_is_silent_until_it_is_reported_and_delays_no_other() {
+    let server = Server::new();
+    server.put("a", "2");
+    server.compact(server.put("a", "3"));
+    let stream = server.open();
+    stream.defer_compacted();
+    stream.create(&watch_key("a")).expect("created");
+    assert!(!stream.has_unreported());
+    let compacted = WatchCreateRequest { progress_notify: true, ..from(2, watch_key("a")) };
+    stream.create(&compacted).expect("created");
+    stream.create(&compacted).expect("created");
+    stream.cancel(2);
+    server.put("a", "4");
+    stream.progress();
+    stream.progress_tick();
+    stream.notify_progress(usize::MAX);
+    assert_eq!(lines(&stream)[1..], ["1@3 created", "2@3 created", "2@3 canceled", "0@4 +a=4:4"]);
+    assert!(stream.has_unreported());
+    stream.report_compacted();
+    stream.report_compacted();
+    assert_eq!(lines(&stream), ["1@0 canceled compacted=3"]);
+}
+
 /// etcd issue 15220.
 #[test]
 fn progress_stands_behind_the_events_it_vouches_for() {

@@ -91,6 +91,20 @@ fn answers_from_the_shelf_and_from_the_disk_equal_those_of_an_outbox() {
 }
 
 #[test]
+fn a_creation_that_passes_the_reserve_does_not_separate_fragments() {
+    let (mut server, _) = server(0);
+    server.hub.set_reserve(1 << 20);
+    let stream = server.hub.open_stream_with_spill(Limits { outbox_bytes: 10_000, ..LIMITS });
+    stream.create(&WatchCreateRequest { fragment: true, ..watch_range("a", "z") }).unwrap();
+    put_large(&mut server, &["a", "b", "c"]);
+    put_large(&mut server, &["d", "e", "f"]);
+    stream.create(&watch_key("new")).unwrap();
+    let responses = read_all(&stream, usize::MAX).unwrap();
+    let seen: Vec<_> = responses.iter().map(|it| (it.watch_id, it.fragment)).collect();
+    assert_eq!(seen[1..], [(0, true), (0, false), (1, false), (0, true), (0, false)]);
+}
+
+#[test]
 fn many_clients_that_read_the_same_events_need_no_disk() {
     let (mut server, space) = server(1);
     let streams = [(); 10].map(|()| watching(&server, &watch_range("a", "z")));

@@ -1,0 +1,43 @@
+//! Delays the cancellation of a watcher whose start revision is compacted.
+//!
+//! etcd finds such watchers in a loop that runs every 100 ms. Some clients repeat the watch without a pause, and only
+//! that delay keeps them from spinning. The other responses of the stream do not wait.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use etched_watch::Stream;
+use tokio::task::JoinHandle;
+
+const PERIOD_MILLIS: u32 = 100;
+
+/// The timer of one stream. It runs on after the client has ended its requests, but does not keep the stream open.
+pub(super) struct CompactedTimer(Option<JoinHandle<()>>);
+
+impl CompactedTimer {
+    pub(super) fn new(stream: &Stream) -> Self {
+        stream.defer_compacted();
+        Self(None)
+    }
+
+    /// Called after a watcher was created.
+    pub(super) fn start_if_needed(&mut self, stream: &Arc<Stream>) {
+        // The task runs on this thread, so one that has not finished will report the new watcher too.
+        if self.0.as_ref().is_none_or(JoinHandle::is_finished) && stream.has_unreported() {
+            let stream = Arc::downgrade(stream);
+            self.0 = Some(tokio::task::spawn_local(async move {
+                tokio::time::sleep(until_next_period()).await;
+                if let Some(stream) = stream.upgrade() {
+                    stream.report_compacted();
+                }
+            }));
+        }
+    }
+}
+
+/// All streams share the periods, so a client gains nothing by opening a new stream, and a single watch waits half a
+/// period on average.
+fn until_next_period() -> Duration {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Duration::from_millis((PERIOD_MILLIS - now.subsec_millis() % PERIOD_MILLIS).into())
+}
