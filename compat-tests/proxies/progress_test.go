@@ -6,7 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -106,4 +108,23 @@ func lowest(revisions map[int64]int64) int64 {
 		lowest = min(lowest, revision)
 	}
 	return lowest
+}
+
+// The proxy shares one watch among its clients. So it must not get the notifications that follow a progress request.
+func TestAProgressRequestBringsNoNotificationsToOtherClientsOfTheProxy(t *testing.T) {
+	t.Parallel()
+	proxy := before(t, Start(t, Etched))
+	requester := connect(t, proxy.Address)
+	requested := createdWatch(t, requester, "k", clientv3.WithProgressNotify())
+	silent := createdWatch(t, connect(t, proxy.Address), "k", clientv3.WithProgressNotify())
+	putUntilShared(t, proxy, requester, "k", 1, requested, silent)
+	for range 20 {
+		require.NoError(t, requester.RequestProgress(soon(t)))
+		progress := <-requested
+		require.True(t, progress.IsProgressNotify())
+		put(t, requester, "other", "v")
+		put(t, requester, "k", "v")
+		require.Len(t, (<-silent).Events, 1)
+		require.Len(t, (<-requested).Events, 1)
+	}
 }
