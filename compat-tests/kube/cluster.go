@@ -37,8 +37,9 @@ type Options struct {
 	Flags []string
 	// StoreFlags are those of the store.
 	StoreFlags []string
-	// Members of the store, if it is a cluster. The apiservers know only the first one.
-	Members int
+	// Members of the store, if it is a cluster. The apiservers know only the first one, unless AllEndpoints is set.
+	Members      int
+	AllEndpoints bool
 }
 
 // Cluster is a store with the apiservers on it.
@@ -163,6 +164,12 @@ func (c *Cluster) towardsStore() []string {
 			"--etcd-certfile=" + c.client.CertFile, "--etcd-keyfile=" + c.client.KeyFile}
 	case c.refusing != nil:
 		return []string{"--etcd-servers=http://" + c.refusing.address}
+	case c.options.AllEndpoints:
+		var urls []string
+		for _, member := range c.Members {
+			urls = append(urls, member.URL())
+		}
+		return []string{"--etcd-servers=" + strings.Join(urls, ",")}
 	default:
 		return []string{"--etcd-servers=http://" + c.Store.Client}
 	}

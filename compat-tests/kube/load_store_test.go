@@ -205,8 +205,9 @@ func (l *loaded) overwrite() phaseResult {
 	return phaseResult{latencies: l.rewrite(podsPrefix, scaled(loadPods), 0)}
 }
 
-// storm has clients that, all at once, list everything and then watch everything, while Leases are written.
-func (l *loaded) storm() phaseResult {
+// storm has clients that, all at once, list everything and then watch everything, while Leases are written. From 1.38
+// on, the apiserver watches without previous values.
+func (l *loaded) storm(prevKV bool) phaseResult {
 	writes := int(float64(scaled(stormWrites)) * stormFor.Seconds())
 	var group sync.WaitGroup
 	var listing sync.WaitGroup
@@ -216,7 +217,7 @@ func (l *loaded) storm() phaseResult {
 		conn := l.Cluster.Store.Dial(l.T)
 		listing.Add(1)
 		group.Go(func() {
-			err := follow(l.T.Context(), pb.NewKVClient(conn), pb.NewWatchClient(conn), writes, &bytes, listing.Done)
+			err := follow(l.T.Context(), pb.NewKVClient(conn), pb.NewWatchClient(conn), prevKV, writes, &bytes, listing.Done)
 			if err != nil {
 				l.Error(err)
 			}
@@ -232,7 +233,7 @@ func (l *loaded) storm() phaseResult {
 }
 
 // follow lists and watches everything until so many changes of leases have come, each in its order.
-func follow(ctx context.Context, store pb.KVClient, watches pb.WatchClient, changes int, size *atomic.Int64, listed func()) error {
+func follow(ctx context.Context, store pb.KVClient, watches pb.WatchClient, prevKV bool, changes int, size *atomic.Int64, listed func()) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watch, err := watches.Watch(ctx)
@@ -242,7 +243,7 @@ func follow(ctx context.Context, store pb.KVClient, watches pb.WatchClient, chan
 		size.Add(int64(all.bytes))
 		if err == nil {
 			err = watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-				Key: []byte(defaultPrefix), RangeEnd: prefixEnd(defaultPrefix), StartRevision: all.revision + 1, PrevKv: true, ProgressNotify: true}}})
+				Key: []byte(defaultPrefix), RangeEnd: prefixEnd(defaultPrefix), StartRevision: all.revision + 1, PrevKv: prevKV, ProgressNotify: true}}})
 		}
 	}
 	if err == nil {
