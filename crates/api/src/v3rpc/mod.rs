@@ -31,6 +31,8 @@ mod tonic_adapter;
 mod traced;
 mod watch;
 mod watch_chunks;
+mod watch_compacted;
+mod watch_progress;
 mod watch_spilled;
 mod whole_response;
 mod write;

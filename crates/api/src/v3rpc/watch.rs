@@ -37,6 +37,8 @@ use super::call::redirect::{self, WatchMove};
 use super::call::{Call, decode_streamed};
 use super::intake;
 use super::watch_chunks::Chunks;
+use super::watch_compacted::CompactedTimer;
+use super::watch_progress::ProgressWindow;
 use super::watch_spilled::SpillableMessage;
 use crate::state::Api;
 use etched_net::grpc::{
@@ -75,7 +77,8 @@ pub(super) fn watch(
     let reader = call.reader(request);
     let watching = call.guard.on_watch_stream(&stream);
     let (api, own) = (Arc::clone(&shared), Arc::clone(&stream));
-    let requests = handle_requests(api, call.origin, credentials, reader, own, watching);
+    let window = ProgressWindow::new(&shared, ordered_progress.is_some());
+    let requests = handle_requests(api, call.origin, credentials, reader, own, watching, window);
     let ticker = tick(Arc::clone(&shared.member), Arc::clone(&stream));
     let (encoding, deadline, ending) = (call.encoding, call.deadline, call.guard);
     let replies = WatchResponses {
@@ -107,8 +110,10 @@ async fn handle_requests(
     mut reader: MessageReader,
     stream: Arc<Stream>,
     watching: super::call_guard::WatchAudit,
+    mut window: ProgressWindow,
 ) -> Result<(), Status> {
     let mut has_caught_up = false;
+    let mut compacted = CompactedTimer::new(&stream);
     while let Some(body) = intake::next(&shared, origin, &mut reader).await? {
         shared.record_received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
@@ -134,12 +139,13 @@ async fn handle_requests(
                         stream.refuse(&watch_refusal(refused));
                     }
                 }
+                compacted.start_if_needed(&stream);
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 stream.cancel(cancel.watch_id);
                 spans::watch_canceled(cancel.watch_id);
             }
-            Some(RequestUnion::ProgressRequest(_)) => stream.progress(),
+            Some(RequestUnion::ProgressRequest(_)) => window.on_request(&shared, &stream),
             None => {}
         }
     }
