@@ -23,7 +23,7 @@ pub struct ClientUrl {
 /// # Errors
 /// Neither service has a record; the text is etcd's.
 pub async fn find_client_urls(domain: &str, suffix: &str) -> Result<Vec<ClientUrl>, String> {
-    let names = NameServers::from_system_config()?;
+    let names = NameServers::from_system_config();
     let dash = if suffix.is_empty() { "" } else { "-" };
     let [tls, plain] =
         SERVICES.map(|(_, service)| format!("_{service}{dash}{suffix}._tcp.{domain}"));

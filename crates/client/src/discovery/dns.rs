@@ -13,21 +13,17 @@
 //! cluster knows its members, and a record without an address can be an old one. Then it is left out, as in etcd.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::IpAddr;
+use std::sync::Arc;
 
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{NameServerConfig, ResolverConfig, ResolverOpts};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::{DnsError, NetError};
-use hickory_resolver::proto::rr::{IntoName as _, Name, RData};
-use hickory_resolver::system_conf::read_system_conf;
+use hickory_resolver::proto::rr::{RData, RecordType};
 use tokio::task::JoinSet;
+
+use super::resolv_conf::{Hosts, ResolvConf};
+use super::resolver::{self, LookupError};
 
 /// Schemes, and the services that list the members with URLs of this scheme.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
-/// Port of the name servers in `/etc/resolv.conf`.
-const DNS_PORT: u16 = 53;
 
 /// The domain that lists the members, and this member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +48,7 @@ pub fn find_members(wanted: &DnsDiscovery) -> Result<Vec<String>, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_io().enable_time().build().map_err(|error| error.to_string())?;
     runtime.block_on(async {
-        SrvLookup::new(wanted, &NameServers::from_system_config()?).await?.members()
+        SrvLookup::new(wanted, &NameServers::from_system_config()).await?.members()
     })
 }
 
@@ -219,84 +215,14 @@ pub struct SrvRecord {
     pub weight: u16,
 }
 
-/// The name servers of this machine and its hosts file.
-#[derive(Clone)]
+/// The name servers of this machine.
 pub(super) struct NameServers {
-    /// One for each server. A resolver with several servers has one timeout for all, and stops when one refuses.
-    resolvers: Vec<TokioResolver>,
-    /// How often each server is asked.
-    attempts: usize,
-    /// Domains that complete a name.
-    search: Vec<Name>,
-    /// A name with fewer dots is tried with the search list first.
-    ndots: usize,
-    /// Addresses of the servers, for errors.
-    servers: String,
+    conf: Arc<ResolvConf>,
 }
 
 impl NameServers {
-    /// Servers, search list, attempts and timeouts are those of `/etc/resolv.conf`.
-    pub(super) fn from_system_config() -> Result<Self, String> {
-        let (config, mut options) = read_system_conf().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot use /etc/resolv.conf; asking the name server on localhost");
-            let local = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-            let local = local.map(NameServerConfig::udp_and_tcp).to_vec();
-            (ResolverConfig::from_name_servers(local), ResolverOpts::default())
-        });
-        // A resolver must not repeat a question before the other servers were asked.
-        let attempts = std::mem::take(&mut options.attempts).max(1);
-        let (mut resolvers, mut servers) = (Vec::new(), Vec::new());
-        for server in config.name_servers() {
-            let single = ResolverConfig::from_name_servers(vec![server.clone()]);
-            let builder =
-                TokioResolver::builder_with_config(single, TokioRuntimeProvider::default());
-            let resolver = builder.with_options(options.clone()).build();
-            resolvers.push(resolver.map_err(|error| error.to_string())?);
-            servers.push(SocketAddr::new(server.ip, DNS_PORT).to_string());
-        }
-        let domain = config.domain().filter(|&domain| !config.search().contains(domain));
-        let search = domain.into_iter().chain(config.search()).cloned().collect();
-        Ok(Self { resolvers, attempts, search, ndots: options.ndots, servers: servers.join(",") })
-    }
-
-    /// The complete names that a name may mean, in the order in which they are tried. A resolver with its own search list
-    /// reports only the last error, which would hide that its server has failed for an earlier name.
-    fn complete_names(&self, mut name: Name) -> Vec<Name> {
-        if name.is_fqdn() {
-            return vec![name];
-        }
-        let complete = |domain: &Name| name.clone().append_domain(domain).ok();
-        let mut names: Vec<Name> = self.search.iter().filter_map(complete).collect();
-        let is_first = usize::from(name.num_labels()) > self.ndots || name.is_localhost();
-        let position = if is_first { 0 } else { names.len() };
-        name.set_fqdn(true);
-        names.insert(position, name);
-        names.dedup();
-        names
-    }
-
-    /// Asks one server after the other, as Go does, until one has the records or says that there are none.
-    async fn ask_in_order<T, F: Future<Output = Result<T, NetError>>>(
-        &self,
-        name: &str,
-        ask: impl Fn(TokioResolver, Name) -> F,
-    ) -> Result<T, NetError> {
-        let mut failure = NetError::NoConnections;
-        let names = self.complete_names(name.into_name()?);
-        'names: for name in names {
-            for _ in 0..self.attempts {
-                for resolver in &self.resolvers {
-                    match ask(resolver.clone(), name.clone()).await {
-                        Ok(found) => return Ok(found),
-                        Err(error) => failure = error,
-                    }
-                    if failure.is_no_records_found() {
-                        continue 'names;
-                    }
-                }
-            }
-        }
-        Err(failure)
+    pub(super) fn from_system_config() -> Self {
+        Self { conf: Arc::new(ResolvConf::from_system()) }
     }
 
     /// Hosts and ports of the SRV records, in an order that is the same for all members.
@@ -310,13 +236,10 @@ impl NameServers {
 
     /// The SRV records of a name, at least one, in the order of [`SrvRecord`].
     pub(super) async fn services(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
-        let ask =
-            |resolver: TokioResolver, name: Name| async move { resolver.srv_lookup(name).await };
-        let found = self.ask_in_order(name, ask).await;
-        let found = found.map_err(|error| lookup_error(name, &self.servers, &error))?;
+        let found = resolver::lookup(&self.conf, name, RecordType::SRV, None).await;
         let mut records = Vec::new();
-        for record in found.answers() {
-            if let RData::SRV(srv) = &record.data {
+        for record in found.map_err(|error| error.describe(name))? {
+            if let RData::SRV(srv) = record {
                 // The ids of members depend on the spelling of their URLs, so the case stays.
                 let target = srv.target.to_ascii();
                 let host = target.strip_suffix('.').unwrap_or(&target).to_owned();
@@ -328,7 +251,7 @@ impl NameServers {
         // The target "." says that the service does not exist.
         records.retain(|record| !record.host.is_empty());
         if records.is_empty() {
-            return Err(format!("lookup {name} on {}: no such host", self.servers));
+            return Err(LookupError::no_such_host(&self.conf).describe(name));
         }
         Ok(records)
     }
@@ -336,38 +259,26 @@ impl NameServers {
     /// Looks up all hosts at once, by the names beside them. A response with records has at most 64 KiB, which limits
     /// the number of hosts.
     async fn addresses(&self, hosts: BTreeMap<String, String>) -> Addresses {
+        let file = Hosts::from_system();
         let mut tasks = JoinSet::new();
         for (host, name) in hosts {
-            let names = self.clone();
+            let known =
+                host.parse().map_or_else(|_| file.addresses(&host), |address| vec![address]);
+            let conf = Arc::clone(&self.conf);
             tasks.spawn(async move {
-                if let Ok(address) = host.parse() {
-                    return (host, Ok(vec![address]));
+                if !known.is_empty() {
+                    return (host, Ok(known));
                 }
-                let ask = |resolver: TokioResolver, name: Name| async move {
-                    resolver.lookup_ip(name).await
+                let found = resolver::lookup(&conf, &name, RecordType::A, Some(RecordType::AAAA));
+                let found = match found.await {
+                    Ok(records) => Ok(records.iter().filter_map(RData::ip_addr).collect()),
+                    Err(error) => Err(error.describe(&host)),
                 };
-                let found = names.ask_in_order(&name, ask).await;
-                let found = found.map(|found| found.iter().collect());
-                let found = found.map_err(|error| lookup_error(&host, &names.servers, &error));
                 (host, found)
             });
         }
         tasks.join_all().await.into_iter().collect()
     }
-}
-
-/// A failed look-up in the words of Go, which are etcd's.
-fn lookup_error(name: &str, servers: &str, error: &NetError) -> String {
-    let reason = match error {
-        NetError::Dns(DnsError::NoRecordsFound(_)) => "no such host".to_owned(),
-        NetError::Dns(_) => "server misbehaving".to_owned(),
-        NetError::Timeout => "i/o timeout".to_owned(),
-        NetError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            "connection refused".to_owned()
-        }
-        error => error.to_string(),
-    };
-    format!("lookup {name} on {servers}: {reason}")
 }
 
 #[cfg(test)]

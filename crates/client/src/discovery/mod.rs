@@ -2,3 +2,5 @@
 
 pub mod clients;
 pub mod dns;
+mod resolv_conf;
+mod resolver;

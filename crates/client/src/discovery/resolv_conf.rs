@@ -1,0 +1,169 @@
+//! Reads `/etc/resolv.conf` and `/etc/hosts` as Go's resolver does, so that etched asks the same questions as etcd.
+//!
+//! Unknown or invalid lines are ignored, and a missing file means the defaults.
+
+use std::io::Read as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::time::Duration;
+
+const DNS_PORT: u16 = 53;
+/// Bytes of each file that are read. The rest is ignored.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+const NDOTS_MAX: u32 = 15;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ResolvConf {
+    /// At least one.
+    pub(super) servers: Vec<SocketAddr>,
+    /// How often each server is asked; at least once.
+    pub(super) attempts: u32,
+    /// The time for one exchange with one server.
+    pub(super) timeout: Duration,
+    pub(super) only_tcp: bool,
+    /// Domains that complete a name, without a final dot.
+    search: Vec<String>,
+    /// A name with fewer dots is tried with the search list first.
+    ndots: u32,
+}
+
+impl ResolvConf {
+    pub(super) fn from_system() -> Self {
+        let system = rustix::system::uname();
+        Self::parse(&read("/etc/resolv.conf"), &system.nodename().to_string_lossy())
+    }
+
+    fn parse(text: &str, hostname: &str) -> Self {
+        let mut conf = Self {
+            servers: Vec::new(),
+            attempts: 2,
+            timeout: Duration::from_secs(5),
+            only_tcp: false,
+            search: Vec::new(),
+            ndots: 1,
+        };
+        for line in text.lines() {
+            match line.split_ascii_whitespace().collect::<Vec<_>>().as_slice() {
+                ["nameserver", address, ..] => conf.servers.extend(server_address(address)),
+                ["domain", domain, ..] => conf.search = vec![without_root(domain)],
+                ["search", domains @ ..] => {
+                    let domains = domains.iter().filter(|domain| **domain != ".");
+                    conf.search = domains.copied().map(without_root).collect();
+                }
+                ["options", options @ ..] => options.iter().for_each(|option| conf.set(option)),
+                _ => {}
+            }
+        }
+        if conf.servers.is_empty() {
+            let local = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+            conf.servers.extend(local.map(|address| SocketAddr::new(address, DNS_PORT)));
+        }
+        if conf.search.is_empty() {
+            conf.search.extend(hostname.split_once('.').map(|(_, domain)| without_root(domain)));
+        }
+        // `domain .` only prevents the use of the host's domain.
+        conf.search.retain(|domain| !domain.is_empty());
+        conf
+    }
+
+    fn set(&mut self, option: &str) {
+        let (name, value) = option.split_once(':').unwrap_or((option, ""));
+        let digits = value.split(|letter: char| !letter.is_ascii_digit()).next();
+        let number: u32 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+        match (name, option.contains(':')) {
+            ("ndots", true) => self.ndots = number.min(NDOTS_MAX),
+            ("timeout", true) => self.timeout = Duration::from_secs(number.max(1).into()),
+            ("attempts", true) => self.attempts = number.max(1),
+            ("use-vc" | "usevc" | "tcp", false) => self.only_tcp = true,
+            _ => {}
+        }
+    }
+
+    /// The absolute names that a name may mean, in the order in which they are tried.
+    pub(super) fn absolute_names(&self, name: &str) -> Vec<String> {
+        if name.ends_with('.') {
+            return vec![name.to_owned()];
+        }
+        let mut names: Vec<_> =
+            self.search.iter().map(|domain| format!("{name}.{domain}.")).collect();
+        let is_first = name.matches('.').count() >= self.ndots as usize;
+        names.insert(if is_first { 0 } else { names.len() }, format!("{name}."));
+        names
+    }
+}
+
+/// The text of `/etc/hosts`.
+pub(super) struct Hosts(String);
+
+impl Hosts {
+    pub(super) fn from_system() -> Self {
+        Self(read("/etc/hosts"))
+    }
+
+    pub(super) fn addresses(&self, name: &str) -> Vec<IpAddr> {
+        let name = name.trim_end_matches('.');
+        let address = |line: &str| {
+            let mut words = line.split('#').next()?.split_ascii_whitespace();
+            let address: IpAddr = words.next()?.parse().ok()?;
+            let is_listed = words.any(|word| word.trim_end_matches('.').eq_ignore_ascii_case(name));
+            is_listed.then(|| address.to_canonical())
+        };
+        self.0.lines().filter_map(address).collect()
+    }
+}
+
+fn read(path: &str) -> String {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path);
+    if let Err(error) = file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
+        tracing::warn!(path, %error, "cannot read a file of the resolver; using the defaults");
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn without_root(domain: &str) -> String {
+    domain.strip_suffix('.').unwrap_or(domain).to_owned()
+}
+
+/// Only an address is allowed. It may have a zone, as in `fe80::1%eth0`, which the C library translates.
+fn server_address(text: &str) -> Option<SocketAddr> {
+    text.split('%').next()?.parse::<IpAddr>().ok()?;
+    (text, DNS_PORT).to_socket_addrs().ok()?.next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_search_list_counts_and_without_one_the_domain_of_the_host() {
+        for (text, expected) in [
+            ("", vec!["a.host.test.", "a."]),
+            ("search one two.\n", vec!["a.one.", "a.two.", "a."]),
+            ("search one\ndomain my_two\n# search three\n", vec!["a.my_two.", "a."]),
+            ("domain one\nsearch two\noptions ndots:0\n", vec!["a.", "a.two."]),
+            ("search .\n", vec!["a.host.test.", "a."]),
+            ("domain .\n", vec!["a."]),
+        ] {
+            let conf = ResolvConf::parse(text, "h.host.test");
+            assert_eq!(conf.absolute_names("a"), expected, "{text:?}");
+            assert_eq!(conf.absolute_names("a."), ["a."]);
+        }
+    }
+
+    #[test]
+    fn invalid_options_and_servers_leave_a_usable_resolver() {
+        let text = "nameserver localhost\noptions timeout:0 attempts:-1 ndots:99 rotate tcp\n";
+        let conf = ResolvConf::parse(text, "h");
+        assert_eq!(conf.servers, ResolvConf::parse("", "h").servers);
+        assert_eq!((conf.timeout.as_secs(), conf.attempts, conf.ndots), (1, 1, 15));
+        assert!(conf.only_tcp);
+    }
+
+    #[test]
+    fn a_host_has_the_address_of_each_line_that_lists_it() {
+        let hosts = Hosts("192.0.2.1 b A.test # c\n#192.0.2.2 a.test\n::1\ta.test.\n".to_owned());
+        let expected = [IpAddr::from([192, 0, 2, 1]), Ipv6Addr::LOCALHOST.into()];
+        assert_eq!(hosts.addresses("a.test."), expected);
+        assert!(hosts.addresses("c").is_empty());
+    }
+}
