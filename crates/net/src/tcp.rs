@@ -85,12 +85,17 @@ pub fn set_keepalive(stream: &TcpStream) -> Result<(), Errno> {
     set_socket_keepalive(stream, true)
 }
 
-/// `localhost` is its IPv4 address, as in Go. An empty host means all addresses.
+/// As in Go, `localhost` and an IPv4-mapped IPv6 address mean their IPv4 addresses. An empty host means all addresses.
 fn resolve(name: &str) -> io::Result<SocketAddr> {
     if let Some(port) = name.strip_prefix(':').and_then(|port| port.parse().ok()) {
         return Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
     }
-    let mut addresses: Vec<SocketAddr> = name.to_socket_addrs()?.collect();
+    // Other IPv6 addresses must keep their zone.
+    let unmapped = |address: SocketAddr| match canonical(address) {
+        SocketAddr::V6(_) => address,
+        version_4 => version_4,
+    };
+    let mut addresses: Vec<SocketAddr> = name.to_socket_addrs()?.map(unmapped).collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
     Ok(*addresses.first().ok_or(io::ErrorKind::AddrNotAvailable)?)
 }
@@ -123,6 +128,14 @@ mod tests {
 
     fn port(listener: &TcpListener) -> u16 {
         listener.local_addr().expect("bound").port()
+    }
+
+    #[tokio::test]
+    async fn a_mapped_address_listens_on_its_ipv4_address() {
+        for name in ["[::ffff:127.0.0.1]:0", "[::ffff:7f00:1]:0"] {
+            let listener = bind(name, false).expect(name);
+            assert_eq!(listener.local_addr().expect("bound").ip(), Ipv4Addr::LOCALHOST);
+        }
     }
 
     #[tokio::test]
