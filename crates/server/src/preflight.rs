@@ -47,6 +47,42 @@ pub fn refused_certificates(config: &Config) -> Vec<String> {
     refused
 }
 
+/// Why etched would reject the certificate of every client, although etcd accepts them.
+fn client_lockout(config: &Config) -> Option<String> {
+    let addresses = [&config.client, &config.client_http];
+    let info = &config.client_tls.info;
+    if info.is_empty() || !addresses.into_iter().flatten().any(|address| address.secure) {
+        return None;
+    }
+    Some(format!("TLS for clients: {}", etched_tls::unsupported_authorities(info)?))
+}
+
+/// Why members that run etched could not connect to each other with TLS, although members of etcd can.
+fn member_lockouts<'a>(config: &Config, members: impl Iterator<Item = &'a Member>) -> Vec<String> {
+    let is_unreachable = |url: &String| {
+        let host = url.strip_prefix("https://").and_then(|address| address.rsplit_once(':'));
+        host.is_some_and(|(host, _)| {
+            !host.starts_with('[') && !etched_tls::is_valid_server_name(host)
+        })
+    };
+    let mut reasons: Vec<String> = members
+        .filter(|member| member.peer_urls.iter().all(is_unreachable))
+        .filter_map(|member| member.peer_urls.first())
+        .map(|url| {
+            format!(
+                "TLS for members: the host of {url:?} is not a valid DNS name. etcd accepts that; \
+                 change the URL with etcdctl member update before the move"
+            )
+        })
+        .collect();
+    let info = &config.peer_tls.info;
+    if !info.is_empty() && config.peer.iter().any(|address| address.secure) {
+        let lockout = etched_tls::unsupported_member_chain(info);
+        reasons.extend(lockout.map(|lockout| format!("TLS for members: {lockout}")));
+    }
+    reasons
+}
+
 fn missing_certificate(config: &Config) -> Option<String> {
     let for_clients = [&config.client, &config.client_http, &config.metrics];
     let sides = for_clients.into_iter().map(|addresses| (addresses, &config.client_tls));
@@ -99,6 +135,10 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
         return verdict;
     };
     verdict.refused = refused_certificates(config);
+    verdict.refused.extend(client_lockout(config));
+    if cluster.members.len() > 1 && !config.force_new_cluster {
+        verdict.refused.extend(member_lockouts(config, cluster.members.values()));
+    }
     if cluster.members.len() < 2 || cluster.version_at_least(3, 7) || config.force_new_cluster {
         return verdict;
     }

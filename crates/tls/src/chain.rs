@@ -1,34 +1,22 @@
 //! Checks that a trusted CA has signed the certificate of a client or of a server.
 //!
 //! ```text
-//! leaf in the CA file itself? ──yes──> valid now, for this purpose
-//!        └─no──> webpki: path, signatures, constraints, purpose
-//!                  + extensions, policies, key usage of each issuer, and what the root allows
+//! leaf ──> in the CA file itself? ──yes──────────────────────────────────┐
+//!            └─no──> search for issuers: signature, time, path length ──> whole chain: policies, usages, name constraints
 //! ```
-//! Go's rules are etcd's. Where webpki is stricter (RSA from 2048 bits) it stays so and COMPAT.md says
-//! it; where Go is stricter, what webpki leaves out is looked at here. Some certificates are rewritten first, see
-//! [`NormalizedChain`]. Host names are not compared here.
+//! The rules are Go's, and so etcd's, apart from [`OnlyInGo`](crate::x509::rejection::OnlyInGo). The search is depth-first,
+//! tries trusted CAs before those that were sent, and ends with the first valid chain. Host names are not compared here.
 
-use std::cell::Cell;
-use std::sync::Arc;
-use std::time::Duration;
+use rustls::pki_types::{CertificateDer, UnixTime};
 
-use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
-use rustls::{CertificateError, Error as RustlsError, OtherError};
-use webpki::{
-    EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage,
-    RequiredEkuNotFoundContext, VerifiedPath,
-};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
-use x509_parser::time::ASN1Time;
+use crate::roots::Roots;
+use crate::x509::certificate::Certificate;
+use crate::x509::key::Algorithms;
+use crate::x509::rejection::Rejection;
+use crate::x509::{constraints, extensions, policies};
 
-use crate::converted::NormalizedChain;
-use crate::go_errors::bad_certificate;
-use crate::roots::{self, Roots};
-use crate::{extensions, policies};
-
-/// The OID of `anyExtendedKeyUsage`.
-const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
+/// Issuers that one verification may try, as in Go. After that the chain is rejected. This also limits the recursion.
+const SIGNATURE_CHECKS_MAX: usize = 100;
 
 /// The side of a connection that shows a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,169 +33,162 @@ impl Purpose {
         }
     }
 
-    /// Whether the certificate has no extended key usage, or this one, or the one for anything.
-    pub(crate) fn is_allowed(self, parsed: &X509Certificate<'_>) -> bool {
-        match (parsed.extended_key_usage(), self) {
-            (Ok(None), _) => true,
-            (Ok(Some(usage)), Self::Client) => usage.value.any || usage.value.client_auth,
-            (Ok(Some(usage)), Self::Server) => usage.value.any || usage.value.server_auth,
-            (Err(_), _) => false,
-        }
+    pub(crate) fn is_allowed(self, certificate: &Certificate<'_>) -> bool {
+        certificate.extensions.allows_usage(match self {
+            Self::Client => extensions::CLIENT_AUTH,
+            Self::Server => extensions::SERVER_AUTH,
+        })
     }
+}
 
-    const fn usage(self) -> KeyUsage {
-        match self {
-            Self::Client => KeyUsage::client_auth(),
-            Self::Server => KeyUsage::server_auth(),
-        }
-    }
-
-    fn missing_usage_error(self) -> webpki::Error {
-        let context = RequiredEkuNotFoundContext { required: self.usage(), present: Vec::new() };
-        webpki::Error::RequiredEkuNotFoundContext(context)
-    }
+/// Seconds since 1970, as the dates of certificates have them.
+pub(crate) fn seconds(time: UnixTime) -> i64 {
+    i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
 pub(crate) fn verify(
     roots: &Roots,
-    leaf: &CertificateDer<'_>,
+    leaf_der: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     purpose: Purpose,
-    algorithms: &[&'static dyn SignatureVerificationAlgorithm],
+    algorithms: Algorithms<'_>,
     now: UnixTime,
-) -> Result<(), RustlsError> {
-    let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
-    extensions::check(&parsed).map_err(to_rustls_error)?;
-    if roots.contains(leaf) {
-        return verify_trusted_leaf(&parsed, purpose, now);
+) -> Result<(), Rejection> {
+    let leaf = parse_sent(leaf_der)?;
+    let mut sent = Vec::new();
+    for (position, der) in intermediates.iter().enumerate() {
+        if !intermediates[..position].contains(der) {
+            sent.push(parse_sent(der)?);
+        }
     }
-    let sent = NormalizedChain::new(std::iter::once(leaf).chain(intermediates));
-    let algorithms = sent.algorithms(algorithms);
-    let algorithms: Vec<_> = algorithms.iter().map(|one| one as _).collect();
-    let leaf = EndEntityCert::try_from(&sent.chain[0]).map_err(to_rustls_error)?;
-    // webpki has no error for this.
-    let has_invalid_policies = Cell::new(false);
-    let issuers = |path: &VerifiedPath<'_>| {
-        let issuers: Vec<_> = path.intermediate_certificates().rev().map(|ca| ca.der()).collect();
-        // Several certificates may have the name and the key of the anchor. One of them is enough.
-        let results =
-            roots.with_anchor(path.anchor()).map(|root| check_root(root, path, purpose, now));
-        let mut chain =
-            vec![results.reduce(Result::or).unwrap_or(Err(webpki::Error::UnknownIssuer))?];
-        for issuer in &issuers {
-            chain.push(check_intermediate(sent.as_signed(issuer).ok_or(webpki::Error::BadDer)?)?);
-        }
-        let signed = sent.as_signed(&sent.chain[0]).ok_or(webpki::Error::BadDer)?;
-        if signed.tbs_certificate.as_ref() != parsed.tbs_certificate.as_ref() {
-            return Err(webpki::Error::InvalidSignatureForPublicKey);
-        }
-        chain.push(signed);
-        if !policies::are_valid(&chain[1..]) {
-            has_invalid_policies.set(true);
-            return Err(webpki::Error::UnknownIssuer);
-        }
-        extensions::check_constrained_names(&chain)
+    let now = seconds(now);
+    leaf.check_critical()?;
+    leaf.fields.check_time(now)?;
+    leaf.key.check_supported()?;
+    let mut search = Search {
+        roots,
+        sent: &sent,
+        purpose,
+        algorithms,
+        now,
+        signature_checks_left: SIGNATURE_CHECKS_MAX,
+        comparisons_left: constraints::COMPARISONS_MAX,
     };
-    let (anchors, rest) = (roots.anchors(), &sent.chain[1..]);
-    let path =
-        leaf.verify_for_usage(&algorithms, anchors, rest, now, purpose, None, Some(&issuers));
-    path.map(drop).map_err(|error| match has_invalid_policies.get() {
-        true => bad_certificate("x509: no valid chains built: invalid policies".into()),
-        false => to_rustls_error(error),
-    })
+    if roots.contains(leaf_der) { search.check_chain(&[&leaf]) } else { search.extend(&[&leaf]) }
 }
 
-/// webpki treats a root as only a name and a key. Go checks the whole certificate, as it does for any other issuer.
-fn check_root<'a>(
-    root: &'a CertificateDer<'_>,
-    path: &VerifiedPath<'_>,
+/// Go's TLS library ends the handshake for each of these errors, even if no chain needs the certificate.
+fn parse_sent(der: &[u8]) -> Result<Certificate<'_>, Rejection> {
+    let certificate = Certificate::parse(der)?;
+    if certificate.key.is_oversized() {
+        certificate.key.check_supported()?;
+    }
+    Ok(certificate)
+}
+
+/// The state of one verification. Each chain begins with the leaf.
+struct Search<'a> {
+    roots: &'a Roots,
+    sent: &'a [Certificate<'a>],
     purpose: Purpose,
-    now: UnixTime,
-) -> Result<X509Certificate<'a>, webpki::Error> {
-    let (_, parsed) = X509Certificate::from_der(root).map_err(|_| webpki::Error::BadDer)?;
-    check_validity(&parsed, now)?;
-    let constraints = parsed.basic_constraints().ok().flatten();
-    let issuers_max = constraints.and_then(|constraints| constraints.value.path_len_constraint);
-    if issuers_max.is_some_and(|most| path.intermediate_certificates().count() > most as usize) {
-        return Err(webpki::Error::PathLenConstraintViolated);
-    }
-    if purpose.is_allowed(&parsed) { Ok(parsed) } else { Err(purpose.missing_usage_error()) }
+    algorithms: Algorithms<'a>,
+    now: i64,
+    signature_checks_left: usize,
+    comparisons_left: usize,
 }
 
-/// A certificate that the CA file names needs no signature, only to be valid and for the purpose.
-fn verify_trusted_leaf(
-    parsed: &X509Certificate<'_>,
-    purpose: Purpose,
-    now: UnixTime,
-) -> Result<(), RustlsError> {
-    check_time(parsed, now)?;
-    let unfit = || bad_certificate("x509: certificate specifies an incompatible key usage".into());
-    if purpose.is_allowed(parsed) { Ok(()) } else { Err(unfit()) }
-}
-
-/// Whether a certificate is valid now.
-pub(crate) fn check_time(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), RustlsError> {
-    check_validity(parsed, now).map_err(to_rustls_error)
-}
-
-fn check_validity(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), webpki::Error> {
-    let time_of = |time: ASN1Time| {
-        let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
-        UnixTime::since_unix_epoch(Duration::from_secs(seconds))
-    };
-    let validity = parsed.validity();
-    let (not_before, not_after) = (time_of(validity.not_before), time_of(validity.not_after));
-    if now < not_before {
-        return Err(webpki::Error::CertNotValidYet { time: now, not_before });
-    }
-    if now > not_after {
-        return Err(webpki::Error::CertExpired { time: now, not_after });
-    }
-    Ok(())
-}
-
-/// Checks the extensions and the key usage. Those of a root were checked when it was read.
-fn check_intermediate(parsed: X509Certificate<'_>) -> Result<X509Certificate<'_>, webpki::Error> {
-    extensions::check(&parsed)?;
-    if roots::may_sign_certificates(&parsed) {
-        Ok(parsed)
-    } else {
-        Err(webpki::Error::EndEntityUsedAsCa)
-    }
-}
-
-/// The rule of [`Purpose::is_allowed`], for webpki.
-impl ExtendedKeyUsageValidator for Purpose {
-    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        let mut none = true;
-        for usage in usages {
-            let oid = usage?.to_decoded_oid();
-            if self.usage().oid_values().eq(oid.iter().copied()) || oid == ANY_USAGE {
-                return Ok(());
+impl Search<'_> {
+    /// Succeeds if further issuers make `chain` complete and valid. Otherwise it returns the most specific reason.
+    fn extend(&mut self, chain: &[&Certificate<'_>]) -> Result<(), Rejection> {
+        let last = chain[chain.len() - 1];
+        let trusted: Vec<_> = self.roots.with_subject(last.fields.issuer).collect();
+        let roots = candidates(&trusted, last).map(|issuer| (issuer, true));
+        let intermediates = candidates(self.sent, last).map(|issuer| (issuer, false));
+        let mut reason = Rejection::UnknownAuthority;
+        for (issuer, is_root) in roots.chain(intermediates) {
+            let left = self.signature_checks_left.checked_sub(1);
+            self.signature_checks_left = left.ok_or(Rejection::TooManySignatureChecks)?;
+            let longer = [chain, &[issuer]].concat();
+            let result = self.check_issuer(chain, issuer, is_root).and_then(|()| match is_root {
+                true => self.check_chain(&longer),
+                false => self.extend(&longer),
+            });
+            match result {
+                Ok(()) => return Ok(()),
+                Err(other) if specificity(other) > specificity(reason) => reason = other,
+                Err(_) => {}
             }
-            none = false;
         }
-        if none { Ok(()) } else { Err(self.missing_usage_error()) }
+        Err(reason)
+    }
+
+    /// Checks that `issuer` has signed the last certificate of the chain, and was allowed to.
+    fn check_issuer(
+        &self,
+        chain: &[&Certificate<'_>],
+        issuer: &Certificate<'_>,
+        is_root: bool,
+    ) -> Result<(), Rejection> {
+        if chain.iter().any(|earlier| is_same_holder(earlier, issuer)) {
+            return Err(Rejection::UnknownAuthority);
+        }
+        match is_root {
+            true if !issuer.may_be_root() => return Err(Rejection::UnknownAuthority),
+            false if !issuer.is_authority() => return Err(Rejection::NotAuthorizedToSign),
+            _ => {}
+        }
+        chain[chain.len() - 1].check_signature(&issuer.key, self.algorithms)?;
+        issuer.check_critical()?;
+        issuer.fields.check_time(self.now)?;
+        let intermediates = chain.len() as u64 - 1;
+        if issuer.extensions.path_length.is_some_and(|most| intermediates > most) {
+            return Err(Rejection::TooManyIntermediates);
+        }
+        Ok(())
+    }
+
+    /// Checks the rules that concern a chain as a whole. It ends with a trusted certificate.
+    fn check_chain(&mut self, chain: &[&Certificate<'_>]) -> Result<(), Rejection> {
+        if !policies::are_valid(&chain[..chain.len() - 1]) {
+            return Err(Rejection::InvalidPolicies);
+        }
+        if !chain.iter().all(|certificate| self.purpose.is_allowed(certificate)) {
+            return Err(Rejection::IncompatibleUsage);
+        }
+        constraints::check(chain, &mut self.comparisons_left)
     }
 }
 
-/// Converts an error of webpki to the rustls error that selects the matching alert.
-pub(crate) fn to_rustls_error(error: webpki::Error) -> RustlsError {
-    use webpki::Error as E;
-    let reason = match error {
-        E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
-        E::CertNotValidYet { time, not_before } => {
-            CertificateError::NotValidYetContext { time, not_before }
-        }
-        E::CertNotValidForName(webpki::InvalidNameContext { expected, presented }) => {
-            CertificateError::NotValidForNameContext { expected, presented }
-        }
-        E::UnknownIssuer => CertificateError::UnknownIssuer,
-        E::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
-        E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        E::BadDer | E::BadDerTime | E::TrailingData(_) => CertificateError::BadEncoding,
-        E::InvalidCertValidity => CertificateError::Expired,
-        other => CertificateError::Other(OtherError(Arc::new(other))),
-    };
-    RustlsError::InvalidCertificate(reason)
+/// The certificates whose subject is the issuer of `issued`. Key identifiers only decide the order.
+fn candidates<'a, 'b>(
+    all: &'a [Certificate<'b>],
+    issued: &Certificate<'_>,
+) -> std::vec::IntoIter<&'a Certificate<'b>> {
+    let wanted = issued.extensions.authority_key_id;
+    let mut found: Vec<_> =
+        all.iter().filter(|one| one.fields.subject == issued.fields.issuer).collect();
+    found.sort_by_key(|one| match one.extensions.subject_key_id {
+        id if id == wanted => 0,
+        id if id.is_empty() || wanted.is_empty() => 1,
+        _ => 2,
+    });
+    found.into_iter()
+}
+
+/// A chain must not have two such certificates, or CAs that have signed each other would form a loop.
+fn is_same_holder(one: &Certificate<'_>, other: &Certificate<'_>) -> bool {
+    one.fields.subject == other.fields.subject
+        && one.fields.key_info == other.fields.key_info
+        && one.extensions.names.encoded == other.extensions.names.encoded
+}
+
+/// How much a reason says about the chain that the sender meant. A wrong signature may be that of a namesake.
+const fn specificity(reason: Rejection) -> u8 {
+    match reason {
+        Rejection::UnknownAuthority => 0,
+        Rejection::BadSignature => 1,
+        Rejection::NotAuthorizedToSign => 2,
+        Rejection::OnlyInGo(_) => 3,
+        _ => 4,
+    }
 }

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
 use rustls::{
-    ClientConfig, DigitallySignedStruct, Error as RustlsError, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error as RustlsError, SignatureScheme,
     SupportedProtocolVersion,
 };
 
@@ -22,7 +22,9 @@ use crate::reloadable::Reloadable;
 use crate::roots::Roots;
 use crate::server::locked;
 use crate::verifier::AllowedNames;
-use crate::{Error, FileThread, Identity, Report, TlsInfo, converted, suites, system_roots};
+use crate::{
+    Error, FileThread, Identity, Report, TlsInfo, go_errors, handshake, suites, system_roots,
+};
 
 /// The TLS settings for outgoing connections: the client certificate, and the rules for verifying servers.
 #[derive(Debug)]
@@ -181,14 +183,11 @@ impl ServerCertVerifier for ServerVerifier {
         let server_name = self.server_name.as_ref().unwrap_or(server_name);
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let algorithms = self.provider.signature_verification_algorithms.all;
-        chain::verify(roots, end_entity, intermediates, Purpose::Server, algorithms, now)?;
-        // Go accepts more names than webpki does, such as `*.etcd`. The error of webpki lists the names.
-        if !Identity::from_der(end_entity)
-            .is_ok_and(|names| names.matches_host(&server_name.to_str()))
-        {
-            webpki::EndEntityCert::try_from(&*converted::normalize(end_entity))
-                .and_then(|leaf| leaf.verify_is_valid_for_subject_name(server_name))
-                .map_err(chain::to_rustls_error)?;
+        chain::verify(roots, end_entity, intermediates, Purpose::Server, algorithms, now)
+            .map_err(|reason| go_errors::to_rustls_error(reason, now))?;
+        let names = Identity::from_der(end_entity).map_err(|_| CertificateError::BadEncoding)?;
+        if !names.matches_host(&server_name.to_str()) {
+            return Err(go_errors::wrong_host(server_name, &names.dns_names, &names.ip_addresses));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -200,7 +199,7 @@ impl ServerCertVerifier for ServerVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, &converted::normalize(cert), dss, algorithms)
+        handshake::verify_tls12(message, cert, dss, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -210,7 +209,7 @@ impl ServerCertVerifier for ServerVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, &converted::normalize(cert), dss, algorithms)
+        handshake::verify_tls13(message, cert, dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

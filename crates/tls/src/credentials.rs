@@ -10,7 +10,6 @@ use std::sync::Arc;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::sign::CertifiedKey;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::chain::{self, Purpose};
 use crate::expiry::{Expiry, Report};
@@ -18,6 +17,8 @@ use crate::files::KeyPair;
 use crate::reloadable::Reloadable;
 use crate::roots::Roots;
 use crate::verifier::AllowedNames;
+use crate::x509::certificate::{Certificate, Fields};
+use crate::x509::rejection::Rejection;
 use crate::{Error, Identity, TlsInfo, files, go_errors};
 
 const INCOMPLETE: &str = "the file has an incomplete or malformed PEM block";
@@ -215,8 +216,7 @@ impl RenewalPolicy {
     fn faults(&self, pair: &KeyPair, roots: Option<&Roots>) -> [Option<String>; 6] {
         let Expected { hosts, is_mutual } = &self.expected;
         let (chain, leaf) = (&pair.certified.cert, &pair.certified.cert[0]);
-        let has_usage =
-            X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| self.purpose.is_allowed(&leaf));
+        let has_usage = Certificate::parse(leaf).is_ok_and(|leaf| self.purpose.is_allowed(&leaf));
         let has_host = Identity::from_der(leaf)
             .is_ok_and(|names| hosts.iter().any(|host| names.matches_host(host)));
         let is_allowed = !is_mutual || self.allowed.check(leaf).is_ok();
@@ -235,24 +235,28 @@ impl RenewalPolicy {
     fn verification_error(&self, roots: &Roots, chain: &[CertificateDer<'_>]) -> Option<String> {
         let Some((leaf, rest)) = chain.split_first() else { return Some(INCOMPLETE.to_owned()) };
         let algorithms = self.provider.signature_verification_algorithms.all;
-        let verified = chain::verify(roots, leaf, rest, self.purpose, algorithms, UnixTime::now());
-        verified.err().map(|error| go_errors::describe_error(&error))
+        let now = UnixTime::now();
+        let reason = chain::verify(roots, leaf, rest, self.purpose, algorithms, now).err()?;
+        Some(describe(reason, now))
     }
 }
 
 /// The name of the leaf's issuer, and whether the chain has a valid intermediate CA of that name.
-fn issuer(chain: &[CertificateDer<'_>]) -> Option<(Vec<u8>, bool)> {
-    let mut parsed = chain.iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1));
-    let name = parsed.next()?.issuer().as_raw().to_vec();
-    let is_sent = parsed.any(|ca| {
-        ca.subject().as_raw() == name
-            && ca.issuer().as_raw() != name
-            && chain::check_time(&ca, UnixTime::now()).is_ok()
-    });
+fn issuer<'a>(chain: &'a [CertificateDer<'_>]) -> Option<(&'a [u8], bool)> {
+    let mut parsed = chain.iter().filter_map(|der| Fields::parse(der).ok());
+    let name = parsed.next()?.issuer;
+    let now = chain::seconds(UnixTime::now());
+    let is_sent =
+        parsed.any(|ca| ca.subject == name && ca.issuer != name && ca.check_time(now).is_ok());
     Some((name, is_sent))
 }
 
 fn validity_error(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    chain::check_time(&parsed, UnixTime::now()).err().map(|error| go_errors::describe_error(&error))
+    let now = UnixTime::now();
+    let reason = Fields::parse(certificate).ok()?.check_time(chain::seconds(now)).err()?;
+    Some(describe(reason, now))
+}
+
+fn describe(reason: Rejection, now: UnixTime) -> String {
+    go_errors::describe_error(&go_errors::to_rustls_error(reason, now))
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use time::OffsetDateTime;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::x509::certificate::Fields;
+use crate::x509::name;
 use crate::{Identity, go_errors};
 
 /// Seconds of a day.
@@ -54,23 +55,23 @@ pub struct Report {
 impl Expiry {
     /// None if the certificate does not parse.
     pub fn from_der(certificate: &CertificateDer<'_>) -> Option<Self> {
-        X509Certificate::from_der(certificate).ok().map(|(_, parsed)| Self::from_parsed(&parsed))
-    }
-
-    pub(crate) fn from_parsed(parsed: &X509Certificate<'_>) -> Self {
-        let identity = Identity::from_parsed(parsed).unwrap_or_default();
-        let subject = parsed.subject();
-        let groups = subject.iter_organizational_unit().chain(subject.iter_organization());
-        let groups = groups.filter_map(|name| Some(name.as_str().ok()?.to_owned()));
-        let mut names =
-            std::iter::once(identity.common_name).chain(identity.dns_names).chain(groups);
-        let name = names.find(|name| !name.is_empty());
-        let name = name.unwrap_or_else(|| parsed.raw_serial_as_string());
+        let fields = Fields::parse(certificate).ok()?;
+        let values = |attribute| name::values(fields.subject, attribute).unwrap_or_default();
+        let hosts = Identity::from_der(certificate).unwrap_or_default().dns_names;
+        let mut names = values(name::COMMON_NAME)
+            .pop()
+            .into_iter()
+            .chain(hosts)
+            .chain(values(name::ORGANIZATIONAL_UNIT))
+            .chain(values(name::ORGANIZATION));
+        let name = names.find(|name| !name.is_empty()).unwrap_or_else(|| {
+            let bytes: Vec<_> = fields.serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            bytes.join(":")
+        });
         let is_plain = |letter: char| letter.is_alphanumeric() || " .:@/_-*+()".contains(letter);
         let name = name.chars().map(|letter| if is_plain(letter) { letter } else { '?' });
-        let time = parsed.validity().not_after.timestamp();
-        let life = time - parsed.validity().not_before.timestamp();
-        Self { time, name: name.take(NAME_MAX).collect(), life }
+        let life = fields.not_after - fields.not_before;
+        Some(Self { time: fields.not_after, name: name.take(NAME_MAX).collect(), life })
     }
 
     /// Seconds until the expiry; negative after it.

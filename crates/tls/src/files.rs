@@ -8,11 +8,12 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use rustls::{Error as RustlsError, InconsistentKeys};
 use x509_parser::pem::Pem;
-use x509_parser::public_key::PublicKey;
 
-use crate::{Error, converted};
+use crate::Error;
+use crate::x509::certificate::Fields;
+use crate::x509::key::PublicKey;
+use crate::x509::rejection::Rejection;
 
 /// Bytes of a certificate, key, CA or CRL file; a larger one is refused before it is read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -105,35 +106,22 @@ pub(crate) fn load_key_pair(
         .map_err(|_| refused("failed to find any PEM data in key input"))?;
     let load = provider.key_provider.load_private_key(secret);
     let key = load.map_err(|_| refused(&why_unsupported(&chain[0])))?;
-    let readable = converted::normalize(&chain[0]).into_owned().into_owned();
-    match CertifiedKey::new(vec![readable], Arc::clone(&key)).keys_match() {
-        // The pair is also accepted if rustls cannot tell whether the keys match.
-        Ok(()) | Err(RustlsError::InconsistentKeys(InconsistentKeys::Unknown)) => {
-            Ok(KeyPair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
-        }
-        Err(RustlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-            Err(refused("private key does not match public key"))
-        }
-        Err(RustlsError::InvalidCertificate(reason)) => {
-            Err(refused(&format!("unusable certificate: {reason:?}")))
-        }
-        Err(_) => Err(refused("unsupported or malformed private key")),
+    let leaf =
+        Fields::parse(&chain[0]).map_err(|_| refused("unusable certificate: BadEncoding"))?;
+    // The pair is also accepted if rustls cannot tell whether the keys match.
+    if key.public_key().is_some_and(|public| public.as_ref() != leaf.key_info) {
+        return Err(refused("private key does not match public key"));
     }
+    Ok(KeyPair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
 }
 
-/// Why the key of this certificate cannot be loaded. The size comes from the certificate, which is public.
+/// Why the key of this certificate cannot be loaded. The reason comes from the certificate, which is public.
 fn why_unsupported(certificate: &[u8]) -> String {
-    match rsa_bits(certificate).filter(|bits| !(2048..=8192).contains(bits)) {
-        Some(bits) => format!("the RSA key has {bits} bits, and needs 2048 to 8192"),
-        None => "unsupported or malformed private key".to_owned(),
+    let key = Fields::parse(certificate).and_then(|fields| PublicKey::parse(fields.key_info));
+    match key.map(|key| key.check_supported()) {
+        Ok(Err(Rejection::OnlyInGo(reason))) => reason.to_string(),
+        _ => "unsupported or malformed private key".to_owned(),
     }
-}
-
-fn rsa_bits(certificate: &[u8]) -> Option<usize> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let PublicKey::RSA(key) = parsed.public_key().parsed().ok()? else { return None };
-    let first = key.modulus.iter().position(|byte| *byte != 0)?;
-    Some((key.modulus.len() - first) * 8 - key.modulus[first].leading_zeros() as usize)
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 //! them.
 
 use std::fmt::Write;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{
@@ -11,6 +14,7 @@ use rustls::{
 use time::OffsetDateTime;
 
 use crate::hello::ClientOffer;
+use crate::x509::rejection::Rejection;
 
 /// First bytes of requests that browsers, curl and HTTP libraries send without TLS.
 const METHODS: [&[u8]; 8] =
@@ -116,6 +120,39 @@ pub(crate) fn bad_certificate(reason: String) -> RustlsError {
     CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
 }
 
+/// The error of rustls that selects the alert for a chain that was rejected at `now`.
+pub(crate) fn to_rustls_error(reason: Rejection, now: UnixTime) -> RustlsError {
+    let time_of = |seconds: i64| {
+        UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)))
+    };
+    RustlsError::InvalidCertificate(match reason {
+        Rejection::Expired { not_after } => {
+            CertificateError::ExpiredContext { time: now, not_after: time_of(not_after) }
+        }
+        Rejection::NotYetValid { not_before } => {
+            CertificateError::NotValidYetContext { time: now, not_before: time_of(not_before) }
+        }
+        Rejection::UnknownAuthority => CertificateError::UnknownIssuer,
+        Rejection::IncompatibleUsage => CertificateError::InvalidPurpose,
+        Rejection::BadSignature => CertificateError::BadSignature,
+        Rejection::Malformed => CertificateError::BadEncoding,
+        Rejection::InvalidPolicies => return bad_certificate(reason.to_string()),
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    })
+}
+
+/// The error for a server whose certificate has only other names. They have the format that rustls gives them.
+pub(crate) fn wrong_host(
+    expected: &ServerName<'_>,
+    names: &[String],
+    addresses: &[IpAddr],
+) -> RustlsError {
+    let names = names.iter().map(|name| format!("DnsName({name:?})"));
+    let addresses = addresses.iter().map(|address| format!("IpAddress({address})"));
+    let presented = names.chain(addresses).collect();
+    CertificateError::NotValidForNameContext { expected: expected.to_owned(), presented }.into()
+}
+
 /// Why a handshake failed, on either side.
 pub fn describe_error(error: &RustlsError) -> String {
     match error {
@@ -127,10 +164,8 @@ pub fn describe_error(error: &RustlsError) -> String {
             "tls: client didn't provide a certificate".to_owned()
         }
         RustlsError::InvalidCertificate(CertificateError::Other(OtherError(reason))) => {
-            match reason.downcast_ref::<webpki::Error>() {
-                Some(reason) => {
-                    format!("tls: failed to verify certificate: {}", describe_path_error(reason))
-                }
+            match reason.downcast_ref::<Rejection>() {
+                Some(reason) => format!("tls: failed to verify certificate: {reason}"),
                 None => reason.to_string(),
             }
         }
@@ -146,21 +181,6 @@ pub fn describe_error(error: &RustlsError) -> String {
         RustlsError::DecryptError => "local error: tls: bad record MAC".to_owned(),
         other => format!("tls: {other}"),
     }
-}
-
-/// Says what is wrong with the chain to a CA.
-fn describe_path_error(problem: &webpki::Error) -> String {
-    use webpki::Error as E;
-    let message = match problem {
-        E::PathLenConstraintViolated => "x509: too many intermediates for path length constraint",
-        E::NameConstraintViolation => {
-            "x509: a root or intermediate certificate is not authorized to sign for this name"
-        }
-        E::EndEntityUsedAsCa => "x509: certificate is not authorized to sign other certificates",
-        E::UnsupportedCriticalExtension => "x509: unhandled critical extension",
-        other => return format!("x509: {other}"),
-    };
-    message.to_owned()
 }
 
 fn describe_certificate_error(problem: &CertificateError) -> String {
@@ -207,7 +227,7 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
 /// The names of a certificate, which come as `DnsName("a")` and `IpAddress(127.0.0.1)`.
 fn format_names(presented: &[String]) -> String {
     let mut text = String::new();
-    for name in presented.iter().filter(|name| !name.starts_with("Unsupported")) {
+    for name in presented {
         let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
         let name = inside.unwrap_or(name).trim_matches('"');
         let comma = if text.is_empty() { "" } else { ", " };
@@ -263,8 +283,6 @@ fn describe_alert(alert: AlertDescription) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -3,10 +3,9 @@
 use std::net::IpAddr;
 
 use rustls::pki_types::CertificateDer;
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::Error;
+use crate::x509::certificate::Certificate;
 
 /// Names of one certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -25,31 +24,13 @@ impl Identity {
     /// # Errors
     /// [`Error::Malformed`].
     pub fn from_der(certificate: &CertificateDer<'_>) -> Result<Self, Error> {
-        let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| Error::Malformed)?;
-        Self::from_parsed(&parsed)
-    }
-
-    pub(crate) fn from_parsed(parsed: &X509Certificate<'_>) -> Result<Self, Error> {
-        // As in Go, the last common name counts. One that is not a string is treated as empty.
-        let common_name = parsed.subject().iter_common_name().last();
-        let mut identity = Self {
-            common_name: common_name
-                .and_then(|name| name.as_str().ok())
-                .unwrap_or_default()
-                .to_owned(),
-            ..Self::default()
-        };
-        let names = parsed.subject_alternative_name().map_err(|_| Error::Malformed)?;
-        for name in names.map(|extension| &extension.value.general_names).into_iter().flatten() {
-            match name {
-                GeneralName::DNSName(name) => identity.dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => {
-                    identity.ip_addresses.push(parse_ip_address(bytes)?)
-                }
-                _ => {}
-            }
-        }
-        Ok(identity)
+        let parsed = Certificate::parse(certificate).map_err(|_| Error::Malformed)?;
+        let names = parsed.extensions.names;
+        Ok(Self {
+            common_name: parsed.common_name,
+            dns_names: names.dns.into_iter().map(str::to_owned).collect(),
+            ip_addresses: names.addresses,
+        })
     }
 
     /// Whether the certificate is for `host`, a name or an address. The common name does not count, as in Go.
@@ -67,17 +48,10 @@ impl Identity {
                 matches(&pattern.to_ascii_lowercase(), &host)
             } else {
                 // Such names are compared as they are, so that odd private ones still work.
-                !host.is_empty() && *pattern.to_ascii_lowercase() == host
+                !matches!(&*host, "" | ".") && *pattern.to_ascii_lowercase() == host
             }
         })
     }
-}
-
-fn parse_ip_address(bytes: &[u8]) -> Result<IpAddr, Error> {
-    if let Ok(four) = <[u8; 4]>::try_from(bytes) {
-        return Ok(four.into());
-    }
-    <[u8; 16]>::try_from(bytes).map(IpAddr::from).map_err(|_| Error::Malformed)
 }
 
 /// Label by label; a `*` stands for the whole first label.

@@ -3,7 +3,7 @@
 //! ```text
 //! TlsInfo (paths, rules) --> Server --config()--> rustls::ServerConfig, for each handshake
 //!                              ^ certificate, CA and CRL files, read again when they change
-//!                            verifier: chain (webpki), Go's extra rules, CRL by serial, allowed names
+//!                            verifier: chain by Go's rules, CRL by serial, allowed names
 //! TlsInfo --> Client --config()--> rustls::ClientConfig, for each connection to another member
 //! Identity of a client's certificate: common name for users, SAN for `check_remote`
 //! ```
@@ -19,20 +19,19 @@
 
 mod chain;
 mod client;
-mod converted;
 mod credentials;
 mod error;
 mod expiry;
-mod extensions;
 mod file_thread;
 mod files;
 #[cfg(test)]
 mod fuzz_tests;
 mod go_errors;
+mod handshake;
 mod hello;
 mod identity;
 mod info;
-mod policies;
+mod lockouts;
 mod reloadable;
 mod remote;
 mod revoked;
@@ -43,6 +42,7 @@ mod shared_ca;
 mod suites;
 mod system_roots;
 mod verifier;
+mod x509;
 
 #[cfg(test)]
 mod tests;
@@ -57,6 +57,9 @@ pub use go_errors::{PlaintextProtocol, describe_error, describe_rejection};
 pub use hello::Hello;
 pub use identity::Identity;
 pub use info::{TlsInfo, Version};
+pub use lockouts::{
+    Lockout, is_valid_server_name, unsupported_authorities, unsupported_member_chain,
+};
 pub use remote::{Resolver, check_remote};
 pub use self_signed::self_signed;
 pub use server::Server;

@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use rustls::DistinguishedName;
-use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use rustls::pki_types::{CertificateDer, UnixTime};
 
 use crate::expiry::{self, DAY, Expiry};
-use crate::{Error, extensions, files};
+use crate::x509::certificate::{Certificate, Fields};
+use crate::x509::rejection::Rejection;
+use crate::{Error, files};
 
 /// Seconds after which an expired CA is no longer reported, if the file has a valid one. Bundles often keep old CAs.
 const EXPIRED_REPORT_PERIOD: i64 = 7 * DAY;
@@ -17,7 +18,6 @@ const EXPIRED_REPORT_PERIOD: i64 = 7 * DAY;
 pub(crate) struct Roots {
     roots: Vec<Root>,
     subjects: Vec<DistinguishedName>,
-    anchors: Vec<TrustAnchor<'static>>,
     /// Blocks of the file that were ignored because they are malformed.
     pub(crate) broken_blocks: usize,
 }
@@ -25,8 +25,9 @@ pub(crate) struct Roots {
 #[derive(Debug)]
 struct Root {
     der: CertificateDer<'static>,
-    /// None if it may not sign.
-    anchor: Option<TrustAnchor<'static>>,
+    subject: Vec<u8>,
+    /// The SubjectPublicKeyInfo; None if the certificate may not sign others.
+    signing_key: Option<Vec<u8>>,
     /// Seconds since 1970.
     not_before: i64,
     expiry: Expiry,
@@ -57,19 +58,17 @@ impl Roots {
     ) -> Self {
         let mut all = Self::default();
         for der in certificates {
-            let Ok((_, parsed)) = X509Certificate::from_der(&der) else { continue };
-            let expiry = Expiry::from_parsed(&parsed);
-            let anchor = is_authority(&parsed).then(|| {
-                extensions::check(&parsed).and_then(|()| webpki::anchor_from_trusted_cert(&der))
-            });
-            if let Some(Err(error)) = &anchor {
+            let Ok(fields) = Fields::parse(&der) else { continue };
+            let Some(expiry) = Expiry::from_der(&der) else { continue };
+            let may_sign = may_sign(&der).unwrap_or_else(|error| {
                 tracing::warn!(name = expiry.name, %error, "a CA certificate is not usable");
-            }
-            let anchor = anchor.and_then(Result::ok).map(|anchor| anchor.to_owned());
-            let not_before = parsed.validity().not_before.timestamp();
-            all.subjects.push(parsed.subject().as_raw().to_vec().into());
-            all.anchors.extend(anchor.clone());
-            all.roots.push(Root { der, anchor, not_before, expiry });
+                false
+            });
+            let subject = fields.subject.to_vec();
+            let signing_key = may_sign.then(|| fields.key_info.to_vec());
+            let not_before = fields.not_before;
+            all.subjects.push(subject.clone().into());
+            all.roots.push(Root { der, subject, signing_key, not_before, expiry });
         }
         all
     }
@@ -93,18 +92,15 @@ impl Roots {
         self.roots.iter().any(|root| root.der.as_ref() == certificate.as_ref())
     }
 
-    /// Names and keys of those that may sign, whatever their validity.
-    pub(crate) fn anchors(&self) -> &[TrustAnchor<'static>] {
-        &self.anchors
+    /// Those that have no malformed part.
+    pub(crate) fn parsed(&self) -> impl Iterator<Item = Certificate<'_>> {
+        self.roots.iter().filter_map(|root| Certificate::parse(&root.der).ok())
     }
 
-    /// The certificates with this name and key.
-    pub(crate) fn with_anchor(
-        &self,
-        anchor: &TrustAnchor<'_>,
-    ) -> impl Iterator<Item = &CertificateDer<'static>> {
-        let roots = self.roots.iter().filter(move |root| root.anchor.as_ref() == Some(anchor));
-        roots.map(|root| &root.der)
+    /// Like [`Self::parsed`], for one encoded subject.
+    pub(crate) fn with_subject(&self, subject: &[u8]) -> impl Iterator<Item = Certificate<'_>> {
+        let roots = self.roots.iter().filter(move |root| root.subject == subject);
+        roots.filter_map(|root| Certificate::parse(&root.der).ok())
     }
 
     /// Whether one of them is valid at that time.
@@ -117,30 +113,22 @@ impl Roots {
     pub(crate) fn expiries(&self) -> Vec<Expiry> {
         let has_valid = self.has_valid(UnixTime::now());
         let matters = |root: &&Root| {
-            let extends =
-                |other: &Root| other.expiry.time > root.expiry.time && other.anchor == root.anchor;
-            let is_extended = root.anchor.is_some() && self.roots.iter().any(extends);
+            let extends = |other: &Root| {
+                other.expiry.time > root.expiry.time
+                    && other.subject == root.subject
+                    && other.signing_key == root.signing_key
+            };
+            let is_extended = root.signing_key.is_some() && self.roots.iter().any(extends);
             !is_extended && (!has_valid || root.expiry.left() > -EXPIRED_REPORT_PERIOD)
         };
         expiry::earliest(self.roots.iter().filter(matters).map(|root| &root.expiry))
     }
 }
 
-/// A CA by its constraints and its key usage. Certificates of version 1 have neither.
-fn is_authority(parsed: &X509Certificate<'_>) -> bool {
-    let constrained = match parsed.basic_constraints() {
-        Ok(Some(constraints)) => constraints.value.ca,
-        Ok(None) => parsed.version().0 < 2,
-        Err(_) => false,
-    };
-    constrained && may_sign_certificates(parsed)
-}
-
-/// No key usage, or one that allows signing certificates. webpki does not look at it, Go does.
-pub(crate) fn may_sign_certificates(parsed: &X509Certificate<'_>) -> bool {
-    match parsed.key_usage() {
-        Ok(None) => true,
-        Ok(Some(usage)) => usage.value.flags == 0 || usage.value.key_cert_sign(),
-        Err(_) => false,
-    }
+/// Whether a trusted certificate is a CA. Fails if it is of no use, neither as a CA nor as a leaf.
+fn may_sign(der: &[u8]) -> Result<bool, Rejection> {
+    let certificate = Certificate::parse(der)?;
+    certificate.check_critical()?;
+    certificate.key.check_supported()?;
+    Ok(certificate.may_be_root())
 }

@@ -5,20 +5,20 @@
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error as RustlsError,
     SignatureScheme,
 };
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::chain::{self, Purpose};
-use crate::go_errors::bad_certificate;
+use crate::go_errors::{bad_certificate, to_rustls_error};
 use crate::revoked::{self, RevocationList};
 use crate::roots::Roots;
-use crate::{Hello, Identity, TlsInfo, converted};
+use crate::x509::certificate::Fields;
+use crate::{Hello, Identity, TlsInfo, handshake};
 
 /// Verifies client certificates against the CAs, CRL and allowed names that were current when it was built.
 #[derive(Debug)]
@@ -95,10 +95,9 @@ impl ClientVerifier {
         };
         for der in sent {
             // A certificate that cannot be parsed might be revoked, so it is refused.
-            let (_, parsed) =
-                X509Certificate::from_der(der).map_err(|_| NotAllowed::UnreadableCrl)?;
-            if list.contains(parsed.raw_serial()) {
-                let serial = revoked::trim_leading_zeros(parsed.raw_serial());
+            let serial = Fields::parse(der).map_err(|_| NotAllowed::UnreadableCrl)?.serial;
+            if list.contains(serial) {
+                let serial = revoked::trim_leading_zeros(serial);
                 let digits = serial.iter().map(|byte| format!("{byte:02x}"));
                 return Err(NotAllowed::Revoked(digits.collect()));
             }
@@ -118,7 +117,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, RustlsError> {
-        chain::verify(&self.roots, leaf, intermediates, Purpose::Client, self.algorithms.all, now)?;
+        chain::verify(&self.roots, leaf, intermediates, Purpose::Client, self.algorithms.all, now)
+            .map_err(|reason| to_rustls_error(reason, now))?;
         self.allowed.check(leaf)?;
         let sent: Vec<_> = std::iter::once(leaf).chain(intermediates).collect();
         self.check_revoked(&sent)?;
@@ -136,8 +136,7 @@ impl ClientCertVerifier for ClientVerifier {
             Some(hello) => hello.original_transcript(message),
             None => message.into(),
         };
-        let certificate = converted::normalize(certificate);
-        verify_tls12_signature(&message, &certificate, signature, &self.algorithms)
+        handshake::verify_tls12(&message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -146,8 +145,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        let certificate = converted::normalize(certificate);
-        verify_tls13_signature(message, &certificate, signature, &self.algorithms)
+        handshake::verify_tls13(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

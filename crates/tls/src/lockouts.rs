@@ -1,0 +1,60 @@
+//! Finds certificates that work with etcd and would lock clients or members out of etched.
+//!
+//! Only the files in the settings can be checked. Faults that etcd has too, such as an expired certificate, are not
+//! reported, and neither are unreadable files, for which [`crate::Server::new`] fails.
+
+use std::path::{Path, PathBuf};
+
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::{ServerName, UnixTime};
+
+use crate::chain::{self, Purpose};
+use crate::roots::Roots;
+use crate::x509::rejection::{OnlyInGo, Rejection};
+use crate::{TlsInfo, files};
+
+/// A file with which etched would reject every client, or this member.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {reason}. etcd accepts that; replace the certificate before the move", path.display())]
+pub struct Lockout {
+    path: PathBuf,
+    reason: OnlyInGo,
+}
+
+/// Checks that the CA file has a key that etched supports. Loading the file logs a warning for each other key.
+pub fn unsupported_authorities(info: &TlsInfo) -> Option<Lockout> {
+    let path = info.trusted_ca_file.as_deref()?;
+    let roots = Roots::load(path).ok()?;
+    let now = chain::seconds(UnixTime::now());
+    let mut reason = None;
+    for root in roots.parsed().filter(|root| root.fields.check_time(now).is_ok()) {
+        match root.key.check_supported() {
+            Ok(()) => return None,
+            Err(Rejection::OnlyInGo(found)) => reason = Some(found),
+            Err(_) => {}
+        }
+    }
+    Some(Lockout { path: path.to_owned(), reason: reason? })
+}
+
+/// Checks that members with the same CA file would accept the certificates of this one.
+pub fn unsupported_member_chain(info: &TlsInfo) -> Option<Lockout> {
+    let roots = Roots::load(info.trusted_ca_file.as_deref()?).ok()?;
+    let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    let check = |path: &Path, purpose| {
+        let certificates = files::load_certificates(path).ok()?;
+        let (leaf, rest) = certificates.split_first()?;
+        match chain::verify(&roots, leaf, rest, purpose, algorithms, UnixTime::now()) {
+            Err(Rejection::OnlyInGo(reason)) => Some(Lockout { path: path.to_owned(), reason }),
+            _ => None,
+        }
+    };
+    let served = info.cert_file.as_deref()?;
+    check(served, Purpose::Server)
+        .or_else(|| check(info.client_cert_file.as_deref().unwrap_or(served), Purpose::Client))
+}
+
+/// Whether etched can open a TLS connection to a host of this name. Go also accepts names such as `etcd.1`.
+pub fn is_valid_server_name(host: &str) -> bool {
+    ServerName::try_from(host).is_ok()
+}

@@ -1,0 +1,113 @@
+//! Checks the alternative names of a chain against the name constraints of its CAs.
+//!
+//! A CA's constraints apply to all certificates below it. As in Go, they do not apply to subjects or common names, and
+//! below a CA with any constraint every name must be one that can be compared.
+
+use std::net::IpAddr;
+
+use super::certificate::Certificate;
+use super::extensions::{AlternativeNames, NameConstraints, Network, Subtrees};
+use super::rejection::{OnlyInGo, Rejection};
+use super::syntax::{self, Mailbox};
+
+/// Pairs of a name and a constraint in one verification. A chain that needs more is rejected.
+pub(crate) const COMPARISONS_MAX: usize = 250_000;
+
+/// `chain` begins with the leaf. The comparisons are subtracted from `budget`.
+pub(crate) fn check(chain: &[&Certificate<'_>], budget: &mut usize) -> Result<(), Rejection> {
+    for (position, issuer) in chain.iter().enumerate() {
+        let Some(constraints) = &issuer.extensions.name_constraints else { continue };
+        let count = constraints.permitted.len() + constraints.excluded.len();
+        for issued in &chain[..position] {
+            let names = &issued.extensions.names;
+            let left = budget.checked_sub(names.len().saturating_mul(count));
+            *budget = left.ok_or(Rejection::OnlyInGo(OnlyInGo::TooManyComparisons))?;
+            check_names(names, constraints)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_names(
+    names: &AlternativeNames<'_>,
+    NameConstraints { permitted, excluded }: &NameConstraints<'_>,
+) -> Result<(), Rejection> {
+    // Go compares such an address with neither family's networks, but it is valid for the IPv4 address.
+    let has_networks = !permitted.networks.is_empty() || !excluded.networks.is_empty();
+    if has_networks && names.addresses.iter().any(is_mapped) {
+        return Err(Rejection::OnlyInGo(OnlyInGo::MappedAddress));
+    }
+    let address = |address: &IpAddr| {
+        let is_in = |list: &[Network]| list.iter().any(|network| contains(network, *address));
+        (permitted.networks.is_empty() || is_in(&permitted.networks)) && !is_in(&excluded.networks)
+    };
+    let dns = |name: &&str| is_domain_allowed(name, &permitted.dns, &excluded.dns);
+    let uri = |host: &String| {
+        uri_domain(host).is_some_and(|domain| {
+            is_domain_allowed(domain, &permitted.uri_domains, &excluded.uri_domains)
+        })
+    };
+    let email = |address: &&str| {
+        Mailbox::parse(address).is_ok_and(|one| is_mailbox_allowed(&one, permitted, excluded))
+    };
+    let is_allowed = names.addresses.iter().all(address)
+        && names.dns.iter().all(dns)
+        && names.uri_hosts.iter().all(uri)
+        && names.emails.iter().all(email);
+    if is_allowed { Ok(()) } else { Err(Rejection::NameNotAuthorized) }
+}
+
+fn is_domain_allowed(name: &str, permitted: &[&str], excluded: &[&str]) -> bool {
+    syntax::is_domain(name)
+        && (permitted.is_empty() || permitted.iter().any(|base| is_in_domain(name, base)))
+        && !excluded.iter().any(|base| overlaps(name, base))
+}
+
+fn is_mailbox_allowed(one: &Mailbox, permitted: &Subtrees<'_>, excluded: &Subtrees<'_>) -> bool {
+    let is_permitted = (permitted.mailboxes.is_empty() && permitted.email_domains.is_empty())
+        || permitted.mailboxes.contains(one)
+        || permitted.email_domains.iter().any(|base| is_in_domain(&one.domain, base));
+    is_permitted
+        && !excluded.mailboxes.contains(one)
+        && !excluded.email_domains.iter().any(|base| overlaps(&one.domain, base))
+}
+
+/// A domain includes its subdomains. With a leading dot, it does not include itself. The empty one includes all.
+fn is_in_domain(name: &str, base: &str) -> bool {
+    let Some(start) = name.len().checked_sub(base.len()) else { return false };
+    let (prefix, suffix) = name.split_at(start);
+    let is_whole_label = prefix.is_empty() || prefix.ends_with('.') || base.starts_with('.');
+    base.is_empty() || (is_whole_label && suffix.eq_ignore_ascii_case(base))
+}
+
+/// Whether the name is in the domain, or is a wildcard that matches it.
+fn overlaps(name: &str, base: &str) -> bool {
+    let parents = name.split_once('.').zip(base.split_once('.'));
+    let is_sibling = parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other));
+    is_in_domain(name, base) || (name.starts_with('*') && is_sibling)
+}
+
+/// The host without its port. None if it is empty or an address, which no constraint on URIs can match.
+fn uri_domain(host: &str) -> Option<&str> {
+    let domain = match host.rsplit_once(':') {
+        Some((domain, _port)) if domain.contains([':', '[', ']']) => return None,
+        Some((domain, _port)) => domain,
+        None => host,
+    };
+    (!host.is_empty() && domain.parse::<IpAddr>().is_err()).then_some(domain)
+}
+
+fn is_mapped(address: &IpAddr) -> bool {
+    address.to_canonical() != *address
+}
+
+fn contains(network: &Network, address: IpAddr) -> bool {
+    let common_bits = match (network.address, address) {
+        (IpAddr::V4(base), IpAddr::V4(other)) => (base.to_bits() ^ other.to_bits()).leading_zeros(),
+        (IpAddr::V6(base), IpAddr::V6(other)) if !is_mapped(&network.address) => {
+            (base.to_bits() ^ other.to_bits()).leading_zeros()
+        }
+        _ => return false,
+    };
+    common_bits >= network.prefix_bits
+}

@@ -1,0 +1,18 @@
+//! Parses X.509 certificates by the rules of Go's `crypto/x509`, which decide what etcd accepts.
+//!
+//! ```text
+//! DER ──> Fields (structure, dates) ──> Certificate (names, key, extensions)
+//! ```
+//! A certificate is parsed once, and every check uses that result, so no two checks can read it differently. Nothing
+//! here knows the time or the trusted CAs: [`crate::chain`] builds and verifies the path.
+
+pub(crate) mod certificate;
+pub(crate) mod constraints;
+mod der;
+pub(crate) mod extensions;
+pub(crate) mod key;
+pub(crate) mod name;
+pub(crate) mod policies;
+pub(crate) mod rejection;
+mod syntax;
+mod time;

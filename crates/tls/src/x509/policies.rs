@@ -1,0 +1,89 @@
+//! Checks the certificate policies of a chain, by RFC 5280, section 6.1.
+//!
+//! Like etcd, etched asks for no particular policy. But an intermediate CA can demand that one policy is valid along the
+//! whole chain. Only the deepest level of the RFC's tree decides that, so no other level is kept.
+
+use std::collections::BTreeSet;
+
+use super::certificate::Certificate;
+use super::extensions::PolicyExtensions;
+
+/// The encoded OID of `anyPolicy`.
+const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
+
+/// Encoded OIDs.
+type Policies<'a> = BTreeSet<&'a [u8]>;
+
+/// The numbers of certificates that may follow before a policy is required, before mappings are forbidden, and before
+/// `anyPolicy` no longer counts.
+#[derive(Clone, Copy)]
+struct Limits {
+    explicit: u32,
+    mapping: u32,
+    any: u32,
+}
+
+impl Limits {
+    const NONE: Self = Self { explicit: u32::MAX, mapping: u32::MAX, any: u32::MAX };
+
+    /// As in Go, a negative number is no limit.
+    fn of(extensions: &PolicyExtensions<'_>) -> Self {
+        let limit =
+            |value: Option<i64>| value.and_then(|value| value.try_into().ok()).unwrap_or(u32::MAX);
+        Self {
+            explicit: limit(extensions.require_explicit),
+            mapping: limit(extensions.inhibit_mapping),
+            any: limit(extensions.inhibit_any),
+        }
+    }
+
+    /// The limits below a CA that has its `own`.
+    fn below(self, own: Self, is_self_issued: bool) -> Self {
+        let next = |limit: u32, own| limit.saturating_sub((!is_self_issued).into()).min(own);
+        Self {
+            explicit: next(self.explicit, own.explicit),
+            mapping: next(self.mapping, own.mapping),
+            any: next(self.any, own.any),
+        }
+    }
+}
+
+/// The policies that are valid down to a certificate that has the `listed` ones, if its issuer allows the `expected` ones.
+fn valid<'a>(listed: &Policies<'a>, expected: &Policies<'a>, counts_any: bool) -> Policies<'a> {
+    let is_expected = |policy: &&[u8]| *policy != ANY && allows(expected, policy);
+    let mut valid: Policies<'a> = listed.iter().copied().filter(is_expected).collect();
+    if counts_any && listed.contains(ANY) {
+        valid.extend(expected);
+    }
+    valid
+}
+
+fn allows(policies: &Policies<'_>, policy: &[u8]) -> bool {
+    policies.contains(policy) || policies.contains(ANY)
+}
+
+/// `chain` begins with the leaf, and ends below the root, whose policies do not count.
+pub(crate) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
+    let Some((leaf, issuers)) = chain.split_first() else { return true };
+    let mut expected = Policies::from([ANY]);
+    let mut limits = Limits::NONE;
+    let mut all_have_policies = true;
+    for issuer in issuers.iter().rev() {
+        let own = &issuer.extensions.policies;
+        let is_self_issued = issuer.fields.subject == issuer.fields.issuer;
+        let valid = valid(&own.listed, &expected, limits.any > 0 || is_self_issued);
+        expected = &valid - &own.mappings.iter().map(|one| one.from).collect();
+        all_have_policies &= !own.listed.is_empty();
+        if limits.mapping > 0 && all_have_policies {
+            if own.mappings.iter().any(|one| one.from == ANY || one.to == ANY) {
+                return false;
+            }
+            let applied = own.mappings.iter().filter(|one| allows(&valid, one.from));
+            expected.extend(applied.map(|one| one.to));
+        }
+        limits = limits.below(Limits::of(own), is_self_issued);
+    }
+    let own = &leaf.extensions.policies;
+    limits.below(Limits::of(own), false).explicit > 0
+        || !valid(&own.listed, &expected, limits.any > 0).is_empty()
+}
