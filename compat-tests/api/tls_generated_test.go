@@ -286,6 +286,44 @@ func TestOddNamesUnderConstraintsCountAsInGo(t *testing.T) {
 	judgeAsGo(t, []*made{ca}, clients)
 }
 
+// The CAs have few names and keys, and sign each other at random. So there are loops, namesakes and several paths.
+func TestPathsThroughCrossSignedAuthoritiesCountAsInGo(t *testing.T) {
+	t.Parallel()
+	dice := seeded.New(seeded.NewPCG(Seed(t), 2))
+	limits := []change{
+		func(*x509.Certificate) {},
+		func(c *x509.Certificate) { c.MaxPathLen = 1 + dice.IntN(3) },
+		func(c *x509.Certificate) { c.MaxPathLenZero = true },
+		func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) },
+		func(c *x509.Certificate) { c.ExcludedDNSDomains = []string{"ca.test"} },
+		func(c *x509.Certificate) { c.DNSNames = []string{"ca.test"} },
+		func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} },
+	}
+	var holders []*made
+	for number := range 5 {
+		holders = append(holders, root(fmt.Sprint(number%4), p256(), func(c *x509.Certificate) { c.MaxPathLen = 3 }))
+	}
+	anyHolder := func() *made { return holders[dice.IntN(len(holders))] }
+	clients := map[string]*made{}
+	for number := range GateOrAll(150, 3000) {
+		var sent []*made
+		for range dice.IntN(10) {
+			holder := anyHolder()
+			sent = append(sent, anyHolder().sign(holder.cert.Subject.CommonName, holder.key, authority, limits[dice.IntN(len(limits))]))
+		}
+		clients[fmt.Sprint("chain ", number)] = anyHolder().sign("a", p256()).with(sent...)
+	}
+	deep := root("deep", p256())
+	issuer := deep
+	for depth := 1; depth <= 100; depth++ {
+		issuer = issuer.sign(fmt.Sprint("level ", depth), p256(), authority)
+		if slices.Contains([]int{7, 99, 100}, depth) {
+			clients[fmt.Sprint("depth ", depth)] = issuer.sign("a", p256())
+		}
+	}
+	judgeAsGo(t, []*made{holders[0], deep}, clients)
+}
+
 func TestSignedCertificatesWithAChangedByteCountAsInGo(t *testing.T) {
 	t.Parallel()
 	dice := seeded.New(seeded.NewPCG(Seed(t), 3))

@@ -129,7 +129,7 @@ impl Search<'_> {
         issuer: &Certificate<'_>,
         is_root: bool,
     ) -> Result<(), Rejection> {
-        if chain.iter().any(|earlier| is_same_holder(earlier, issuer)) {
+        if is_repeated(chain, issuer) {
             return Err(Rejection::UnknownAuthority);
         }
         match is_root {
@@ -175,11 +175,17 @@ fn candidates<'a, 'b>(
     found.into_iter()
 }
 
-/// A chain must not have two such certificates, or CAs that have signed each other would form a loop.
-fn is_same_holder(one: &Certificate<'_>, other: &Certificate<'_>) -> bool {
-    one.fields.subject == other.fields.subject
-        && one.fields.key_info == other.fields.key_info
-        && one.extensions.names.encoded == other.extensions.names.encoded
+/// Whether the chain already has a certificate with this subject, key and alternative names. CAs that have signed each
+/// other would otherwise form a loop. As in Go, the search ends at the first pair in which one has no alternative names.
+fn is_repeated(chain: &[&Certificate<'_>], issuer: &Certificate<'_>) -> bool {
+    let names = issuer.extensions.names.encoded;
+    chain
+        .iter()
+        .filter(|earlier| earlier.fields.subject == issuer.fields.subject)
+        .filter(|earlier| earlier.fields.key_info == issuer.fields.key_info)
+        .map(|earlier| earlier.extensions.names.encoded)
+        .find(|earlier| *earlier == names || earlier.is_empty() || names.is_empty())
+        == Some(names)
 }
 
 /// How much a reason says about the chain that the sender meant. A wrong signature may be that of a namesake.
