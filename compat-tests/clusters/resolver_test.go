@@ -124,9 +124,9 @@ func TestDiscoveryFindsTheRecordsThatGosResolverFinds(t *testing.T) {
 		}{
 			{name: "underscore", given: "my_app.test", domain: "my_app.test"},
 			{name: "underscore in the search list", given: "e", domain: "e.my_app.test", settings: "search my_app.test"},
-			{name: "search list before the host's domain", given: "e", domain: "e.d.test", settings: "search d.test"},
+			{name: "search list before the host's domain", given: "e", domain: "e.d.test", settings: "nameserver 127.0.0.1\nsearch d.test"},
 			{name: "the host's domain", given: "f", domain: "f.host.test"},
-			{name: "no timeout", given: "d.test", domain: "d.test", settings: "options timeout:0 attempts:9"},
+			{name: "no timeout", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.1\noptions timeout:0 attempts:9"},
 			{name: "no recursion", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.2\nnameserver 127.0.0.1"},
 			{name: "only TCP", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.3\noptions use-vc"},
 			{name: "truncated", given: "d.test", domain: "d.test", settings: "nameserver 127.0.0.4"},
