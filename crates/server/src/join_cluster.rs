@@ -3,28 +3,33 @@
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
 use etched_discovery as discovery;
+use etched_member::cluster::setting_warnings;
 use etched_member::peers::state::client::PeerClient;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::running_cluster::{join, refuse_running_cluster};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 
-/// Warns if the flags have other peer URLs than the cluster. A member with data ignores these flags.
+/// Warns if the flags have other peer URLs than the cluster, to listen on or to advertise. A member with data ignores the
+/// advertised ones.
 pub(crate) fn warn_if_peer_urls_differ(shared: &MemberState) {
-    let (id, given) = (shared.member_id, &shared.config.advertise_peer_urls);
-    let cluster = shared.cluster();
-    let Some(stored) = cluster.members.get(&id).map(|own| &own.peer_urls) else { return };
-    let is_same = given.len() == stored.len() && given.iter().all(|url| stored.contains(url));
-    if is_same || *given == Config::default().advertise_peer_urls {
-        return;
+    if let Some(urls) = setting_warnings::unserved_peer_urls(shared) {
+        tracing::warn!(
+            "stored-peer-urls" = urls.join(","),
+            "what-to-do" = "unless a proxy forwards these URLs to loopback, add their address to --listen-peer-urls \
+                (ETCD_LISTEN_PEER_URLS), and restart this member",
+            "this member listens for peers only on loopback, but the other members connect to another address"
+        );
     }
-    let given = given.join(",");
+    let Some(stored) = setting_warnings::other_stored_peer_urls(shared) else { return };
+    let id = shared.member_id;
+    let given = shared.config.advertise_peer_urls.join(",");
     tracing::warn!(
         "initial-advertise-peer-urls" = given,
         "stored-peer-urls" = stored.join(","),
         "what-to-do" = format!(
-            "while the cluster has a quorum, run etcdctl member update {id:x} --peer-urls {given}. If the addresses of \
-             most members have changed, make a new cluster from their data with etchedutl recover"
+            "while the cluster has a quorum, run etcdctl member update {id:x} --peer-urls {given} \
+             --endpoints=MEMBER_URL. If the addresses of most members have changed, make a new cluster from their data with etchedutl recover"
         ),
         "the peer URLs in the flags are ignored; other members use the stored ones"
     );
@@ -32,9 +37,8 @@ pub(crate) fn warn_if_peer_urls_differ(shared: &MemberState) {
 
 /// Warns if the flags name other members, but the data are those of a cluster that has always had only this one.
 pub(crate) fn warn_if_separate_cluster(shared: &MemberState) {
-    let (cluster, listed) = (shared.cluster(), shared.config.initial_cluster.len());
-    let is_alone = cluster.members.keys().eq([&shared.member_id]) && cluster.removed.is_empty();
-    if listed > 1 && is_alone && shared.is_leader() {
+    if setting_warnings::is_separate_cluster(shared) {
+        let listed = shared.config.initial_cluster.len();
         tracing::warn!(
             "what-to-do" = "choose the machine whose data are to stay. For each other one in turn: stop it, run etcdctl member \
                 add at the first, move its data directory away, and start it with the settings that this command prints",

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use etched_exposition::Family;
+use etched_member::cluster::setting_warnings;
 use etched_member::repair::state::repair_state::{metrics, render_free_space};
 use etched_member::state::clock;
 use etched_member::state::config::AutoCompaction;
@@ -36,6 +37,10 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     let help = "Whether the settings of this member compact the history.";
     Family::new(text, "etched_auto_compaction_enabled", "gauge", help)
         .sample("", u8::from(compacts));
+    let flags = setting_warnings::flags(&shared.member);
+    let flags = flags.map(|flag| (format!("setting=\"{flag}\""), 1));
+    let help = "A flag of this member that is unsafe, or does not fit its cluster.";
+    family(text, "setting_warning", "gauge", help, flags);
     render_free_space(text, shared.member.recent_available_bytes());
     shared.member.lifecycle.phase().render(text);
     let help = "The bytes of the store that count for its quota.";

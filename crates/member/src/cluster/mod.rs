@@ -10,4 +10,5 @@ pub mod peer_versions;
 pub(crate) mod proposer;
 pub mod publish;
 pub(crate) mod report;
+pub mod setting_warnings;
 pub(crate) mod version_monitor;

@@ -1,0 +1,86 @@
+//! Finds the settings of a member that do not fit its cluster, for the log and for `etched_setting_warning`.
+//!
+//! None of them prevents a start, because each can be intended.
+
+use std::net::IpAddr;
+
+use crate::state::config::{Config, Listen};
+use crate::state::member::MemberState;
+
+/// The flags, without their dashes, of which the member warns at present.
+pub fn flags(shared: &MemberState) -> impl Iterator<Item = &'static str> {
+    let all = [
+        ("initial-advertise-peer-urls", other_stored_peer_urls(shared).is_some()),
+        ("initial-cluster", is_separate_cluster(shared)),
+        ("listen-peer-urls", unserved_peer_urls(shared).is_some()),
+        ("unsafe-no-fsync", shared.config.unsafe_no_fsync),
+    ];
+    all.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
+}
+
+fn stored_peer_urls(shared: &MemberState) -> Option<Vec<String>> {
+    shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone())
+}
+
+/// The peer URLs that the cluster has for this member, if its flags have others.
+pub fn other_stored_peer_urls(shared: &MemberState) -> Option<Vec<String>> {
+    let given = &shared.config.advertise_peer_urls;
+    let stored = stored_peer_urls(shared)?;
+    let is_same = given.len() == stored.len() && given.iter().all(|url| stored.contains(url));
+    (!is_same && *given != Config::default().advertise_peer_urls).then_some(stored)
+}
+
+/// Whether the flags name other members, but the data are those of a cluster that has always had only this one.
+pub fn is_separate_cluster(shared: &MemberState) -> bool {
+    let cluster = shared.cluster();
+    let is_alone = cluster.members.keys().eq([&shared.member_id]) && cluster.removed.is_empty();
+    shared.config.initial_cluster.len() > 1 && is_alone && shared.is_leader()
+}
+
+/// The peer URLs that other members dial, if none is on loopback, and this member listens only there.
+pub fn unserved_peer_urls(shared: &MemberState) -> Option<Vec<String>> {
+    let config = &shared.config;
+    let (urls, members) = match stored_peer_urls(shared) {
+        Some(urls) => (urls, shared.cluster().members.len()),
+        None => (config.advertise_peer_urls.clone(), config.initial_cluster.len()),
+    };
+    (members > 1 && listens_only_on_loopback(&config.peer, &urls)).then_some(urls)
+}
+
+fn listens_only_on_loopback(listeners: &[Listen], urls: &[String]) -> bool {
+    let is_loopback = |listener: &Listen| {
+        listener.host().is_some_and(|host| {
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        })
+    };
+    let is_remote = |url: &String| {
+        url.split_once("://").is_some_and(|(scheme, address)| {
+            scheme.starts_with("http") && !is_loopback(&Listen::plain(address))
+        })
+    };
+    !listeners.is_empty() && listeners.iter().all(is_loopback) && urls.iter().all(is_remote)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_port_on_loopback_is_a_fault_only_if_the_others_dial_another_address() {
+        for (addresses, url, wanted) in [
+            (&["127.0.0.1:2380"][..], "https://192.0.2.1:2380", true),
+            (&["localhost:2380", "[::1]:2380"], "http://a.example:2380", true),
+            (&["127.0.0.1:2380", "192.0.2.1:2380"], "http://192.0.2.1:2380", false),
+            (&["0.0.0.0:2380"], "http://192.0.2.1:2380", false),
+            (&["127.0.0.1:2380"], "http://localhost:12380", false),
+            (&["127.0.0.1:2380"], "unix://a:2380", false),
+        ] {
+            let listeners: Vec<_> = addresses.iter().map(|it| Listen::plain(it)).collect();
+            assert_eq!(
+                listens_only_on_loopback(&listeners, &[url.to_owned()]),
+                wanted,
+                "{addresses:?} {url}"
+            );
+        }
+    }
+}
