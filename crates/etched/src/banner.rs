@@ -120,9 +120,7 @@ pub fn text(settings: &Settings) -> String {
     text
 }
 
+/// Names the default URL too, because `ETCDCTL_ENDPOINTS` may name another cluster.
 fn example_command(url: &Url) -> String {
-    match url.as_str() {
-        "http://localhost:2379" | "http://127.0.0.1:2379" => "etcdctl put greeting hello".into(),
-        other => format!("etcdctl --endpoints={other} put greeting hello"),
-    }
+    format!("etcdctl --endpoints={} put greeting hello", url.as_str())
 }

@@ -116,7 +116,7 @@ impl MemberState {
                         index = entry.index,
                         request = request.name(),
                         "refused a change of users or roles that etcd 3.5 may have applied without permission; compare \
-                         `etcdctl auth status` of all members"
+                         `etcdctl auth status --endpoints=MEMBER_URL` of all members"
                     );
                 }
                 false

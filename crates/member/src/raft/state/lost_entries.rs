@@ -104,8 +104,8 @@ pub(crate) fn marker_message(dir: &Path) -> String {
 /// `has_quorum` says whether the other members can remove this one. It is None if they were not asked.
 pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
     let replace = format!(
-        "replace the member: etcdctl member remove {member:x}, delete its data directory, etcdctl member add, and start \
-         it with --initial-cluster-state existing"
+        "replace the member: etcdctl member remove {member:x} --endpoints=MEMBER_URL, delete its data directory, \
+         etcdctl member add, and start it with --initial-cluster-state existing"
     );
     let recover = "start those that are stopped. If that gives no quorum, stop all members, and give all their data \
                    directories to etchedutl recover";

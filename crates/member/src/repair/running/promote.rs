@@ -100,7 +100,10 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
                 Err(error) => refusals.push(format!("{}: {error}", voter.name)),
             }
         }
-        let advice = format!("if this goes on, run etcdctl member promote {:x}", shared.member_id);
+        let advice = format!(
+            "if this goes on, run etcdctl member promote {:x} --endpoints=MEMBER_URL",
+            shared.member_id
+        );
         tracing::warn!(?refusals, "what-to-do" = advice, "this learner is not promoted yet");
         pause = (2 * pause).min(wait);
     }

@@ -144,7 +144,8 @@ impl Damage {
         let (name, urls) = (&config.name, config.advertise_peer_urls.join(","));
         format!(
             "{reason}. If the other members cannot have a quorum without this one, stop them, and give their data directories to \
-             etchedutl recover. Otherwise replace this member: etcdctl member remove {id}, etcdctl member add {name} --peer-urls {urls}, move {dir} \
+             etchedutl recover. Otherwise replace this member: etcdctl member remove {id} --endpoints=MEMBER_URL, \
+             etcdctl member add {name} --peer-urls {urls} --endpoints=MEMBER_URL, move {dir} \
              away, and start it with --initial-cluster-state existing{gate}"
         )
     }

@@ -39,7 +39,8 @@ pub enum Refusal {
     #[error("the alarm CORRUPT is raised, so the other members may have wrong data")]
     Corrupt,
     #[error(
-        "member {id:x} ({name}) has the peer URLs {urls}. If it is gone for good, run etcdctl member remove {id:x}"
+        "member {id:x} ({name}) has the peer URLs {urls}. If it is gone for good, run etcdctl member remove {id:x} \
+         --endpoints=MEMBER_URL"
     )]
     OtherUrls { id: u64, name: String, urls: String },
     #[error("a process of member {0:x} is still connected")]
@@ -47,17 +48,19 @@ pub enum Refusal {
     #[error("another member is a learner, and --max-learners allows no more")]
     TooManyLearners,
     #[error(
-        "an operator has removed the member at {0}. To let it join again, run etcdctl member add NAME --learner --peer-urls {0}"
+        "an operator has removed the member at {0}. To let it join again, run etcdctl member add NAME --learner --peer-urls {0} \
+         --endpoints=MEMBER_URL"
     )]
     RemovedByOperator(String),
     #[error(
         "this member was replaced {REPAIRS_MAX} times within a day. Check that its volume keeps its data, and then run \
-         etcdctl member remove {0:x}, and etcdctl member add"
+         etcdctl member remove {0:x} --endpoints=MEMBER_URL, and etcdctl member add"
     )]
     ReplacedTooOften(u64),
     #[error(
         "too many members have started without their logs within a day. Check --data-dir, --wal-dir and the mounts. If the \
-         data are really lost, run etcdctl member remove {0:x} and etcdctl member add, or set the gate AlwaysJoin"
+         data are really lost, run etcdctl member remove {0:x} --endpoints=MEMBER_URL and etcdctl member add, \
+         or set the gate AlwaysJoin"
     )]
     TooManyWithoutLog(u64),
     /// etcd's refusal of a change of the members, or the member stops.

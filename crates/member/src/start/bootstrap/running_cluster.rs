@@ -60,7 +60,8 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
         };
         let text = format!(
             "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
-             this member its data again (check --data-dir, --wal-dir and the mounts), or remove it from the cluster (etcdctl member remove {own:x}), add it \
+             this member its data again (check --data-dir, --wal-dir and the mounts), or remove it from the cluster \
+             (etcdctl member remove {own:x} --endpoints=MEMBER_URL), add it \
              anew (etcdctl member add), move what is left of its directory away, and start it with \
              --initial-cluster-state=existing. {hint}"
         );
