@@ -85,7 +85,7 @@ func (c statusCommand) healthy() statusReport {
 	})
 }
 
-// follow runs the command of a finding.
+// follow runs the command of a finding, in a shell that is set up for this server.
 func (f statusFinding) follow(t *testing.T, at *Server) {
 	t.Helper()
 	WithinSlowly(t, time.Minute, f.Command, func() bool {
@@ -234,7 +234,7 @@ func TestStatusAndTheLogAdviseOlderCopiesOnlyWhatWorksWithTheirQuorum(t *testing
 	waiting := status.finds(2, "member-waiting m1")
 	require.Contains(t, waiting.Evidence, "older_copy")
 	require.Contains(t, waiting.Command, "member remove")
-	staysOut(t, members[1], waiting.Command)
+	staysOut(t, members[1], waiting.Command[strings.Index(waiting.Command, "etcdctl member"):])
 
 	putBack[1]()
 	members[2].Launch(t)

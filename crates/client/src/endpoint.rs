@@ -101,19 +101,31 @@ impl Endpoint {
         &self,
         tls: &etched_tls::Client,
     ) -> io::Result<(Box<dyn AsyncStream>, Option<Expiry>)> {
+        self.connect_for(b"h2", tls).await
+    }
+
+    /// With TLS, offers only this protocol in ALPN.
+    pub(crate) async fn connect_for(
+        &self,
+        protocol: &[u8],
+        tls: &etched_tls::Client,
+    ) -> io::Result<(Box<dyn AsyncStream>, Option<Expiry>)> {
         match &self.address {
             Address::Tcp(address) => {
                 let stream = etched_transport::connect_tcp(address).await?;
                 stream.set_nodelay(true)?;
                 set_keepalive(&stream)?;
-                self.wrap_tls(tls, stream).await
+                self.wrap_tls(protocol, tls, stream).await
             }
-            Address::Unix(path) => self.wrap_tls(tls, UnixStream::connect(path).await?).await,
+            Address::Unix(path) => {
+                self.wrap_tls(protocol, tls, UnixStream::connect(path).await?).await
+            }
         }
     }
 
     async fn wrap_tls(
         &self,
+        protocol: &[u8],
         tls: &etched_tls::Client,
         stream: impl AsyncStream + 'static,
     ) -> io::Result<(Box<dyn AsyncStream>, Option<Expiry>)> {
@@ -121,7 +133,7 @@ impl Endpoint {
             return Ok((Box::new(stream), None));
         }
         let mut config = (*tls.config().map_err(io::Error::other)?).clone();
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec()];
         let name = ServerName::try_from(self.host().to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let expiry = stream

@@ -43,6 +43,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use axum::serve::ListenerExt as _;
+use etched_status::Shell;
 use etched_tls::{Identity, TlsInfo};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -109,7 +110,11 @@ async fn serve(
     announce: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<(), ConsoleError> {
     let Settings { access, backup, encryption, may_write, port } = settings;
-    let mut store = Store::new(etched_client::Client::new(access)?, common_name(&access.tls));
+    let mut store = Store::new(
+        etched_client::Client::new(access)?,
+        Shell::new(access),
+        common_name(&access.tls),
+    );
     let refused = |error: StoreError| ConsoleError::Cluster(error.to_string());
     store.channel().await.map_err(refused)?;
     if let Some(place) = backup.clone() {

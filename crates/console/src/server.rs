@@ -79,7 +79,13 @@ impl AppState {
     fn about(&self) -> Value {
         let (endpoints, user) = (self.store.endpoint_names(), self.store.user_name());
         let (may_write, has_backup) = (self.may_write, self.store.backup.is_some());
-        json!({ "endpoints": endpoints, "user": user, "may_write": may_write, "has_backup": has_backup })
+        json!({
+            "endpoints": endpoints,
+            "user": user,
+            "may_write": may_write,
+            "has_backup": has_backup,
+            "etcdctl": self.store.etcdctl,
+        })
     }
 }
 

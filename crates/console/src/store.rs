@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_client::{Channel, Client, Error};
 use etched_proto::etcdserverpb as pb;
-use etched_status::Observer;
+use etched_status::{Observer, Shell};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 use tonic::Status;
@@ -31,6 +31,8 @@ fn is_unauthenticated(status: &Status) -> bool {
 pub(crate) struct Store {
     client: Arc<Client>,
     pub(crate) observer: Observer,
+    /// The beginning of a command for this cluster.
+    pub(crate) etcdctl: String,
     /// The common name of the client's certificate. A cluster can take it for the name of a user.
     common_name: String,
     connection: Mutex<Connection>,
@@ -51,13 +53,16 @@ struct Connection {
 }
 
 impl Store {
-    pub(crate) fn new(client: Client, common_name: String) -> Self {
+    pub(crate) fn new(client: Client, shell: Shell, common_name: String) -> Self {
         let (connection, member_hangs, login, listing) = Default::default();
         let client = Arc::new(client);
-        let observer = Observer::new(Arc::clone(&client), None);
+        let endpoints: Vec<_> = client.endpoints().iter().map(ToString::to_string).collect();
+        let etcdctl = shell.command(&endpoints.join(","), "etcdctl");
+        let observer = Observer::new(Arc::clone(&client), shell, None);
         Self {
             client,
             observer,
+            etcdctl,
             common_name,
             connection,
             member_hangs,

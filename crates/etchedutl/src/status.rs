@@ -7,7 +7,7 @@ use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_cli::go_values::GoDuration;
 use etched_client::Client;
 use etched_status::text::{date, millis, size};
-use etched_status::{Finding, Health, Observer, Report, Row, Severity};
+use etched_status::{Finding, Health, Observer, Report, Row, Severity, Shell};
 
 use crate::output::Format;
 use crate::usage::{WRITE_OUT, concat_flags};
@@ -79,8 +79,8 @@ fn observe(given: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
     let client = Client::new(&access).map_err(|error| Failure::Failed(error.to_string()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(error.to_string()))?;
-    let report =
-        runtime.block_on(Observer::new(Arc::new(client), access.timeouts.command).wait(wait));
+    let observer = Observer::new(Arc::new(client), Shell::new(&access), access.timeouts.command);
+    let report = runtime.block_on(observer.wait(wait));
     // A look-up of a name may still hang.
     runtime.shutdown_background();
     Ok(report)

@@ -3,12 +3,14 @@
 //! A probe belongs to the member whose id it has returned: through a tunnel, a URL can lead to any server.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use etched_client::endpoint::Endpoint;
 use etched_proto::etcdserverpb as pb;
 
 use crate::probe::{ALL, Failure, HANG, Probe};
 use crate::scrape::{Sample, Scrape};
+use crate::shell::Shell;
 use crate::text::printable;
 
 /// Further members are left out, and the report says so.
@@ -25,6 +27,7 @@ pub struct Cluster {
     pub(crate) probes: Vec<Probe>,
     /// Seconds since 1970.
     pub(crate) now: i64,
+    pub(crate) shell: Shell,
 }
 
 #[derive(Debug)]
@@ -32,6 +35,8 @@ pub struct Member {
     pub listed: pb::Member,
     /// Empty if no URL was asked.
     pub(crate) probe: Probe,
+    /// Whether another server responds at its client URL.
+    pub(crate) is_displaced: bool,
 }
 
 /// The list of the member that has applied most, in the cluster of the first endpoint that lists any.
@@ -60,25 +65,37 @@ fn members_from_metrics(probes: &[Probe]) -> Vec<pb::Member> {
 
 impl Member {
     fn new(listed: pb::Member, cluster_id: Option<u64>, probes: &[Probe]) -> Self {
+        let member_id = listed.id;
         let is_own = |probe: &&Probe| {
-            probe.member_id() == Some(listed.id)
+            probe.member_id() == Some(member_id)
                 && probe.header().zip(cluster_id).is_none_or(|(header, id)| header.cluster_id == id)
         };
+        let mut member = Self { listed, probe: Probe::default(), is_displaced: false };
         let rank = |it: &&Probe| {
             (it.responds(), !it.is_proxy(), it.status.is_some(), !it.is_balanced, it.is_given)
         };
-        let own = probes.iter().filter(is_own).max_by_key(rank).cloned();
-        let mut member = Self { listed, probe: Probe::default() };
-        let at_url = || {
-            let probe = probes.iter().find(|probe| member.has_url(&probe.url))?;
-            let failure = Some(Failure::Other("another server responds there".to_owned()));
-            Some(match probe.member_id() {
-                Some(_) => Probe { url: probe.url.clone(), failure, ..Probe::default() },
-                None => probe.clone(),
-            })
+        // A separate port for HTTP does not show what clients see, unless the member has no other known URL.
+        let at_url = probes.iter().find(|probe| member.has_url(&probe.url));
+        let is_for_clients = |it: &&Probe| {
+            it.responds() || it.header().is_some() || at_url.is_none() || member.has_url(&it.url)
         };
-        member.probe = own.or_else(at_url).unwrap_or_default();
-        member
+        let own = probes.iter().filter(is_own).filter(is_for_clients).max_by_key(rank);
+        member.is_displaced = own.is_none() && at_url.is_some_and(|it| it.member_id().is_some());
+        let mut probe = own.or(at_url).cloned().unwrap_or_default();
+        if member.is_displaced {
+            let failure = Some(Failure::Other("another server responds there".to_owned()));
+            probe = Probe { url: probe.url, failure, ..Probe::default() };
+        } else if probe.serves_metrics() && member.has_url(&probe.url) {
+            // A member that cannot join closes its gRPC connections, and still serves HTTP/1.
+            probe.failure.take_if(|failure| *failure != Failure::Refused);
+        } else if probe.scrape().is_none()
+            && let Some(http) = probes.iter().filter(is_own).find(|it| it.serves_metrics())
+        {
+            probe.scrapes.clone_from(&http.scrapes);
+            probe.scrape_error = None;
+            probe.clock = http.clock;
+        }
+        Self { probe, ..member }
     }
 
     pub(crate) fn has_url(&self, url: &str) -> bool {
@@ -120,6 +137,16 @@ impl Member {
         self.probe.scrape().filter(|_| self.responds())
     }
 
+    /// The duration of the latest call for its status.
+    pub fn response_time(&self) -> Duration {
+        self.probe.local.times.last().copied().unwrap_or_default()
+    }
+
+    /// Whether it responds, but refuses this user its status.
+    pub fn is_denied(&self) -> bool {
+        self.responds() && self.probe.has_responded && self.probe.status.is_none()
+    }
+
     /// Why it has given no status.
     pub fn error(&self) -> Option<String> {
         match self.responds() {
@@ -139,7 +166,7 @@ impl Cluster {
             listed.into_iter().take(MEMBERS_MAX).map(|it| Member::new(it, id, &probes)).collect();
         members.sort_by_key(|member| (member.name(), member.id()));
         let now = jiff::Timestamp::now().as_second();
-        Self { id, members, is_listed: list.is_some(), probes, now }
+        Self { id, members, is_listed: list.is_some(), probes, now, shell: Shell::default() }
     }
 
     pub(crate) fn responding(&self) -> impl Iterator<Item = &Member> {
@@ -164,9 +191,13 @@ impl Cluster {
         told.or_else(|| self.responding().find(leads).map(Member::id))
     }
 
-    /// The given endpoints that do not respond, and are no URL of a known member.
+    /// The given endpoints that do not respond, and belong to no known member.
     pub(crate) fn stray_endpoints(&self) -> impl Iterator<Item = &Probe> {
-        let is_known = |probe: &Probe| self.members.iter().any(|it| it.probe.url == probe.url);
+        let is_known = |probe: &Probe| {
+            let is_http_port =
+                |it: &Member| probe.serves_metrics() && probe.member_id() == Some(it.id());
+            self.members.iter().any(|it| it.probe.url == probe.url || is_http_port(it))
+        };
         self.probes
             .iter()
             .filter(move |probe| probe.is_given && !probe.responds() && !is_known(probe))
@@ -190,6 +221,8 @@ impl Cluster {
             return Some(match failed.label("cause") {
                 "refused" => LinkFault::Refused,
                 "tls" => LinkFault::Tls,
+                "other_cluster" => LinkFault::OtherCluster,
+                "version" => LinkFault::Version,
                 _ => LinkFault::Disconnected,
             });
         }
@@ -214,7 +247,7 @@ impl Cluster {
 
     /// The member and the name of each alarm. They come from the statuses, because a request for alarms is an entry of
     /// the log. A member that is cut off may still have one that has ended.
-    pub(crate) fn alarms(&self) -> BTreeSet<(u64, String)> {
+    pub fn alarms(&self) -> BTreeSet<(u64, String)> {
         let parse = |error: &String| {
             let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
             Some((field("memberID:").unwrap_or("0").parse().ok()?, printable(field("alarm:")?)))
@@ -234,6 +267,9 @@ impl Cluster {
 pub(crate) enum LinkFault {
     Refused,
     Tls,
+    /// The server at the peer URL has another cluster ID.
+    OtherCluster,
+    Version,
     Disconnected,
     /// The connection is open, but no heartbeat arrives.
     Silent,

@@ -18,6 +18,7 @@ use crate::probe::Probe;
 use crate::prober::Prober;
 use crate::report::Report;
 use crate::rules::{diagnose, is_calm};
+use crate::shell::Shell;
 use crate::text::printable;
 
 /// A cluster with any sign of a fault is observed for this long.
@@ -33,6 +34,7 @@ const PROBERS_MAX: usize = 64;
 /// Keeps the login and the list of members between observations, because a cluster without a quorum may give neither.
 pub struct Observer {
     client: Arc<Client>,
+    shell: Shell,
     /// The time for first responses, if that is more than the window.
     patience: Duration,
     login: watch::Sender<Option<Channel>>,
@@ -40,9 +42,9 @@ pub struct Observer {
 }
 
 impl Observer {
-    pub fn new(client: Arc<Client>, patience: Option<Duration>) -> Self {
+    pub fn new(client: Arc<Client>, shell: Shell, patience: Option<Duration>) -> Self {
         let patience = patience.unwrap_or_default();
-        Self { client, patience, login: watch::Sender::new(None), list: Mutex::default() }
+        Self { client, shell, patience, login: watch::Sender::new(None), list: Mutex::default() }
     }
 
     /// Uses the token of this channel from now on.
@@ -85,7 +87,7 @@ impl Observer {
             let cluster = Cluster::new(list.as_ref(), probes);
             if began.elapsed() >= WINDOW && !is_patient || is_calm(&cluster) {
                 self.remember(&cluster, list);
-                return cluster;
+                return Cluster { shell: self.shell.clone(), ..cluster };
             }
         }
     }
@@ -130,7 +132,9 @@ async fn tick(probers: &[Arc<Prober>]) {
 /// The client URLs of the members that have no endpoint of their own yet.
 fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<Endpoint> {
     let is_found = |id| {
-        probes.iter().any(|it| it.member_id() == Some(id) && !it.is_balanced && !it.is_proxy())
+        // A port that serves only metrics gives no header.
+        let is_own = |it: &Probe| it.header().is_some_and(|header| header.member_id == id);
+        probes.iter().any(|it| is_own(it) && !it.is_balanced && !it.is_proxy())
     };
     let missing = list.members.iter().filter(|member| !is_found(member.id));
     let urls = missing.flat_map(|member| &member.client_ur_ls).take(PROBERS_MAX);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etched_proto::etcdserverpb as pb;
 use etched_tls::Expiry;
 
-use crate::scrape::{Sample, Scrape};
+use crate::scrape::{ClockOffset, Sample, Scrape};
 
 /// A call, a link or a disk that is silent for this long counts as hanging.
 pub(crate) const HANG: Duration = Duration::from_secs(2);
@@ -94,6 +94,7 @@ pub(crate) struct Probe {
     /// The first and the latest. Both are of the same member.
     pub(crate) scrapes: Option<[Arc<Scrape>; 2]>,
     pub(crate) scrape_error: Option<String>,
+    pub(crate) clock: Option<ClockOffset>,
     /// Whether several members have responded at this endpoint.
     pub(crate) is_balanced: bool,
 }
@@ -112,6 +113,10 @@ impl Probe {
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
         let (Some(one), Some(two)) = (&self.membership, &other.membership) else { return false };
         one.ids != two.ids && one.from.max(two.from) < one.until.min(two.until)
+    }
+
+    pub(crate) fn is_secure(&self) -> bool {
+        self.url.starts_with("https:") || self.url.starts_with("unixs:")
     }
 
     pub(crate) fn leader(&self) -> Option<u64> {
@@ -133,8 +138,23 @@ impl Probe {
     }
 
     pub(crate) fn responds(&self) -> bool {
-        let is_fresh = self.scrape().is_some_and(|scrape| scrape.at.elapsed() < HANG);
-        self.failure.is_none() && (self.has_responded && !self.local.fail() || is_fresh)
+        self.failure.is_none()
+            && (self.has_responded && !self.local.fail() || self.has_fresh_scrape())
+    }
+
+    fn has_fresh_scrape(&self) -> bool {
+        self.scrape().is_some_and(|scrape| scrape.at.elapsed() < HANG)
+    }
+
+    /// Whether the latest request for metrics has succeeded, whatever gRPC does at this port.
+    pub(crate) fn serves_metrics(&self) -> bool {
+        self.has_fresh_scrape() && self.scrape_error.is_none()
+    }
+
+    /// The labels `state` and `reason` with which etched says what it is doing. Both are empty for etcd.
+    pub(crate) fn phase(&self) -> (&str, &str) {
+        let sample = self.positive("etched_member_state").next();
+        sample.map(|it| (it.label("state"), it.label("reason"))).unwrap_or_default()
     }
 
     /// Whether more time may bring a first status, a first read or a second scrape.

@@ -12,12 +12,13 @@ use etched_client::endpoint::Endpoint;
 use etched_client::metrics_page::metrics_page;
 use etched_client::{Channel, Client, Error};
 use etched_proto::etcdserverpb as pb;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::probe::{Calls, Failure, Probe};
-use crate::scrape::Scrape;
+use crate::scrape::{ClockOffset, Scrape};
 use crate::text::printable;
 
 /// The intervals between calls, in turn. They differ, because a throttled process would delay regular calls all alike,
@@ -43,14 +44,20 @@ impl Prober {
 
     async fn keep_scraping(&self) {
         loop {
+            let sent = Timestamp::now();
             let page = metrics_page(&self.endpoint, self.client.tls()).await;
+            let received = Timestamp::now();
             self.update(|probe| match page {
                 Ok(page) => {
-                    let latest = Arc::new(Scrape::parse(&page));
+                    let latest = Arc::new(Scrape::parse(&page.text));
                     if probe.member_id().is_some_and(|id| Some(id) != latest.member_id()) {
                         probe.is_balanced = true;
                         return;
                     }
+                    let clock =
+                        page.date.and_then(|date| ClockOffset::from_date(&date, sent, received));
+                    probe.clock =
+                        clock.map(|it| probe.clock.map_or(it, |earlier| it.narrowed(earlier)));
                     let first = probe
                         .scrapes
                         .take()
@@ -157,7 +164,9 @@ impl Prober {
         probe.first_applied.get_or_insert(status.raft_applied_index);
         probe.status = Some(status);
         if probe.scrape().is_some_and(|scrape| scrape.member_id() != probe.member_id()) {
-            (probe.scrapes, probe.is_balanced) = (None, true);
+            probe.scrapes = None;
+            probe.clock = None;
+            probe.is_balanced = true;
         }
         Ok(())
     }

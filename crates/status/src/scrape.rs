@@ -2,8 +2,47 @@
 
 use std::time::Instant;
 
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+
 /// Samples of one page. Further ones are dropped; etcd has about 2,000.
 const SAMPLES_MAX: usize = 50_000;
+
+/// The only status code whose count is read.
+pub(crate) const REFUSED_FOR_A_LIMIT: &str = "ResourceExhausted";
+
+/// The bounds, in seconds, of how far a member's clock is ahead of this machine's.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClockOffset {
+    pub(crate) min: f64,
+    pub(crate) max: f64,
+}
+
+impl ClockOffset {
+    /// `date` is the header of a response. It was written between the two times, and is rounded down to a second.
+    pub(crate) fn from_date(date: &str, sent: Timestamp, received: Timestamp) -> Option<Self> {
+        let date = DateTimeParser::new().parse_timestamp(date).ok()?;
+        let since = |time| date.duration_since(time).as_secs_f64();
+        Some(Self { min: since(received), max: since(sent) + 1.0 })
+    }
+
+    /// Narrows the bounds with earlier ones, unless a clock was set in between.
+    pub(crate) fn narrowed(self, earlier: Self) -> Self {
+        match self.distance(earlier) > 0.0 {
+            true => self,
+            false => Self { min: self.min.max(earlier.min), max: self.max.min(earlier.max) },
+        }
+    }
+
+    /// By how much both clocks differ at least.
+    pub(crate) fn distance(self, other: Self) -> f64 {
+        (self.min - other.max).max(other.min - self.max).max(0.0)
+    }
+
+    pub(crate) fn middle(self) -> f64 {
+        self.min.midpoint(self.max)
+    }
+}
 
 /// The metrics of a member at one moment.
 #[derive(Debug)]
@@ -40,12 +79,13 @@ impl Sample {
 }
 
 impl Scrape {
-    /// Skips lines that it does not understand, and the largest families, which nobody reads.
+    /// Skips lines that it does not understand, and the largest families.
     pub fn parse(page: &str) -> Self {
         let is_skipped = |line: &str| {
             ["#", "grpc_server_handl", "grpc_server_msg", "go_"]
                 .iter()
                 .any(|it| line.starts_with(it))
+                && !line.contains(REFUSED_FOR_A_LIMIT)
         };
         let lines = page.lines().filter(|line| !is_skipped(line));
         Self {

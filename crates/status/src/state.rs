@@ -14,6 +14,8 @@ pub(crate) enum State<'c> {
     TlsFails,
     /// It does not respond here in time, but the others hear it.
     Slow,
+    /// Its client port accepts a connection and has never responded, but the others hear it.
+    Silent,
     CatchingUp,
     /// No member has a leader.
     NoLeader,
@@ -39,8 +41,8 @@ impl<'c> State<'c> {
 
     fn from_responses(cluster: &Cluster, member: &Member) -> Self {
         let probe = &member.probe;
-        let reason =
-            probe.positive("etched_member_state").next().map(|state| state.label("reason"));
+        let (phase, reason) = probe.phase();
+        let reason = Some(reason).filter(|_| phase == "impaired");
         let is_stuck = probe.span() >= HANG && probe.has_stuck_proposals();
         let earlier = cluster.responding().filter_map(|other| other.probe.first_applied).max();
         // A read proves more than indexes, which are of different moments.
@@ -53,7 +55,7 @@ impl<'c> State<'c> {
             Self::DiskHangs
         } else if probe.has_leader() == Some(false) {
             if cluster.leader().is_some() { Self::CutOff } else { Self::NoLeader }
-        } else if gets_snapshot(cluster, member) {
+        } else if gets_snapshot(cluster, member) || matches!(phase, "starting" | "catching_up") {
             Self::CatchingUp
         } else if is_cut_off && !probe.reads.succeed() || reason == Some("cut_off") {
             Self::CutOff
@@ -64,7 +66,7 @@ impl<'c> State<'c> {
         } else if probe.reads.fail()
             || is_stuck
             || is_behind && probe.age >= HANG
-            || reason.is_some_and(|it| !matches!(it, "" | "no_leader"))
+            || reason.is_some_and(|it| it != "no_leader")
         {
             Self::Stalled
         } else if probe.reads.succeed()
@@ -90,6 +92,11 @@ impl<'c> State<'c> {
         let is_doubtful = probe.url.is_empty()
             && cluster.leader().is_none()
             && cluster.stray_endpoints().next().is_none();
+        // The client may only lack the options for TLS, as when it uses a plain port on loopback.
+        let has_tls_options = cluster.probes.iter().any(|it| it.is_given && it.is_secure());
+        // Without metrics, only a lost leader or the user confirms that a closed port is not just unreachable from here.
+        let is_unconfirmed = cluster.witnesses(id).next().is_none()
+            && cluster.leader().is_some_and(|leader| leader == id || !probe.is_given);
         match (&probe.failure, waiting) {
             (_, Some("needs_peers")) if is_repairing && cluster.leader().is_some() => {
                 Self::Repairing
@@ -97,7 +104,7 @@ impl<'c> State<'c> {
             (_, Some(reason)) => Self::Waiting(reason),
             _ if is_repairing => Self::Repairing,
             // A forwarded port without a server behind it ends a handshake too.
-            (Some(Failure::Tls(_)), _) if !has_exited => Self::TlsFails,
+            (Some(Failure::Tls(_)), _) if !has_exited && has_tls_options => Self::TlsFails,
             _ if gets_snapshot(cluster, member) => Self::CatchingUp,
             _ if cluster.is_listed && member.listed.client_ur_ls.is_empty() => {
                 if is_heard {
@@ -106,21 +113,20 @@ impl<'c> State<'c> {
                     Self::NotStarted
                 }
             }
-            (Some(Failure::Refused), _) if is_linked && cluster.leader() == Some(id) => {
-                Self::Unseen
-            }
-            (Some(Failure::Refused), _) if is_linked => Self::CatchingUp,
+            // Behind mapped ports or a tunnel, the URL of a healthy member is refused too.
+            (Some(Failure::Refused), _) if is_linked || is_unconfirmed => Self::Unseen,
+            // It runs, because its separate port for HTTP responds.
+            (Some(_), _) if probe.serves_metrics() => Self::Unseen,
             (Some(Failure::Refused), _) => Self::Down,
             _ if has_exited => Self::Down,
             (None, _) if !probe.url.is_empty() && probe.age < HANG => Self::Unseen,
-            // The port of a restarted member is bound, but silent until the member has caught up.
             (None, _)
                 if probe.is_connected
                     && is_heard
                     && probe.scrape().is_none()
                     && cluster.leader() != Some(id) =>
             {
-                Self::CatchingUp
+                Self::Silent
             }
             (None, _) if probe.is_connected && is_heard => Self::Slow,
             _ if is_heard || is_doubtful => Self::Unseen,
@@ -149,7 +155,7 @@ impl<'c> State<'c> {
 
     /// Whether it is not known if the member does its part in raft.
     pub(crate) fn is_unknown(self) -> bool {
-        matches!(self, Self::Running | Self::Unseen | Self::Slow | Self::TlsFails)
+        matches!(self, Self::Running | Self::Unseen | Self::Slow | Self::Silent | Self::TlsFails)
     }
 
     pub(crate) fn name(self) -> &'static str {
@@ -159,6 +165,7 @@ impl<'c> State<'c> {
             Self::Unseen => "unknown",
             Self::TlsFails => "TLS fails",
             Self::Slow => "slow",
+            Self::Silent => "silent",
             Self::CatchingUp => "catching up",
             Self::NoLeader => "no leader",
             Self::CutOff => "cut off",

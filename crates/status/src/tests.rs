@@ -15,7 +15,7 @@ fn calls(millis: &[u64]) -> Calls {
 }
 
 /// A member that serves under the leader 1. `metrics` come before the usual ones; a line with `+` counts up from 0.
-fn serving(id: u64, metrics: &str) -> Probe {
+pub(crate) fn serving(id: u64, metrics: &str) -> Probe {
     let mut page = format!("{metrics}\netched_repair_in_progress 0\n");
     for peer in 1..=3 {
         page += &format!("etcd_network_active_peers{{Remote=\"{peer}\"}} 1\n");
@@ -37,7 +37,7 @@ fn serving(id: u64, metrics: &str) -> Probe {
     }
 }
 
-fn list(name: &str, ids: &[u64]) -> pb::MemberListResponse {
+pub(crate) fn list(name: &str, ids: &[u64]) -> pb::MemberListResponse {
     let member = |id: u64| pb::Member {
         id,
         name: format!("{name}{id}"),
@@ -48,15 +48,15 @@ fn list(name: &str, ids: &[u64]) -> pb::MemberListResponse {
     pb::MemberListResponse { header: None, members: ids.iter().copied().map(member).collect() }
 }
 
-fn report(name: &str, probes: [Probe; 3]) -> Report {
+pub(crate) fn report(name: &str, probes: [Probe; 3]) -> Report {
     diagnose(&Cluster::new(Some(&list(name, &[1, 2, 3])), probes.into()))
 }
 
-fn with_third(third: Probe) -> Report {
+pub(crate) fn with_third(third: Probe) -> Report {
     report("m", [serving(1, ""), serving(2, ""), third])
 }
 
-fn found(report: &Report) -> String {
+pub(crate) fn found(report: &Report) -> String {
     let all = report
         .findings
         .iter()
@@ -205,7 +205,7 @@ fn reads_prove_no_writes_while_the_disks_of_a_quorum_hang() {
 fn the_others_tell_why_a_client_port_is_closed() {
     let full = "etched_peer_waiting{peer=\"3\",reason=\"full_disk\"} 1";
     for (metrics, wanted) in [
-        ("", "member-catching-up m3"),
+        ("", ""),
         ("etched_peer_repair_in_progress{peer=\"3\"} 1", "member-repairing m3"),
         (full, "disk-full m3"),
         (

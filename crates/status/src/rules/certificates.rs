@@ -17,6 +17,10 @@ const CERTIFICATES_MAX: usize = 100;
 const INSTALL: &str =
     "Install the current files on its machine; with etchedutl cluster, run its install.sh again.";
 
+// Without the placeholder, these would use the folder in the working directory, which may be another cluster's.
+const RENEW: &str = "etchedutl cluster renew --dir CLUSTER_FOLDER";
+const LIST: &str = "etchedutl cluster list --dir CLUSTER_FOLDER";
+
 /// A member's own certificate has no kind and no name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Certificate<'p> {
@@ -94,8 +98,7 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         _ => Warning,
     };
     let verb = if expiry < now { "has expired" } else { "expires" };
-    let command =
-        if kind == "ca" { "etchedutl cluster change-ca --help" } else { "etchedutl cluster renew" };
+    let command = if kind == "ca" { "etchedutl cluster change-ca --help" } else { RENEW };
     Finding::new("certificate-expires", severity, format!("{subject} {verb} on {}.", date(expiry)))
         .at(member)
         .evidence(format!(
@@ -135,7 +138,7 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
                 date(own),
                 date(newest)
             ))
-            .advise(INSTALL, "etchedutl cluster list")
+            .advise(INSTALL, LIST)
         },
     )
 }
@@ -166,7 +169,7 @@ fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         .evidence(evidence)
         .advise(
             "Install the current files on all members before the next step of a change of CAs.",
-            "etchedutl cluster list",
+            LIST,
         ),
     )
 }

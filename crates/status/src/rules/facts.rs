@@ -3,9 +3,6 @@
 use crate::cluster::{Cluster, LinkFault, Member};
 use crate::state::State;
 
-pub(super) const WAIT: &str = "etchedutl status --wait";
-pub(super) const DISK_LOAD: &str = "iostat -x 1 5";
-
 pub(super) struct Facts<'c> {
     pub(super) cluster: &'c Cluster,
     pub(super) states: Vec<(&'c Member, State<'c>)>,
@@ -27,6 +24,11 @@ impl<'c> Facts<'c> {
         self.members(matches).into_iter().filter(|member| !member.listed.is_learner).collect()
     }
 
+    pub(super) fn leader(&self) -> Option<&'c Member> {
+        let id = self.cluster.leader()?;
+        self.cluster.members.iter().find(|member| member.id() == id)
+    }
+
     pub(super) fn lacks_quorum(&self) -> bool {
         self.voters(|state| !state.is_out()).len() < self.cluster.quorum()
     }
@@ -45,20 +47,6 @@ impl<'c> Facts<'c> {
         }
     }
 
-    /// The usual name of a member's systemd unit. A silent member is taken to be like the others.
-    pub(super) fn unit(&self, member: Option<&Member>) -> &'static str {
-        let any = || self.cluster.members.iter().find_map(Member::scrape);
-        if member.and_then(Member::scrape).or_else(any).is_none_or(|it| it.is_etched()) {
-            "etched"
-        } else {
-            "etcd"
-        }
-    }
-
-    pub(super) fn log_command(&self, member: Option<&Member>) -> String {
-        format!("journalctl -u {} -n 50", self.unit(member))
-    }
-
     /// The faults of the link between two members, each with a sentence.
     pub(super) fn link(&self, one: &Member, other: &Member) -> Vec<(LinkFault, String)> {
         let describe = |(at, from): (&Member, &Member)| {
@@ -66,6 +54,8 @@ impl<'c> Facts<'c> {
             let verb = match fault {
                 LinkFault::Refused => "is refused at the peer port of",
                 LinkFault::Tls => "fails in the TLS handshake with",
+                LinkFault::OtherCluster => "finds another cluster ID at the peer URL of",
+                LinkFault::Version => "has a version that is incompatible with that of",
                 LinkFault::Disconnected => "has no connection to",
                 LinkFault::Silent => "gets no messages from",
             };

@@ -8,8 +8,12 @@ use crate::state::State;
 use crate::text::printable;
 
 pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
-    let finding =
-        Finding::for_member("member-cut-off", Critical, member, "is cut off from the leader");
+    let predicate =
+        match facts.cluster.faults_towards(member.id()).contains(&LinkFault::OtherCluster) {
+            true => "has a server with another cluster ID at its peer URL",
+            false => "is cut off from the leader",
+        };
+    let finding = Finding::for_member("member-cut-off", Critical, member, predicate);
     let others = facts.cluster.members.iter().filter(|other| other.id() != member.id());
     let broken: Vec<_> = others.filter(|other| !facts.link(member, other).is_empty()).collect();
     let peer = if let [only] = broken[..] { Some(only.name()) } else { None };
@@ -20,8 +24,10 @@ pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
 pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     let mut members =
         facts.members(|it| matches!(it, State::Serving | State::Running | State::NoLeader));
-    members
-        .sort_by_cached_key(|it| (facts.links(it).len(), facts.cluster.leader() != Some(it.id())));
+    members.sort_by_cached_key(|it| {
+        let refuses = facts.cluster.faults_towards(it.id()).contains(&LinkFault::Refused);
+        (facts.links(it).len(), refuses, facts.cluster.leader() != Some(it.id()))
+    });
     let mut findings = Vec::new();
     while let Some(member) = members.pop() {
         for peer in &members {
@@ -41,27 +47,69 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     findings
 }
 
+/// Whether the server at this member's peer URL has answered the others, and a cause is known for which they have no link.
+pub(super) fn is_rejected(facts: &Facts<'_>, member: &Member) -> bool {
+    facts.cluster.faults_towards(member.id()).into_iter().any(|fault| rejection(fault).is_some())
+}
+
+/// The id of the finding and its advice, if this fault names its cause.
+fn rejection(fault: LinkFault) -> Option<(&'static str, &'static str)> {
+    Some(match fault {
+        LinkFault::Tls => (
+            "peer-certificate",
+            "Install the current peer certificate and CAs on its machine, and check that it listens with the scheme of its \
+             peer URL. Its log there says what is refused.",
+        ),
+        LinkFault::OtherCluster => (
+            "cluster-id-mismatch",
+            "A new cluster gets its ID from --initial-cluster and --initial-cluster-token, so compare these on all members. \
+             If they are equal, check whether that server has the data directory of another cluster, or has taken the address.",
+        ),
+        LinkFault::Version => (
+            "version-incompatible",
+            "Run a release on its machine that supports the version of the cluster. Its log has both versions.",
+        ),
+        LinkFault::Refused | LinkFault::Disconnected | LinkFault::Silent => return None,
+    })
+}
+
 fn explain(
     facts: &Facts<'_>,
     member: &Member,
     mut finding: Finding,
     faults: Vec<(LinkFault, String)>,
 ) -> Finding {
-    let advice = if faults.iter().any(|(fault, _)| *fault == LinkFault::Tls) {
-        finding.id = "peer-certificate";
-        "Install the current peer certificate and CAs on its machine. Its log there says which one is refused.".to_owned()
-    } else {
-        let urls = printable(&member.listed.peer_ur_ls.join(", "));
-        let others = finding.peer.as_deref().unwrap_or("the other members");
-        let place = if urls.is_empty() { "its peer URL" } else { &urls };
-        format!(
-            "Check the firewalls, routes and peer certificates between {place} and {others}, in both directions. \
-             The log on its machine has the errors."
-        )
+    let advice = match faults.iter().find_map(|(fault, _)| rejection(*fault)) {
+        Some((id, advice)) => {
+            finding.id = id;
+            advice.to_owned()
+        }
+        None => network_advice(facts, member, finding.peer.as_deref()),
     };
     let evidence = match faults.is_empty() {
+        true if member.probe.has_leader() == Some(true) => {
+            "It reports that its leader does not respond.".to_owned()
+        }
         true => "It knows no leader, but another member does.".to_owned(),
         false => sentences(faults.into_iter().map(|(_, text)| text)),
     };
     finding.evidence(evidence).advise(advice, facts.log_command(Some(member)))
+}
+
+fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> String {
+    let urls = printable(&member.listed.peer_ur_ls.join(", "));
+    let place = if urls.is_empty() { "its peer URL" } else { &urls };
+    let faults = facts.cluster.faults_towards(member.id());
+    let mut warnings = member.probe.positive("etched_setting_warning");
+    if !faults.is_empty() && warnings.any(|it| it.label("setting") == "listen-peer-urls") {
+        return format!(
+            "It listens for peers only on loopback. Unless a proxy should forward {place} there, add that address to its \
+             --listen-peer-urls (ETCD_LISTEN_PEER_URLS), and restart it."
+        );
+    }
+    let others = peer.unwrap_or("the other members");
+    format!(
+        "Check that it listens at {place} (--listen-peer-urls). Then check the firewalls, routes and peer certificates \
+         between it and {others}, in both directions. The log on its machine has the errors."
+    )
 }

@@ -1,8 +1,10 @@
 //! One finding for each member that does not serve. No advice changes the members unless there is a quorum for that.
 
-use super::facts::{DISK_LOAD, Facts, WAIT, sentences};
+use super::commands::{DISK_LOAD, on_machine};
+use super::facts::{Facts, sentences};
 use super::{links, speed};
 use crate::cluster::{LinkFault, Member};
+use crate::probe::Failure;
 use crate::report::Finding;
 use crate::report::Severity::{Critical, Note, Warning};
 use crate::state::{State, gets_snapshot};
@@ -20,40 +22,49 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
 
 fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding> {
     let critical = |id, predicate| Finding::for_member(id, Critical, member, predicate);
-    let is_distrusted = facts.cluster.faults_towards(member.id()).contains(&LinkFault::Tls);
     Some(match state {
         State::Serving | State::Running | State::Unseen | State::NoLeader => return None,
         // It only waits for the others.
         State::Stalled | State::CutOff if facts.commits() == Some(false) && facts.lacks_quorum() => return None,
         State::CutOff => links::cut_off(facts, member),
-        State::Down | State::Hangs | State::NotStarted if is_distrusted => links::cut_off(facts, member),
+        State::Down | State::Hangs | State::NotStarted if links::is_rejected(facts, member) => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted => absent(facts, member, state),
         State::Slow => speed::slow_member(member, format!("The other members hear it. {}", member.probe.silence())),
+        State::Silent => Finding::for_member("client-port-silent", Warning, member, "takes part in the cluster, but does not answer at its client URL")
+            .evidence(format!("The other members hear it. {}", member.probe.silence()))
+            .advise(
+                "After a start, a member is silent until it has caught up, so wait, and stop no other member. If this stays, \
+                 read its log, and check its limit of open files and any proxy before that URL.",
+                facts.wait_command(),
+            ),
         State::Stalled => stalled(facts, member),
         State::CatchingUp => catching_up(facts, member),
         State::Waiting(reason) => waiting(facts, member, reason),
         State::Repairing => critical("member-repairing", "is under repair")
             .evidence("It has asked another member for its store or for a new id.")
-            .advise("Leave it running, and stop no other member. If this stays, its log says what it waits for.", WAIT),
+            .advise("Leave it running, and stop no other member. If this stays, its log says what it waits for.", facts.wait_command()),
         State::DiskHangs => critical("disk-hangs", "has a disk that hangs")
             .evidence(format!("A write of its log has waited for {:.0} s.", member.probe.write_pending_seconds()))
-            .advise("Check the volume on its machine. The member goes on when the disk does; a restart does not help.", DISK_LOAD),
+            .advise("Check the volume on its machine. The member goes on when the disk does; a restart does not help.", on_machine(member, DISK_LOAD)),
         State::TlsFails => critical("client-certificate", "fails in the TLS handshake with this client")
             .evidence(member.probe.silence())
             .advise(
-                "Another member accepts the same settings. Install the current certificate and CAs on this member's machine; \
-                 with etchedutl cluster, run its install.sh again. Its log names what it refuses.",
+                "Another member accepts the same settings. If this URL leads to the member from here, install the current \
+                 certificate and CAs on its machine; with etchedutl cluster, run its install.sh again. Its log names what it refuses.",
                 facts.log_command(Some(member)),
             ),
     })
 }
 
 fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
+    let is_refused = member.probe.failure == Some(Failure::Refused)
+        || facts.cluster.faults_towards(member.id()).contains(&LinkFault::Refused);
     let (id, predicate, advice, verb) = match state {
         State::NotStarted => (
             "member-not-started",
-            "was added, but has not started",
-            "Start it on its machine, with --initial-cluster-state existing.",
+            "is listed, but has never joined the cluster",
+            "Start it on its machine; a member that was added needs --initial-cluster-state existing. If it runs already, read \
+             its log, and compare its --initial-cluster and --initial-cluster-token with those of the others.",
             "start",
         ),
         State::Hangs => (
@@ -61,6 +72,12 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
             "does not answer",
             "Check its machine, its CPU limit, its disk and the network. Unless its log shows that it is starting, restart it there.",
             "restart",
+        ),
+        _ if !is_refused => (
+            "member-down",
+            "cannot be reached from here, or by the other members",
+            "Check its machine, its addresses and the network, and start it if it does not run.",
+            "start",
         ),
         _ => (
             "member-down",
@@ -71,7 +88,10 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
     };
     let removal = match facts.commits() {
         Some(true) => {
-            format!(" If it is lost for good, run etcdctl member remove {:x}.", member.id())
+            format!(
+                " If it is lost for good, remove it from the cluster (member remove {:x}).",
+                member.id()
+            )
         }
         _ => String::new(),
     };
@@ -88,21 +108,8 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         .evidence(sentences([member.probe.silence()].into_iter().chain(links)))
         .advise(
             format!("{advice}{moved}{removal}"),
-            format!("ssh {} systemctl {verb} {}", host(member), facts.unit(Some(member))),
+            facts.systemctl(member, verb).unwrap_or_else(|| facts.log_command(Some(member))),
         )
-}
-
-/// The member's machine. A restart on the operator's own machine could stop a second member.
-fn host(member: &Member) -> &str {
-    let is_plain = |host: &&str| {
-        host.starts_with(|letter: char| letter != '-')
-            && host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".:_-".contains(letter))
-    };
-    let urls = member.listed.peer_ur_ls.iter();
-    let mut hosts = urls.filter_map(|url| {
-        Some(url.split_once("://")?.1.rsplit_once(':')?.0.trim_matches(['[', ']']))
-    });
-    hosts.find(is_plain).unwrap_or("HOST")
 }
 
 fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
@@ -112,8 +119,22 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
         None if member.probe.reads.fail() => {
             "A linearizable read has waited for seconds.".to_owned()
         }
+        None if member.probe.phase().0 == "impaired" => {
+            "Its metrics say that it does not serve.".to_owned()
+        }
         None => "Entries wait, and it applies none.".to_owned(),
     };
+    let (phase, reason) = member.probe.phase();
+    if reason == "defragmenting" || member.probe.value("etcd_disk_defrag_inflight") == Some(1.0) {
+        return Finding::for_member(
+            "member-defragmenting",
+            Warning,
+            member,
+            "defragments its store",
+        )
+        .evidence("Its metrics say so, and it completes no requests meanwhile.")
+        .advise("Wait, and stop no other member.", facts.wait_command());
+    }
     // etched tells whether its log hangs, and responds to heartbeats even then. etcd does neither.
     if member.probe.is_etched()
         && facts.commits() == Some(true)
@@ -121,25 +142,33 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
     {
         return links::cut_off(facts, member);
     }
+    let reason =
+        (phase == "impaired").then(|| format!("It gives the reason {}.", printable(reason)));
     Finding::for_member(
         "member-stalled",
         Critical,
         member,
         "has a leader, but completes no requests",
     )
-    .evidence(sentences([reads].into_iter().chain(links.into_iter().map(|(_, text)| text))))
-    .advise("Check the disk on its machine, and whether its messages reach the leader.", DISK_LOAD)
+    .evidence(sentences(
+        [reads].into_iter().chain(reason).chain(links.into_iter().map(|(_, text)| text)),
+    ))
+    .advise(
+        "Check the disk on its machine, and whether its messages reach the leader.",
+        on_machine(member, DISK_LOAD),
+    )
 }
 
 fn catching_up(facts: &Facts<'_>, member: &Member) -> Finding {
     let evidence = match facts.cluster.lag(member) {
         _ if gets_snapshot(facts.cluster, member) => "The leader sends it a snapshot.".to_owned(),
-        Some(lag) => format!("It is {lag} entries behind."),
-        None => format!("The other members are connected to it. {}", member.probe.silence()),
+        Some(lag) if lag > 0 => format!("It is {lag} entries behind."),
+        _ if member.responds() => "Its metrics say that it catches up.".to_owned(),
+        _ => format!("The other members are connected to it. {}", member.probe.silence()),
     };
     Finding::for_member("member-catching-up", Warning, member, "takes part in the cluster, but does not serve yet")
         .evidence(evidence)
-        .advise("Wait, and stop no other member. If this stays, check its disk, and whether its client URL can be reached from here.", WAIT)
+        .advise("Wait, and stop no other member. If this stays, check its disk, and whether its client URL can be reached from here.", facts.wait_command())
 }
 
 fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
@@ -153,7 +182,7 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
         "full_disk" => {
             return finding("disk-full", "waits for space on its disk").advise(
                 "Free or enlarge the volume on its machine. The member then returns by itself.",
-                "df -h",
+                on_machine(member, "df -h"),
             );
         }
         "older_copy" => (
@@ -168,7 +197,17 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
             "waits for an operator: a quorum has other data",
             "Decide which side has the right data.",
         ),
-        _ => ("waits for the other members", "Start the members that are stopped."),
+        "needs_peers" if facts.commits() != Some(true) => (
+            "has no usable data, and waits for the other members",
+            "Start the members that are stopped.",
+        ),
+        "needs_peers" => (
+            "has no usable data, and waits to join or to be repaired",
+            "Check that its data directory is mounted.",
+        ),
+        _ => {
+            ("waits, and serves no clients", "This version of etchedutl does not know that reason.")
+        }
     };
     let finding = finding("member-waiting", predicate);
     if facts.commits() != Some(true) || reason != "older_copy" {
@@ -178,8 +217,8 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
         );
     }
     finding.advise(
-        format!("{first} Otherwise replace it: remove it, add it again, and start it with an empty directory and --initial-cluster-state existing."),
-        format!("etcdctl member remove {:x}", member.id()),
+        format!("{first} Otherwise replace it, which discards its data. This command removes it for good. Then add it again, and start it with an empty directory and --initial-cluster-state existing."),
+        facts.at_cluster(None, &format!("etcdctl member remove {:x}", member.id())),
     )
 }
 

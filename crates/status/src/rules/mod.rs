@@ -1,6 +1,7 @@
 //! Makes the report of an observation. Each module below has the rules of one subject.
 
 mod certificates;
+mod commands;
 mod facts;
 mod links;
 mod members;
@@ -9,6 +10,7 @@ mod quorum;
 mod space;
 mod speed;
 mod unseen;
+mod warnings;
 
 use crate::cluster::{Cluster, Member};
 use crate::probe::{LOCAL_PAUSE, Probe};
@@ -25,8 +27,14 @@ pub fn diagnose(cluster: &Cluster) -> Report {
     let is_settled = all.is_empty()
         && takes_writes == Some(true)
         && facts.members(|state| state != State::Serving).is_empty();
-    let risks =
-        [speed::findings, space::findings, certificates::findings, quorum::risks, members::repairs];
+    let risks = [
+        speed::findings,
+        space::findings,
+        certificates::findings,
+        quorum::risks,
+        members::repairs,
+        warnings::findings,
+    ];
     all.extend(risks.iter().flat_map(|rule| rule(&facts)));
     all.sort_by_key(|finding| finding.severity);
     let (notes, findings): (Vec<_>, Vec<_>) =

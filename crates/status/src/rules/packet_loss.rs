@@ -2,6 +2,7 @@
 //!
 //! Only the links of the leader carry enough segments during an observation.
 
+use super::commands::on_machine;
 use crate::cluster::Member;
 use crate::probe::{ALL, Probe};
 use crate::report::Finding;
@@ -72,6 +73,6 @@ pub(super) fn slow_link(member: &Member, evidence: String) -> Finding {
         .evidence(evidence)
         .advise(
             "On its machine, look for lost packets, a saturated link and slow requests in its log.",
-            "ss -ti",
+            on_machine(member, "ss -ti"),
         )
 }

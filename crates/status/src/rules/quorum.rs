@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::facts::{DISK_LOAD, Facts, WAIT, names, sentences};
+use super::commands::{DISK_LOAD, on_machine};
+use super::facts::{Facts, names, sentences};
 use crate::cluster::{MEMBERS_MAX, Member};
 use crate::probe::{Failure, Probe};
 use crate::report::Finding;
@@ -10,8 +11,12 @@ use crate::report::Severity::{Critical, Warning};
 use crate::state::State;
 use crate::text::printable;
 
+const LIST_MEMBERS: &str = "etcdctl member list -w table";
+
 pub(super) fn outages(facts: &Facts<'_>) -> Vec<Finding> {
-    let outage = if !facts.cluster.probes.iter().any(Probe::responds) {
+    let outage = if !facts.cluster.probes.iter().any(Probe::responds)
+        && facts.cluster.responding().next().is_none()
+    {
         Some(no_response(facts))
     } else if facts.commits() == Some(false) && facts.lacks_quorum() {
         Some(no_quorum(facts))
@@ -39,7 +44,7 @@ fn no_response(facts: &Facts<'_>) -> Finding {
         );
     }
     finding.advise(
-        "Check --endpoints, and name all members there. A member that has stopped or waits says why in the log on its machine.",
+        "Check --endpoints, and name all members there. A member that has stopped or waits, or has no open files left, says why in the log on its machine.",
         facts.log_command(None),
     )
 }
@@ -51,15 +56,25 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
     let summary = format!(
         "The quorum is lost: {left} of {voters} voting members can work, and it takes {quorum}."
     );
+    // Seen from the smaller side of a partition, the larger side is silent.
+    let is_silent = |it: &&&Member| !it.responds() && it.probe.failure != Some(Failure::Refused);
+    let partition = match out.iter().filter(is_silent).count() >= quorum {
+        true => {
+            " If only the network fails, they may still have a quorum among themselves, so check from their side first."
+        }
+        false => "",
+    };
     let advice = format!(
-        "Bring back {} of {}, as their findings say. No member can be removed or added until then. If that is not possible, \
+        "Bring back {} of {}, as their findings say.{partition} No member can be removed or added until then. If that is not possible, \
          stop all members, first those without data, and give their data directories to etchedutl recover.",
         quorum - left,
         names(&out)
     );
     let states =
         facts.states.iter().map(|(member, state)| format!("{}: {}.", member.name(), state.name()));
-    Finding::new("no-quorum", Critical, summary).evidence(sentences(states)).advise(advice, WAIT)
+    Finding::new("no-quorum", Critical, summary)
+        .evidence(sentences(states))
+        .advise(advice, facts.wait_command())
 }
 
 fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
@@ -72,9 +87,10 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
         return Some(finding.evidence(sentences([asked].into_iter().chain(links))).advise(
             "An election takes a few seconds. If this stays, check that the members run, the network between their peer URLs, \
              and their disks. If the table lacks a member, name all members in --endpoints.",
-            WAIT,
+            facts.wait_command(),
         ));
     }
+    let subject = facts.leader().or(facts.cluster.members.first())?;
     (facts.commits() == Some(false)).then(|| {
         Finding::new(
             "writes-stalled",
@@ -87,7 +103,7 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
         ))
         .advise(
             "Check the disks on the machines of all members, and then the network between them.",
-            DISK_LOAD,
+            on_machine(subject, DISK_LOAD),
         )
     })
 }
@@ -125,8 +141,8 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
                 "Correct the endpoints. If these should be one cluster, as when old members return after a recovery, each may \
                  have writes that the other lacks. Before you follow any other finding, stop the clients and save a snapshot \
                  of each. Keep one, and copy the keys that it lacks to it. Then stop and disable the other members, move their \
-                 data directories aside, and add them with etcdctl member add.",
-                "etcdctl endpoint status -w table",
+                 data directories aside, and add them as new members.",
+                facts.at_given_endpoints("etcdctl endpoint status -w table"),
             )
     })
 }
@@ -152,7 +168,23 @@ fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
                  with a wrong list, one at a time: remove it and add it again through a member with the right list, and start \
                  it with an empty directory. A replay of the log with another --max-learners can cause this, so give it the \
                  value with which the cluster grew.",
-                "etcdctl member list -w table",
+                facts.at_cluster(None, LIST_MEMBERS),
+            )
+    })
+}
+
+/// A server that lists no members is not found by [`separate_clusters`]. It may have been removed, or never have had a quorum.
+fn foreign_endpoint(facts: &Facts<'_>, probe: &Probe) -> Option<Finding> {
+    let id =
+        probe.member_id().filter(|_| probe.is_given && probe.responds() && probe.list.is_none())?;
+    facts.cluster.members.iter().all(|member| member.id() != id).then(|| {
+        let summary = format!("The server at {} is not a member of this cluster.", probe.url);
+        Finding::new("endpoint-not-member", Warning, summary)
+            .evidence(format!("Its id {id:x} is not in the list of members."))
+            .advise(
+                "Correct the endpoints. If it should be a member, check whether it was removed, and compare its \
+                 --initial-cluster and --initial-cluster-token with those of the others.",
+                facts.at_cluster(None, LIST_MEMBERS),
             )
     })
 }
@@ -166,13 +198,14 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
             format!("The endpoint {} does not answer.", probe.url),
         );
         findings.push(finding.evidence(describe(probe)).advise(
-            "Start the member behind it, or remove it from the endpoints of all clients.",
-            "etcdctl member list -w table",
+            "Check the server behind it, or remove it from the endpoints of all clients.",
+            facts.at_cluster(None, LIST_MEMBERS),
         ));
     }
     if !cluster.is_listed || facts.commits() != Some(true) {
         return findings;
     }
+    findings.extend(cluster.probes.iter().filter_map(|probe| foreign_endpoint(facts, probe)));
     for learner in
         facts.members(|state| state == State::Serving).into_iter().filter(|it| it.listed.is_learner)
     {
@@ -186,7 +219,10 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
             .evidence("It has no vote, and refuses most calls.")
             .advise(
                 "Promote it, or remove it. With users, send this to the leader.",
-                format!("etcdctl member promote {:x}", learner.id()),
+                facts.at_cluster(
+                    facts.leader(),
+                    &format!("etcdctl member promote {:x}", learner.id()),
+                ),
             ),
         );
     }
@@ -205,7 +241,7 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
             ))
             .advise(
                 "Add or promote one more member, or remove one.",
-                "etcdctl member list -w table",
+                facts.at_cluster(None, LIST_MEMBERS),
             ),
         );
     }

@@ -1,10 +1,11 @@
 //! Rules about alarms, the quota, the history and free space. The thresholds are those of the alerts.
 
+use super::commands::on_machine;
 use super::facts::Facts;
 use crate::cluster::Member;
 use crate::probe::Probe;
 use crate::report::Finding;
-use crate::report::Severity::{Critical, Warning};
+use crate::report::Severity::{Critical, Note, Warning};
 use crate::text::size;
 
 const QUOTA_SHARE_MAX: f64 = 0.8;
@@ -20,39 +21,40 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
         let member = facts.cluster.members.iter().find(|member| member.id() == id);
         let name = member.map(|member| format!(" ({})", member.name())).unwrap_or_default();
         let head = format!("Alarm {alarm} of member {id:x}{name}");
+        let has_status = |it: &&Member| it.status().is_some();
+        let witness =
+            member.filter(has_status).or_else(|| facts.cluster.members.iter().find(has_status))?;
         let finding = match &*alarm {
             "NOSPACE" => {
-                let probe = &member.filter(|it| it.responds()).or_else(|| facts.cluster.responding().next())?.probe;
-                no_space(Finding::new("alarm-nospace", Critical, format!("{head}: the cluster takes no new data.")), probe)
+                let finding = Finding::new("alarm-nospace", Critical, format!("{head}: the cluster takes no new data."));
+                no_space(facts, finding, member.unwrap_or(witness), witness)
             }
             _ => Finding::new("alarm-corrupt", Critical, format!("{head}: the cluster refuses writes, and reads can return wrong data."))
                 .evidence("The status of the members lists this alarm.")
-                .advise("Compare the members, remove the one that differs, and run etcdctl alarm disarm. Then add that member again, without its data.", "etcdctl endpoint hashkv --cluster"),
+                .advise("Compare the members, remove the one that differs, and disarm the alarm. Then add that member again, without its data.", facts.at_all_members(witness, "etcdctl endpoint hashkv")),
         };
         Some(member.into_iter().fold(finding, Finding::at))
     };
     facts.cluster.alarms().into_iter().filter_map(finding).collect()
 }
 
-fn no_space(finding: Finding, probe: &Probe) -> Finding {
+/// `witness` is the member of the alarm, or another one if that has given no status.
+fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Member) -> Finding {
+    const BELOW: &str = "The store is well below this quota. Check the free space and the quota on that member's machine.";
+    let probe = &witness.probe;
+    // etched ends the alarm by itself. etcdctl disarms all alarms at once, also CORRUPT.
+    let disarms =
+        !probe.is_etched() && facts.cluster.alarms().iter().all(|(_, name)| name == "NOSPACE");
     let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
     let (advice, command) = match is_below_quota {
-        true => (
-            "The store is well below this quota. Check the free space and the quota on that member's machine.",
-            "df -h".to_owned(),
-        ),
-        false => shrink(probe),
+        true if disarms => (BELOW, facts.at_cluster(Some(witness), "etcdctl alarm disarm")),
+        true => (BELOW, on_machine(member, "df -h")),
+        false => shrink(facts, witness, if disarms { "; etcdctl alarm disarm" } else { "" }),
     };
-    let finding = finding.evidence(format!("{} This is reported by {}.", usage(probe), probe.url));
-    match probe.is_etched() {
-        true => finding.advise(
-            format!(
-                "{advice} If the alarm stays although there is space, run etcdctl alarm disarm."
-            ),
-            command,
-        ),
-        false => finding.advise(advice, format!("{command}; etcdctl alarm disarm")),
-    }
+    let rest = if disarms { "" } else { " If the alarm stays although there is space, disarm it." };
+    finding
+        .evidence(format!("{} This is reported by {}.", usage(probe), probe.url))
+        .advise(format!("{advice}{rest}"), command)
 }
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
@@ -64,14 +66,14 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
         findings.push(
             Finding::for_member("disk-low", Warning, member, "has little free space")
                 .evidence(usage(&member.probe))
-                .advise("Free or enlarge the volume on its machine. A member with a full disk stops serving.", "df -h"),
+                .advise("Free or enlarge the volume on its machine. A member with a full disk stops serving.", on_machine(member, "df -h")),
         );
     }
     // All members have the same data, and a compaction needs a quorum.
     let fullest = cluster.responding().max_by(|a, b| share(&a.probe).total_cmp(&share(&b.probe)));
     let Some(member) = fullest.filter(|_| facts.commits() != Some(false)) else { return findings };
     if share(&member.probe) > QUOTA_SHARE_MAX && cluster.alarms().is_empty() {
-        let (advice, command) = shrink(&member.probe);
+        let (advice, command) = shrink(facts, member, "");
         let predicate = format!(
             "has reached {:.0} % of its quota; at 100 % the cluster refuses writes",
             100.0 * share(&member.probe)
@@ -94,18 +96,34 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         probe.value(name).is_some_and(|time| facts.cluster.now as f64 - time < COMPACTED_RECENTLY)
     };
     // A restart forgets the time of the last compaction.
-    let is_compacted = probe.value("etched_auto_compaction_enabled") == Some(1.0)
-        || compacted > 0.0
-            && (is_recent("etcd_debugging_mvcc_db_compaction_last")
-                || is_recent("process_start_time_seconds"));
+    let is_young = is_recent("process_start_time_seconds");
+    let is_enabled = probe.value("etched_auto_compaction_enabled").map(|value| value == 1.0);
+    let is_compacted = is_enabled == Some(true)
+        || compacted > 0.0 && (is_young || is_recent("etcd_debugging_mvcc_db_compaction_last"));
+    // etcd does not report its retention, and compacts for the first time when that has passed.
+    let may_be_retained = is_enabled.is_none() && is_young && share(probe) <= QUOTA_SHARE_MAX;
     let is_large = kept >= HISTORY_REVISIONS_MAX || share(probe) >= HISTORY_SHARE_MAX;
-    (!is_compacted && is_large && kept > 2.0 * (keys + 1.0)).then(|| {
-        Finding::new("no-compaction", Warning, "Nobody compacts the history, so the store grows with each write.")
-            .evidence(format!("Revisions kept: {kept}. Keys: {keys}. {}", usage(probe)))
-            .advise(
-                "Set --auto-compaction-retention on all members, for example to 8h. This command discards all old revisions now.",
-                format!("etcdctl compact {revision}"),
-            )
+    let severity =
+        if is_enabled.is_some() || share(probe) >= HISTORY_SHARE_MAX { Warning } else { Note };
+    let advice = match is_enabled {
+        Some(_) => {
+            "Automatic compaction is off. Set --auto-compaction-retention on all members, for example to 8h."
+        }
+        None => {
+            "Check --auto-compaction-retention on all members. Set it, for example to 8h, or shorten it."
+        }
+    };
+    (!is_compacted && !may_be_retained && is_large && kept > 2.0 * (keys + 1.0)).then(|| {
+        Finding::new(
+            "no-compaction",
+            severity,
+            "The history was not compacted within the last day, and grows with each write.",
+        )
+        .evidence(format!("Revisions kept: {kept}. Keys: {keys}. {}", usage(probe)))
+        .advise(
+            format!("{advice} The members then discard the revisions that are older."),
+            facts.at_all_members(member, "etcdctl endpoint status -w table"),
+        )
     })
 }
 
@@ -116,22 +134,31 @@ fn revisions(probe: &Probe) -> Option<(f64, f64)> {
     Some((told.or_else(|| probe.value("etcd_debugging_mvcc_current_revision"))?, compacted))
 }
 
-/// The advice and the command that lower what the quota counts.
-fn shrink(probe: &Probe) -> (&'static str, String) {
-    const COMPACT: &str = "This command discards all old revisions. If that is not enough, delete keys first, or raise --quota-backend-bytes.";
+/// The advice and the command that lower what the quota counts. `ending` follows the command if the member is etcd.
+fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, String) {
+    const COMPACT: &str = "To keep the history, raise --quota-backend-bytes. This command discards all old revisions for \
+                           good; if that is not enough, delete keys first.";
     const DELETE: &str =
         "The history is compacted. Delete keys and compact again, or raise --quota-backend-bytes.";
-    match (revisions(probe).filter(|(revision, compacted)| revision > compacted), probe.is_etched())
-    {
-        (Some((revision, _)), true) => (COMPACT, format!("etcdctl compact --physical {revision}")),
-        (Some((revision, _)), false) => {
-            (COMPACT, format!("etcdctl compact --physical {revision} && etcdctl defrag --cluster"))
+    const DEFRAGMENT: &str = "Defragment all members; each one pauses meanwhile. If that is not enough, delete keys and \
+                              compact first, or raise --quota-backend-bytes.";
+    let probe = &member.probe;
+    let in_use = member.status().map(|status| status.db_size_in_use as f64);
+    // etcd counts the free pages of its file too. If they are half of the quota, the history can stay.
+    let has_free_pages = !probe.is_etched()
+        && in_use.zip(probe.quota_bytes()).is_some_and(|(used, quota)| used < quota as f64 / 2.0);
+    let history =
+        revisions(probe).filter(|(revision, compacted)| revision > compacted && !has_free_pages);
+    let compact = history.map(|(revision, _)| format!("etcdctl compact --physical {revision}"));
+    match (compact, probe.is_etched()) {
+        (Some(compact), true) => (COMPACT, facts.at_cluster(Some(member), &compact)),
+        (Some(compact), false) => {
+            (COMPACT, facts.at_all_members(member, &format!("{compact} && etcdctl defrag{ending}")))
         }
-        (None, true) => (DELETE, "etchedutl console".to_owned()),
-        (None, false) => (
-            "Defragment. If that is not enough, delete keys and compact first, or raise --quota-backend-bytes.",
-            "etcdctl defrag --cluster".to_owned(),
-        ),
+        (None, true) => (DELETE, facts.at_cluster(Some(member), "etchedutl console")),
+        (None, false) => {
+            (DEFRAGMENT, facts.at_all_members(member, &format!("etcdctl defrag{ending}")))
+        }
     }
 }
 

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use super::facts::{DISK_LOAD, Facts};
+use super::commands::{DISK_LOAD, on_machine};
+use super::facts::Facts;
 use super::packet_loss;
 use crate::cluster::Member;
 use crate::probe::{ALL, Calls, LOCAL_PAUSE, Probe, READ_PAUSE};
@@ -29,14 +30,16 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     let members = facts.members(|state| {
         matches!(state, State::Serving | State::Running | State::CatchingUp | State::Stalled)
     });
-    let members: Vec<_> = members.into_iter().filter(|member| member.responds()).collect();
+    // A member that answers only HTTP has not joined yet, and has a finding for that.
+    let members: Vec<_> =
+        members.into_iter().filter(|it| it.responds() && it.probe.has_responded).collect();
     let mut findings: Vec<_> = members
         .iter()
         .filter_map(|it| starved(it).or_else(|| late_ticks(it, &members)).or_else(|| slow_disk(it)))
         .collect();
     // A slow member delays the reads of the others too, and so does a flood.
     let is_explained = !findings.is_empty();
-    findings.extend(members.iter().filter_map(|member| flood(member, is_explained)));
+    findings.extend(members.iter().filter_map(|member| flood(facts, member, is_explained)));
     findings.extend(packet_loss::findings(&members, facts.cluster.leader()));
     if findings.iter().all(|finding| finding.severity == Note) {
         findings.extend(slow_links(facts));
@@ -56,7 +59,7 @@ fn slow_disk(member: &Member) -> Option<Finding> {
     Some(
         Finding::for_member("disk-slow", Warning, member, "has a slow disk")
             .evidence(format!("A sync of its log takes {}. A good disk needs less than 10 ms.", millis(seconds)))
-            .advise("On its machine, stop other programs that use this disk, or move the log to a faster one (--wal-dir).", DISK_LOAD),
+            .advise("On its machine, stop other programs that use this disk, or move the log to a faster one (--wal-dir).", on_machine(member, DISK_LOAD)),
     )
 }
 
@@ -105,8 +108,8 @@ pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
     Finding::for_member("member-slow", Warning, member, "responds slowly")
         .evidence(evidence)
         .advise(
-            "On its machine, look for a CPU limit, other busy programs, swapping and packet loss.",
-            "vmstat 1 5",
+            "On its machine, look for a CPU limit, other busy programs, swapping, and packet loss on the way to this machine.",
+            on_machine(member, "vmstat 1 5"),
         )
 }
 
@@ -187,7 +190,7 @@ fn load((_, requests, bytes): &(String, f64, f64)) -> f64 {
 }
 
 /// `is_explained` says that a slow member accounts for waiting requests.
-fn flood(member: &Member, is_explained: bool) -> Option<Finding> {
+fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Finding> {
     let probe = &member.probe;
     let (who, requests, bytes) = busiest(probe).filter(|client| load(client) >= 1.0)?;
     let queued = probe.lasting("etcd_server_proposals_pending");
@@ -208,7 +211,7 @@ fn flood(member: &Member, is_explained: bool) -> Option<Finding> {
             .advise(
                 "If this load is not intended, stop or throttle the client. The console shows the most written keys, and the \
                  member's log has the address and the range of each slow request.",
-                "etchedutl console",
+                facts.at_cluster(Some(member), "etchedutl console"),
             ),
     )
 }

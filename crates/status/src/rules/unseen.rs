@@ -9,7 +9,7 @@ use crate::state::State;
 pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
     let cluster = facts.cluster;
     let mut essential: Vec<_> =
-        facts.states.iter().filter_map(|(member, state)| missing(member, *state)).collect();
+        facts.states.iter().filter_map(|(member, state)| missing(facts, member, *state)).collect();
     if !cluster.is_listed {
         let login = cluster.probes.iter().find_map(|probe| probe.login_error.as_deref());
         let reason = match cluster.probes.iter().any(Probe::is_proxy) {
@@ -50,12 +50,20 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
     essential.chain(optional.into_iter().flatten()).collect()
 }
 
-fn missing(member: &Member, state: State<'_>) -> Option<String> {
+fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<String> {
     let (name, probe) = (member.name(), &member.probe);
     if state == State::Unseen {
-        Some(format!("Whether {name} serves. {}", probe.silence()))
+        let is_heard = facts.cluster.witnesses(member.id()).any(|it| it.probe.hears(member.id()));
+        let heard = if is_heard { " The other members hear it." } else { "" };
+        Some(format!(
+            "Whether {name} serves. {}{heard} If it has another address from here, add that to --endpoints. Otherwise check \
+             its --listen-client-urls and --advertise-client-urls.",
+            probe.silence()
+        ))
     } else if !member.responds() {
         Some(format!("The store, disk and certificates of {name}: it does not answer."))
+    } else if !probe.has_responded {
+        Some(format!("The status and alarms of {name}: it answers HTTP, but not gRPC."))
     } else if probe.status.is_none() {
         Some(format!(
             "The status and alarms of {name}: {}.",
@@ -67,7 +75,8 @@ fn missing(member: &Member, state: State<'_>) -> Option<String> {
     } else if probe.scrape().is_none() {
         let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
         Some(format!(
-            "The disk, links and certificates of {name}: {} has given no metrics ({reason}).",
+            "The disk, links and certificates of {name}: {} has given no metrics ({reason}). If it has \
+             --listen-client-http-urls, add that URL, or one of its --listen-metrics-urls, to --endpoints.",
             probe.url
         ))
     } else {

@@ -1,0 +1,110 @@
+package clusters
+
+// `etchedutl status` says only what it has observed, and its commands reach only the observed cluster.
+
+import (
+	"crypto/rand"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	. "etched.local/compat-tests/harness"
+)
+
+func TestTheAdviceOfStatusLeavesTheClusterOfTheShellAlone(t *testing.T) {
+	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+		full, other := Start(t, kind, "--quota-backend-bytes=1000000"), Start(t, kind)
+		toFull, toOther, value := client(t, full), client(t, other), make([]byte, 100_000)
+		// The other server gets more revisions, so that it would accept the compaction.
+		Within(t, time.Minute, "a full store", func() bool {
+			put(t, toOther, "k", "v")
+			rand.Read(value)
+			_, err := toFull.Put(soon(t), "k", string(value))
+			return err != nil && strings.Contains(err.Error(), "space exceeded")
+		})
+		status := statusThrough(t, full)
+		alarm := status.finds(3, "alarm-nospace")
+		require.Contains(t, alarm.Advice, "discards")
+		alarm.follow(t, other)
+		_, err := toOther.Get(soon(t), "k", clientv3.WithRev(2))
+		require.NoError(t, err)
+		status.healthy()
+	})
+}
+
+func TestStatusDoesNotGuessWhyAnAdvertisedClientURLIsRefused(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, StableLeader, "--advertise-client-urls=http://"+FreePort(t)).Members
+	report := statusThrough(t, members[0]).await("two unknown members", func(report statusReport) bool {
+		return strings.Contains(report.output, `"takesWrites":true`) && strings.Count(report.output, `"state":"unknown"`) == 2
+	})
+	require.Nil(t, report.CanLose)
+	require.NotContains(t, report.output, "member-catching-up")
+	statusThrough(t, members[0], "--endpoints="+members[1].Client, "--endpoints="+members[2].Client).healthy()
+}
+
+func TestStatusUsesASeparateHTTPPortAndComparesTheClocks(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, StableLeader).Members
+	var drift atomic.Int64
+	var endpoints []string
+	for _, s := range members {
+		target := &url.URL{Scheme: "http", Host: FreePort(t)}
+		s.Kill()
+		s.Launch(t, "--listen-client-http-urls="+target.String())
+		// A proxy shifts the date that the last member has sent.
+		proxy := httputil.NewSingleHostReverseProxy(target)
+		proxy.ModifyResponse = func(response *http.Response) error {
+			date, err := http.ParseTime(response.Header.Get("Date"))
+			if s == members[2] {
+				response.Header.Set("Date", date.Add(time.Duration(drift.Load())).Format(http.TimeFormat))
+			}
+			return err
+		}
+		server := httptest.NewServer(proxy)
+		t.Cleanup(server.Close)
+		endpoints = append(endpoints, "--endpoints="+server.URL)
+	}
+	statusThrough(t, members[0]).await("the flag", func(report statusReport) bool {
+		return strings.Contains(report.output, "--listen-client-http-urls")
+	})
+	status := statusThrough(t, members[0], endpoints...)
+	status.healthy()
+	drift.Store(int64(time.Hour))
+	require.Contains(t, status.finds(2, "clock-drift m2").Evidence, "ahead of")
+}
+
+func TestTheLogAndStatusNameAPeerPortThatIsOnlyOnLoopback(t *testing.T) {
+	const warning = "listens for peers only on loopback"
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	hidden := members[2]
+	require.NotContains(t, hidden.Log(), warning)
+	// This address is not one of loopback, but a connection to it stays on this machine.
+	elsewhere := strings.Replace(FreePort(t), "127.0.0.1", "http://0.0.0.0", 1)
+	runTool(t, "etcdctl", "member", "update", fmt.Sprintf("%x", id(t, hidden)), "--peer-urls="+elsewhere,
+		"--command-timeout=1m", "--endpoints="+hidden.Client)
+	hidden.Stop(t)
+	hidden.Launch(t)
+	awaitLine(t, hidden, warning)
+	statusThrough(t, members[0]).await("the setting", func(report statusReport) bool {
+		for _, f := range report.Findings {
+			if f.Member == "m2" && strings.Contains(f.Advice, warning) {
+				return true
+			}
+		}
+		return false
+	})
+}

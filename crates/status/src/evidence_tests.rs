@@ -1,0 +1,257 @@
+//! Findings say only what was observed, and their commands reach only the observed cluster.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use etched_client::ClientConfig;
+use etched_proto::etcdserverpb as pb;
+use etched_tls::TlsInfo;
+use jiff::{SignedDuration, Timestamp};
+
+use crate::probe::{Failure, Probe};
+use crate::scrape::ClockOffset;
+use crate::tests::{found, list, report, serving, with_third};
+use crate::{Cluster, Health, Report, Shell, diagnose};
+
+fn given(probe: Probe) -> Probe {
+    Probe { is_given: true, ..probe }
+}
+
+fn refused(id: u64) -> Probe {
+    Probe { url: format!("http://m{id}:1"), failure: Some(Failure::Refused), ..Probe::default() }
+}
+
+/// A member of etcd, which has none of etched's metrics.
+fn etcd(id: u64, version: &str, metrics: &str) -> Probe {
+    let mut probe = serving(id, metrics);
+    for scrape in probe.scrapes.iter_mut().flatten() {
+        Arc::get_mut(scrape).unwrap().samples.retain(|it| !it.name.starts_with("etched_"));
+    }
+    probe.status.as_mut().unwrap().version = version.to_owned();
+    probe
+}
+
+fn notes(report: &Report) -> Vec<&str> {
+    report.notes.iter().map(|note| note.id).collect()
+}
+
+#[test]
+fn a_command_has_the_options_but_not_the_password_and_keeps_them_text() {
+    let access = ClientConfig {
+        tls: TlsInfo { trusted_ca_file: Some("it's $(a) ca".into()), ..TlsInfo::default() },
+        user: Some(("a b;c".to_owned(), "secret".to_owned())),
+        ..ClientConfig::default()
+    };
+    let ca = std::env::current_dir().unwrap().join("it's $(a) ca");
+    let shell = Shell::new(&access);
+    for command in
+        [shell.command("https://[::1]:1", "env"), shell.script("https://[::1]:1", "true && env")]
+    {
+        let other = [("ETCDCTL_ENDPOINTS", "other:1"), ("ETCDCTL_DISCOVERY_SRV", "other")];
+        let output = Command::new("sh").args(["-c", &command]).envs(other).output().unwrap();
+        let variables = String::from_utf8_lossy(&output.stdout);
+        for wanted in [
+            "ETCDCTL_ENDPOINTS=https://[::1]:1\n",
+            "ETCDCTL_DISCOVERY_SRV=\n",
+            "ETCDCTL_USER=a b;c\n",
+            &format!("ETCDCTL_CACERT={}\n", ca.display()),
+        ] {
+            assert!(variables.contains(wanted), "{command}: {wanted}");
+        }
+        assert!(!command.contains("secret"));
+    }
+}
+
+#[test]
+fn a_compaction_goes_to_no_given_endpoint_of_another_cluster() {
+    let full = "etcd_server_quota_backend_bytes 100\netched_quota_used_bytes 99";
+    let mut other = given(serving(9, ""));
+    other.status.as_mut().unwrap().header.as_mut().unwrap().cluster_id = 7;
+    let probes = vec![given(serving(1, "")), serving(2, ""), serving(3, full), other];
+    let report = diagnose(&Cluster::new(Some(&list("m", &[1, 2, 3])), probes));
+    assert_eq!(found(&report), "quota-near m3, endpoint-not-member -");
+    assert!(report.findings[0].command.starts_with("ETCDCTL_ENDPOINTS=http://m1:1 "));
+    assert!(report.findings[0].advice.contains("discards"));
+}
+
+#[test]
+fn etcd_keeps_its_history_if_free_pages_fill_the_quota_and_keeps_the_alarm_corrupt() {
+    let full = "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 99";
+    for (in_use, alarms, wanted) in [
+        (10, &["NOSPACE"][..], "; etcdctl defrag; etcdctl alarm disarm)"),
+        (99, &["NOSPACE"], " 1000 && etcdctl defrag; etcdctl alarm disarm)"),
+        (10, &["NOSPACE", "CORRUPT"], "; etcdctl defrag)"),
+    ] {
+        let probes = [1, 2, 3].map(|id| {
+            let mut probe = etcd(id, "3.7.0", full);
+            let status = probe.status.as_mut().unwrap();
+            status.db_size_in_use = in_use;
+            status.errors = alarms.iter().map(|it| format!("memberID:1 alarm:{it}")).collect();
+            probe
+        });
+        let report = report("m", probes);
+        let command = &report.findings.iter().find(|it| it.id == "alarm-nospace").unwrap().command;
+        assert!(command.ends_with(wanted), "{command}");
+    }
+}
+
+#[test]
+fn etcd_has_a_day_for_its_first_compaction_and_a_working_cluster_is_not_told_to_compact() {
+    for (age, wanted) in [(60, ""), (90_000, "no-compaction -")] {
+        let metrics = format!(
+            "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 30\n\
+             etcd_debugging_mvcc_keys_total 1\nprocess_start_time_seconds {}",
+            Timestamp::now().as_second() - age
+        );
+        let report = report("m", [1, 2, 3].map(|id| etcd(id, "3.7.0", &metrics)));
+        assert_eq!(found(&report), wanted);
+        assert!(report.findings.iter().all(|it| !it.command.contains("compact")));
+    }
+}
+
+#[test]
+fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
+    let gone = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
+    for (host, wanted) in [
+        ("m3", "ssh m3 systemctl start etched"),
+        ("m2", "ssh m2 journalctl -u etched -n 50"),
+        ("127.0.0.1", "journalctl -u etched -n 50"),
+        ("-oX=$(y)", "ssh MEMBER_HOST journalctl -u etched -n 50"),
+    ] {
+        let mut list = list("m", &[1, 2, 3]);
+        let url = format!("http://{host}:1");
+        list.members[2].peer_ur_ls = vec![format!("http://{host}:2")];
+        list.members[2].client_ur_ls = vec![url.clone()];
+        let probes = vec![serving(1, gone), serving(2, gone), Probe { url, ..refused(3) }];
+        let report = diagnose(&Cluster::new(Some(&list), probes));
+        assert_eq!(found(&report), "member-down m3");
+        assert_eq!(report.findings[0].command, wanted);
+    }
+}
+
+#[test]
+fn members_that_cannot_be_reached_from_here_are_unknown_and_not_faulty() {
+    let needs_tls = |id| Probe { failure: Some(Failure::Tls(String::new())), ..refused(id) };
+    for probes in [
+        [given(serving(1, "")), refused(2), refused(3)],
+        [given(Probe { scrapes: None, ..serving(1, "") }), refused(2), refused(3)],
+        [given(serving(1, "")), needs_tls(2), needs_tls(3)],
+    ] {
+        let report = report("m", probes);
+        assert_eq!(found(&report), "");
+        assert_eq!(
+            (report.health, report.takes_writes, report.can_lose),
+            (Health::Unknown, Some(true), None)
+        );
+    }
+}
+
+#[test]
+fn a_member_that_answers_only_http_is_described_by_its_metrics() {
+    for (metrics, wanted) in [
+        (
+            "etcd_server_has_leader 1\netched_member_state{reason=\"\",state=\"catching_up\"} 1",
+            "member-catching-up m3",
+        ),
+        ("etcd_server_has_leader 0", "member-cut-off m3"),
+    ] {
+        for failure in [None, Some(Failure::Other("closed".to_owned()))] {
+            let scrapes =
+                serving(3, &format!("etcd_server_id{{server_id=\"3\"}} 1\n{metrics}")).scrapes;
+            assert_eq!(found(&with_third(Probe { scrapes, failure, ..refused(3) })), wanted);
+        }
+    }
+}
+
+#[test]
+fn a_silent_port_is_not_said_to_catch_up() {
+    let silent = Probe { failure: None, is_connected: true, age: serving(3, "").age, ..refused(3) };
+    assert_eq!(found(&with_third(silent)), "client-port-silent m3");
+}
+
+#[test]
+fn the_cause_of_a_failed_link_is_that_which_the_others_report() {
+    for (cause, wanted) in [
+        ("other_cluster", "cluster-id-mismatch m3"),
+        ("version", "version-incompatible m3"),
+        ("tls", "peer-certificate m3"),
+        ("timeout", "member-down m3"),
+    ] {
+        let failed = format!(
+            "etched_peer_stream_failed{{cause=\"{cause}\",peer=\"3\"}} 1\n\
+             etcd_network_peer_received_bytes_total{{From=\"3\"}} 0"
+        );
+        let unheard = |id| {
+            let mut probe = serving(id, &failed);
+            let latest = Arc::get_mut(&mut probe.scrapes.as_mut().unwrap()[1]).unwrap();
+            latest.samples.retain(|it| it.label("From") != "3");
+            probe
+        };
+        assert_eq!(found(&report("m", [unheard(1), unheard(2), refused(3)])), wanted);
+    }
+}
+
+#[test]
+fn a_clock_is_reported_if_it_certainly_differs_from_most_others() {
+    let date: Timestamp = "2027-01-01T10:00:00Z".parse().unwrap();
+    for (offsets, round_trip, wanted) in [
+        ([0, 0, 3600], 0, "clock-drift m3"),
+        ([-3, 0, 0], 0, "clock-drift m1"),
+        ([3600, 0, 3600], 0, "clock-drift m2"),
+        // This machine's clock, the rounding of the header, and slow responses.
+        ([3600, 3600, 3600], 0, ""),
+        ([0, 1, 0], 0, ""),
+        ([0, 0, 4], 4, ""),
+    ] {
+        let probes = [1_u8, 2, 3].map(|id| {
+            let sent = date - SignedDuration::from_secs(offsets[usize::from(id) - 1]);
+            let received = sent + SignedDuration::from_secs(round_trip);
+            let clock = ClockOffset::from_date("Fri, 01 Jan 2027 10:00:00 GMT", sent, received);
+            Probe { clock, ..serving(id.into(), "") }
+        });
+        assert_eq!(found(&report("m", probes)), wanted, "{offsets:?}");
+    }
+}
+
+#[test]
+fn the_limits_and_settings_of_a_member_are_reported() {
+    let setting = |name| format!("etched_setting_warning{{setting=\"{name}\"}} 1");
+    for (metrics, finding, note) in [
+        ("process_open_fds 40\nprocess_max_fds 100", "open-files-low m3", None),
+        ("process_open_fds 40000\nprocess_max_fds 65536", "", None),
+        ("etched_audit_dropped_lines_total +5", "audit-lines-dropped m3", None),
+        ("etched_audit_dropped_lines_total 5", "", None),
+        (
+            "grpc_server_handled_total{grpc_code=\"ResourceExhausted\"} +5",
+            "",
+            Some("requests-refused"),
+        ),
+        ("etcd_debugging_mvcc_slow_watcher_total 2", "", Some("watchers-behind")),
+        (
+            "etched_member_state{reason=\"defragmenting\",state=\"impaired\"} 1",
+            "member-defragmenting m3",
+            None,
+        ),
+        (&setting("initial-cluster"), "", Some("setting-ignored")),
+        (&setting("initial-advertise-peer-urls"), "", Some("setting-ignored")),
+        (&setting("unsafe-no-fsync"), "", Some("fsync-disabled")),
+        (&setting("listen-peer-urls"), "", None),
+    ] {
+        let report = with_third(serving(3, metrics));
+        assert_eq!(found(&report), finding, "{metrics}");
+        assert_eq!(notes(&report), Vec::from_iter(note), "{metrics}");
+    }
+}
+
+#[test]
+fn an_old_release_is_unsafe_only_beside_etched() {
+    let old = || etcd(3, "3.5.16", "");
+    assert_eq!(found(&with_third(old())), "version-unsafe m3");
+    assert_eq!(found(&with_third(etcd(3, "3.5.33", ""))), "");
+    let mut first = etcd(1, "3.6.0", "");
+    first.status.as_mut().unwrap().downgrade_info =
+        Some(pb::DowngradeInfo { enabled: true, target_version: "3.5.0".to_owned() });
+    let downgrading = report("m", [first, etcd(2, "3.6.0", ""), old()]);
+    assert_eq!(downgrading.health, Health::Healthy);
+    assert_eq!(notes(&downgrading), ["versions-differ", "downgrade-enabled"]);
+}

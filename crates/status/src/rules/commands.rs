@@ -1,0 +1,127 @@
+//! The commands of the findings. Each one reaches the cluster or the machine that its finding is about, or fails.
+//!
+//! None uses etcdctl's `--cluster`: through a tunnel, an advertised URL can lead to any server.
+
+use std::net::IpAddr;
+
+use super::facts::Facts;
+use crate::cluster::Member;
+use crate::probe::Probe;
+
+pub(super) const DISK_LOAD: &str = "iostat -x 1 5";
+
+impl Facts<'_> {
+    /// A command that only reads, at all endpoints that the user has given.
+    pub(super) fn at_given_endpoints(&self, command: &str) -> String {
+        let given = self.cluster.probes.iter().filter(|probe| probe.is_given);
+        self.cluster.shell.command(&endpoints(given), command)
+    }
+
+    pub(super) fn wait_command(&self) -> String {
+        self.at_given_endpoints("etchedutl status --wait")
+    }
+
+    /// A command at one given endpoint that has responded as this cluster; that of `subject`, if possible.
+    pub(super) fn at_cluster(&self, subject: Option<&Member>, command: &str) -> String {
+        let cluster = self.cluster;
+        let is_same_cluster = |probe: &&Probe| {
+            probe.header().is_some_and(|header| Some(header.cluster_id) == cluster.id)
+                && subject.is_none_or(|it| !it.probe.contradicts(probe))
+        };
+        // Servers that were each started alone have the same ids, and only one of them is in the report.
+        let rank = |probe: &&Probe| {
+            let is_at = |member: &Member| member.probe.url == probe.url;
+            let is_reported = cluster.members.iter().any(is_at);
+            (probe.is_given, is_reported, probe.reads.succeed(), subject.is_some_and(is_at))
+        };
+        let best = cluster.probes.iter().filter(is_same_cluster).max_by_key(rank);
+        cluster.shell.command(&endpoints(best), command)
+    }
+
+    /// Commands at the members that have given their status, and are in one cluster with `subject`.
+    pub(super) fn at_all_members(&self, subject: &Member, script: &str) -> String {
+        let probes = self.cluster.members.iter().filter(|it| it.status().is_some());
+        let probes = probes.map(|it| &it.probe).filter(|it| !it.contradicts(&subject.probe));
+        self.cluster.shell.script(&endpoints(probes), script)
+    }
+
+    /// The usual name of a member's systemd unit. For a silent member, it is known only if the others all have the same.
+    fn unit(&self, member: Option<&Member>) -> Option<&'static str> {
+        let name = |it: &Member| Some(if it.scrape()?.is_etched() { "etched" } else { "etcd" });
+        let mut names = self.cluster.members.iter().filter_map(name);
+        member.and_then(name).or_else(|| names.next().filter(|first| names.all(|it| it == *first)))
+    }
+
+    /// Without a member, it is the log at the first endpoint.
+    pub(super) fn log_command(&self, member: Option<&Member>) -> String {
+        let command =
+            format!("journalctl -u {} -n 50", self.unit(member).unwrap_or("etched -u etcd"));
+        match member {
+            Some(member) => on_machine(member, &command),
+            None => Machine::at(self.cluster.probes.first().map(|it| &*it.url)).run(&command),
+        }
+    }
+
+    /// Starts or restarts a member. None if that could act on another server, or start the wrong program on its data.
+    pub(super) fn systemctl(&self, member: &Member, verb: &str) -> Option<String> {
+        let machine = Machine::of(member);
+        let is_shared =
+            self.cluster.members.iter().filter(|it| Machine::of(it) == machine).count() > 1;
+        let is_own = matches!(machine, Machine::Remote(_)) && !is_shared && !member.is_displaced;
+        let unit = self.unit(Some(member)).filter(|_| is_own)?;
+        Some(machine.run(&format!("systemctl {verb} {unit}")))
+    }
+}
+
+/// Without any, a placeholder makes the command fail. An empty value would select etcdctl's default.
+fn endpoints<'p>(probes: impl IntoIterator<Item = &'p Probe>) -> String {
+    let urls: Vec<&str> = probes.into_iter().map(|probe| &*probe.url).collect();
+    if urls.is_empty() { "MEMBER_URL".to_owned() } else { urls.join(",") }
+}
+
+/// A command that only reads, on the machine of a member.
+pub(super) fn on_machine(member: &Member, command: &str) -> String {
+    Machine::of(member).run(command)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Machine<'m> {
+    Remote(&'m str),
+    /// Only loopback addresses or unix sockets are known.
+    Local,
+    Unknown,
+}
+
+impl<'m> Machine<'m> {
+    fn of(member: &'m Member) -> Self {
+        let peer_urls = member.listed.peer_ur_ls.iter().map(String::as_str);
+        Self::at(peer_urls.chain([&*member.probe.url]))
+    }
+
+    fn at(urls: impl IntoIterator<Item = &'m str>) -> Self {
+        let all: Vec<Self> = urls.into_iter().filter_map(Self::parse).collect();
+        all.iter().find(|it| **it != Self::Local).or(all.first()).copied().unwrap_or(Self::Unknown)
+    }
+
+    /// None for a host that ssh or a shell could take for something else.
+    fn parse(url: &'m str) -> Option<Self> {
+        let (scheme, address) = url.split_once("://")?;
+        if scheme.starts_with("unix") {
+            return Some(Self::Local);
+        }
+        let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        let is_local = host == "localhost"
+            || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
+        let is_plain = host.starts_with(|letter: char| letter != '-')
+            && host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".:_-".contains(letter));
+        is_plain.then_some(if is_local { Self::Local } else { Self::Remote(host) })
+    }
+
+    fn run(self, command: &str) -> String {
+        match self {
+            Self::Remote(host) => format!("ssh {host} {command}"),
+            Self::Local => command.to_owned(),
+            Self::Unknown => format!("ssh MEMBER_HOST {command}"),
+        }
+    }
+}

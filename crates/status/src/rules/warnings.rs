@@ -1,0 +1,206 @@
+//! Rules about what members also warn of in their logs: clocks, versions, limits and settings.
+
+use std::collections::BTreeSet;
+
+use super::commands::on_machine;
+use super::facts::{Facts, sentences};
+use crate::cluster::Member;
+use crate::probe::ALL;
+use crate::report::Finding;
+use crate::report::Severity::{Note, Warning};
+use crate::scrape::{ClockOffset, REFUSED_FOR_A_LIMIT};
+use crate::text::printable;
+
+/// As in the members' own warning.
+const DRIFT_SECONDS_MAX: f64 = 1.0;
+/// As in etcd's warning.
+const OPEN_FILES_SHARE_MAX: f64 = 0.8;
+/// The files that etched keeps for its store.
+const RESERVED_FILES: f64 = 150.0;
+/// For each minor release, the first patch that refuses the same transactions as etched.
+const ADVISED_RELEASES: [(&str, u32); 2] = [("3.5", 33), ("3.6", 14)];
+
+pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
+    let mut findings = clocks(facts);
+    let rules = [old_release, open_files, dropped_audit_lines, refused_requests, slow_watchers];
+    for member in facts.cluster.responding() {
+        findings.extend(rules.iter().filter_map(|rule| rule(facts, member)));
+        let settings = member.probe.positive("etched_setting_warning");
+        let names: BTreeSet<_> = settings.map(|sample| sample.label("setting")).collect();
+        findings.extend(names.into_iter().filter_map(|name| setting(facts, member, name)));
+    }
+    findings.extend(different_versions(facts));
+    findings.extend(downgrade(facts));
+    findings
+}
+
+/// The reference is the member with which most others agree. This machine's clock only breaks a tie.
+fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
+    let all: Vec<(&Member, ClockOffset)> =
+        facts.cluster.responding().filter_map(|it| Some((it, it.probe.clock?))).collect();
+    let differing = |from: ClockOffset| {
+        all.iter().filter(move |(_, clock)| clock.distance(from) > DRIFT_SECONDS_MAX)
+    };
+    let rank = |clock: ClockOffset| (differing(clock).count(), clock.middle().abs() as u64);
+    let Some(&(reference, usual)) = all.iter().min_by_key(|(_, clock)| rank(*clock)) else {
+        return Vec::new();
+    };
+    let finding = |&(member, clock): &(&Member, ClockOffset)| {
+        let seconds = clock.middle() - usual.middle();
+        let direction = if seconds > 0.0 { "ahead of" } else { "behind" };
+        Finding::for_member("clock-drift", Warning, member, "has a clock that differs from the others")
+            .evidence(format!("It is about {:.0} s {direction} that of {}.", seconds.abs(), reference.name()))
+            .advise(
+                "Check the time synchronization on both machines. Certificates and signed tokens depend on the clock.",
+                on_machine(member, "timedatectl"),
+            )
+    };
+    differing(usual).map(finding).collect()
+}
+
+/// The minor release and the patch of a member's version.
+fn release(member: &Member) -> Option<(&str, u32)> {
+    let (minor, patch) = member.status()?.version.split(['-', '+']).next()?.rsplit_once('.')?;
+    Some((minor, patch.parse().ok()?))
+}
+
+fn old_release(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let (minor, patch) = release(member)?;
+    let &(_, advised) = ADVISED_RELEASES.iter().find(|(it, _)| *it == minor)?;
+    let is_beside_etched = member.scrape().is_some_and(|it| !it.is_etched())
+        && facts.cluster.responding().any(|it| it.probe.is_etched());
+    (is_beside_etched && patch < advised).then(|| {
+        Finding::for_member(
+            "version-unsafe",
+            Warning,
+            member,
+            &format!("runs etcd {minor}.{patch} beside etched"),
+        )
+        .evidence(
+            "That release may apply a transaction that etched refuses, and then their data differ.",
+        )
+        .advise(
+            format!(
+                "Finish the move to etched, or upgrade this member to {minor}.{advised} or later."
+            ),
+            facts.at_all_members(member, "etcdctl endpoint status -w table"),
+        )
+    })
+}
+
+fn different_versions(facts: &Facts<'_>) -> Option<Finding> {
+    let members = || facts.cluster.members.iter();
+    let minors: BTreeSet<_> = members().filter_map(|it| Some(release(it)?.0)).collect();
+    let describe =
+        |it: &Member| Some(format!("{}: {}.", it.name(), printable(&it.status()?.version)));
+    let first = members().find(|it| it.status().is_some()).filter(|_| minors.len() > 1)?;
+    Some(
+        Finding::new("versions-differ", Note, "The members run different minor versions.")
+            .evidence(sentences(members().filter_map(describe)))
+            .advise(
+                "This is normal during an upgrade. Until it is finished, the cluster has the features of the oldest version.",
+                facts.at_all_members(first, "etcdctl endpoint status -w table"),
+            ),
+    )
+}
+
+fn downgrade(facts: &Facts<'_>) -> Option<Finding> {
+    let (member, info) = facts.cluster.members.iter().find_map(|member| {
+        Some((member, member.status()?.downgrade_info.as_ref().filter(|info| info.enabled)?))
+    })?;
+    let summary = format!("A downgrade to {} is in progress.", printable(&info.target_version));
+    Some(
+        Finding::new("downgrade-enabled", Note, summary)
+            .evidence(format!("The status of {} says so.", member.name()))
+            .advise(
+                "It ends when all members run that version, or when you cancel it.",
+                facts.at_all_members(member, "etcdctl endpoint status -w table"),
+            ),
+    )
+}
+
+fn open_files(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let open = member.probe.value("process_open_fds")?;
+    let limit = member.probe.value("process_max_fds").filter(|limit| *limit > 0.0)?;
+    // etched keeps up to 9/16 of a small limit for its store, its peers and its metrics, and an eighth of a large one.
+    let usable = match member.probe.is_etched() {
+        true => (limit * 7.0 / 16.0).max(limit * 7.0 / 8.0 - RESERVED_FILES),
+        false => limit,
+    };
+    (open >= usable * OPEN_FILES_SHARE_MAX).then(|| {
+        Finding::for_member("open-files-low", Warning, member, "is near its limit of open files")
+            .evidence(format!("It has {open} open, and its limit is {limit}. From about {usable:.0}, it accepts no new clients."))
+            .advise(
+                "Raise the limit (LimitNOFILE in a systemd unit), or stop the client that holds too many connections.",
+                facts.log_command(Some(member)),
+            )
+    })
+}
+
+fn dropped_audit_lines(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let dropped = member.probe.growth("etched_audit_dropped_lines_total", ALL);
+    (dropped > 0.0).then(|| {
+        Finding::for_member("audit-lines-dropped", Warning, member, "drops lines of its audit log")
+            .evidence(format!("It has dropped {dropped} during this check."))
+            .advise(
+                "Check the space and the speed of the audit log's volume.",
+                facts.log_command(Some(member)),
+            )
+    })
+}
+
+/// A note, because a limit that stops one client protects the others.
+fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let refused =
+        member.probe.growth("grpc_server_handled_total", ("grpc_code", REFUSED_FOR_A_LIMIT));
+    (refused > 0.0 && facts.cluster.alarms().is_empty()).then(|| {
+        Finding::for_member(
+            "requests-refused",
+            Note,
+            member,
+            "refuses requests that exceed a limit",
+        )
+        .evidence(format!(
+            "During this check, {refused} ended with the code {REFUSED_FOR_A_LIMIT}."
+        ))
+        .advise(
+            "The error at the client names the limit, such as the size or the number of requests.",
+            facts.log_command(Some(member)),
+        )
+    })
+}
+
+fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let probe = &member.probe;
+    let count = probe.lasting("etcd_debugging_mvcc_slow_watcher_total");
+    let clients = probe.positive("etched_client_slow_watchers");
+    let most = clients.max_by(|a, b| a.value.total_cmp(&b.value));
+    let client =
+        most.map(|it| format!(" The client {} has most of them.", printable(it.label("client"))));
+    (count > 0.0 && !probe.span().is_zero()).then(|| {
+        Finding::for_member("watchers-behind", Note, member, "has watchers that are behind")
+            .evidence(format!("Their number has stayed at {count} or more.{}", client.unwrap_or_default()))
+            .advise(
+                "If this stays, a client reads its events too slowly, and a compaction will cancel its watches.",
+                facts.at_cluster(Some(member), "etchedutl console"),
+            )
+    })
+}
+
+/// These are notes, because each can be intended: a member that was recovered alone often keeps its former flags.
+/// `listen-peer-urls` is left to the rules about links: a proxy may forward the peer URL to a port on loopback.
+fn setting(facts: &Facts<'_>, member: &Member, name: &str) -> Option<Finding> {
+    let finding = match name {
+        "initial-cluster" => Finding::for_member("setting-ignored", Note, member, "is a cluster of its own")
+            .evidence("Its --initial-cluster names several members, but its data directory was created for one."),
+        "initial-advertise-peer-urls" => Finding::for_member("setting-ignored", Note, member, "is known by other peer URLs than it advertises")
+            .evidence("The other members use the stored peer URLs, not its --initial-advertise-peer-urls."),
+        "unsafe-no-fsync" => Finding::for_member("fsync-disabled", Note, member, "can lose acknowledged writes in a power failure")
+            .evidence("It runs with --unsafe-no-fsync."),
+        _ => return None,
+    };
+    Some(finding.advise(
+        "If this is not intended, correct the setting. The start of its log has the details.",
+        facts.log_command(Some(member)),
+    ))
+}

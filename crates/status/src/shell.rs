@@ -1,0 +1,59 @@
+//! Writes commands for a POSIX shell that reach one cluster, whatever variables that shell has.
+//!
+//! The options are variables before the command, because etcdctl refuses a flag whose variable is set.
+
+use std::path::{Path, absolute};
+
+use etched_client::{ClientConfig, Timeouts};
+
+/// The connection options of an observation, without its endpoints and its password.
+#[derive(Debug, Clone, Default)]
+pub struct Shell {
+    /// Each begins with a space.
+    variables: String,
+}
+
+impl Shell {
+    pub fn new(access: &ClientConfig) -> Self {
+        let file = |path: Option<&Path>| {
+            path.map(|it| absolute(it).unwrap_or_else(|_| it.to_owned()).display().to_string())
+        };
+        let dial = Some(access.timeouts.dial).filter(|dial| *dial != Timeouts::default().dial);
+        let options = [
+            ("CACERT", file(access.tls.trusted_ca_file.as_deref())),
+            ("CERT", file(access.tls.cert_file.as_deref())),
+            ("KEY", file(access.tls.key_file.as_deref())),
+            ("INSECURE_SKIP_TLS_VERIFY", access.skip_verify.then(|| "true".to_owned())),
+            ("USER", access.user.as_ref().map(|(name, _password)| name.clone())),
+            ("DIAL_TIMEOUT", dial.map(|dial| format!("{}ms", dial.as_millis()))),
+        ];
+        let variables = options
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!(" ETCDCTL_{name}={}", quote(&value?))));
+        Self { variables: variables.collect() }
+    }
+
+    /// One call of etcdctl or etchedutl. `endpoints` are separated by commas.
+    pub fn command(&self, endpoints: &str, command: &str) -> String {
+        format!("{} {command}", self.assignments(endpoints))
+    }
+
+    /// Several calls. The subshell keeps the variables out of the user's shell.
+    pub(crate) fn script(&self, endpoints: &str, script: &str) -> String {
+        format!("(export {}; {script})", self.assignments(endpoints))
+    }
+
+    /// A domain for discovery would take precedence over the endpoints, so it is cleared.
+    fn assignments(&self, endpoints: &str) -> String {
+        format!("ETCDCTL_ENDPOINTS={} ETCDCTL_DISCOVERY_SRV={}", quote(endpoints), self.variables)
+    }
+}
+
+/// The text as one word. A terminal acts on control characters also between quotes, so they are replaced.
+fn quote(text: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);
+    match text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace(char::is_control, "?").replace('\'', r"'\''")),
+    }
+}
