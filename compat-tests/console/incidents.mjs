@@ -238,7 +238,8 @@ const tests = {
       .waitFor();
     const printed = spawnSync(etchedutl, ["status", "--endpoints", urls, "-w", "json"]).stdout;
     const { summary, command } = JSON.parse(printed).findings.find(({ id }) => id === "member-down");
-    await health(page).locator("p").filter({ hasText: summary }).getByText(command).waitFor();
+    await health(page).locator(".finding").filter({ hasText: summary }).getByText(command, { exact: true }).waitFor();
+    await health(page).locator("> :first-child").getByText("The cluster takes writes").waitFor();
     await page.getByRole("list", { name: "Latest values" }).getByText("m2: no answer").waitFor();
     // The console is connected to this member.
     signal("SIGSTOP", 0);

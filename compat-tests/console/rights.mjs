@@ -74,7 +74,7 @@ const tests = {
     await page.getByRole("table", { name: "Roles" }).getByText("/team/*").waitFor();
     await page.getByRole("table", { name: "Members" }).waitFor();
     // The certificates of this test last one day, so their expiry is announced. Nothing else is wrong.
-    const findings = page.getByRole("region", { name: "Health" }).locator("p");
+    const findings = page.getByRole("region", { name: "Health" }).locator("> :not(.verdict)");
     const others = findings.filter({ hasNotText: /certificate .* expires on/ });
     await others.first().waitFor({ state: "detached" });
     await page.close();

@@ -43,6 +43,8 @@ export interface About {
   user: string | null;
   may_write: boolean;
   has_backup: boolean;
+  /** The beginning of a command for this cluster. */
+  etcdctl: string;
 }
 
 /** Uses the secret in the address, if there is one. The address then loses it. */

@@ -1,4 +1,4 @@
-// The health of the cluster, above every view: what is wrong, and the next step. The crate `etched-status` has the rules.
+// The health of the cluster, above every view: its state, what is wrong, and the next step. The crate `etched-status` has the rules.
 //
 // The members are read every few seconds. The views of the cluster and of its load use the same samples.
 
@@ -48,6 +48,8 @@ export interface Row {
 }
 
 interface Finding {
+  id: string;
+  memberId: string | null;
   severity: "critical" | "warning" | "note";
   summary: string;
   evidence: string;
@@ -87,9 +89,25 @@ const BADGES = {
 
 export const answers = (member: Member): boolean => member.responds;
 
-function line({ severity, summary, evidence, advice, command }: Finding): HTMLElement {
-  const parts = [element("strong", {}, summary), ` ${evidence} ${advice} `, element("code", {}, command)];
-  return element("p", { class: severity === "critical" ? "fault" : "note" }, ...parts);
+/** The further findings that the user has opened. They stay open when the banner is drawn again. */
+const opened = new Set<string>();
+
+/** The worst finding is shown in full. The others show their cause, and the rest after a click. */
+function paragraph(finding: Finding, place: number): HTMLElement {
+  const { id, memberId, severity, summary, evidence, advice, command } = finding;
+  const style = severity === "critical" ? "finding fault" : "finding";
+  const cause = element("strong", {}, summary);
+  const rest = [element("p", {}, evidence), element("p", {}, advice), element("code", {}, command)];
+  if (place === 0 && severity !== "note") return element("div", { class: style }, cause, ...rest);
+  const key = `${id} ${memberId}`;
+  const ontoggle = () => (details.open ? opened.add(key) : opened.delete(key));
+  const details: HTMLDetailsElement = element(
+    "details",
+    { class: style, open: opened.has(key), ontoggle },
+    element("summary", {}, cause),
+    ...rest,
+  );
+  return details;
 }
 
 function unknown(reason: string): HTMLElement {
@@ -97,7 +115,8 @@ function unknown(reason: string): HTMLElement {
 }
 
 function lines({ members, report }: Sample): HTMLElement[] {
-  const all = [...report.findings, ...report.notes].map(line);
+  const all = [...report.findings, ...report.notes].map(paragraph);
+  if (report.health !== "healthy") all.unshift(element("p", { class: "verdict" }, report.summary));
   const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
   if (report.health === "unknown") all.push(unknown(`Not seen: ${unseen.join(" ")}`));
   const read = report.members[members.findIndex(({ is_read }) => is_read)];

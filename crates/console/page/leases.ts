@@ -90,9 +90,8 @@ function revoking(about: About, id: string): HTMLElement {
     : element(
         "p",
         { class: "quiet" },
-        "To end the lease, run ",
-        element("code", {}, `etcdctl lease revoke ${id}`),
-        ".",
+        "This command ends the lease, and deletes its keys: ",
+        element("code", {}, `${about.etcdctl} lease revoke ${id}`),
       );
 }
 

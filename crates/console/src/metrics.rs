@@ -1,6 +1,6 @@
-//! What the views of load and latency need from the metrics of a member.
+//! What `/api/members` reports from the metrics of a member.
 //!
-//! etcd has no metrics of single clients. They stay empty then.
+//! etcd has no metrics of single clients, repairs or certificates. They stay empty then.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,12 @@ use serde::Serialize;
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Metrics {
     is_etched: bool,
+    has_leader: Option<bool>,
+    /// The ids of the members that it is connected to.
+    peers: Vec<String>,
+    is_repairing: bool,
+    /// The number of repairs of each kind.
+    repairs: BTreeMap<String, f64>,
     /// Upper limits in seconds, and the number of syncs of the log up to each. The last one has all syncs.
     syncs: Vec<(String, f64)>,
     /// The number of calls of each method.
@@ -17,6 +23,19 @@ pub(crate) struct Metrics {
     slow_watchers: f64,
     /// By their address.
     clients: BTreeMap<String, Client>,
+    certificates: Vec<Certificate>,
+    /// The ports whose changed TLS files cannot work.
+    failed_reloads: Vec<String>,
+}
+
+/// The member's own certificate has no kind and no name.
+#[derive(Debug, PartialEq, Serialize)]
+struct Certificate {
+    port: String,
+    kind: String,
+    name: String,
+    /// Seconds since 1970.
+    expiry: f64,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
@@ -30,6 +49,11 @@ struct Client {
 }
 
 impl Metrics {
+    /// All that is known of a member under repair, whose client port is closed.
+    pub(crate) fn under_repair() -> Self {
+        Self { is_etched: true, is_repairing: true, ..Self::default() }
+    }
+
     pub(crate) fn from_scrape(scrape: &Scrape) -> Self {
         let mut metrics = Self { is_etched: scrape.is_etched(), ..Self::default() };
         scrape.samples.iter().for_each(|sample| metrics.add(sample));
@@ -40,6 +64,16 @@ impl Metrics {
         let (name, value) = (&*sample.name, sample.value);
         let label = |name: &str| sample.label(name).to_owned();
         match name {
+            "etcd_server_has_leader" => self.has_leader = Some(value > 0.0),
+            "etcd_network_active_peers" if value > 0.0 => self.peers.push(label("Remote")),
+            "etched_repairs_total" if value > 0.0 => _ = self.repairs.insert(label("kind"), value),
+            "etched_certificate_expiry_timestamp_seconds" => {
+                let [port, kind, name] = ["port", "kind", "name"].map(label);
+                self.certificates.push(Certificate { port, kind, name, expiry: value });
+            }
+            "etched_certificate_reload_failed" if value > 0.0 => {
+                self.failed_reloads.push(label("port"));
+            }
             "etcd_disk_wal_fsync_duration_seconds_bucket" => self.syncs.push((label("le"), value)),
             "grpc_server_started_total" if value > 0.0 => {
                 *self.calls.entry(label("grpc_method")).or_default() += value;

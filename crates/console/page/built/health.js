@@ -10,15 +10,26 @@ const BADGES = {
     unknown: ["health unknown", ""],
 };
 export const answers = (member) => member.responds;
-function line({ severity, summary, evidence, advice, command }) {
-    const parts = [element("strong", {}, summary), ` ${evidence} ${advice} `, element("code", {}, command)];
-    return element("p", { class: severity === "critical" ? "fault" : "note" }, ...parts);
+const opened = new Set();
+function paragraph(finding, place) {
+    const { id, memberId, severity, summary, evidence, advice, command } = finding;
+    const style = severity === "critical" ? "finding fault" : "finding";
+    const cause = element("strong", {}, summary);
+    const rest = [element("p", {}, evidence), element("p", {}, advice), element("code", {}, command)];
+    if (place === 0 && severity !== "note")
+        return element("div", { class: style }, cause, ...rest);
+    const key = `${id} ${memberId}`;
+    const ontoggle = () => (details.open ? opened.add(key) : opened.delete(key));
+    const details = element("details", { class: style, open: opened.has(key), ontoggle }, element("summary", {}, cause), ...rest);
+    return details;
 }
 function unknown(reason) {
     return element("p", { class: "note" }, element("strong", {}, "The health is not known."), ` ${reason}`);
 }
 function lines({ members, report }) {
-    const all = [...report.findings, ...report.notes].map(line);
+    const all = [...report.findings, ...report.notes].map(paragraph);
+    if (report.health !== "healthy")
+        all.unshift(element("p", { class: "verdict" }, report.summary));
     const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
     if (report.health === "unknown")
         all.push(unknown(`Not seen: ${unseen.join(" ")}`));

@@ -53,7 +53,7 @@ function revoke(id) {
 function revoking(about, id) {
     return about.may_write
         ? element("div", { class: "bar" }, button("Revoke the lease…", () => void revoke(id), { class: "risky", "data-lease": id }))
-        : element("p", { class: "quiet" }, "To end the lease, run ", element("code", {}, `etcdctl lease revoke ${id}`), ".");
+        : element("p", { class: "quiet" }, "This command ends the lease, and deletes its keys: ", element("code", {}, `${about.etcdctl} lease revoke ${id}`));
 }
 async function lease(about, id, signal) {
     const found = await ask("/api/lease", { id }, signal);
