@@ -76,6 +76,8 @@ async fn attempt(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<()
 fn cause(error: &Error) -> &'static str {
     let source = match error {
         Error::Timeout(_) => return "timeout",
+        Error::ClusterIdMismatch => return "other_cluster",
+        Error::IncompatibleVersion => return "version",
         Error::Io(source) => Some(source),
         // TLS 1.3 refuses a client's certificate after the handshake.
         Error::Http(error) => std::error::Error::source(error).and_then(|it| it.downcast_ref()),

@@ -52,8 +52,8 @@ pub enum TakeOverError {
     /// The other members would stay at this version.
     #[error(
         "its cluster has version {version}, and etched can only be a member of a cluster of version {OWN} or lower: start \
-         etcd again, run `etcdctl downgrade enable {}`, and stop etcd when `etcdctl endpoint status` shows storage \
-         version {OWN}", OWN.short()
+         etcd again, run `etcdctl downgrade enable {} --endpoints=MEMBER_URL`, and stop etcd when \
+         `etcdctl endpoint status --endpoints=MEMBER_URL` shows storage version {OWN}", OWN.short()
     )]
     NewerCluster {
         /// The cluster's.

@@ -33,7 +33,7 @@ pub(super) struct ClusterDir {
     pub(super) plan: Plan,
     /// The days of the certificates that this command makes, if they are not those of the plan.
     pub(super) days: Option<u16>,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// Keeps other commands out.
     _lock: File,
 }

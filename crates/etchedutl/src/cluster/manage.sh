@@ -168,7 +168,7 @@ status() {
         health=$?
         if lacks_only_space; then
             report="$report
-Warning: the alarm NOSPACE is still on. When there is space, run: etcdctl alarm disarm"
+Warning: the alarm NOSPACE is still on. When there is space, run: (. '$dir/admin/etcdctl.env' && etcdctl alarm disarm)"
             break
         fi
         # Other exit codes mean that the command could not observe the cluster.

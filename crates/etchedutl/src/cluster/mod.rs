@@ -183,15 +183,19 @@ fn start_command(directory: &ClusterDir, member: &Member) -> String {
     format!("  ssh root@{} sh -s start < {script}\n", member.hosts[0])
 }
 
+/// A call of etcdctl for this cluster, whatever variables the user's shell has.
+fn etcdctl(directory: &ClusterDir, arguments: &str) -> String {
+    let variables = settings::shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
+    format!("(unset ETCDCTL_DISCOVERY_SRV; . {variables} && etcdctl {arguments})")
+}
+
 fn add_member(mut directory: ClusterDir, member: Member) -> Result<String, Failure> {
     directory.plan.members.push(Member { joins: true, ..member.clone() });
     directory.save(|name| name == member.name)?;
     let (url, start) = (member.url(directory.plan.peer_port), start_command(&directory, &member));
-    Ok(format!(
-        "Add the member, and start it. Promote it when it has caught up.\n  \
-         etcdctl member add {} --learner --peer-urls {url}\n{start}",
-        member.name
-    ))
+    let add =
+        etcdctl(&directory, &format!("member add {} --learner --peer-urls {url}", member.name));
+    Ok(format!("Add the member, and start it. Promote it when it has caught up.\n  {add}\n{start}"))
 }
 
 fn move_member(mut directory: ClusterDir, moved: &Member) -> Result<String, Failure> {
@@ -200,9 +204,8 @@ fn move_member(mut directory: ClusterDir, moved: &Member) -> Result<String, Fail
     member.ok_or_else(unknown)?.hosts.clone_from(&moved.hosts);
     directory.save(|name| name == moved.name)?;
     let (url, start) = (moved.url(directory.plan.peer_port), start_command(&directory, moved));
-    Ok(format!(
-        "Stop the member, and then run:\n  etcdctl member update ID --peer-urls {url}\n{start}"
-    ))
+    let update = etcdctl(&directory, &format!("member update ID --peer-urls {url}"));
+    Ok(format!("Stop the member, and then run:\n  {update}\n{start}"))
 }
 
 fn add_client(mut directory: ClusterDir, name: &str, is_user: bool) -> Result<String, Failure> {
@@ -210,7 +213,8 @@ fn add_client(mut directory: ClusterDir, name: &str, is_user: bool) -> Result<St
     directory.save(|other| other == name)?;
     let next = match is_user {
         true => {
-            format!("Add its user, and give it a role:\n  etcdctl user add {name} --no-password")
+            let add = etcdctl(&directory, &format!("user add {name} --no-password"));
+            format!("Add its user, and give it a role:\n  {add}")
         }
         false => "The client also needs a user with a password.".to_owned(),
     };
@@ -258,7 +262,10 @@ fn change_ca(mut directory: ClusterDir, step: &str) -> Result<String, Failure> {
     directory.save(|_| step == "sign" && !is_repeated)?;
     Ok(match directory.plan.next_step() {
         "trust" => INSTALL_ALL.to_owned(),
-        next => format!("{INSTALL_ALL}Only then run: etchedutl cluster change-ca {next}\n"),
+        next => {
+            let path = settings::shell_quote(&directory.path);
+            format!("{INSTALL_ALL}Only then run: etchedutl cluster change-ca {next} --dir {path}\n")
+        }
     })
 }
 

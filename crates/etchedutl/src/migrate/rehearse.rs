@@ -199,7 +199,7 @@ impl Report {
             file => format!(" --settings {file}"),
         };
         vec![
-            format!("etcdctl snapshot save before.db    # then stop {stop}"),
+            format!("etcdctl snapshot save before.db --endpoints=MEMBER_URL    # then stop {stop}"),
             format!("etchedutl migrate{settings} --check --data-dir {dir}"),
             start,
             format!("etchedutl {back}    # only to go back"),

@@ -339,7 +339,7 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
         Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
             format!(
                 "the cluster has the alarm CORRUPT, and the data in {} may be the damaged one; prefer another member or a backup. \
-             A cluster from it takes no requests until \"etcdctl alarm disarm\"",
+             A cluster from it takes no requests until you disarm the alarm",
                 best.path.display()
             )
         }
@@ -350,7 +350,7 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
             )
         }
         Note::Alarm(Alarm::NoSpace(id)) => format!(
-            "member {} has the alarm NOSPACE; a new cluster takes no writes until you make space and run \"etcdctl alarm disarm\"",
+            "member {} has the alarm NOSPACE; a new cluster takes no writes until you make space and disarm it",
             best.member_name(id)
         ),
         Note::SameMember(one, two) => {
