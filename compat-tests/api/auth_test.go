@@ -414,10 +414,10 @@ func TestLeasesBelongToThoseWhoMayWriteTheirKeys(t *testing.T) {
 		c.Grant(2, 600)
 		c.Grant(3, 600)
 		for _, id := range []int64{1, 2} {
-			leasedPut(c, []string{"", "w", "a"}[id], id)
+			LeasedPut(c, []string{"", "w", "a"}[id], id)
 		}
-		leasedPut(c, "b", 2)
-		leasedPut(c, "b", 3)
+		LeasedPut(c, "b", 2)
+		LeasedPut(c, "b", 3)
 		alice, bob, root := keys(a)
 		put := func(step string, as asker, key string, id int64) {
 			try(as, step, c.KV.Put, &pb.PutRequest{Key: []byte(key), Lease: id})

@@ -338,7 +338,7 @@ func TestManyStreamsOnOneConnectionAreServed(t *testing.T) {
 		streams := make([]*Stream, 500)
 		for i := range streams {
 			streams[i] = c.OpenWatch()
-			streams[i].Send(CreateRequest(watchKey("a")))
+			streams[i].Send(CreateRequest(WatchKey("a")))
 		}
 		for _, s := range streams {
 			if !s.Take("created").Created {

@@ -22,7 +22,7 @@ import (
 //test:timed
 func TestACallEndsOnTheServerWhenTheClientsTimeoutHasPassed(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		watch, err := proto.Marshal(CreateRequest(watchKey("a")))
+		watch, err := proto.Marshal(CreateRequest(WatchKey("a")))
 		require.NoError(c, err)
 		for _, r := range []struct {
 			name, path string
@@ -73,7 +73,7 @@ func TestStreamsAnswerAsTheyAreAskedCompressedOrNot(t *testing.T) {
 
 		stream, err := pb.NewWatchClient(c.Conn).Watch(c.Context(), grpc.UseCompressor(grpcgzip.Name))
 		require.NoError(c, err)
-		require.NoError(c, stream.Send(CreateRequest(watchKey("b"))))
+		require.NoError(c, stream.Send(CreateRequest(WatchKey("b"))))
 		for _, step := range []string{"created", "event"} {
 			answer, err := stream.Recv()
 			require.NoError(c, err)

@@ -191,7 +191,7 @@ func limitedBy(t *testing.T, way Way, count int) (*Server, pb.KVClient) {
 	server := StartBy(t, Etched, way)
 	kv := pb.NewKVClient(server.Dial(t))
 	for n := range count {
-		_, err := kv.Txn(t.Context(), then(put(fmt.Sprintf("p/%03d", n), strings.Repeat(fmt.Sprintf("%04d", n), 25_000))))
+		_, err := kv.Txn(t.Context(), TxnOf(OpPut(fmt.Sprintf("p/%03d", n), strings.Repeat(fmt.Sprintf("%04d", n), 25_000))))
 		require.NoError(t, err)
 		for range 5 {
 			_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("other")})
@@ -220,9 +220,9 @@ func TestKeysThatDoNotFitIntoTheLimitAreWarnedOf(t *testing.T) {
 	require.NotContains(t, server.Log(), "the keys alone")
 	var puts []*pb.RequestOp
 	for n := range 120 {
-		puts = append(puts, put(fmt.Sprint(n, strings.Repeat("k", 10_000)), ""))
+		puts = append(puts, OpPut(fmt.Sprint(n, strings.Repeat("k", 10_000)), ""))
 	}
-	_, err := kv.Txn(t.Context(), then(puts...))
+	_, err := kv.Txn(t.Context(), TxnOf(puts...))
 	require.NoError(t, err)
 	Eventually(t, warning, func() bool { return strings.Contains(server.Log(), warning) })
 }
@@ -254,7 +254,7 @@ func TestSlowReadersHoldNobodyUpAndStillGetTheirAnswers(t *testing.T) {
 	require.Len(t, inOrder.Kvs, count)
 	sorted, err := kv.Range(ctx, below(pb.RangeRequest_DESCEND))
 	require.NoError(t, err)
-	reads := then(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}})
+	reads := TxnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}})
 
 	scattered := stalled(t, server, rangePath, below(pb.RangeRequest_NONE), &pb.RangeResponse{})
 	descending := stalled(t, server, rangePath, below(pb.RangeRequest_DESCEND), &pb.RangeResponse{})
@@ -292,12 +292,12 @@ func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *te
 		require.ErrorContains(t, err, "does not fit into the server's memory limit")
 	}
 	refused(kv.Range(t.Context(), below(pb.RangeRequest_DESCEND)))
-	refused(kv.Txn(t.Context(), then(list)))
-	refused(kv.Txn(t.Context(), then(put("p/new", ""), nested(then(list)))))
+	refused(kv.Txn(t.Context(), TxnOf(list)))
+	refused(kv.Txn(t.Context(), TxnOf(OpPut("p/new", ""), OpTxn(TxnOf(list)))))
 	refused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
 	filtered := below(pb.RangeRequest_DESCEND)
 	filtered.MaxModRevision = 2
-	first, err := kv.Txn(t.Context(), then(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: filtered}}))
+	first, err := kv.Txn(t.Context(), TxnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: filtered}}))
 	require.NoError(t, err)
 	require.Len(t, first.Responses[0].GetResponseRange().Kvs, 1)
 	all, err := kv.Range(t.Context(), below(pb.RangeRequest_NONE))
@@ -311,16 +311,16 @@ func TestOnlyTheRealSizeOfAnAnswerRefusesIt(t *testing.T) {
 	deletion := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p/039")}}}
 	var small []*pb.RequestOp
 	for n := range 40 {
-		small = append(small, put(fmt.Sprint("p/small", n), ""))
+		small = append(small, OpPut(fmt.Sprint("p/small", n), ""))
 	}
 	unused, last := []*pb.RequestOp{list}, below(pb.RangeRequest_DESCEND)
 	last.Limit = 40
 	for n, txn := range []*pb.TxnRequest{
 		{Success: small, Failure: unused},
 		{Failure: unused},
-		then(nested(&pb.TxnRequest{Failure: unused})),
-		then(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: last}}),
-		then(deletion, list),
+		TxnOf(OpTxn(&pb.TxnRequest{Failure: unused})),
+		TxnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: last}}),
+		TxnOf(deletion, list),
 	} {
 		_, err := kv.Txn(t.Context(), txn)
 		require.NoError(t, err, "transaction %d", n)
@@ -342,7 +342,7 @@ func TestAStrangerDoesNotLearnWhichRangesAreLarge(t *testing.T) {
 	}
 	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
 	refused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
-	refused(kv.Txn(t.Context(), then(put("k", ""), list)))
-	refused(kv.Txn(t.Context(), then(list)))
+	refused(kv.Txn(t.Context(), TxnOf(OpPut("k", ""), list)))
+	refused(kv.Txn(t.Context(), TxnOf(list)))
 	refused(kv.Range(t.Context(), below(pb.RangeRequest_DESCEND)))
 }

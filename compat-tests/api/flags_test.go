@@ -215,7 +215,7 @@ func TestRevisionsOlderThanTheRetentionAreCompactedByThemselves(t *testing.T) {
 			_, err := c.KV.Range(c.Context(), old)
 			return err != nil
 		})
-		Refuse(c, "an old revision", c.KV.Range, old, codes.OutOfRange, compacted)
+		Refuse(c, "an old revision", c.KV.Range, old, codes.OutOfRange, CompactedText)
 		c.Everything("what is left")
 	}, "--auto-compaction-mode=periodic", "--auto-compaction-retention=1s")
 }

@@ -99,7 +99,7 @@ func tidy(text string) string {
 
 func TestGatewayAnswersEveryRoute(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		for _, r := range []struct{ path, body string }{
 			{"kv/put", `{"key":"YQ==","value":"MQ=="}`},
 			{"kv/put", `{"key":"YQ==","value":"Mg==","prev_kv":true}`},
@@ -257,7 +257,7 @@ func TestGatewayLocksAndElects(t *testing.T) {
 
 func TestGatewaySendsASnapshotLineByLine(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		c.Put("a", strings.Repeat("x", 1_000_000))
 		s := openStream(c, "/v3/maintenance/snapshot", strings.NewReader(``))
 		c.Note("head", head(s.answer))

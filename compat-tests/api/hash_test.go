@@ -20,14 +20,14 @@ func TestHashKVAnswersForEachReadableRevision(t *testing.T) {
 		}
 		hash("of a fresh store", 0)
 		hash("at 1", 1)
-		fruits(c)
+		PutFruits(c)
 		for revision := int64(0); revision <= 13; revision++ {
 			hash(fmt.Sprint("at ", revision), revision)
 		}
 		hash("negative is now", -1)
-		Refuse(c, "future", c.Maintenance.HashKV, &pb.HashKVRequest{Revision: 14}, codes.OutOfRange, future)
+		Refuse(c, "future", c.Maintenance.HashKV, &pb.HashKVRequest{Revision: 14}, codes.OutOfRange, FutureRevisionText)
 		Ask(c, "compact", c.KV.Compact, &pb.CompactionRequest{Revision: 9, Physical: true})
-		Refuse(c, "below the floor", c.Maintenance.HashKV, &pb.HashKVRequest{Revision: 8}, codes.OutOfRange, compacted)
+		Refuse(c, "below the floor", c.Maintenance.HashKV, &pb.HashKVRequest{Revision: 8}, codes.OutOfRange, CompactedText)
 		for revision := int64(9); revision <= 13; revision++ {
 			hash(fmt.Sprint("compacted, at ", revision), revision)
 		}
@@ -46,7 +46,7 @@ func TestHashOfTheWholeStoreChangesWithIt(t *testing.T) {
 			c.Notef("header", "%v %v", answer.Header.Revision, answer.Header.MemberId)
 			return answer.Hash
 		}
-		settled(c)
+		AwaitSettled(c)
 		c.Put("a", "1")
 		first := hash()
 		if again := hash(); again != first {
@@ -82,9 +82,9 @@ func (r *random) op() *pb.RequestOp {
 	switch r.Intn(3) {
 	case 0:
 		from := r.Intn(40)
-		return del(fmt.Sprintf("k%02d", from), fmt.Sprintf("k%02d", from+r.Intn(4)))
+		return OpDelete(fmt.Sprintf("k%02d", from), fmt.Sprintf("k%02d", from+r.Intn(4)))
 	default:
-		return putOp(&pb.PutRequest{Key: r.key(), Value: r.value()})
+		return OpPutWith(&pb.PutRequest{Key: r.key(), Value: r.value()})
 	}
 }
 
@@ -100,10 +100,10 @@ func (r *random) step() {
 		r.must(err)
 	case n < 90:
 		// Refused ones (a duplicate key) are part of the history too.
-		request := &pb.TxnRequest{Compare: []*pb.Compare{version(string(r.key()), pb.Compare_GREATER, int64(r.Intn(3)))}}
+		request := &pb.TxnRequest{Compare: []*pb.Compare{CompareVersion(string(r.key()), pb.Compare_GREATER, int64(r.Intn(3)))}}
 		for range r.Intn(5) {
 			request.Success = append(request.Success, r.op())
-			request.Failure = append(request.Failure, r.op(), nested(then(r.op())))
+			request.Failure = append(request.Failure, r.op(), OpTxn(TxnOf(r.op())))
 		}
 		_, _ = r.c.KV.Txn(ctx, request)
 	case n < 97:

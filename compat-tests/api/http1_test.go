@@ -48,7 +48,7 @@ func asked(line string, headers ...string) string {
 
 func TestAClientThatClosesItsSideGetsItsAnswer(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		for _, path := range []string{"/version", "/nope", "/debug/vars/"} {
 			c.Note(path, asSent(say(c, asked("GET "+path), false)))
 		}
@@ -101,7 +101,7 @@ func TestUncleanPathsLeadToCleanOnes(t *testing.T) {
 
 func TestAConnectionIsKeptWhateverComesOfARequestNobodyReads(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		late := func(name, path string, headers ...string) {
 			c.Helper()
 			conn, err := net.Dial("tcp", c.Server.Client)

@@ -154,13 +154,13 @@ func TestALongHeaderOfHttp1IsRefused(t *testing.T) {
 
 func TestMetricsAreReadByPrometheusAndHaveEtcdsNames(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		c.Put("a", "1")
 		c.Everything("range")
 		c.Delete("a")
 		c.Grant(5, 600)
 		s := c.OpenWatch()
-		s.Create("watch", watchAll())
+		s.Create("watch", WatchAll())
 		answer, body := request(c, "GET", "/metrics")
 		c.Note("status", answer.Status+"\n"+answer.Header.Get("Content-Type"))
 		parser := expfmt.NewTextParser(model.UTF8Validation)
@@ -212,7 +212,7 @@ func TestMetricsAreLintedAsEtcdsAre(t *testing.T) {
 		c.Put("a", "1")
 		c.Everything("range")
 		c.Grant(5, 600)
-		c.OpenWatch().Create("watch", watchAll())
+		c.OpenWatch().Create("watch", WatchAll())
 		_, body := request(c, "GET", "/metrics")
 		problems, err := promlint.New(strings.NewReader(body)).Lint()
 		require.NoError(c, err)

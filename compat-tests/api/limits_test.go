@@ -29,10 +29,10 @@ func TestRequestsAboveTheSizeLimitAreRefused(t *testing.T) {
 		Ask(c, "well below", c.KV.Put, sized(limit-100))
 		Refuse(c, "at the limit", c.KV.Put, sized(limit), codes.InvalidArgument, tooLarge)
 		Refuse(c, "above", c.KV.Put, sized(limit+100_000), codes.InvalidArgument, tooLarge)
-		Refuse(c, "txn", c.KV.Txn, then(putOp(sized(limit/2)), putOp(&pb.PutRequest{Key: []byte("l"), Value: big(limit / 2)})), codes.InvalidArgument, tooLarge)
+		Refuse(c, "txn", c.KV.Txn, TxnOf(OpPutWith(sized(limit/2)), OpPutWith(&pb.PutRequest{Key: []byte("l"), Value: big(limit / 2)})), codes.InvalidArgument, tooLarge)
 		_, err := c.KV.Put(c.Context(), sized(limit+512*1024+1000))
 		c.RecordError("a message above limit + 512 KiB", err)
-		_, err = c.KV.Txn(c.Context(), then(putOp(sized(3_000_000))))
+		_, err = c.KV.Txn(c.Context(), TxnOf(OpPutWith(sized(3_000_000))))
 		c.RecordError("a txn message above", err)
 		Refuse(c, "delete of a huge key", c.KV.DeleteRange, &pb.DeleteRangeRequest{Key: big(limit)}, codes.InvalidArgument, tooLarge)
 		Ask(c, "range of a huge key", c.KV.Range, &pb.RangeRequest{Key: big(limit)})
@@ -68,14 +68,14 @@ func TestAnswersHaveNoLimit(t *testing.T) {
 		for i := range 12 {
 			c.Put(fmt.Sprint("k", i), value)
 		}
-		Ask(c, "12 MB", c.KV.Range, all())
+		Ask(c, "12 MB", c.KV.Range, AllKeys())
 	})
 }
 
 func TestGzipRequestsAreAnswered(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		Ask(c, "put", c.KV.Put, &pb.PutRequest{Key: []byte("a"), Value: bytes.Repeat([]byte("z"), 10_000)}, grpc.UseCompressor(gzip.Name))
-		Ask(c, "range", c.KV.Range, all(), grpc.UseCompressor(gzip.Name))
+		Ask(c, "range", c.KV.Range, AllKeys(), grpc.UseCompressor(gzip.Name))
 		big := &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 3_000_000)}
 		_, err := c.KV.Put(c.Context(), big, grpc.UseCompressor(gzip.Name))
 		c.RecordError("small on the wire, too large inside", err)
@@ -102,7 +102,7 @@ func TestMetadataKeys(t *testing.T) {
 			c.RecordUnder(name, answer)
 		}
 		s := c.OpenWatch(metadata.NewOutgoingContext(c.T.Context(), metadata.Pairs("hasleader", "true")))
-		s.Create("watch with hasleader", watchKey("b"))
+		s.Create("watch with hasleader", WatchKey("b"))
 		c.Put("b", "1")
 		s.Next("event")
 	})

@@ -168,7 +168,7 @@ func TestSlowRequestsAreLoggedWithWhatWasAsked(t *testing.T) {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: make([]byte, value)}}}
 	}
 	OnBoth(t, func(c *Case) {
-		settled(c) // The entry with the cluster version is logged too.
+		AwaitSettled(c) // The entry with the cluster version is logged too.
 		seen := 0
 		note := func(step, method string) {
 			var last LogLine

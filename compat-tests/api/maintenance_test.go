@@ -40,24 +40,13 @@ func TestClusterTokenAndNameGiveOtherClusterIds(t *testing.T) {
 	}, "--initial-cluster-token", "another", "--name", "named", "--initial-cluster", "named="+AdvertisedPeer)
 }
 
-// settled waits for the cluster and storage version, the last a fresh server writes by itself.
-// It also waits for the applied index, which etcd raises only after it has answered a write.
-func settled(c *Case) {
-	c.Helper()
-	c.Eventually("storage version and four entries", func() bool {
-		s, err := c.Maintenance.Status(c.Context(), &pb.StatusRequest{})
-		// older/compare.py also runs releases that have another storage version, or none.
-		return err == nil && (s.StorageVersion == s.Version[:3]+".0" || s.Version < "3.6") && s.RaftAppliedIndex >= max(4, s.RaftIndex)
-	})
-}
-
 func TestStatusShowsEveryField(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		status := func(step string) *pb.StatusResponse {
 			c.Helper()
 			return Ask(c, step, c.Maintenance.Status, &pb.StatusRequest{})
 		}
-		settled(c)
+		AwaitSettled(c)
 		fresh := status("fresh")
 		if fresh.Version != etcd.Version || fresh.DbSize <= 0 || fresh.DbSizeInUse <= 0 || fresh.Leader == 0 {
 			c.Errorf("%v", fresh)
@@ -65,7 +54,7 @@ func TestStatusShowsEveryField(t *testing.T) {
 		for _, key := range []string{"a", "b"} {
 			c.Put(key, "1")
 		}
-		settled(c)
+		AwaitSettled(c)
 		after := status("after two puts")
 		if after.RaftIndex != fresh.RaftIndex+2 || after.RaftAppliedIndex != after.RaftIndex {
 			c.Errorf("index %d, applied %d after two puts at %d", after.RaftIndex, after.RaftAppliedIndex, fresh.RaftIndex)
@@ -78,7 +67,7 @@ func TestStatusShowsEveryField(t *testing.T) {
 
 func TestStatusShowsTheQuotaInForce(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		if s := Ask(c, "status", c.Maintenance.Status, &pb.StatusRequest{}); s.DbSizeQuota != 123456789 {
 			c.Errorf("quota %d", s.DbSizeQuota)
 		}
@@ -109,7 +98,7 @@ func TestAlarmsAreRaisedListedAndCleared(t *testing.T) {
 		alarm("list", get, 0, pb.AlarmType_NONE)
 		alarm("list NOSPACE", get, 0, pb.AlarmType_NOSPACE)
 		alarm("list CORRUPT", get, 0, pb.AlarmType_CORRUPT)
-		settled(c)
+		AwaitSettled(c)
 		status = Call(c, c.Maintenance.Status, &pb.StatusRequest{})
 		sort.Strings(status.Errors) // as above
 		c.Record("status", status)
@@ -123,7 +112,7 @@ func TestAlarmsAreRaisedListedAndCleared(t *testing.T) {
 		alarm("clear again", clear, me, pb.AlarmType_NOSPACE)
 		alarm("clear the other", clear, 42, pb.AlarmType_NOSPACE)
 		alarm("none left", get, 0, pb.AlarmType_NONE)
-		settled(c)
+		AwaitSettled(c)
 		Ask(c, "status without alarm", c.Maintenance.Status, &pb.StatusRequest{})
 		alarm("unknown type raised", raise, me, 9)
 		alarm("unknown type listed", get, 0, pb.AlarmType_NONE)
@@ -145,13 +134,13 @@ func TestNoSpaceAlarmRefusesWhatGrowsTheStore(t *testing.T) {
 		c.Grant(5, 600)
 		raised(c, pb.AlarmType_NOSPACE)
 		Refuse(c, "put", c.KV.Put, &pb.PutRequest{Key: []byte("a")}, codes.ResourceExhausted, noSpace)
-		Refuse(c, "txn with a put", c.KV.Txn, then(put("a", "1")), codes.ResourceExhausted, noSpace)
-		Refuse(c, "txn with a put in the other branch", c.KV.Txn, &pb.TxnRequest{Failure: []*pb.RequestOp{put("a", "1")}}, codes.ResourceExhausted, noSpace)
-		Refuse(c, "txn with a nested put", c.KV.Txn, then(nested(then(put("a", "1")))), codes.ResourceExhausted, noSpace)
+		Refuse(c, "txn with a put", c.KV.Txn, TxnOf(OpPut("a", "1")), codes.ResourceExhausted, noSpace)
+		Refuse(c, "txn with a put in the other branch", c.KV.Txn, &pb.TxnRequest{Failure: []*pb.RequestOp{OpPut("a", "1")}}, codes.ResourceExhausted, noSpace)
+		Refuse(c, "txn with a nested put", c.KV.Txn, TxnOf(OpTxn(TxnOf(OpPut("a", "1")))), codes.ResourceExhausted, noSpace)
 		Refuse(c, "grant", c.Lease.LeaseGrant, &pb.LeaseGrantRequest{ID: 6, TTL: 60}, codes.ResourceExhausted, noSpace)
 		Ask(c, "delete", c.KV.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")})
-		Ask(c, "txn with a delete", c.KV.Txn, then(get("b"), del("b", "")))
-		Ask(c, "range", c.KV.Range, all())
+		Ask(c, "txn with a delete", c.KV.Txn, TxnOf(OpGet("b"), OpDelete("b", "")))
+		Ask(c, "range", c.KV.Range, AllKeys())
 		Ask(c, "revoke", c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 5})
 		Ask(c, "compact", c.KV.Compact, &pb.CompactionRequest{Revision: 3})
 		Ask(c, "defragment", c.Maintenance.Defragment, &pb.DefragmentRequest{})
@@ -165,17 +154,17 @@ func TestCorruptAlarmRefusesEveryWrite(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		c.Grant(5, 600)
-		settled(c)
+		AwaitSettled(c)
 		raised(c, pb.AlarmType_CORRUPT)
 		Refuse(c, "put", c.KV.Put, &pb.PutRequest{Key: []byte("a")}, codes.DataLoss, corrupt)
 		Refuse(c, "delete", c.KV.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("a")}, codes.DataLoss, corrupt)
-		Refuse(c, "write txn", c.KV.Txn, then(put("a", "1")), codes.DataLoss, corrupt)
+		Refuse(c, "write txn", c.KV.Txn, TxnOf(OpPut("a", "1")), codes.DataLoss, corrupt)
 		Refuse(c, "compact", c.KV.Compact, &pb.CompactionRequest{Revision: 2}, codes.DataLoss, corrupt)
 		Refuse(c, "grant", c.Lease.LeaseGrant, &pb.LeaseGrantRequest{ID: 6, TTL: 60}, codes.DataLoss, corrupt)
 		Refuse(c, "revoke", c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 5}, codes.DataLoss, corrupt)
-		Ask(c, "range", c.KV.Range, all())
-		Ask(c, "read-only txn", c.KV.Txn, then(get("a")))
-		settled(c)
+		Ask(c, "range", c.KV.Range, AllKeys())
+		Ask(c, "read-only txn", c.KV.Txn, TxnOf(OpGet("a")))
+		AwaitSettled(c)
 		Ask(c, "status", c.Maintenance.Status, &pb.StatusRequest{})
 		cleared(c, pb.AlarmType_CORRUPT)
 		Ask(c, "put again", c.KV.Put, &pb.PutRequest{Key: []byte("a")})

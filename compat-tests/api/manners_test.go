@@ -25,7 +25,7 @@ import (
 func TestAConnectionHasAsManyStreamsAsTheFlagSays(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		raw := openRaw(c, c.Server)
-		watch, err := proto.Marshal(CreateRequest(watchKey("a")))
+		watch, err := proto.Marshal(CreateRequest(WatchKey("a")))
 		require.NoError(c, err)
 		for stream := uint32(1); stream <= 7; stream += 2 {
 			raw.headers(stream, false, grpcFields("/etcdserverpb.Watch/Watch"))
@@ -87,7 +87,7 @@ func TestAStopEndsWhatIsOpenAndLosesNothing(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		lease := c.Grant(7, 600)
 		s := c.OpenWatch()
-		s.Create("watch", watchAll())
+		s.Create("watch", WatchAll())
 		keepAlive, err := c.Lease.LeaseKeepAlive(c.T.Context())
 		require.NoError(c, err)
 		require.NoError(c, keepAlive.Send(&pb.LeaseKeepAliveRequest{ID: lease}))

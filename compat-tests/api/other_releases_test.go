@@ -63,7 +63,7 @@ func TestKeysOnlyHasTheLeasesOfEtcd35(t *testing.T) {
 		// The keys take 2 MB, so etched sends them in several windows. Then half of them get another lease.
 		// The transactions are small, because etcd 3.5 logs all keys of a slow one before it responds.
 		for batch := range 30 {
-			round, first, txn := batch/10, batch%10*10, then()
+			round, first, txn := batch/10, batch%10*10, TxnOf()
 			for i := first; i < first+10; i++ {
 				request := &pb.PutRequest{Key: fmt.Appendf(nil, "%010000d", 2*i+round%2), Value: []byte("v"), Lease: leases[(i+round)%4]}
 				txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: request}})
@@ -75,7 +75,7 @@ func TestKeysOnlyHasTheLeasesOfEtcd35(t *testing.T) {
 			request.Key, request.RangeEnd, request.KeysOnly = []byte("0"), []byte("1"), true
 			plain, err := kv.Range(t.Context(), request)
 			require.NoError(t, err)
-			txn, err := kv.Txn(t.Context(), then(getOp(request), put("other", "v")))
+			txn, err := kv.Txn(t.Context(), TxnOf(OpGetWith(request), OpPut("other", "v")))
 			require.NoError(t, err)
 			found = append(found, plain.Kvs, txn.Responses[0].GetResponseRange().Kvs)
 		}

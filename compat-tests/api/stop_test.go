@@ -29,7 +29,7 @@ func TestWhatWasAcceptedIsAnsweredWhenTheServerEnds(t *testing.T) {
 		var watch *Stream
 		if !c.Server.Real() { // etcd keeps watches to the last, and itself with them.
 			watch = c.OpenWatch()
-			watch.Send(CreateRequest(watchAll()))
+			watch.Send(CreateRequest(WatchAll()))
 			watch.Take("watch")
 		}
 		began := time.Now()

@@ -18,7 +18,7 @@ func follow(c *Case, key string, events int64) func() error {
 	c.Helper()
 	stream, err := c.Watch.Watch(c.T.Context())
 	if err == nil {
-		err = stream.Send(CreateRequest(watchKey(key)))
+		err = stream.Send(CreateRequest(WatchKey(key)))
 	}
 	if err == nil {
 		_, err = stream.Recv()

@@ -79,7 +79,7 @@ func TestCertificatesOfVersion1AreTaken(t *testing.T) {
 		return config
 	}
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		for name, client := range clients {
 			for version, words := range map[uint16]string{tls.VersionTLS12: "TLS 1.2", tls.VersionTLS13: "TLS 1.3"} {
 				for port, url := range map[string]string{"client": c.Server.Client + "/health", "peer": c.Server.Peer + "/version"} {

@@ -21,7 +21,7 @@ func TestAResumedWatcherWithASlowClientOutlivesACompaction(t *testing.T) {
 		conn := c.Server.Dial(c, grpc.WithStaticStreamWindowSize(1<<16))
 		stream, err := pb.NewWatchClient(conn).Watch(c.Context())
 		require.NoError(c, err)
-		for _, create := range []*pb.WatchCreateRequest{watchKey("neighbour"), {Key: []byte("k"), StartRevision: 2}} {
+		for _, create := range []*pb.WatchCreateRequest{WatchKey("neighbour"), {Key: []byte("k"), StartRevision: 2}} {
 			require.NoError(c, stream.Send(CreateRequest(create)))
 			_, err = stream.Recv()
 			require.NoError(c, err)

@@ -66,7 +66,7 @@ func TestAnAuthorityMayBeAnythingOverTlsToo(t *testing.T) {
 	files, ca := newFolder(t), root("ca", p256())
 	flags := append(files.serverPair(ca.sign("server", p256())), bothOnOne)
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		for _, authority := range authorities {
 			r := overTls(c, ca)
 			c.Notef(fmt.Sprintf("gRPC %.40q", authority), "%s", readOne(c, r, 1, authority))
@@ -168,7 +168,7 @@ func TestAWatchStreamMayHaveAnyNumberOfRequestsWaiting(t *testing.T) {
 		stream, err := pb.NewWatchClient(c.Conn).Watch(context.Background())
 		require.NoError(c, err)
 		// Nobody reads, so the server can neither answer nor go on taking requests.
-		request := CreateRequest(watchKey("a"))
+		request := CreateRequest(WatchKey("a"))
 		fill(c, func() error { return stream.Send(request) }, prefixed(request), count)
 		for i := 0; i < count; i++ {
 			if answer, err := stream.Recv(); err != nil || !answer.Created || answer.Canceled {
@@ -224,7 +224,7 @@ func TestHeadRequestsOverTlsHaveNoBody(t *testing.T) {
 	files, ca := newFolder(t), root("ca", p256())
 	flags := append(files.serverPair(ca.sign("server", p256())), bothOnOne)
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		r, stream := overTls(c, ca), uint32(1)
 		for _, path := range []string{"/metrics", "/version", "/health", "/livez", "/nope", "/debug/vars", "/v3/kv/range", "/v3"} {
 			r.headers(stream, true, []field{

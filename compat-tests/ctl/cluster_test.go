@@ -135,7 +135,7 @@ var (
 // normal is a text without what differs from one cluster to the next, lines in order.
 func (c *three) normal(text string) string {
 	text = strings.NewReplacer(c.masks...).Replace(text)
-	text = regexp.MustCompile(`(?i)`+counters.String()).ReplaceAllString(plain(text), "$1<count>")
+	text = regexp.MustCompile(`(?i)`+counters.String()).ReplaceAllString(Plain(text), "$1<count>")
 	text = padded.ReplaceAllString(text, "$1 <")
 	text = counted.ReplaceAllString(text, "$1$2 <term>$3 <index>$4 <applied>$5")
 	text = initial.ReplaceAllStringFunc(text, func(line string) string {

@@ -144,7 +144,7 @@ func (c nameCollector) offlineTools() {
 	from := source(c.t)
 	from.Put("a", "1")
 	from.Must("snapshot", "save", at("snapshot"))
-	seed(from)
+	Seed(from)
 	c.command("migrate --from", from.Server.URL(), "--data-dir", at("copy"))
 	from.Server.Stop(c.t)
 	c.command("snapshot status", at("snapshot"))
@@ -192,7 +192,7 @@ func (c nameCollector) runningMember() {
 		flags = append(flags, "--audit-log-outputs", audit)
 	}
 	from := sourceOf(c.t, harness.Etched, flags...)
-	seed(from)
+	Seed(from)
 	for _, line := range []string{"user add app:secret", "role add app", "role grant-permission app read a b", "user grant-role app app"} {
 		from.Must(strings.Fields(line)...)
 	}

@@ -15,9 +15,11 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"etched.local/compat-tests/harness"
 )
@@ -25,6 +27,23 @@ import (
 // Case adds etcdctl to the harness's case.
 type Case struct {
 	*harness.Case
+}
+
+// OnBoth is harness.OnBoth for a body that runs etcdctl.
+func OnBoth(t *testing.T, body func(c *Case), flags ...string) {
+	t.Helper()
+	harness.OnBoth(t, func(c *harness.Case) { body(&Case{Case: c}) }, flags...)
+}
+
+// Seed writes a few keys, one of them with a lease.
+func Seed(c *Case) {
+	c.Helper()
+	c.Grant(0x4d2, 600)
+	for _, pair := range []string{"fig 1", "apple 2", "date 3", "apple 4", "cherry 5", "banana 6", "date 7"} {
+		key, value, _ := strings.Cut(pair, " ")
+		c.Put(key, value)
+	}
+	harness.Call(c.Case, c.KV.Put, &pb.PutRequest{Key: []byte("leased"), Value: []byte("x"), Lease: 0x4d2})
 }
 
 var replaced = []struct {
@@ -50,8 +69,8 @@ var (
 	repeated  = regexp.MustCompile(`([ ─-])[ ─-]+`)
 )
 
-// plain is a text without what differs from run to run.
-func plain(text string) string {
+// Plain is a text without what differs from run to run.
+func Plain(text string) string {
 	var lines []string
 	for _, line := range strings.Split(text, "\n") {
 		if strings.HasPrefix(line, `{"level":`) {
@@ -85,9 +104,9 @@ func (c *Case) Run(args ...string) string { c.Helper(); return c.RunWith("", arg
 // RunWith does so with this text as standard input.
 func (c *Case) RunWith(stdin string, args ...string) string {
 	c.Helper()
-	stdout, stderr, code := c.output(stdin, args...)
-	text := plain(stdout)
-	if errors := plain(stderr); errors != "" {
+	stdout, stderr, code := c.Execute(stdin, args...)
+	text := Plain(stdout)
+	if errors := Plain(stderr); errors != "" {
 		text += "\nstderr: " + errors
 	}
 	if code != 0 {
@@ -100,14 +119,14 @@ func (c *Case) RunWith(stdin string, args ...string) string {
 // Must is Run of something that has to succeed; its output is not recorded.
 func (c *Case) Must(args ...string) string {
 	c.Helper()
-	stdout, stderr, code := c.output("", args...)
+	stdout, stderr, code := c.Execute("", args...)
 	if code != 0 {
 		c.Fatalf("etcdctl %v: exit %d\n%s%s", args, code, stdout, stderr)
 	}
 	return stdout
 }
 
-func (c *Case) output(stdin string, args ...string) (string, string, int) {
+func (c *Case) Execute(stdin string, args ...string) (string, string, int) {
 	c.Helper()
 	command := c.command(args...)
 	var stdout, stderr bytes.Buffer
@@ -169,7 +188,7 @@ func (r *Running) Lines(step string, n int) []string {
 			r.c.Fatalf("%s: only %q in %v: %s", step, got, harness.Deadline, r.stderr.String())
 		}
 	}
-	r.c.Note(step, plain(strings.Join(got, "\n")))
+	r.c.Note(step, Plain(strings.Join(got, "\n")))
 	return got
 }
 
@@ -198,6 +217,34 @@ func (r *Running) Interrupt() {
 	r.c.Helper()
 	_ = r.command.Process.Signal(syscall.SIGINT)
 	r.Wait()
+}
+
+// Kill sends SIGKILL.
+func (r *Running) Kill() { _ = r.command.Process.Kill() }
+
+// Rest is what an ended etcdctl printed beyond the lines waited for.
+func Rest(r *Running) (lines []string) {
+	for line := range r.lines {
+		lines = append(lines, line)
+	}
+	return lines
+}
+
+// Collect waits for n lines without recording them.
+func Collect(r *Running, step string, n int) (got []string) {
+	r.c.Helper()
+	for len(got) < n {
+		select {
+		case line, ok := <-r.lines:
+			if !ok {
+				r.c.Fatalf("%s: ended after %q: %s", step, got, r.stderr.String())
+			}
+			got = append(got, line)
+		case <-r.c.Context().Done():
+			r.c.Fatalf("%s: only %q: %s", step, got, r.stderr.String())
+		}
+	}
+	return got
 }
 
 // Wait waits for the end and returns the exit code.

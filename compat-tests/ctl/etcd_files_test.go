@@ -16,7 +16,7 @@ import (
 func withFreePages(t *testing.T, kind harness.Kind) *Case {
 	t.Helper()
 	from := sourceOf(t, kind)
-	seed(from)
+	Seed(from)
 	from.Put("large", strings.Repeat("x", 1<<20))
 	from.Delete("large")
 	revision := from.Put("fig", "again").Header.Revision

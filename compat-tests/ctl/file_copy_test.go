@@ -25,7 +25,7 @@ func (c *Case) copyOfTheStore() (file, beside string) {
 }
 
 func TestACopyOfTheStoresFileIsRestoredAndServed(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedEveryBucket(c)
 		file, _ := c.copyOfTheStore()
 		c.Mask(filepath.Dir(file), "folder")
@@ -41,7 +41,7 @@ func TestACopyOfTheStoresFileIsRestoredAndServed(t *testing.T) {
 }
 
 func TestTheHashOfACopyIsSaidAndWhatLiesBesideItStays(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		file, beside := c.copyOfTheStore()
 		c.utl("hash", "hashkv", file)

@@ -176,9 +176,9 @@ func TestAtClusterVersion35ThereIsOneLearnerAndNoDowngrade(t *testing.T) {
 		from.Server.Stop(t)
 		own := etched(t, "--data-dir", from.Server.DataDir, "--feature-gates=HoldClusterVersion=true", "--max-learners=2")
 		own.Must("member", "add", "x", "--learner", "--peer-urls=http://"+harness.FreePort(t))
-		_, said, _ := own.output("", "member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
+		_, said, _ := own.Execute("", "member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
 		require.Contains(t, said, "too many learner")
-		_, said, _ = own.output("", "downgrade", "enable", "3.4")
+		_, said, _ = own.Execute("", "downgrade", "enable", "3.4")
 		require.Contains(t, said, "invalid downgrade target")
 	})
 }

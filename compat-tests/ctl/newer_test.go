@@ -77,7 +77,7 @@ func TestALargerClusterOfANewerEtcdIsTakenOverAfterADowngrade(t *testing.T) {
 	c := &three{T: t, Cluster: harness.StartCluster(t, []harness.Kind{newer, newer, newer}, harness.StableLeader)}
 	c.storage("3.8.0")
 	from := caseOn(t, c.Members[0])
-	seed(from)
+	Seed(from)
 	before, _ := harness.State(t, c.Members[0])
 	c.Members[2].Stop(t)
 	checked(t, c.Members[2].DataDir, "its cluster has version 3.8.0", "run `etcdctl downgrade enable 3.7 --endpoints=MEMBER_URL`")

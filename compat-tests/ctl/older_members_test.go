@@ -113,7 +113,7 @@ func TestLearnersCountThatEtcdLetIn(t *testing.T) {
 		settled(t, from)
 		for number := 1; number <= 3; number++ {
 			urls := fmt.Sprint("--peer-urls=http://127.0.0.1:", number)
-			_, stderr, code := from.output("", "member", "add", "y", "--learner", urls)
+			_, stderr, code := from.Execute("", "member", "add", "y", "--learner", urls)
 			if (code == 0) != (number <= allowed) {
 				t.Fatal(number, stderr)
 			}

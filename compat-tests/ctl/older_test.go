@@ -134,7 +134,7 @@ func TestAClusterOfAnOlderEtcdBecomesOneOfEtchedAtOnce(t *testing.T) {
 		})
 		c.lead(1)
 		from := caseOn(t, second)
-		seed(from)
+		Seed(from)
 		first.Stop(t)
 		// The first one has to get it from the others, when all are etched's.
 		from.Put("late", "1")

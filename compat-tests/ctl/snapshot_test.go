@@ -34,7 +34,7 @@ func (c *Case) tool(name string, args ...string) string {
 // seedEveryBucket writes what shows in a snapshot: overwritten, deleted, compacted, large, leased.
 func seedEveryBucket(c *Case) {
 	c.Helper()
-	seed(c)
+	Seed(c)
 	c.Delete("date")
 	c.Put("large", strings.Repeat("x", 100_000))
 	harness.Call(c.Case, c.KV.Compact, &pb.CompactionRequest{Revision: 5, Physical: true})
@@ -66,7 +66,7 @@ func (c *Case) hashKV(step string, from pb.MaintenanceClient) *pb.HashKVResponse
 
 // Another server may write at any time for itself, so what counts is recorded, not the bytes.
 func TestASnapshotIsRestoredByEtcdutlAndServedByEtcdWithTheSameHash(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedEveryBucket(c)
 		settled(c.T, c)
 		before := c.hashKV("hash", c.Maintenance)
@@ -110,7 +110,7 @@ func (c *Case) restoredByEtcdutl(file string, flags ...string) *pb.HashKVRespons
 }
 
 func TestASnapshotComesInPartsOf32KiBWithWhatIsLeftAndItsVersion(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedEveryBucket(c)
 		settled(c.T, c)
 		stream, err := c.Maintenance.Snapshot(c.Context(), &pb.SnapshotRequest{})
@@ -142,7 +142,7 @@ func TestASnapshotComesInPartsOf32KiBWithWhatIsLeftAndItsVersion(t *testing.T) {
 }
 
 func TestASnapshotIsOfOneRevisionWhileWritesGoOn(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedEveryBucket(c)
 		stop, stopped := make(chan struct{}), make(chan struct{})
 		go func() {

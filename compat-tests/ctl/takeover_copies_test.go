@@ -247,7 +247,7 @@ func refusals(t *testing.T, from *Case) {
 		"member promote abcdef",
 		"member update abcdef --peer-urls=http://127.0.0.1:1",
 	} {
-		if stdout, stderr, code := from.output("", strings.Fields(line)...); code == 0 {
+		if stdout, stderr, code := from.Execute("", strings.Fields(line)...); code == 0 {
 			t.Fatalf("etcdctl %s: %s%s", line, stdout, stderr)
 		}
 	}

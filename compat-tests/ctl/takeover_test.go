@@ -92,7 +92,7 @@ func TestADirectoryThatEtcdutlRestoredIsServed(t *testing.T) {
 		"as it was": nil, "with a raised revision": {"--bump-revision", "1000", "--mark-compacted"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			onBoth(t, func(c *Case) {
+			OnBoth(t, func(c *Case) {
 				source := c.filled()
 				file, data := filepath.Join(c.TempDir(), "snapshot"), filepath.Join(c.TempDir(), "data")
 				source.Must("snapshot", "save", file)
@@ -119,7 +119,7 @@ func TestADirectoryOfAnEtcdThatEndedIsServed(t *testing.T) {
 			// Snapshots of raft's, so that the log has lost its beginning.
 			for _, flags := range [][]string{nil, {"--snapshot-count", "100"}} {
 				t.Run(strings.Join(append(flags, "flags"), " "), func(t *testing.T) {
-					onBoth(t, func(c *Case) {
+					OnBoth(t, func(c *Case) {
 						source := c.filled(flags...)
 						stop(source.Server, c.T)
 						c.takenOver(source.Server.DataDir).lives()
@@ -131,7 +131,7 @@ func TestADirectoryOfAnEtcdThatEndedIsServed(t *testing.T) {
 }
 
 func TestUsersOfADirectoryOfEtcdMayDoWhatTheyMight(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		source := c.filled()
 		source.Must("auth", "enable")
 		source.Server.Stop(c.T)
@@ -161,7 +161,7 @@ func TestUsersOfADirectoryOfEtcdMayDoWhatTheyMight(t *testing.T) {
 }
 
 func TestWhatEtcdAcknowledgedBeforeAKillIsThere(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		source := c.etcd("--snapshot-count", "500")
 		acked := load(c.T, source, 3000)
 		served := harness.Start(c.T, c.Server.Kind, "--data-dir", source.Server.DataDir)

@@ -91,7 +91,7 @@ func (c *Case) leased() {
 }
 
 func TestASnapshotOfEtcdIsRestoredAndServed(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		served := c.serve(c.restore(snapshotOf(c, harness.Etcd)))
 		harness.Ask(served.Case, "an old revision", served.KV.Range, &pb.RangeRequest{Key: []byte("apple"), Revision: 6})
 		harness.Refuse(served.Case, "a compacted one", served.KV.Range, &pb.RangeRequest{Key: []byte("apple"), Revision: 4},
@@ -110,7 +110,7 @@ func TestARestoreMayRaiseTheRevisionAndCallAllBeforeCompacted(t *testing.T) {
 	for _, kind := range append([]harness.Kind{harness.Etcd}, older...) {
 		t.Run("a snapshot of "+string(kind), func(t *testing.T) {
 			needs(t, kind)
-			onBoth(t, func(c *Case) {
+			OnBoth(t, func(c *Case) {
 				served := c.serve(c.restore(snapshotOf(c, kind), "--bump-revision", "1000", "--mark-compacted"))
 				harness.Refuse(served.Case, "the revision before", served.KV.Range, &pb.RangeRequest{Key: []byte("apple"), Revision: 600},
 					codes.OutOfRange, "etcdserver: mvcc: required revision has been compacted")
@@ -126,7 +126,7 @@ func TestARestoreMayRaiseTheRevisionAndCallAllBeforeCompacted(t *testing.T) {
 }
 
 func TestTheHashOfARestoredStoreIsSaidInEveryFormat(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		data := c.restore(snapshotOf(c, harness.Etcd))
 		store := filepath.Join(data, "member", "snap", "db")
 		for _, format := range []string{"simple", "json", "fields", "table", "protobuf", "nope"} {
@@ -145,7 +145,7 @@ func TestTheHashOfARestoredStoreIsSaidInEveryFormat(t *testing.T) {
 }
 
 func TestTheToolSaysWhatEtcdutlSays(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		file := snapshotOf(c, harness.Etcd)
 		content, err := os.ReadFile(file)
 		require.NoError(c, err)
@@ -185,7 +185,7 @@ func TestTheToolSaysWhatEtcdutlSays(t *testing.T) {
 }
 
 func TestEtchedutlSaysTheVersionOfEtcdutlAndItsOwn(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		etcd, etched := c.tool("etcdutl", "version"), c.tool("etchedutl", "version")
 		if !strings.HasPrefix(etched, strings.ReplaceAll(etcd, "etcdutl", "etchedutl")+"etched version: ") {
 			c.Errorf("etcdutl says\n%s\netchedutl\n%s", etcd, etched)
@@ -195,7 +195,7 @@ func TestEtchedutlSaysTheVersionOfEtcdutlAndItsOwn(t *testing.T) {
 
 // Both tools on one file: the hash of a snapshot must be the same too.
 func TestTheStatusOfASnapshotIsThatOfEtcdutlInEveryFormat(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedEveryBucket(c)
 		file := filepath.Join(c.TempDir(), "snapshot")
 		c.Must("snapshot", "save", file)

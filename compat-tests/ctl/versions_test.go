@@ -50,7 +50,7 @@ func etchedutlSays(t *testing.T, args ...string) string {
 // populate writes keys, leases and users, and enables authentication. The index of etcd 3.4 counts none of the last changes.
 func populate(c *Case) {
 	c.Helper()
-	seed(c)
+	Seed(c)
 	c.Delete("date")
 	for _, line := range []string{"user add root:secret", "role add root", "user grant-role root root", "compact --physical 5"} {
 		c.Must(strings.Fields(line)...)

@@ -41,6 +41,8 @@ func has(capability string) bool {
 		return hasNamespaces()
 	case strings.HasPrefix(capability, "$"):
 		return os.Getenv(capability[1:]) != ""
+	case capability == "kube-apiserver":
+		capability = os.Getenv("KUBE_APISERVER_BIN")
 	case strings.HasPrefix(capability, "etcd-"):
 		capability = Binary(capability)
 	}
@@ -66,12 +68,9 @@ func GateOrAll[T any](gate, all T) T {
 	return gate
 }
 
-// Example is the path of an example of a crate. It is built now, unless ETCHED_EXAMPLES names a folder that has it.
+// Example builds an example of a crate, and returns its path.
 func Example(t testing.TB, crate, name string) string {
 	t.Helper()
-	if folder := os.Getenv("ETCHED_EXAMPLES"); folder != "" {
-		return filepath.Join(folder, name)
-	}
 	said, err := exec.Command("cargo", "build", "--quiet", "--package", crate, "--example", name).CombinedOutput()
 	require.NoError(t, err, "%s", said)
 	return filepath.Join(cmp.Or(os.Getenv("CARGO_TARGET_DIR"), "../../target"), "debug", "examples", name)

@@ -24,6 +24,7 @@ TESTS = Path(__file__).resolve().parent.parent
 TARGET = TESTS.parent / "target"
 TRANSCRIPTS = TARGET / "older-transcripts"
 RELEASES = ("3.4", "3.5", "3.6")
+SUITES = ("core", "api")
 # The other files of `api` test flags, logs, limits and the peer port.
 FILES = ("auth", "calls", "clientv3", "compact", "election", "gateway", "gateway_stream", "gateway_tls", "hash", "http", "http1",
          "lease", "lock", "maintenance", "metrics", "permissions", "put", "range", "streams", "tls_clients", "txn", "watch",
@@ -33,8 +34,9 @@ FILES = ("auth", "calls", "clientv3", "compact", "election", "gateway", "gateway
 Steps = dict[tuple[str, int], dict[str, str]]
 
 
-def compared_tests() -> list[str]:
-    sources = "\n".join((TESTS / "api" / f"{name}_test.go").read_text() for name in FILES)
+def compared_tests(suite: str) -> list[str]:
+    files = (TESTS / suite / f"{name}_test.go" for name in FILES)
+    sources = "\n".join(file.read_text() for file in files if file.exists())
     return [body.split("(")[0] for body in sources.split("\nfunc ") if body.startswith("Test") and "OnBoth(t" in body]
 
 
@@ -47,13 +49,15 @@ def record(folder: Path, kind: str, program: Path) -> None:
     other = "^etched$" if kind == "etcd" else "^etcd$"
 
     # Each test has a process, because an unexpected response can make its body panic.
-    def run(test: str) -> None:
+    def run(suite: str, test: str) -> None:
         with open(folder / f"{test}.log", "wb") as log:
-            subprocess.run([str(TRANSCRIPTS / "api.test"), "-test.timeout=3m", f"-test.run=^{test}$", f"-test.skip=./{other}|././{other}"],
-                           cwd=TESTS / "api", env=environment, stdout=log, stderr=log, check=False)
+            subprocess.run([str(TRANSCRIPTS / f"{suite}.test"), "-test.timeout=3m", f"-test.run=^{test}$", f"-test.skip=./{other}|././{other}"],
+                           cwd=TESTS / suite, env=environment, stdout=log, stderr=log, check=False)
 
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(run, (test for test in compared_tests() if not (folder / f"{test}.log").exists())))
+        for suite in SUITES:
+            missing = [test for test in compared_tests(suite) if not (folder / f"{test}.log").exists()]
+            list(pool.map(run, [suite] * len(missing), missing))
 
 
 def read(folder: str, test: str) -> Steps:
@@ -127,7 +131,8 @@ def main() -> int:
     sides.append((TRANSCRIPTS / "etched", "etched", options.server.resolve()))
     if not options.reuse:
         shutil.rmtree(TRANSCRIPTS, ignore_errors=True)
-    subprocess.run(["go", "test", "-c", "-o", str(TRANSCRIPTS / "api.test"), "./api"], cwd=TESTS, check=True)
+    for suite in SUITES:
+        subprocess.run(["go", "test", "-c", "-o", str(TRANSCRIPTS / f"{suite}.test"), f"./{suite}"], cwd=TESTS, check=True)
     for side in sides:
         record(*side)
     passed = [compare(release) for release in RELEASES]

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -44,13 +45,21 @@ def stand_in(server: str, folder: str) -> str:
     return os.path.join(folder, "etched")
 
 
+def tests_of_etcdctl() -> str:
+    """A regular expression for the tests of etcdctl, whose names look like those of the calls."""
+    with open(os.path.join(HERE, "..", "core", "etcdctl_test.go"), encoding="utf-8") as file:
+        names = re.findall(r"^func (Test\w+)", file.read(), re.MULTILINE)
+    return f"^({'|'.join(names)})$"
+
+
 def main() -> int:
     options = arguments()
     only = options.only or (f"^Test({CALLS})" if options.part == "api" else ".")
     with tempfile.TemporaryDirectory(prefix="etched-behind-") as folder:
         server = stand_in(os.path.realpath(options.server), folder)
         run = os.path.join(os.path.dirname(HERE), "run")
-        return subprocess.run([run, "--server", server, "--only", only, options.part], check=False).returncode
+        parts = ["--skip", tests_of_etcdctl(), "core", "api"] if options.part == "api" else [options.part]
+        return subprocess.run([run, "--server", server, "--only", only, *parts], check=False).returncode
 
 
 if __name__ == "__main__":

@@ -5,12 +5,14 @@
 The bugs of `bugs.toml` are written into a copy of the repository, which is built once. The variable KNOWN_BUG switches
 one of them on. A test that fails runs again without the bug, and must then pass.
 With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
-With `--gate`, only the seeds of the gate are tried, and one finder is enough for a bug.
-The output is a table. `--check` only checks that the texts to be replaced are still there.
+With `--gate`, only the tests and seeds of the gate are tried, and one finder is enough for a bug.
+The output is a table. `--check` only checks that the texts to be replaced are still there, and that the gate runs a
+finder of each bug.
 """
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -29,9 +31,13 @@ SIMULATIONS = {
     "members": "simulated_members_stay_equal_whatever_breaks",
     "operator": "simulated_operators_lose_nothing",
 }
-# A finder tries the seeds from 1 to this one.
+# Without `--gate`, a finder tries the seeds from 1 to this one.
 SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "robust": 30}
-SEEDS_OF_GATE = {"membership": 60, "members": 25, "operator": 24, "robust": 30}
+# These suites can also fail by chance. So their failure counts only if its output has the text `says`.
+SUITES = ("robust", "crash", "etcd3")
+TESTS = ROOT / "compat-tests"
+# The folder of each part of `compat-tests/run` that has another name.
+FOLDERS = {"kube-apiserver": "kube"}
 
 
 @dataclass
@@ -88,34 +94,67 @@ def build(only_members: bool) -> Programs:
     return Programs(WORK / "build" / "debug" / "etched", tests)
 
 
-def failure(programs: Programs, finder: str, bug: str, seed: int) -> str | None:
-    """Runs a finder once, and returns its output if it fails. The output of its last run also stays in a file."""
-    environment = {**os.environ, "KNOWN_BUG": bug, "ETCHED_SEED": str(seed), "ETCHED_SHRINK": "0"}
-    command, folder = [str(ROOT / "compat-tests" / "run"), f"--server={programs.server}"], ROOT
-    if finder == "robust":
-        command += [f"--seed={seed}", "--rounds=1", "robust"]
-    elif finder.startswith("Test"):
-        command += ["--only", *finder.split()]
-    else:
+def command_of_gate(finder: str) -> list[str] | None:
+    """The command of the gate that runs a finder in `compat-tests`, reduced to that finder. None if the gate lacks it."""
+    test, _, part = finder.rpartition(" ")
+    for command in json.loads(os.environ["GATE_COMMANDS"]):
+        if part == "crash" and command[:3] == ["go", "run", "./crash"]:
+            return command
+        if command[0] != "./run" or part not in command:
+            continue
+        options = [word for word in command if word.startswith("--")]
+        if test:
+            sources = "".join(path.read_text(encoding="utf-8") for path in (TESTS / FOLDERS.get(part, part)).glob("*_test.go"))
+            marks = [mark for mark, name in re.findall(r"^(//test:timed\n)?func (Test\w+)", sources, re.MULTILINE)
+                     if re.search(test.split("/")[0], name)]
+            if not any(not mark or "--timed=skip" not in options for mark in marks):
+                continue
+            options.append(f"--only={test}")
+        return ["./run", *options, part]
+    return None
+
+
+def is_rust(finder: str) -> bool:
+    """Whether a finder is a Rust test. The gate runs all of those."""
+    return finder not in SUITES and not finder.startswith("Test")
+
+
+def is_in_gate(finder: str) -> bool:
+    """Whether the gate runs a finder."""
+    return is_rust(finder) or command_of_gate(finder) is not None
+
+
+def failure(programs: Programs, finder: str, bug: str, seed: int | None) -> str | None:
+    """Runs a finder once, and returns its output if it fails. Without a seed, it runs as in the gate."""
+    environment = {**os.environ, "KNOWN_BUG": bug, "ETCHED_BIN": str(programs.server), "ETCHED_SHRINK": "0"}
+    if seed is not None:
+        environment["ETCHED_SEED"] = str(seed)
+    folder = TESTS
+    if is_rust(finder):
         program, test, folder = programs.tests[SIMULATIONS.get(finder, finder)]
         command = [program, "--exact", test]
-    path = WORK / f"{bug or 'none'}-{finder.split()[0]}.log"
+    elif finder == "robust" and seed is not None:
+        command = ["./run", f"--seed={seed}", "--rounds=1", "robust"]
+    else:
+        command = command_of_gate(finder) or ["./run", "--only", *finder.split()]
+    path = WORK / f"{bug or 'none'}-{finder.split()[0].replace('/', '-')}.log"
     with path.open("wb") as log:
         ended = subprocess.run(command, cwd=folder, env=environment, stdout=log, stderr=log, check=False)
     return path.read_text(encoding="utf-8", errors="replace") if ended.returncode != 0 else None
 
 
-def find(programs: Programs, finder: str, bug: dict[str, Any], seeds: dict[str, int]) -> str | None:
-    """How a finder has found a bug. A seed that also fails without the bug ends the run."""
+def find(programs: Programs, finder: str, bug: dict[str, Any], as_gate: bool) -> str | None:
+    """How a finder has found a bug. A finder that also fails without the bug ends the run."""
     began = time.monotonic()
-    for seed in range(1, seeds.get(finder, 1) + 1):
+    seeds = range(1, SEEDS_MAX[finder] + 1) if finder in SEEDS_MAX and not as_gate else [None]
+    for seed in seeds:
         output = failure(programs, finder, bug["name"], seed)
-        if output is None or (finder == "robust" and bug["says"] not in output):
+        if output is None or (finder in SUITES and bug["says"] not in output):
             continue
         took = time.monotonic() - began
         if failure(programs, finder, "", seed) is not None:
-            sys.exit(f"{finder} fails without a bug, with seed {seed}: see the logs in target/bugs")
-        return f"`{finder}`, seed {seed}, {took:.0f} s" if finder in SEEDS_MAX else f"`{finder.split()[0]}`"
+            sys.exit(f"{finder} fails without a bug: see the logs in target/bugs")
+        return f"`{finder.split()[0]}`" + (f", seed {seed}" if seed else "") + f", {took:.0f} s"
     return None
 
 
@@ -123,6 +162,8 @@ def main() -> None:
     """Looks for the named bugs, or for all."""
     bugs = tomllib.loads((HERE / "bugs.toml").read_text(encoding="utf-8"))["bug"]
     if sys.argv[1:] == ["--check"]:
+        if lost := [bug["name"] for bug in bugs if not any(map(is_in_gate, bug["finders"]))]:
+            sys.exit(f"the gate runs no finder of these bugs: {', '.join(lost)}")
         print(f"{len(bugs)} known bugs fit into {len(with_bugs(bugs))} files")
         return
     known = [bug["name"] for bug in bugs]
@@ -141,7 +182,8 @@ def main() -> None:
             continue
         found = {}
         for finder in sorted(finders, key=lambda finder: finder in SEEDS_MAX):
-            found[finder] = find(programs, finder, bug, SEEDS_OF_GATE if as_gate else SEEDS_MAX)
+            is_tried = not as_gate or is_in_gate(finder)
+            found[finder] = find(programs, finder, bug, as_gate) if is_tried else None
             if as_gate and found[finder]:
                 break
         cells = "; ".join(how or f"NOT by `{finder}`" for finder, how in found.items())

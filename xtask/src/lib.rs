@@ -2,7 +2,6 @@
 //!
 //! ```text
 //! cargo xtask test     the main tests, `all` tests, or the stages named
-//! cargo xtask stress   the tests of the gate, several times, on a busy machine
 //! cargo xtask compare  parts of compat-tests, or single tests, on etcd and on etched
 //! cargo xtask bench    etched beside etcd
 //! cargo xtask fuzz     decoders under libFuzzer
@@ -54,11 +53,10 @@ pub fn main() -> ExitCode {
         "fuzz" => fuzz::run(arguments),
         "mutants" => mutants::run(arguments),
         "sim" => sim::run(arguments),
-        "stress" => test::stress(arguments),
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
         _ => Err(format!(
-            "unknown command {command:?}; known: test, stress, compare, fuzz, sim, mutants, bugs, bench, dist, compat, tidy, etcd-version, codegen"
+            "unknown command {command:?}; known: test, compare, fuzz, sim, mutants, bugs, bench, dist, compat, tidy, etcd-version, codegen"
         )),
     };
     match outcome {

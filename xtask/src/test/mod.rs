@@ -1,18 +1,13 @@
-//! `cargo xtask test [--strict] [gate | all | STAGE...]`: chooses stages, runs them, and prints their sum.
+//! `cargo xtask test [--strict] [gate | all | STAGE...]`: runs stages one at a time, and prints their sum.
 //!
-//! The server has a build of its own, because that of `cargo test` has smaller limits and does not abort on a panic.
-//!
-//! A stage's totals are read from what its programs print; the last line printed is the sum. A stage goes on after a
-//! failure, and so do the others. With `--strict`, a test fails if the machine lacks something that it needs.
+//! A stage's totals are read from the output of its commands. A failure does not stop the run, unless the server does not
+//! compile. With `--strict`, a test fails if the machine lacks something that it needs.
 
 mod failures;
-mod lanes;
-mod noise;
 mod output;
-mod schedule;
+mod runner;
 mod skips;
 mod stages;
-mod stalls;
 mod summary;
 mod tally;
 
@@ -20,12 +15,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::tools;
-use lanes::Outcome;
-use schedule::Schedule;
-use stages::{Lane, STAGES, Set, Stage, debug_server};
-
-/// A stage whose name has this suffix is a part of the stage without it.
-const PART_SUFFIX: &str = "-main";
+use runner::{Job, Outcome};
+use skips::Allowed;
+use stages::{Build, STAGES, Set, Stage};
 
 /// `cargo xtask compare`: builds the programs without optimisation, and passes its arguments to `compat-tests/run`. A
 /// `--server` among them names another build.
@@ -33,8 +25,8 @@ pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
     tools::require(&[&tools::GO, &tools::PYTHON])?;
     let mut compare = Command::new(crate::root().join("compat-tests/run"));
     if !arguments.iter().any(|word| word.starts_with("--server") || word == "--help") {
-        tools::run(tools::cargo(&["build", "--package=etched"]))?;
-        compare.arg("--server").arg(debug_server());
+        Build::Debug.command().into_iter().try_for_each(tools::run)?;
+        compare.arg("--server").arg(Build::Debug.server());
     }
     compare.args(arguments);
     tools::run(compare)
@@ -45,63 +37,67 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let (strict, names): (Vec<&str>, Vec<&str>) =
         arguments.iter().map(String::as_str).partition(|word| *word == "--strict");
     let chosen = choose(&names)?;
-    prepare()?;
-    let began = Instant::now();
-    report(&chosen, &Schedule::new(&chosen, !strict.is_empty()).run(), began)
-}
-
-/// `cargo xtask stress RUNS [STAGE...]`: builds once, and then repeats the tests of the gate, or of these stages, on a busy
-/// machine. It stops after the first run with a failure.
-pub(crate) fn stress(arguments: &[String]) -> Result<(), String> {
-    let runs = arguments.first().and_then(|word| word.parse::<u32>().ok()).filter(|runs| *runs > 0);
-    let runs = runs.ok_or("usage: cargo xtask stress RUNS [STAGE...]")?;
-    let names: Vec<&str> = arguments[1..].iter().map(String::as_str).collect();
-    let mut chosen = choose(if names.is_empty() { &["gate"] } else { &names })?;
-    chosen.retain(|stage| stage.lane != Lane::Background || names.contains(&stage.name));
-    prepare()?;
-    let began = Instant::now();
-    let built = Schedule::new(&chosen, false).build();
-    if built.iter().any(|outcome| outcome.totals.failed > 0) {
-        return report(&chosen, &built, began);
-    }
-    for run in 1..=runs {
-        output::line("stress", &format!("== run {run} of {runs}"), true);
-        let (schedule, began) = (Schedule::new(&chosen, false).for_busy_machine(), Instant::now());
-        let outcomes = noise::during(|| schedule.run());
-        report(
-            &chosen,
-            &outcomes.map_err(|error| format!("cannot keep the disk busy: {error}"))?,
-            began,
-        )?;
-    }
-    Ok(())
-}
-
-fn prepare() -> Result<(), String> {
     tools::require(&[&tools::CC, &tools::GIT, &tools::GO, &tools::PYTHON, &tools::UTIL_LINUX])?;
     output::open()?;
     println!("all output goes to {}", output::path().display());
-    Ok(())
-}
-
-fn report(chosen: &[&Stage], outcomes: &[Outcome], began: Instant) -> Result<(), String> {
-    let jobs: Vec<_> = outcomes.iter().map(|outcome| outcome.name).collect();
-    let sum = summary::print(outcomes, &stages_left(chosen, &jobs), began.elapsed());
+    let began = Instant::now();
+    let outcomes = run_jobs(jobs(&chosen, !strict.is_empty(), names.contains(&"all")));
+    let sum = summary::print(&outcomes, began.elapsed());
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
 
-/// The stages of `all` that these jobs have not run. A stage can have all its tests in `timed`, which is the last job.
-fn stages_left(chosen: &[&Stage], jobs: &[&str]) -> Vec<&'static str> {
-    let has_run = |name: &str| {
-        jobs.contains(&name) || jobs.contains(&"timed") && chosen.iter().any(|it| it.name == name)
-    };
-    let all = STAGES.iter().filter(|stage| stage.set <= Set::All).map(|stage| stage.name);
-    all.filter(|name| !has_run(name) && !name.ends_with(PART_SUFFIX)).collect()
+/// The commands of the gate that start our programs, for `cargo xtask bugs`.
+pub(crate) fn commands_of_gate() -> Vec<Command> {
+    let with_programs = |stage: &&Stage| stage.set <= Set::Gate && stage.build != Build::Nothing;
+    STAGES.iter().filter(with_programs).flat_map(|stage| (stage.commands)()).collect()
+}
+
+/// The name of the jobs that compile our programs.
+const BUILD: &str = "build";
+
+/// A job for each stage. Each build comes before the first stage that needs it.
+fn jobs(chosen: &[&Stage], is_strict: bool, is_all: bool) -> Vec<Job> {
+    let mut jobs = Vec::new();
+    let mut built = Vec::new();
+    for stage in chosen {
+        let allowed = Allowed { of_machine: !is_strict, of_all: stage.set != Set::All };
+        let needs_programs = stage.build != Build::Nothing;
+        let build = if is_all && needs_programs { Build::Release } else { stage.build };
+        if needs_programs && !built.contains(&build) && std::env::var_os("ETCHED_BIN").is_none() {
+            jobs.push(Job { name: BUILD, commands: Vec::from_iter(build.command()), allowed });
+            built.push(build);
+        }
+        let mut commands = (stage.commands)();
+        for command in &mut commands {
+            if needs_programs {
+                command.env("ETCHED_BIN", build.server());
+            }
+            if is_all {
+                command.env("ETCHED_TEST_ALL", "1");
+            }
+        }
+        jobs.push(Job { name: stage.name, commands, allowed });
+    }
+    jobs
+}
+
+fn run_jobs(jobs: Vec<Job>) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    for job in jobs {
+        let outcome = job.run();
+        // After a failed build, the tests would run an older server.
+        let must_stop = outcome.name == BUILD && outcome.totals.failed > 0;
+        outcomes.push(outcome);
+        if must_stop {
+            break;
+        }
+    }
+    outcomes
 }
 
 fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
     let includes = |name: &str, stage: &Stage| match name {
-        "default" => stage.set == Set::Default,
+        "default" | "quick" => stage.set == Set::Default,
         "gate" => stage.set <= Set::Gate,
         "all" => stage.set <= Set::All,
         name => stage.name == name,
@@ -109,16 +105,13 @@ fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
     let names = if names.is_empty() { &["default"] } else { names };
     if let Some(name) = names.iter().find(|name| !STAGES.iter().any(|stage| includes(name, stage)))
     {
-        let known = STAGES.iter().map(|stage| stage.name).collect::<Vec<_>>().join(", ");
+        let beyond_default = STAGES.iter().filter(|stage| stage.set != Set::Default);
+        let known = beyond_default.map(|stage| stage.name).collect::<Vec<_>>().join(", ");
         return Err(format!(
             "no stage is called {name:?}; there are {known}, and the sets default, gate and all"
         ));
     }
-    let mut chosen: Vec<_> =
-        STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect();
-    let parts: Vec<_> = chosen.iter().map(|stage| format!("{}{PART_SUFFIX}", stage.name)).collect();
-    chosen.retain(|stage| !parts.iter().any(|part| part == stage.name));
-    Ok(chosen)
+    Ok(STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect())
 }
 
 #[cfg(test)]
@@ -130,39 +123,41 @@ mod tests {
     }
 
     #[test]
-    fn each_set_includes_the_smaller_one_and_none_searches_with_new_seeds() {
-        let (default, gate, all) = (chosen(&[]), chosen(&["gate"]), chosen(&["all"]));
-        for (smaller, larger) in [(&default, &gate), (&gate, &all)] {
-            for name in smaller {
-                let whole = name.trim_end_matches(PART_SUFFIX);
-                assert!(larger.contains(&whole), "{name}");
-                assert_eq!(larger.contains(name), whole == *name, "{name}");
-            }
-        }
+    fn each_set_begins_with_the_smaller_one_and_none_searches_with_new_seeds() {
+        let gate = chosen(&["gate"]);
+        let all = chosen(&["all"]);
+        assert!(gate.starts_with(&chosen(&[])) && all.starts_with(&gate));
         assert!(gate.contains(&"lint") && all.contains(&"upgrades") && !all.contains(&"search"));
     }
 
     #[test]
-    fn named_stages_run_once_and_an_unknown_name_is_refused() {
-        assert_eq!(chosen(&["kube", "rust", "kube"]), ["rust", "kube"]);
+    fn a_name_selects_all_rows_of_its_stage_once_and_an_unknown_name_is_refused() {
+        assert_eq!(chosen(&["kube", "rust", "kube"]), ["rust", "rust", "kube"]);
         assert!(choose(&["rust", "rost"]).is_err_and(|error| error.contains("rost")));
     }
 
     #[test]
     fn each_stage_is_described_for_contributors() {
-        let page = std::fs::read_to_string(crate::root().join("CONTRIBUTING.md")).unwrap();
+        let page = std::fs::read_to_string(crate::root().join("compat-tests/README.md")).unwrap();
         for stage in STAGES {
             assert!(page.contains(&format!("| `{}` |", stage.name)), "{}", stage.name);
         }
     }
 
     #[test]
-    fn a_stage_with_only_timed_tests_has_run_if_their_job_has() {
-        let is_left = |stage, jobs: &[&str]| {
-            stages_left(&choose(&[stage]).unwrap(), jobs).contains(&"faults")
-        };
-        assert!(!is_left("faults", &["server", "timed"]));
-        assert!(is_left("faults", &["server"]));
-        assert!(is_left("rust", &["rust", "timed"]));
+    fn only_the_set_all_asks_for_all_repetitions() {
+        for is_all in [false, true] {
+            let jobs = jobs(&choose(&["robust"]).unwrap(), true, is_all);
+            let mut variables = jobs.last().unwrap().commands[0].get_envs();
+            assert_eq!(variables.any(|(name, _)| name == "ETCHED_TEST_ALL"), is_all);
+        }
+    }
+
+    #[test]
+    fn only_a_failed_build_ends_the_run() {
+        let allowed = Allowed { of_machine: false, of_all: false };
+        let failing = |name| Job { name, commands: vec![Command::new("false")], allowed };
+        let outcomes = run_jobs(vec![failing("rust"), failing(BUILD), failing("compat")]);
+        assert_eq!(Vec::from_iter(outcomes.iter().map(|outcome| outcome.name)), ["rust", BUILD]);
     }
 }

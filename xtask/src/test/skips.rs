@@ -74,6 +74,7 @@ pub(super) fn remedy(capability: &str) -> &'static str {
     match capability {
         _ if OF_ALL.contains(&capability) => "other stages of `cargo xtask test all` have it",
         _ if capability.starts_with('$') => "this variable starts a long run",
+        "kube-apiserver" => "install micromamba, which downloads it",
         "root" => "run as root, with the right to mount",
         "namespaces" => "allow user namespaces, or run as root",
         _ => "install it",

@@ -3,16 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::lanes::Outcome;
+use super::runner::Outcome;
 use super::skips;
 use super::tally::Totals;
 
-/// Prints the summary, and returns the sum. `left` names the stages that did not run.
-pub(super) fn print(outcomes: &[Outcome], left: &[&str], spent: Duration) -> Totals {
+/// Prints the summary, and returns the sum.
+pub(super) fn print(outcomes: &[Outcome], spent: Duration) -> Totals {
     print_untested(outcomes);
-    if !left.is_empty() {
-        println!("\n== stages of `cargo xtask test all` that did not run: {}", left.join(", "));
-    }
     for outcome in outcomes.iter().filter(|outcome| outcome.totals.failed > 0) {
         println!("\n== failures in {}", outcome.name);
         outcome.failures.lines().iter().chain(&outcome.hints).for_each(|line| println!("{line}"));
@@ -33,20 +30,14 @@ fn print_row(name: &str, totals: Totals, spent: Duration, processor: Duration) {
     println!("{name:11} {passed:>8} {failed:>8} {skipped:>8} {spent:>6} s {processor:>13} s");
 }
 
+/// Prints one line for each missing capability. The log has the names of the skipped tests.
 fn print_untested(outcomes: &[Outcome]) {
-    let mut lacking: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for outcome in outcomes {
-        for skip in &outcome.skips {
-            if let Some(capability) = &skip.capability {
-                lacking
-                    .entry(capability)
-                    .or_default()
-                    .push(format!("{}: {}", outcome.name, skip.test));
-            }
-        }
+    let mut skipped: BTreeMap<&str, usize> = BTreeMap::new();
+    let all = outcomes.iter().flat_map(|outcome| &outcome.skips);
+    for capability in all.filter_map(|skip| skip.capability.as_deref()) {
+        *skipped.entry(capability).or_default() += 1;
     }
-    for (capability, tests) in lacking {
-        println!("\n== not tested without {capability} ({})", skips::remedy(capability));
-        tests.iter().for_each(|test| println!("{test}"));
+    for (capability, count) in skipped {
+        println!("== {count} skipped without {capability}: {}", skips::remedy(capability));
     }
 }

@@ -1,4 +1,4 @@
-package ctl
+package core
 
 import (
 	"context"
@@ -13,28 +13,14 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	. "etched.local/compat-tests/ctl"
 	"etched.local/compat-tests/harness"
 )
 
-func onBoth(t *testing.T, body func(c *Case), flags ...string) {
-	t.Helper()
-	harness.OnBoth(t, func(c *harness.Case) { body(&Case{Case: c}) }, flags...)
-}
-
 var formats = []string{"simple", "json", "fields", "protobuf", "table"}
 
-func seed(c *Case) {
-	c.Helper()
-	c.Grant(0x4d2, 600)
-	for _, pair := range []string{"fig 1", "apple 2", "date 3", "apple 4", "cherry 5", "banana 6", "date 7"} {
-		key, value, _ := strings.Cut(pair, " ")
-		c.Put(key, value)
-	}
-	harness.Call(c.Case, c.KV.Put, &pb.PutRequest{Key: []byte("leased"), Value: []byte("x"), Lease: 0x4d2})
-}
-
 func TestPut(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		c.Grant(0x4d2, 600)
 		for _, format := range formats {
 			c.Run("put", "a", "of "+format, "-w", format)
@@ -61,8 +47,8 @@ func TestPut(t *testing.T) {
 }
 
 func TestGetWithEveryFlag(t *testing.T) {
-	onBoth(t, func(c *Case) {
-		seed(c)
+	OnBoth(t, func(c *Case) {
+		Seed(c)
 		for _, line := range []string{
 			"apple", "apple date", "missing", "a --prefix", "cherry --from-key", "a --from-key --limit 2",
 			"a --from-key --limit 2 --order DESCEND", "a --from-key --order ASCEND",
@@ -94,7 +80,7 @@ func TestGetWithEveryFlag(t *testing.T) {
 }
 
 func TestDel(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		for _, format := range formats {
 			seedKeys(c)
 			c.Run("del", "a1", "-w", format)
@@ -123,7 +109,7 @@ func seedKeys(c *Case) {
 }
 
 func TestTxnByScript(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		c.Put("b", "2")
 		c.Grant(0x4d2, 600)
@@ -168,29 +154,21 @@ func TestWatch(t *testing.T) {
 	for _, format := range []string{"simple", "json", "fields"} {
 		t.Run(format, func(t *testing.T) {
 			lines := map[string]int{"simple": 3, "json": 1, "fields": 11}[format]
-			onBoth(t, func(c *Case) {
+			OnBoth(t, func(c *Case) {
 				w := c.Begin("watch", "a", "-w", format)
 				watching(c, 1)
 				c.Put("b", "unseen")
 				c.Put("a", "1")
 				w.Lines("put", lines)
 				w.Interrupt()
-				c.Note("the rest", plain(strings.Join(rest(w), "\n")))
+				c.Note("the rest", Plain(strings.Join(Rest(w), "\n")))
 			})
 		})
 	}
 }
 
-// rest is what an ended etcdctl printed beyond the lines waited for.
-func rest(r *Running) (lines []string) {
-	for line := range r.lines {
-		lines = append(lines, line)
-	}
-	return lines
-}
-
 func TestWatchFlags(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedKeys(c)
 		c.Delete("a2")
 		c.Put("a2", "anew")
@@ -199,10 +177,10 @@ func TestWatchFlags(t *testing.T) {
 			"b --prefix --rev 4 --prev-kv": 9, "a --rev 9 --prefix -w json": 1, "a1 --rev 1 -w fields": 11,
 		} {
 			w := c.Begin(append([]string{"watch"}, strings.Fields(line)...)...)
-			got := collect(w, line, n)
+			got := Collect(w, line, n)
 			w.Interrupt()
-			got = append(got, rest(w)...)
-			c.NoteUnder("watch "+line, plain(strings.Join(got, "\n")))
+			got = append(got, Rest(w)...)
+			c.NoteUnder("watch "+line, Plain(strings.Join(got, "\n")))
 		}
 		c.Must("compaction", "5")
 		c.Run("watch", "a", "--rev", "2")
@@ -211,25 +189,8 @@ func TestWatchFlags(t *testing.T) {
 	})
 }
 
-// collect waits for n lines without recording them.
-func collect(r *Running, step string, n int) (got []string) {
-	r.c.Helper()
-	for len(got) < n {
-		select {
-		case line, ok := <-r.lines:
-			if !ok {
-				r.c.Fatalf("%s: ended after %q: %s", step, got, r.stderr.String())
-			}
-			got = append(got, line)
-		case <-r.c.Context().Done():
-			r.c.Fatalf("%s: only %q: %s", step, got, r.stderr.String())
-		}
-	}
-	return got
-}
-
 func TestWatchExecRunsACommandForEachEvent(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		w := c.Begin("watch", "a", "--prefix", "--rev", "1", "--", "sh", "-c",
 			"echo $ETCD_WATCH_EVENT_TYPE of $ETCD_WATCH_KEY with $ETCD_WATCH_VALUE at $ETCD_WATCH_REVISION")
 		c.Put("a1", "x")
@@ -241,7 +202,7 @@ func TestWatchExecRunsACommandForEachEvent(t *testing.T) {
 }
 
 func TestWatchInteractively(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		w := c.Begin("watch", "--interactive")
 		w.Type("watch a")
 		watching(c, 1)
@@ -260,7 +221,7 @@ func TestWatchInteractively(t *testing.T) {
 }
 
 func TestWatchProgressNotify(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		w := c.Begin("watch", "a", "--progress-notify")
 		w.Lines("progress", 1)
 		w.Interrupt()
@@ -268,7 +229,7 @@ func TestWatchProgressNotify(t *testing.T) {
 }
 
 func TestCompactionAndDefrag(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		seedKeys(c)
 		c.Run("compaction", "3")
 		c.Run("compaction", "3")
@@ -284,7 +245,7 @@ func TestCompactionAndDefrag(t *testing.T) {
 }
 
 func TestLeaseCommands(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		id := regexp.MustCompile(`lease ([0-9a-f]+) granted`)
 		var ids []string
 		for range 2 {
@@ -330,28 +291,28 @@ func TestLeaseCommands(t *testing.T) {
 var sessionKey = regexp.MustCompile(`/[0-9a-f]{10,16}\b`)
 
 func TestLockWithTwoContenders(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		first := c.Begin("lock", "mutex")
-		held := collect(first, "first holds", 1)
+		held := Collect(first, "first holds", 1)
 		c.Note("first holds", sessionKey.ReplaceAllString(held[0], "/<lease>"))
 		second := c.Begin("lock", "mutex")
 		waiters(c, "mutex/", 2)
 		second.Quiet("the second waits")
 		first.Interrupt()
-		held = collect(second, "second holds", 1)
+		held = Collect(second, "second holds", 1)
 		c.Note("second holds", sessionKey.ReplaceAllString(held[0], "/<lease>"))
 		waiters(c, "mutex/", 1)
 		second.Interrupt()
 		waiters(c, "mutex/", 0)
 		out := c.Must("lock", "mutex", "--", "sh", "-c", "echo held as $ETCD_LOCK_KEY at $ETCD_LOCK_REV")
 		c.Note("with a command", sessionKey.ReplaceAllString(out, "/<lease>"))
-		_, _, code := c.output("", "lock", "mutex", "--", "sh", "-c", "exit 3")
+		_, _, code := c.Execute("", "lock", "mutex", "--", "sh", "-c", "exit 3")
 		c.Note("the command's exit code", strconv.Itoa(code))
 		killed := c.Begin("lock", "mutex", "--ttl", "2")
-		collect(killed, "killed one holds", 1)
-		_ = killed.command.Process.Kill()
+		Collect(killed, "killed one holds", 1)
+		killed.Kill()
 		after := c.Begin("lock", "mutex")
-		collect(after, "after the lease of the killed one", 1)
+		Collect(after, "after the lease of the killed one", 1)
 		after.Interrupt()
 	})
 }
@@ -368,27 +329,27 @@ func waiters(c *Case, prefix string, n int64) {
 }
 
 func TestElect(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		show := func(step string, lines []string) {
 			c.Note(step, sessionKey.ReplaceAllString(strings.Join(lines, "\n"), "/<lease>"))
 		}
 		first := c.Begin("elect", "post", "one")
-		show("first leads", collect(first, "first", 2))
+		show("first leads", Collect(first, "first", 2))
 		second := c.Begin("elect", "post", "two")
 		waiters(c, "post/", 2)
 		second.Quiet("the second waits")
 		listener := c.Begin("elect", "-l", "post")
-		show("listener", collect(listener, "listener", 2))
+		show("listener", Collect(listener, "listener", 2))
 		first.Interrupt()
-		show("second leads", collect(second, "second", 2))
-		show("listener hears", collect(listener, "listener again", 2))
+		show("second leads", Collect(second, "second", 2))
+		show("listener hears", Collect(listener, "listener again", 2))
 		second.Interrupt()
 		listener.Interrupt()
 	})
 }
 
 func TestEndpointAndMemberCommands(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		c.Eventually("the cluster version is known", func() bool {
 			status, err := c.Maintenance.Status(c.Context(), &pb.StatusRequest{})
@@ -413,7 +374,7 @@ func TestEndpointAndMemberCommands(t *testing.T) {
 }
 
 func TestAlarmCommands(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		status := harness.Call(c.Case, c.Maintenance.Status, &pb.StatusRequest{})
 		c.Run("alarm", "list")
 		c.Run("alarm", "disarm")
@@ -431,7 +392,7 @@ func TestAlarmCommands(t *testing.T) {
 }
 
 func TestDowngradeCommands(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		c.Eventually("a cluster version", func() bool {
 			s, err := c.Maintenance.Status(c.Context(), &pb.StatusRequest{})
 			return err == nil && s.StorageVersion == "3.7.0"
@@ -462,7 +423,7 @@ func TestDowngradeCommands(t *testing.T) {
 }
 
 func TestMakeMirrorBetweenTwoServers(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		target := harness.Start(c.T, c.Server.Kind)
 		to := pb.NewKVClient(target.Dial(c.T))
 		seedKeys(c)
@@ -494,7 +455,7 @@ func TestMakeMirrorBetweenTwoServers(t *testing.T) {
 }
 
 func TestOtherCommands(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		c.Run("version")
 		c.Run("check", "datascale", "--load", "nonsense")
 		c.Run("nonsense")
@@ -504,7 +465,7 @@ func TestOtherCommands(t *testing.T) {
 }
 
 func TestTlsWithAGeneratedCertificate(t *testing.T) {
-	onBoth(t, func(c *Case) {
+	OnBoth(t, func(c *Case) {
 		unchecked := []string{"--insecure-transport=false", "--insecure-skip-tls-verify"}
 		for _, args := range [][]string{{"put", "a", "1"}, {"get", "a"}, {"endpoint", "health"}, {"member", "list"}} {
 			c.Run(append(unchecked, args...)...)

@@ -1,4 +1,4 @@
-package api
+package core
 
 import (
 	"bytes"
@@ -14,17 +14,11 @@ import (
 	. "etched.local/compat-tests/harness"
 )
 
-func watchAll() *pb.WatchCreateRequest {
-	return &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}}
-}
-
-func watchKey(key string) *pb.WatchCreateRequest { return &pb.WatchCreateRequest{Key: []byte(key)} }
-
 func TestWatchSendsLiveChangesOneRevisionAResponse(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("before", "1")
 		s := c.OpenWatch()
-		s.Create("created", watchAll())
+		s.Create("created", WatchAll())
 		c.Put("a", "1")
 		s.Next("put")
 		c.Put("a", "2")
@@ -33,7 +27,7 @@ func TestWatchSendsLiveChangesOneRevisionAResponse(t *testing.T) {
 		s.Next("delete shows only key and revision")
 		c.Put("a", "3")
 		s.Next("made anew")
-		Call(c, c.KV.Txn, then(put("x", "1"), put("b", "1"), del("a", ""), nested(then(put("m", "1"), put("c", "1")))))
+		Call(c, c.KV.Txn, TxnOf(OpPut("x", "1"), OpPut("b", "1"), OpDelete("a", ""), OpTxn(TxnOf(OpPut("m", "1"), OpPut("c", "1")))))
 		if got := Describe(s.Next("a txn is one response in order of execution").Events); got != "P:x=1 P:b=1 D:a= P:m=1 P:c=1" {
 			c.Errorf("events of a txn: %s", got)
 		}
@@ -44,7 +38,7 @@ func TestWatchSendsLiveChangesOneRevisionAResponse(t *testing.T) {
 		s.Next("a put shows its lease")
 		Call(c, c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: lease})
 		s.Next("a revoke deletes")
-		Call(c, c.KV.Txn, then(nested(then(put("t", "1"))), nested(then(del("t", "")))))
+		Call(c, c.KV.Txn, TxnOf(OpTxn(TxnOf(OpPut("t", "1"))), OpTxn(TxnOf(OpDelete("t", "")))))
 		s.Next("put and delete of one key in one revision")
 	})
 }
@@ -53,8 +47,8 @@ func TestWatchOfOneKeyARangeAndTheZeroKey(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
 		for i, r := range []*pb.WatchCreateRequest{
-			watchKey("a"), {Key: []byte("a"), RangeEnd: []byte("b")}, {Key: []byte("b"), RangeEnd: []byte{0}},
-			watchAll(), {}, watchKey("\x00"), {RangeEnd: []byte{0}}, {Key: []byte("a"), RangeEnd: []byte{0, 0}},
+			WatchKey("a"), {Key: []byte("a"), RangeEnd: []byte("b")}, {Key: []byte("b"), RangeEnd: []byte{0}},
+			WatchAll(), {}, WatchKey("\x00"), {RangeEnd: []byte{0}}, {Key: []byte("a"), RangeEnd: []byte{0, 0}},
 		} {
 			r.WatchId = int64(100 + i)
 			s.Create(fmt.Sprint("create ", i), r)
@@ -88,7 +82,7 @@ func TestWatchIdsAreChosenLowestFirstAndNeverReused(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
 		own := func(id int64) *pb.WatchCreateRequest {
-			r := watchKey("a")
+			r := WatchKey("a")
 			r.WatchId = id
 			return r
 		}
@@ -127,15 +121,15 @@ func TestWatchThatIsRefusedLeavesTheStreamAlive(t *testing.T) {
 		}{
 			{"end equal to key", "a", "a", "mvcc: watcher range is empty", 0},
 			{"end below key", "b", "a", "mvcc: watcher range is empty", 0},
-			{"start revision -1", "a", "", compacted, -1},
-			{"start revision -100", "a", "", compacted, -100},
+			{"start revision -1", "a", "", CompactedText, -1},
+			{"start revision -100", "a", "", CompactedText, -100},
 		} {
 			answer := s.Create(r.name, &pb.WatchCreateRequest{Key: []byte(r.key), RangeEnd: []byte(r.end), StartRevision: r.start})
 			if !answer.Created || !answer.Canceled || answer.WatchId != -1 || answer.CancelReason != r.reason {
 				c.Errorf("%s: %v", r.name, answer)
 			}
 		}
-		s.Create("lives on", watchKey("a"))
+		s.Create("lives on", WatchKey("a"))
 		c.Put("a", "2")
 		s.Next("and sends")
 	})
@@ -143,17 +137,17 @@ func TestWatchThatIsRefusedLeavesTheStreamAlive(t *testing.T) {
 
 func TestWatchFromThePastSendsHistoryFirst(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		fruits(c)
+		PutFruits(c)
 		for start := int64(1); start <= 13; start += 3 {
 			s := c.OpenWatch()
-			r := watchAll()
+			r := WatchAll()
 			r.StartRevision, r.PrevKv = start, true
 			s.Create(fmt.Sprint("from ", start), r)
 			s.Events(fmt.Sprint("history from ", start), 13-int(max(start, 3))+1)
 			s.End()
 		}
 		s := c.OpenWatch()
-		r := watchKey("date")
+		r := WatchKey("date")
 		r.StartRevision = 1
 		s.Create("one key", r)
 		s.Events("history of one key", 3)
@@ -166,7 +160,7 @@ func TestWatchFromTheFutureIsSilentUntilThen(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")
 		s := c.OpenWatch()
-		soon, later := watchKey("a"), watchKey("a")
+		soon, later := WatchKey("a"), WatchKey("a")
 		soon.StartRevision, later.StartRevision = 3, 6
 		s.Create("next revision", soon)
 		s.Create("in the future", later)
@@ -191,11 +185,11 @@ func TestWatchFromTheFutureIsSilentUntilThen(t *testing.T) {
 
 func TestWatchBelowTheFloorIsCancelledWithTheFloor(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		fruits(c)
+		PutFruits(c)
 		Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: 8})
 		s := c.OpenWatch()
 		from := func(start, id int64) *pb.WatchCreateRequest {
-			r := watchAll()
+			r := WatchAll()
 			r.StartRevision, r.WatchId = start, id
 			return r
 		}
@@ -219,7 +213,7 @@ func TestWatchBelowTheFloorIsCancelledWithTheFloor(t *testing.T) {
 func TestWatchShowsThePairBefore(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
-		r := watchAll()
+		r := WatchAll()
 		r.PrevKv = true
 		s.Create("created", r)
 		txn := func(r *pb.TxnRequest) {
@@ -234,13 +228,13 @@ func TestWatchShowsThePairBefore(t *testing.T) {
 		s.Next("delete")
 		c.Put("a", "old")
 		s.Next("a key made anew has none")
-		txn(then(nested(then(put("a", "new"))), nested(then(del("a", "")))))
+		txn(TxnOf(OpTxn(TxnOf(OpPut("a", "new"))), OpTxn(TxnOf(OpDelete("a", "")))))
 		s.Next("put then delete in one revision")
 		c.Put("a", "old")
 		s.Next("again")
-		txn(then(del("a", "\x00"), put("a", "new")))
+		txn(TxnOf(OpDelete("a", "\x00"), OpPut("a", "new")))
 		s.Next("delete then put in one revision")
-		history := watchAll()
+		history := WatchAll()
 		history.PrevKv, history.StartRevision = true, 1
 		past := c.OpenWatch()
 		past.Create("history", history)
@@ -262,14 +256,14 @@ func TestWatchFiltersPutsOrDeletesOut(t *testing.T) {
 			{pb.WatchCreateRequest_NOPUT, pb.WatchCreateRequest_NODELETE}, {7}, {pb.WatchCreateRequest_NOPUT, pb.WatchCreateRequest_NOPUT},
 		} {
 			streams[names[i]] = c.OpenWatch()
-			r := watchAll()
+			r := WatchAll()
 			r.Filters, r.PrevKv = filters, true
 			streams[names[i]].Create(names[i], r)
 		}
 		c.Put("a", "1")
 		c.Delete("a")
 		c.Put("b", "1")
-		Call(c, c.KV.Txn, then(put("c", "1"), del("b", ""), put("d", "1")))
+		Call(c, c.KV.Txn, TxnOf(OpPut("c", "1"), OpDelete("b", ""), OpPut("d", "1")))
 		for name, n := range map[string]int{"no put": 2, "no delete": 4, "neither": 0, "unknown": 6, "no put twice": 2} {
 			var words string
 			for seen := 0; seen < n; {
@@ -280,7 +274,7 @@ func TestWatchFiltersPutsOrDeletesOut(t *testing.T) {
 			c.RecordUnder("seen by "+name, &pb.WatchResponse{CancelReason: words})
 		}
 		s := streams["neither"]
-		s.Create("a filtered response is not sent", watchKey("x"))
+		s.Create("a filtered response is not sent", WatchKey("x"))
 	})
 }
 
@@ -290,7 +284,7 @@ func TestWatchCatchesUpInBatchesOfAThousandRevisions(t *testing.T) {
 			c.Put("k", fmt.Sprint(i))
 		}
 		s := c.OpenWatch()
-		r := watchKey("k")
+		r := WatchKey("k")
 		r.StartRevision = 2
 		s.Create("created", r)
 		last := int64(1)
@@ -312,11 +306,11 @@ func TestWatchFragmentsALargeRevisionOnRequest(t *testing.T) {
 		fifteen := func(fill byte) *pb.TxnRequest {
 			request := &pb.TxnRequest{}
 			for i := range 15 {
-				request.Success = append(request.Success, put(fmt.Sprintf("big%02d", i), string(bytes.Repeat([]byte{fill}, 95_000))))
+				request.Success = append(request.Success, OpPut(fmt.Sprintf("big%02d", i), string(bytes.Repeat([]byte{fill}, 95_000))))
 			}
 			return request
 		}
-		large := watchAll()
+		large := WatchAll()
 		large.PrevKv = true // so one revision carries twice what a request may
 		whole := c.OpenWatch()
 		whole.Create("whole", large)
@@ -344,7 +338,7 @@ func TestWatchOfALargeHistoryIsComplete(t *testing.T) {
 		}
 		for _, fragment := range []bool{false, true} {
 			s := c.OpenWatch()
-			r := watchAll()
+			r := WatchAll()
 			r.StartRevision, r.Fragment = 2, fragment
 			s.Create("created", r)
 			s.Events(fmt.Sprint("fragments ", fragment), 40)
@@ -357,7 +351,7 @@ func TestWatchProgressIsAnsweredOnlyWhenAllWatchersAreInSync(t *testing.T) {
 		c.Put("a", "1")
 		s := c.OpenWatch()
 		s.Progress()
-		s.Create("no watcher: silent", watchKey("a"))
+		s.Create("no watcher: silent", WatchKey("a"))
 		s.Progress()
 		if answer := s.Next("in sync"); answer.WatchId != -1 || answer.Header.Revision != 2 || len(answer.Events) != 0 {
 			c.Errorf("%v", answer)
@@ -365,14 +359,14 @@ func TestWatchProgressIsAnsweredOnlyWhenAllWatchersAreInSync(t *testing.T) {
 		c.Put("other", "1")
 		s.Progress()
 		s.Next("progress beyond other keys")
-		s.Create("a second watcher", watchKey("b"))
+		s.Create("a second watcher", WatchKey("b"))
 		s.Progress()
 		s.Next("one answer for both")
-		next := watchKey("c")
+		next := WatchKey("c")
 		next.StartRevision, next.WatchId = 4, 40
 		s.Create("starts with the next revision", next)
 		s.Progress()
-		s.Create("silent while one is in the future", watchKey("d"))
+		s.Create("silent while one is in the future", WatchKey("d"))
 		c.Put("a", "2")
 		s.Next("the store reaches it")
 		s.Progress()
@@ -387,7 +381,7 @@ func TestWatchProgressIsAnsweredOnlyWhenAllWatchersAreInSync(t *testing.T) {
 func TestWatchProgressNotifyCarriesTheRevisionReached(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
-		r := watchKey("quiet")
+		r := WatchKey("quiet")
 		r.ProgressNotify = true
 		s.Create("created", r)
 		c.Put("other", "1")
@@ -404,7 +398,7 @@ func TestWatchProgressNotifyCarriesTheRevisionReached(t *testing.T) {
 func TestWatchGoesOnAfterHalfCloseAndEndsWithItsCall(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		s := c.OpenWatch()
-		s.Create("created", watchKey("a"))
+		s.Create("created", WatchKey("a"))
 		s.HalfClose()
 		c.Put("a", "1")
 		s.Next("after half-close")
@@ -418,7 +412,7 @@ func TestWatchOfManyWatchersOnOneStreamDeliversToEach(t *testing.T) {
 		const watchers = 300
 		s := c.OpenWatch()
 		for i := range watchers {
-			s.Send(CreateRequest(watchKey(fmt.Sprintf("k%03d", i))))
+			s.Send(CreateRequest(WatchKey(fmt.Sprintf("k%03d", i))))
 		}
 		for range watchers {
 			if answer := s.Take("created"); !answer.Created {
@@ -442,7 +436,7 @@ func TestWatchOfManyWatchersOnOneStreamDeliversToEach(t *testing.T) {
 				c.Fatalf("%v", answer)
 			}
 		}
-		s.Create("the stream lives", watchKey("x"))
+		s.Create("the stream lives", WatchKey("x"))
 	})
 }
 
@@ -451,7 +445,7 @@ func TestWatchResumesWhereAnotherStreamStopped(t *testing.T) {
 		next := int64(2)
 		read := func(until int64) {
 			s := c.OpenWatch()
-			r := watchAll()
+			r := WatchAll()
 			r.StartRevision = next
 			s.Create(fmt.Sprint("until ", until), r)
 			for next < until {
@@ -481,7 +475,7 @@ func TestASlowWatcherLosesNothing(t *testing.T) {
 		c.Cleanup(cancel)
 		stream, err := c.Watch.Watch(ctx)
 		require.NoError(c, err)
-		require.NoError(c, stream.Send(CreateRequest(watchKey("k"))))
+		require.NoError(c, stream.Send(CreateRequest(WatchKey("k"))))
 		if _, err := stream.Recv(); err != nil {
 			c.Fatal(err)
 		}
@@ -507,7 +501,7 @@ func TestABurstOfLargeEventsThatIsNotReadOutlivesACompaction(t *testing.T) {
 		// With a fixed window, the client's library buffers almost nothing.
 		stream, err := pb.NewWatchClient(c.Server.Dial(c, grpc.WithStaticStreamWindowSize(1<<16))).Watch(c.T.Context())
 		require.NoError(c, err)
-		require.NoError(c, stream.Send(CreateRequest(watchKey("k"))))
+		require.NoError(c, stream.Send(CreateRequest(WatchKey("k"))))
 		_, err = stream.Recv()
 		require.NoError(c, err)
 		for range last - 1 {

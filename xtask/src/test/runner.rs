@@ -1,10 +1,10 @@
-//! Runs the commands of stages. Lanes run side by side; the stages of a lane run one after the other.
+//! Runs the commands of a stage one after the other, and reads their output.
 //!
 //! ```text
-//! lane ──> stage ──> command ──> line ──┬──> output
-//!                                       ├──> Tally
-//!                                       ├──> Skips
-//!                                       └──> Failures
+//! command ──> line ──┬──> output
+//!                    ├──> Tally
+//!                    ├──> Skips
+//!                    └──> Failures
 //! ```
 
 use std::ffi::OsStr;
@@ -13,9 +13,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::failures::Failures;
+use super::output;
 use super::skips::{Allowed, Skip, Skips};
 use super::tally::{Tally, Totals};
-use super::{output, stalls};
 
 /// The commands of one stage.
 pub(super) struct Job {
@@ -30,33 +30,22 @@ pub(super) struct Outcome {
     pub(super) name: &'static str,
     pub(super) totals: Totals,
     pub(super) failures: Failures,
-    /// For each command that has failed: the stalls of the machine, and how to repeat it.
+    /// For each command that has failed: how to repeat it.
     pub(super) hints: Vec<String>,
     pub(super) skips: Vec<Skip>,
     pub(super) spent: Duration,
     pub(super) processor: Duration,
 }
 
-/// Runs the lanes, and gives the outcomes in the order of the lanes.
-pub(super) fn run(mut lanes: Vec<Vec<Job>>) -> Vec<Outcome> {
-    lanes.retain(|lane| !lane.is_empty());
-    let run_lane = |lane: Vec<Job>| lane.into_iter().map(Job::run).collect::<Vec<_>>();
-    std::thread::scope(|scope| {
-        let running: Vec<_> =
-            lanes.into_iter().map(|lane| scope.spawn(move || run_lane(lane))).collect();
-        running.into_iter().flat_map(|lane| lane.join().expect("a lane does not panic")).collect()
-    })
-}
-
 impl Job {
-    fn run(self) -> Outcome {
+    pub(super) fn run(self) -> Outcome {
         let name = self.name;
         let mut outcome = Outcome { name, ..Outcome::default() };
         for command in self.commands {
-            let (failed, repetition) = (outcome.totals.failed, repetition(&command));
-            let ((), stalls) = stalls::during(|| outcome.count(command, self.allowed));
+            let failed = outcome.totals.failed;
+            let repetition = repetition(&command);
+            outcome.count(command, self.allowed);
             if outcome.totals.failed > failed {
-                outcome.hints.push(format!("the longest stall of the machine: {stalls}"));
                 outcome.hints.push(format!("to repeat it: {repetition}"));
             }
         }
@@ -102,8 +91,7 @@ impl Outcome {
         for line in BufReader::new(pipe).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&line);
             let text = text.trim_end();
-            // `compat-tests/run` reports the end of each part in this way.
-            output::line(self.name, text, self.failures.line(text) || text.starts_with("-- "));
+            output::line(self.name, text, self.failures.line(text) || is_progress(text));
             tally.line(text);
             if let Some(skip) = skips.line(text) {
                 if let Some(objection) = allowed.objection(&skip) {
@@ -126,6 +114,11 @@ impl Outcome {
         self.failures.keep(&text);
         self.totals.failed += 1;
     }
+}
+
+/// Whether cargo or `compat-tests/run` reports its progress in this line.
+fn is_progress(line: &str) -> bool {
+    ["-- ", "   Compiling ", "     Running "].iter().any(|start| line.starts_with(start))
 }
 
 /// The processor time of a command and of the processes that it has waited for. Linux keeps it until `wait`.
@@ -188,14 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_comes_with_its_last_words_the_stalls_and_a_command_that_repeats_it() {
+    fn a_failure_comes_with_its_last_words_and_a_command_that_repeats_it() {
         let mut command = shell(r#"echo "it's $WORD in $PWD"; exit 3"#);
         command.env("WORD", "a b").current_dir("/");
         let outcome = Job { name: "compat", commands: vec![command], allowed: STRICT }.run();
         assert!(outcome.failures.lines()[0].ends_with("it's a b in /"));
-        assert!(outcome.hints[0].contains("a sync took"));
         let again =
-            shell(outcome.hints[1].strip_prefix("to repeat it: ").unwrap()).output().unwrap();
+            shell(outcome.hints[0].strip_prefix("to repeat it: ").unwrap()).output().unwrap();
         assert_eq!((again.status.code(), &again.stdout[..]), (Some(3), &b"it's a b in /\n"[..]));
     }
 
@@ -219,26 +211,9 @@ mod tests {
     }
 
     #[test]
-    fn lanes_run_side_by_side_and_are_told_in_their_order() {
-        let directory = tempfile::tempdir().unwrap();
-        // Each waits for a file that the other one makes.
-        let meets = |own: &str, other: &str| {
-            let mut command = shell(&format!(
-                "touch {own}; for _ in $(seq 5000); do [ -e {other} ] && exit 0; sleep 0.02; done; exit 1"
-            ));
-            command.current_dir(directory.path());
-            command
-        };
-        let job = |name, commands| Job { name, commands, allowed: STRICT };
-        let outcomes = run(vec![
-            vec![
-                job("a", vec![meets("a", "b")]),
-                job("c", vec![shell("echo '2 passed, 0 failed'")]),
-            ],
-            vec![job("b", vec![meets("b", "a")])],
-        ]);
-        let told: Vec<_> =
-            outcomes.iter().map(|o| (o.name, o.totals.passed, o.totals.failed)).collect();
-        assert_eq!(told, [("a", 0, 0), ("c", 2, 0), ("b", 0, 0)]);
+    fn a_stage_goes_on_after_a_failure_and_adds_up_its_commands() {
+        let commands = vec![shell("exit 1"), shell("echo '2 passed, 0 failed'")];
+        let outcome = Job { name: "compat", commands, allowed: STRICT }.run();
+        assert_eq!(outcome.totals, Totals { passed: 2, failed: 1, skipped: 0 });
     }
 }

@@ -1,4 +1,4 @@
-package api
+package core
 
 import (
 	"testing"
@@ -109,7 +109,7 @@ func TestDeleteCountsWhatItFoundAndNamesItOnRequest(t *testing.T) {
 
 func TestDeletesWithoutAMatchAreRaftEntries(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		settled(c)
+		AwaitSettled(c)
 		c.Put("a", "1")
 		index := func() uint64 {
 			answer := Call(c, c.Maintenance.Status, &pb.StatusRequest{})
@@ -130,9 +130,9 @@ func TestDeletesWithoutAMatchAreRaftEntries(t *testing.T) {
 		}, false)
 		entries("range", func() error { _, err := c.KV.Range(ctx, &pb.RangeRequest{Key: []byte("zz")}); return err }, false)
 		entries("empty txn", func() error { _, err := c.KV.Txn(ctx, &pb.TxnRequest{}); return err }, false)
-		entries("read-only txn", func() error { _, err := c.KV.Txn(ctx, then(get("a"))); return err }, false)
-		entries("nested read-only txn", func() error { _, err := c.KV.Txn(ctx, then(nested(then(get("a"))))); return err }, false)
-		entries("txn that deletes nothing", func() error { _, err := c.KV.Txn(ctx, then(del("zz", ""))); return err }, false)
+		entries("read-only txn", func() error { _, err := c.KV.Txn(ctx, TxnOf(OpGet("a"))); return err }, false)
+		entries("nested read-only txn", func() error { _, err := c.KV.Txn(ctx, TxnOf(OpTxn(TxnOf(OpGet("a"))))); return err }, false)
+		entries("txn that deletes nothing", func() error { _, err := c.KV.Txn(ctx, TxnOf(OpDelete("zz", ""))); return err }, false)
 		entries("compaction of the future", func() error {
 			_, err := c.KV.Compact(ctx, &pb.CompactionRequest{Revision: 100})
 			return err

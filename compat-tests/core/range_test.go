@@ -1,4 +1,4 @@
-package api
+package core
 
 import (
 	"fmt"
@@ -13,28 +13,9 @@ import (
 )
 
 const (
-	compacted = "etcdserver: mvcc: required revision has been compacted"
-	future    = "etcdserver: mvcc: required revision is a future revision"
-	emptyKey  = "etcdserver: key is not provided"
-	badSort   = "etcdserver: invalid sort option"
+	emptyKey = "etcdserver: key is not provided"
+	badSort  = "etcdserver: invalid sort option"
 )
-
-// fruits leaves keys whose orders by key, version, create, mod revision and value all differ, some
-// with a lease, one deleted and one created again.
-func fruits(c *Case) {
-	lease := c.Grant(77, 600)
-	for _, key := range []string{"fig", "apple", "date", "cherry", "banana"} {
-		c.Put(key, "v-"+key[1:])
-	}
-	for _, key := range []string{"date", "apple", "date", "banana"} {
-		c.Put(key, "w-"+key[2:])
-	}
-	Call(c, c.KV.Put, &pb.PutRequest{Key: []byte("cherry"), Value: []byte("leased"), Lease: lease})
-	c.Delete("fig")
-	c.Put("fig", "again")
-}
-
-func all() *pb.RangeRequest { return &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}} }
 
 func TestRangeBoundsNameOneKeyARangeOrEverything(t *testing.T) {
 	OnBoth(t, func(c *Case) {
@@ -62,11 +43,11 @@ func TestRangeBoundsNameOneKeyARangeOrEverything(t *testing.T) {
 
 func TestRangeSortsByEveryTargetInEveryOrderWithEveryLimit(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		fruits(c)
+		PutFruits(c)
 		for target := range pb.RangeRequest_SortTarget_name {
 			for order := range pb.RangeRequest_SortOrder_name {
 				for _, limit := range []int64{-1, 0, 1, 2, 5, 6} {
-					request := all()
+					request := AllKeys()
 					request.SortTarget = pb.RangeRequest_SortTarget(target)
 					request.SortOrder = pb.RangeRequest_SortOrder(order)
 					request.Limit = limit
@@ -92,7 +73,7 @@ func TestRangeSortedWithoutAnOrderFetchesLimitPlusOneByKeyThenSorts(t *testing.T
 		for _, key := range []string{"d", "c", "b", "a"} {
 			c.Put(key, "1")
 		}
-		request := all()
+		request := AllKeys()
 		request.SortTarget, request.Limit = pb.RangeRequest_MOD, 2
 		if got := Keys(Ask(c, "no order", c.KV.Range, request)); got != "c b" {
 			c.Errorf("no order: %s", got)
@@ -110,7 +91,7 @@ func TestRangeKeepsKeyOrderAmongEqualSortValues(t *testing.T) {
 			c.Put(fmt.Sprintf("k%02d", i), "same")
 		}
 		for _, order := range []pb.RangeRequest_SortOrder{pb.RangeRequest_ASCEND, pb.RangeRequest_DESCEND} {
-			request := all()
+			request := AllKeys()
 			request.SortTarget, request.SortOrder = pb.RangeRequest_VERSION, order
 			Ask(c, order.String(), c.KV.Range, request)
 		}
@@ -132,7 +113,7 @@ func TestRangeRefusesUnknownSortOptions(t *testing.T) {
 
 func TestRangeFiltersByRevisionAfterCounting(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		fruits(c)
+		PutFruits(c)
 		for _, limit := range []int64{0, 1, 2} {
 			for revision := int64(1); revision <= 15; revision += 2 {
 				for name, r := range map[string]*pb.RangeRequest{
@@ -152,9 +133,9 @@ func TestRangeFiltersByRevisionAfterCounting(t *testing.T) {
 
 func TestRangeAtARevisionShowsThatRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		fruits(c)
+		PutFruits(c)
 		for revision := int64(1); revision <= 13; revision++ {
-			request := all()
+			request := AllKeys()
 			request.Revision = revision
 			Ask(c, fmt.Sprint("revision ", revision), c.KV.Range, request)
 			request.Limit = 2
@@ -166,12 +147,12 @@ func TestRangeAtARevisionShowsThatRevision(t *testing.T) {
 			Ask(c, fmt.Sprint("revision ", revision, " one key"), c.KV.Range, &pb.RangeRequest{Key: []byte("date"), Revision: revision})
 		}
 		for _, revision := range []int64{-1, -100} {
-			request := all()
+			request := AllKeys()
 			request.Revision = revision
 			Ask(c, fmt.Sprint("revision ", revision), c.KV.Range, request)
 		}
 		for _, revision := range []int64{14, 1000, 1<<63 - 1} {
-			Refuse(c, fmt.Sprint("revision ", revision), c.KV.Range, &pb.RangeRequest{Key: []byte("a"), Revision: revision}, codes.OutOfRange, future)
+			Refuse(c, fmt.Sprint("revision ", revision), c.KV.Range, &pb.RangeRequest{Key: []byte("a"), Revision: revision}, codes.OutOfRange, FutureRevisionText)
 		}
 		c.Delete("date")
 		Ask(c, "deleted now", c.KV.Range, &pb.RangeRequest{Key: []byte("date")})
@@ -181,7 +162,7 @@ func TestRangeAtARevisionShowsThatRevision(t *testing.T) {
 
 func TestRangeKeysOnlyLeavesTheValueOut(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		fruits(c)
+		PutFruits(c)
 		one := &pb.RangeRequest{Key: []byte("cherry"), KeysOnly: true}
 		if answer := Ask(c, "index only", c.KV.Range, one); (answer.Kvs[0].Lease == 77) == c.Server.Real() || answer.Kvs[0].Value != nil {
 			c.Errorf("no value is shown, and only etcd 3.7 omits the lease: %v", answer)
@@ -192,7 +173,7 @@ func TestRangeKeysOnlyLeavesTheValueOut(t *testing.T) {
 		}
 		one.CountOnly = true
 		Ask(c, "keys and count only", c.KV.Range, one)
-		many := all()
+		many := AllKeys()
 		many.CountOnly, many.Limit = true, 2
 		Ask(c, "count only ignores limit", c.KV.Range, many)
 		many.CountOnly, many.Serializable = false, true
@@ -269,8 +250,8 @@ func TestRangeStreamRefusesWhatItCannotSendInChunks(t *testing.T) {
 			{"max mod", &pb.RangeRequest{Key: key, MaxModRevision: 1}, codes.Unimplemented, "RangeStream does not support revision filters"},
 			{"min create", &pb.RangeRequest{Key: key, MinCreateRevision: 1}, codes.Unimplemented, "RangeStream does not support revision filters"},
 			{"max create", &pb.RangeRequest{Key: key, MaxCreateRevision: 1}, codes.Unimplemented, "RangeStream does not support revision filters"},
-			{"compacted", &pb.RangeRequest{Key: key, Revision: 2}, codes.OutOfRange, compacted},
-			{"future", &pb.RangeRequest{Key: key, Revision: 4}, codes.OutOfRange, future},
+			{"compacted", &pb.RangeRequest{Key: key, Revision: 2}, codes.OutOfRange, CompactedText},
+			{"future", &pb.RangeRequest{Key: key, Revision: 4}, codes.OutOfRange, FutureRevisionText},
 		} {
 			stream, err := c.KV.RangeStream(c.Context(), r.request)
 			if err == nil {
@@ -291,7 +272,7 @@ func TestRangeStreamWithASortTargetOrANegativeLimitSendsWhatRangeAnswers(t *test
 		if c.Server.Real() {
 			return
 		}
-		sorted, negative := all(), all()
+		sorted, negative := AllKeys(), AllKeys()
 		sorted.SortTarget, negative.Limit = pb.RangeRequest_MOD, -1
 		for name, r := range map[string]*pb.RangeRequest{"by mod revision": sorted, "negative limit": negative} {
 			whole := Call(c, c.KV.Range, r)

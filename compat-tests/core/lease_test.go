@@ -1,4 +1,4 @@
-package api
+package core
 
 import (
 	"io"
@@ -19,11 +19,6 @@ const (
 	leaseExists = "etcdserver: lease already exists"
 	ttlTooLarge = "etcdserver: too large lease TTL"
 )
-
-func leasedPut(c *Case, key string, lease int64) {
-	c.Helper()
-	Call(c, c.KV.Put, &pb.PutRequest{Key: []byte(key), Value: []byte("x"), Lease: lease})
-}
 
 // timeToLive asks and records with the keys in order (etcd's have none) and the seconds left
 // checked against a window instead of recorded. The lease has lost at most the time since `began`.
@@ -75,14 +70,14 @@ func TestLeaseRevokeDeletesAllItsKeysInOneRevision(t *testing.T) {
 		c.Grant(7, 600)
 		c.Grant(8, 600)
 		for _, key := range []string{"m", "b", "z", "a", "q"} {
-			leasedPut(c, key, 7)
+			LeasedPut(c, key, 7)
 		}
 		c.Put("q", "detached by a put without lease")
-		leasedPut(c, "z", 8)
+		LeasedPut(c, "z", 8)
 		c.Delete("m")
 		c.Put("free", "1")
 		s := c.OpenWatch()
-		s.Create("watch", watchAll())
+		s.Create("watch", WatchAll())
 		timeToLive(c, "keys of 7", 7, began, 600)
 		timeToLive(c, "keys of 8", 8, began, 600)
 		Ask(c, "revoke", c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 7})
@@ -109,8 +104,8 @@ func TestLeaseTimeToLiveOfAnUnknownLeaseIsMinusOne(t *testing.T) {
 		began := time.Now()
 		c.Grant(5, 60)
 		timeToLive(c, "rounded down, no keys", 5, began, 59)
-		leasedPut(c, "b", 5)
-		leasedPut(c, "a", 5)
+		LeasedPut(c, "b", 5)
+		LeasedPut(c, "a", 5)
 		timeToLive(c, "with keys", 5, began, 59)
 		answer, err := c.Lease.LeaseTimeToLive(c.Context(), &pb.LeaseTimeToLiveRequest{ID: 5})
 		if err != nil || len(answer.Keys) != 0 {
@@ -166,14 +161,14 @@ func TestLeaseKeepAliveAnswersEachRequestOfTheStream(t *testing.T) {
 func TestLeaseExpiryDeletesItsKeysInOneRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(6, 600)
-		leasedPut(c, "stays", 6)
+		LeasedPut(c, "stays", 6)
 		asked := time.Now()
 		c.Grant(5, 2)
 		for _, key := range []string{"c", "a", "b"} {
-			leasedPut(c, key, 5)
+			LeasedPut(c, key, 5)
 		}
 		s := c.OpenWatch()
-		r := watchAll()
+		r := WatchAll()
 		r.PrevKv = true
 		s.Create("watch", r)
 		began := time.Now()
@@ -194,12 +189,12 @@ func TestLeaseKeptAliveDoesNotExpire(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(5, 2)
 		c.Grant(6, 2)
-		leasedPut(c, "kept", 5)
-		leasedPut(c, "dropped", 6)
+		LeasedPut(c, "kept", 5)
+		LeasedPut(c, "dropped", 6)
 		stream, err := c.Lease.LeaseKeepAlive(c.T.Context())
 		require.NoError(c, err)
 		s := c.OpenWatch()
-		s.Create("watch", watchAll())
+		s.Create("watch", WatchAll())
 		dropped := make(chan struct{})
 		go func() {
 			ticker := time.NewTicker(300 * time.Millisecond)
@@ -231,10 +226,10 @@ func TestLeasesOutliveARestartWithTheirFullTTL(t *testing.T) {
 		c.Grant(5, 100)
 		c.Grant(6, 200)
 		c.Grant(7, 300)
-		leasedPut(c, "a", 5)
-		leasedPut(c, "b", 5)
-		leasedPut(c, "b", 6)
-		leasedPut(c, "gone", 7)
+		LeasedPut(c, "a", 5)
+		LeasedPut(c, "b", 5)
+		LeasedPut(c, "b", 6)
+		LeasedPut(c, "gone", 7)
 		Call(c, c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 7})
 		began := time.Now()
 		c.Crash()
