@@ -64,7 +64,7 @@ func TestAPasswordOfRootLocksNobodyOutOfAStoreWithData(t *testing.T) {
 // putAs writes a key as this user. Without a name it does not log in.
 func putAs(t *testing.T, server *Server, user, password string) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
 	defer cancel()
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{server.Client}, Username: user, Password: password, Logger: zap.NewNop(), Context: ctx,

@@ -78,7 +78,7 @@ func TestClientWatchResumesAfterTheServerWasKilled(t *testing.T) {
 		}
 		put := func(i int) {
 			c.Eventually("put "+strconv.Itoa(i), func() bool {
-				short, cancel := context.WithTimeout(ctx, Patience(3*time.Second))
+				short, cancel := context.WithTimeout(ctx, 3*time.Second)
 				defer cancel()
 				_, err := client.Txn(short).If(clientv3.Compare(clientv3.Version(fmt.Sprint("k", i)), "=", 0)).
 					Then(clientv3.OpPut(fmt.Sprint("k", i), "v")).Commit()
@@ -105,7 +105,7 @@ func TestClientWatchResumesAfterTheServerWasKilled(t *testing.T) {
 					}
 					next++
 				}
-			case <-time.After(Patience(Deadline)):
+			case <-time.After(Deadline):
 				c.Fatalf("revision %d did not come", next)
 			}
 		}
@@ -125,7 +125,7 @@ func TestClientKeepsALeaseAliveAcrossARestart(t *testing.T) {
 				if answer == nil || answer.TTL != 5 {
 					c.Fatalf("%s: %v", step, answer)
 				}
-			case <-time.After(Patience(Deadline)):
+			case <-time.After(Deadline):
 				c.Fatalf("%s: not kept alive", step)
 			}
 		}

@@ -88,7 +88,7 @@ func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
 func TestAForbiddenWatchOfPythonGetsAnErrorAndTheOtherWatchesGoOn(t *testing.T) {
 	NeedsEtched(t)
 	server := Start(t, Etched, cheap...)
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	must := func(_ any, err error) { require.NoError(t, err) }
 	connect := func(user string) *clientv3.Client {
@@ -139,7 +139,7 @@ func TestEnablingAuthenticationEndsOnlyTheWatchesOfClientsWithoutAPassword(t *te
 		t.Cleanup(func() { c.Close() })
 		return c
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	anonymous, root := connect(""), connect("root")
 	_, err := anonymous.UserAdd(ctx, "root", "root")

@@ -30,7 +30,7 @@ func said(t testing.TB, address, text string) string {
 		t.Fatal(err)
 	}
 	_ = conn.(*net.TCPConn).CloseWrite()
-	_ = conn.SetReadDeadline(time.Now().Add(Patience(Deadline)))
+	_ = conn.SetReadDeadline(time.Now().Add(Deadline))
 	answer, _ := io.ReadAll(conn)
 	return string(answer)
 }

@@ -41,7 +41,7 @@ func TestHundredsOfLoginsAtOnceAreAllAnswered(t *testing.T) {
 		nobody(c).enable()
 		auth := pb.NewAuthClient(c.Conn)
 		together(c, "logins", 500, func(i int) error {
-			ctx, cancel := context.WithTimeout(c.T.Context(), Patience(time.Minute))
+			ctx, cancel := context.WithTimeout(c.T.Context(), time.Minute)
 			defer cancel()
 			request, want := &pb.AuthenticateRequest{Name: "root", Password: "pw-root"}, codes.OK
 			if i%2 == 1 {
@@ -61,7 +61,7 @@ func TestClientsWithPasswordsGoOnAfterARestart(t *testing.T) {
 		nobody(c).enable()
 		clients := make([]*clientv3.Client, 200)
 		put := func(i int) error {
-			ctx, cancel := context.WithTimeout(c.T.Context(), Patience(time.Minute))
+			ctx, cancel := context.WithTimeout(c.T.Context(), time.Minute)
 			defer cancel()
 			_, err := clients[i].Put(ctx, fmt.Sprint("k", i), "v")
 			return err

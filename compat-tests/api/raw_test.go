@@ -39,7 +39,7 @@ func openRaw(t testing.TB, server *Server) *raw {
 func overConn(t testing.TB, conn net.Conn) *raw {
 	t.Helper()
 	t.Cleanup(func() { conn.Close() })
-	_ = conn.SetDeadline(time.Now().Add(Patience(Deadline)))
+	_ = conn.SetDeadline(time.Now().Add(Deadline))
 	r := &raw{t: t, conn: conn, framer: http2.NewFramer(conn, conn)}
 	r.hpack = hpack.NewEncoder(&r.encoded)
 	r.framer.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
@@ -196,7 +196,7 @@ func say(c *Case, text string, closes bool) string {
 	conn, err := net.Dial("tcp", c.Server.Client)
 	require.NoError(c, err)
 	defer conn.Close()
-	_ = conn.SetDeadline(time.Now().Add(Patience(Deadline)))
+	_ = conn.SetDeadline(time.Now().Add(Deadline))
 	if _, err := io.WriteString(conn, text); err != nil {
 		c.Fatal(err)
 	}

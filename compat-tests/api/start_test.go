@@ -135,7 +135,7 @@ func TestTheInitDaemonIsToldWhenTheMemberServes(t *testing.T) {
 		require.NoError(t, err)
 		defer daemon.Close()
 		server := StartIn(t, kind, []string{"NOTIFY_SOCKET=" + path})
-		_ = daemon.SetReadDeadline(time.Now().Add(Patience(Deadline)))
+		_ = daemon.SetReadDeadline(time.Now().Add(Deadline))
 		said := make([]byte, 100)
 		length, err := daemon.Read(said)
 		if err != nil {

@@ -70,7 +70,7 @@ func TestAThousandStreamsOfLargeEventsOnOneConnectionStarveNobody(t *testing.T) 
 		other := pb.NewKVClient(c.Server.Dial(c))
 		for range writes {
 			for name, kv := range map[string]pb.KVClient{"the same": c.KV, "another": other} {
-				ctx, cancel := context.WithTimeout(c.T.Context(), Patience(answerMax))
+				ctx, cancel := context.WithTimeout(c.T.Context(), answerMax)
 				_, put := kv.Put(ctx, &pb.PutRequest{Key: []byte("small")})
 				_, get := kv.Range(ctx, &pb.RangeRequest{Key: []byte("large")})
 				cancel()

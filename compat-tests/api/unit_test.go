@@ -94,7 +94,7 @@ func serveUnit(t *testing.T, files folder, which *regexp.Regexp) string {
 func writeAndRead(t *testing.T, client string, identity credentials.TransportCredentials) {
 	t.Helper()
 	kv := pb.NewKVClient((&Server{Client: client}).Dial(t, grpc.WithTransportCredentials(identity)))
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
 	defer cancel()
 	if _, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("color"), Value: []byte("red")}); err != nil {
 		t.Fatal(err)
@@ -123,7 +123,7 @@ func awaitReady(t *testing.T, words, environment []string) {
 		_ = command.Process.Kill()
 		_ = command.Wait()
 	})
-	_ = daemon.SetReadDeadline(time.Now().Add(Patience(2 * Deadline)))
+	_ = daemon.SetReadDeadline(time.Now().Add(2 * Deadline))
 	said := make([]byte, 100)
 	length, err := daemon.Read(said)
 	if err != nil || string(said[:length]) != "READY=1" {

@@ -24,7 +24,7 @@ type progressStream struct {
 }
 
 func openProgressStream(t *testing.T, watched, written *Server) *progressStream {
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(4*Deadline))
+	ctx, cancel := context.WithTimeout(t.Context(), 4*Deadline)
 	t.Cleanup(cancel)
 	stream, err := pb.NewWatchClient(watched.Dial(t)).Watch(ctx)
 	require.NoError(t, err)
@@ -102,7 +102,7 @@ func TestAProgressRequestDuringTheCatchUpIsAnsweredAfterTheEvents(t *testing.T) 
 	t.Parallel()
 	const writes = 50
 	conn := Start(t, Etched).Dial(t)
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
 	defer cancel()
 	for range writes {
 		_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 60_000)})

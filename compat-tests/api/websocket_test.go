@@ -31,7 +31,7 @@ func speak(c *Case, path string, headers ...field) speaker {
 		c.Fatalf("%s: %v %v", path, err, answer)
 	}
 	c.Cleanup(func() { conn.Close() })
-	_ = conn.SetReadDeadline(time.Now().Add(Patience(Deadline)))
+	_ = conn.SetReadDeadline(time.Now().Add(Deadline))
 	return speaker{c, conn}
 }
 

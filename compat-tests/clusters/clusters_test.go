@@ -45,7 +45,7 @@ func client(t *testing.T, s *Server) *clientv3.Client {
 }
 
 func soon(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(context.Background(), Deadline)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -54,7 +54,7 @@ func soon(t *testing.T) context.Context {
 func put(t *testing.T, c *clientv3.Client, key, value string) {
 	t.Helper()
 	Within(t, 20*time.Second, "put of "+key, func() bool {
-		ctx, cancel := context.WithTimeout(context.Background(), Patience(2*time.Second))
+		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		defer cancel()
 		_, err := c.Put(ctx, key, value)
 		return err == nil
@@ -66,7 +66,7 @@ func get(t *testing.T, c *clientv3.Client, key, want string) {
 	t.Helper()
 	var answer *clientv3.GetResponse
 	Within(t, 20*time.Second, "get of "+key, func() bool {
-		ctx, cancel := context.WithTimeout(context.Background(), Patience(5*time.Second))
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
 		var err error
 		answer, err = c.Get(ctx, key)

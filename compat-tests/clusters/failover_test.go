@@ -49,7 +49,7 @@ func startWriters(t *testing.T, members []*Server, prefix string) *writers {
 }
 
 func (w *writers) write(c *clientv3.Client, number int, key string) {
-	ctx, cancel := context.WithTimeout(context.Background(), Patience(30*time.Second))
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	if number%2 == 0 {
 		ctx = clientv3.WithRequireLeader(ctx)

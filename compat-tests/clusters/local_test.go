@@ -75,7 +75,7 @@ func (l *local) end(t *testing.T, signal syscall.Signal, to int) {
 	require.NoError(t, syscall.Kill(to, signal))
 	select {
 	case <-l.done:
-	case <-time.After(Patience(20 * time.Second)):
+	case <-time.After(20 * time.Second):
 		t.Fatalf("it does not end\n%s", strings.Join(l.lines, "\n"))
 	}
 	if code := l.command.ProcessState.ExitCode(); code != 0 {

@@ -99,7 +99,7 @@ func TestConnectedMembersNeedNoNameServer(t *testing.T) {
 func answersWithTLS(t *testing.T, ca *Authority, own Pair, s *Server) bool {
 	config := ca.Trusting(t, own)
 	config.ServerName = "peers.test"
-	web := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}, Timeout: Patience(Deadline)}
+	web := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}, Timeout: Deadline}
 	answer, err := web.Get(s.PeerURL() + "/version")
 	return err == nil && answer.Body.Close() == nil
 }

@@ -64,7 +64,7 @@ func nextResponse(t *testing.T, watch clientv3.WatchChan) *clientv3.WatchRespons
 		require.True(t, isOpen)
 		require.NoError(t, response.Err())
 		return &response
-	case <-time.After(Patience(time.Minute)):
+	case <-time.After(time.Minute):
 		t.Fatal("the watch is silent")
 		return nil
 	}

@@ -26,7 +26,7 @@ const redirectClients = "--feature-gates=RedirectClients=true"
 
 func clientOfAll(t *testing.T, members []*Server) *clientv3.Client {
 	t.Helper()
-	config := clientv3.Config{DialTimeout: Patience(Deadline), Logger: zap.NewNop()}
+	config := clientv3.Config{DialTimeout: Deadline, Logger: zap.NewNop()}
 	for _, s := range members {
 		config.Endpoints = append(config.Endpoints, s.Client)
 	}
@@ -123,7 +123,7 @@ func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {
 			impatient, err := clientv3.New(clientv3.Config{Endpoints: []string{cut.Client}, MaxUnaryRetries: 20, Logger: zap.NewNop()})
 			require.NoError(t, err)
 			defer impatient.Close()
-			ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			_, err = impatient.Put(ctx, "k", "v")
 			require.ErrorContains(t, err, "there is no connection available")
@@ -169,7 +169,7 @@ func TestARenewalLeavesALeaderThatIsCutOff(t *testing.T) {
 	c := client(t, members[0])
 	lease, err := c.Grant(soon(t), 600)
 	require.NoError(t, err)
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	isolate(relays, members[0], id(t, members[0]))
 	awaitImpairment(t, members[0], "no_leader")
@@ -223,7 +223,7 @@ func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing
 	awaitImpairment(t, cut, "no_leader")
 
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{members[0].Client, cut.Client},
-		Username: "root", Password: "secret", DialTimeout: Patience(Deadline), Logger: zap.NewNop()})
+		Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()})
 	require.NoError(t, err)
 	defer c.Close()
 	writesPass(t, c, cut)

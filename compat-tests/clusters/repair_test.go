@@ -61,7 +61,7 @@ func flip(t *testing.T, path, text string) {
 }
 
 func page(s *Server, path string) string {
-	answer, err := (&http.Client{Timeout: Patience(5 * time.Second)}).Get(s.URL() + path)
+	answer, err := (&http.Client{Timeout: 5 * time.Second}).Get(s.URL() + path)
 	if err != nil {
 		return err.Error()
 	}

@@ -70,7 +70,7 @@ func newLockQueue(t *testing.T, s *Server, name string) *lockQueue {
 }
 
 func (q *lockQueue) call(s *Server, lease clientv3.LeaseID) (<-chan error, context.CancelFunc) {
-	ctx, cancel := context.WithTimeout(q.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(q.Context(), time.Minute)
 	conn, done := s.Dial(q.T), make(chan error, 1)
 	go func() {
 		var err error

@@ -25,7 +25,7 @@ func as(t *testing.T, s *Server, user string) *clientv3.Client {
 	var c *clientv3.Client
 	Within(t, 20*time.Second, "a login of "+user, func() (in bool) {
 		var err error
-		c, err = clientv3.New(clientv3.Config{Endpoints: []string{s.Client}, DialTimeout: Patience(Deadline), Logger: zap.NewNop(),
+		c, err = clientv3.New(clientv3.Config{Endpoints: []string{s.Client}, DialTimeout: Deadline, Logger: zap.NewNop(),
 			Username: user, Password: user})
 		return err == nil
 	})
@@ -192,7 +192,7 @@ func TestWritesAndReadsGoOnWhileASnapshotIsUnderWay(t *testing.T) {
 	writer, reader := client(t, leads), client(t, lags)
 	put(t, reader, "before", "v")
 	leaveBehind(t, lags, writer)
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	look := comesAlwaysIn(t, lags)
 	arrived := func() bool { return hasSnapshot(lags) }

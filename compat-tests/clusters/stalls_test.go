@@ -160,7 +160,7 @@ func TestLeasesExpireWhileTransactionsOverwriteManyKeys(t *testing.T) {
 		require.NoError(t, err, "after lease %x", lease.ID)
 	}
 	for began := time.Now(); ; {
-		require.Less(t, time.Since(began), Patience(2*time.Minute), "the leases do not expire")
+		require.Less(t, time.Since(began), 2*time.Minute, "the leases do not expire")
 		for range 10 {
 			_, err := c.Txn(soon(t)).Then(puts...).Commit()
 			require.NoError(t, err)

@@ -51,7 +51,7 @@ func heldConnection(t *testing.T, s *Server) *grpc.ClientConn {
 
 func readLocally(t *testing.T, conn *grpc.ClientConn, want string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	response, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true}, grpc.WaitForReady(true))
 	require.NoError(t, err)
@@ -138,7 +138,7 @@ func TestAMemberWithAWrongPeerCertificateHidesButServesHTTP2Requests(t *testing.
 	transport := &http.Transport{TLSClientConfig: clients.Trusting(t, own), ForceAttemptHTTP2: true}
 	defer transport.CloseIdleConnections()
 	awaitLine(t, lost, hiddenLine)
-	response, err := (&http.Client{Transport: transport, Timeout: Patience(Deadline)}).Get(lost.URL() + "/metrics")
+	response, err := (&http.Client{Transport: transport, Timeout: Deadline}).Get(lost.URL() + "/metrics")
 	require.NoError(t, err)
 	defer response.Body.Close()
 	metrics, err := io.ReadAll(response.Body)

@@ -38,7 +38,6 @@ import concurrent.futures
 import json
 import os
 import re
-import runpy
 import shutil
 import signal
 import subprocess
@@ -49,7 +48,6 @@ from fnmatch import translate
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
-acquire_slots = runpy.run_path(os.path.join(HERE, "..", "python", "slots.py"))["acquire"]
 SUITE = "go.etcd.io/etcd/tests/v3/common"
 TLS_KINDS = ("TLS", "AutoTLS")
 # How the suite calls its clusters: one member, three with TLS, three of two versions.
@@ -259,7 +257,7 @@ class Bench:
             command += ["-test.skip", "|".join(skip)]
         log_path = os.path.join(self.logs, test + ".log")
         began = time.monotonic()
-        with acquire_slots(self.members), open(log_path, "wb") as log:
+        with open(log_path, "wb") as log:
             child = subprocess.Popen(command, cwd=self._workplace(scratch), stdout=log,
                                      stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL,
                                      env={**self.environment, "TMPDIR": scratch})

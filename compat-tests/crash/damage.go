@@ -8,8 +8,6 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
-
-	"etched.local/compat-tests/harness"
 )
 
 // Files that are not as they were written. A server may refuse them or serve exactly what was
@@ -131,7 +129,7 @@ func (c *diskCase) damageShows(want contents) (bool, error) {
 	case <-s.Exited():
 		_, err := c.saidWhy(s)
 		return true, err
-	case <-time.After(harness.Patience(startLimit)):
+	case <-time.After(startLimit):
 		s.Kill()
 		return false, fmt.Errorf("the server neither came up nor ended:\n%s", s.tail())
 	}

@@ -13,8 +13,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"etched.local/compat-tests/harness"
 )
 
 // contents is what a store must hold: every acknowledged write, one per key.
@@ -58,7 +56,7 @@ func holds(s *server, client *clientv3.Client, want contents, maybe string) erro
 	}()
 	got := contents{}
 	for from := "\x00"; from != ""; {
-		ctx, done := context.WithTimeout(running, harness.Patience(requestLimit))
+		ctx, done := context.WithTimeout(running, requestLimit)
 		page, err := client.Get(ctx, from, clientv3.WithFromKey(), clientv3.WithLimit(500))
 		done()
 		if err != nil {
@@ -143,7 +141,7 @@ func (c *diskCase) refused(words ...string) (string, error) {
 		s.Kill()
 		return "", fmt.Errorf("the server came up")
 	case <-s.Exited():
-	case <-time.After(harness.Patience(startLimit)):
+	case <-time.After(startLimit):
 		s.Kill()
 		return "", fmt.Errorf("the server neither came up nor ended:\n%s", s.tail())
 	}

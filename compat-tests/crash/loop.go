@@ -11,8 +11,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"etched.local/compat-tests/harness"
 )
 
 // crashLoop is the state of one run: a data dir, the writers, and what they may expect.
@@ -39,7 +37,7 @@ func runCrashLoop(binary, dir string, seed int64, kills int, limit time.Duration
 	defer loop.close()
 	began := time.Now()
 	for loop.kills < kills {
-		if time.Since(began) > harness.Patience(limit) {
+		if time.Since(began) > limit {
 			return "", fmt.Errorf("only %d of %d kills within %v", loop.kills, kills, limit)
 		}
 		if err := loop.round(); err != nil {

@@ -19,7 +19,6 @@ import (
 	"time"
 
 	"etched.local/compat-tests/harness"
-	"etched.local/compat-tests/slots"
 )
 
 type settings struct {
@@ -98,10 +97,7 @@ func main() {
 		os.Exit(2)
 	}
 	if !*inside {
-		permit := slots.Acquire(1)
-		status := isolate(append(os.Args[1:], "-inside", fmt.Sprintf("-seed=%d", s.seed)))
-		permit.Release()
-		os.Exit(status)
+		os.Exit(isolate(append(os.Args[1:], "-inside", fmt.Sprintf("-seed=%d", s.seed))))
 	}
 	if err := settleIn(); err != nil {
 		fmt.Fprintln(os.Stderr, "crash: namespaces:", err)

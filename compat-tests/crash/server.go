@@ -14,7 +14,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/process"
 )
 
@@ -67,7 +66,7 @@ func (s *server) awaitReady() error {
 		return nil
 	case <-s.Exited():
 		return fmt.Errorf("the server ended while starting (%v):\n%s", s.State(), s.tail())
-	case <-time.After(harness.Patience(startLimit)):
+	case <-time.After(startLimit):
 		return fmt.Errorf("the server is not ready after %v:\n%s", startLimit, s.tail())
 	}
 }
@@ -77,7 +76,7 @@ func (s *server) awaitLine(limit time.Duration, text string) (string, bool) {
 	select {
 	case <-s.output.Shows(text):
 	case <-s.Exited():
-	case <-time.After(harness.Patience(limit)):
+	case <-time.After(limit):
 	}
 	for _, line := range s.log() {
 		if strings.Contains(line, text) {
@@ -97,7 +96,7 @@ func (s *server) stop() error {
 }
 
 func (s *server) awaitExit(limit time.Duration) error {
-	if !s.Wait(harness.Patience(limit)) {
+	if !s.Wait(limit) {
 		s.Kill()
 		return fmt.Errorf("the server did not exit within %v:\n%s", limit, s.tail())
 	}
@@ -120,7 +119,7 @@ func (s *server) tail() string {
 func dial(at address) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{
 		Endpoints:   []string{at.client},
-		DialTimeout: harness.Patience(5 * time.Second),
+		DialTimeout: 5 * time.Second,
 		Logger:      zap.NewNop(),
 	})
 }
@@ -145,5 +144,5 @@ func startReady(binary, dataDir string, at address) (*server, *clientv3.Client, 
 
 // limited is a request's context: no read of a test waits longer.
 func limited() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.Background(), harness.Patience(requestLimit))
+	return context.WithTimeout(context.Background(), requestLimit)
 }

@@ -72,7 +72,7 @@ func onBothClusters(t *testing.T, body func(c *three)) {
 // client of one member.
 func (c *three) client(number int) *clientv3.Client {
 	c.Helper()
-	config := clientv3.Config{Endpoints: []string{c.Members[number].Client}, DialTimeout: harness.Patience(harness.Deadline),
+	config := clientv3.Config{Endpoints: []string{c.Members[number].Client}, DialTimeout: harness.Deadline,
 		Logger: zap.NewNop()}
 	client, err := clientv3.New(config)
 	require.NoError(c, err)
@@ -81,7 +81,7 @@ func (c *three) client(number int) *clientv3.Client {
 }
 
 func (c *three) soon() context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), harness.Patience(harness.Deadline))
+	ctx, cancel := context.WithTimeout(context.Background(), harness.Deadline)
 	c.Cleanup(cancel)
 	return ctx
 }
@@ -151,7 +151,7 @@ func (c *three) normal(text string) string {
 
 func execute(t *testing.T, program string, args ...string) (stdout, stderr string, code int) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), harness.Patience(commandTimeout))
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
 	command := exec.CommandContext(ctx, harness.Binary(program), args...)
 	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "ETCDCTL_") })

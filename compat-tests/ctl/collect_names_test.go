@@ -316,7 +316,7 @@ func (c nameCollector) clusterMetrics() {
 	cluster := harness.StartCluster(c.t, []harness.Kind{harness.Etched, harness.Etched}, harness.StableLeader)
 	caseOn(c.t, cluster.Members[0]).Put("a", "1")
 	// The segments are sampled from time to time. Earlier releases never have them, so the wait may end without them.
-	deadline := time.Now().Add(harness.Patience(harness.Deadline))
+	deadline := time.Now().Add(harness.Deadline)
 	harness.Within(c.t, patience, "the metrics of a cluster", func() bool {
 		for _, member := range cluster.Members {
 			c.metrics("server", member.URL())

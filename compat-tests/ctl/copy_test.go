@@ -60,7 +60,7 @@ func (c *copying) wait() {
 	c.t.Helper()
 	select {
 	case <-c.done:
-	case <-time.After(harness.Patience(patience)):
+	case <-time.After(patience):
 		c.t.Fatalf("it does not end: %s", c.stderr.String())
 	}
 }

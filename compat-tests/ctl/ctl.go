@@ -176,7 +176,7 @@ func (c *Case) Begin(args ...string) *Running {
 func (r *Running) Lines(step string, n int) []string {
 	r.c.Helper()
 	var got []string
-	deadline := time.After(harness.Patience(harness.Deadline))
+	deadline := time.After(harness.Deadline)
 	for len(got) < n {
 		select {
 		case line, ok := <-r.lines:
@@ -252,7 +252,7 @@ func (r *Running) Wait() int {
 	r.c.Helper()
 	select {
 	case <-r.done:
-	case <-time.After(harness.Patience(harness.Deadline)):
+	case <-time.After(harness.Deadline):
 		r.c.Fatalf("etcdctl does not end: %s", r.stderr.String())
 	}
 	return r.command.ProcessState.ExitCode()

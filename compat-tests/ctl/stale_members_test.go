@@ -40,7 +40,7 @@ func commonMemberList(t *testing.T, members []*harness.Server) (list string) {
 	for _, s := range members {
 		c := caseOn(t, s)
 		harness.Within(t, time.Minute, "a write at "+s.Name(), func() bool {
-			ctx, cancel := context.WithTimeout(t.Context(), harness.Patience(3*time.Second))
+			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			defer cancel()
 			_, err := c.KV.Put(ctx, &pb.PutRequest{Key: []byte("k")})
 			return err == nil

@@ -49,7 +49,6 @@ type Case struct {
 func OnBoth(t *testing.T, body func(c *Case), flags ...string) {
 	t.Helper()
 	t.Parallel()
-	Admit(t, 1)
 	rules, err := loadRules()
 	require.NoError(t, err)
 	var etcd *Transcript
@@ -109,7 +108,7 @@ func (c *Case) Crash() {
 
 // Context ends at the deadline of one call.
 func (c *Case) Context() context.Context {
-	ctx, cancel := context.WithTimeout(c.T.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(c.T.Context(), Deadline)
 	c.Cleanup(cancel)
 	return ctx
 }
@@ -216,7 +215,7 @@ func Eventually(t testing.TB, what string, holds func() bool) {
 	Within(t, Deadline, what, holds)
 }
 
-// Within asks until the condition holds or this time is over. See Patience.
+// Within asks until the condition holds or this time is over.
 func Within(t testing.TB, limit time.Duration, what string, holds func() bool) {
 	t.Helper()
 	poll(t, limit, 20*time.Millisecond, what, holds)
@@ -231,7 +230,7 @@ func WithinSlowly(t testing.TB, limit time.Duration, what string, holds func() b
 func poll(t testing.TB, limit, interval time.Duration, what string, holds func() bool) {
 	t.Helper()
 	for began := time.Now(); !holds(); time.Sleep(interval) {
-		if time.Since(began) > Patience(limit) {
+		if time.Since(began) > limit {
 			t.Fatalf("not within %v: %s", limit, what)
 		}
 	}

@@ -9,6 +9,10 @@ import (
 	"testing"
 )
 
+// StableLeader is the flag for a cluster whose test needs no election after the first one. Members shorten their first
+// timeout, so three of them start only about half a second later. A lease then lasts at least five seconds.
+const StableLeader = "--election-timeout=3000"
+
 // Cluster is several servers that are members of one cluster.
 type Cluster struct {
 	// Members in the order of their start; one that was removed stays here.
@@ -38,7 +42,6 @@ func StartCluster(t testing.TB, kinds []Kind, flags ...string) *Cluster {
 // PrepareCluster chooses ports and directories, so that there can be something in these when the cluster begins.
 func PrepareCluster(t testing.TB, kinds []Kind, flags ...string) *Cluster {
 	t.Helper()
-	Admit(t, len(kinds))
 	c := &Cluster{flags: flags}
 	for number, kind := range kinds {
 		c.Members = append(c.Members, c.prepare(t, number, kind))
@@ -150,7 +153,7 @@ func (c *Cluster) prepare(t testing.TB, number int, kind Kind) *Server {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data"), admission: admit(t, 1)}
+	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data")}
 	s.Client, s.Peer = freePorts(t)
 	s.flags = append([]string{"--name", fmt.Sprintf("m%d", number)}, c.flags...)
 	s.flags = append(s.flags, "--listen-peer-urls", s.PeerURL(), "--initial-advertise-peer-urls", s.PeerURL())

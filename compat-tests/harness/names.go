@@ -42,7 +42,6 @@ func WithNames(t *testing.T, body func(names *Names)) {
 		return
 	}
 	Needs(t, "namespaces")
-	Admit(t, 3)
 	output, err := InOwnNetwork(os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v").CombinedOutput()
 	if err != nil {
 		// The logs of the servers may be long, so the cause comes again at the end.

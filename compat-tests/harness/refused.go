@@ -34,7 +34,6 @@ func EachAlone(t *testing.T, body func(t *testing.T, kind Kind) string) (etcd, e
 // ports included: only for starts that end before anything is bound.
 func Refused(t *testing.T, kind Kind, through func(program string) []string, flags ...string) Run {
 	t.Helper()
-	Admit(t, 1)
 	command := []string{Binary(string(kind))}
 	if through != nil {
 		command = through(command[0])
@@ -50,7 +49,7 @@ func Refused(t *testing.T, kind Kind, through func(program string) []string, fla
 	var output process.Log
 	started, err := process.Start(cmd, &output)
 	require.NoError(t, err)
-	if !started.Wait(Patience(readyDeadline)) {
+	if !started.Wait(readyDeadline) {
 		started.Kill()
 	}
 	back := strings.NewReplacer(client, "<client>", peer, "<peer>", folder, "<folder>")

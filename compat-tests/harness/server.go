@@ -50,11 +50,10 @@ type Server struct {
 	// Secured is how clients connect if the flags give the client listener TLS.
 	Secured *ClientTLS
 
-	flags     []string
-	way       Way
-	process   *process.Process
-	log       *process.Log
-	admission *admission
+	flags   []string
+	way     Way
+	process *process.Process
+	log     *process.Log
 }
 
 // ClientTLS is what a client of a server with TLS needs.
@@ -118,7 +117,7 @@ func StartBy(t testing.TB, kind Kind, way Way, flags ...string) *Server {
 	dir, err := os.MkdirTemp("", "compat-"+string(kind)+"-")
 	require.NoError(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data"), flags: flags, way: way, admission: admit(t, 1)}
+	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data"), flags: flags, way: way}
 	for attempt := 1; ; attempt++ {
 		s.Client, s.Peer = freePorts(t)
 		err = s.run()
@@ -153,7 +152,7 @@ func (s *Server) Kill() { s.process.Kill() }
 // Stop ends the process with SIGTERM and waits for its end.
 func (s *Server) Stop(t testing.TB) {
 	t.Helper()
-	if !s.process.Stop(Patience(readyDeadline)) {
+	if !s.process.Stop(readyDeadline) {
 		t.Fatalf("%s does not end on SIGTERM\n%s", s.Kind, s.log.Tail(12))
 	}
 }
@@ -237,15 +236,14 @@ func (s *Server) run() error {
 
 // served waits until the process that was begun serves.
 func (s *Server) served() error {
-	limit := Patience(readyDeadline)
 	select {
 	case <-s.log.Shows(process.ReadyLine):
 		return nil
 	case <-s.process.Exited():
 		return fmt.Errorf("it ended: %v", s.process.State())
-	case <-time.After(limit):
+	case <-time.After(readyDeadline):
 		s.Kill()
-		return fmt.Errorf("no line %q in %v", process.ReadyLine, limit)
+		return fmt.Errorf("no line %q in %v", process.ReadyLine, readyDeadline)
 	}
 }
 
@@ -278,7 +276,6 @@ func (s *Server) begin() error {
 	s.log = &process.Log{}
 	var err error
 	s.process, err = process.Start(cmd, s.log)
-	s.admission.count(s.process)
 	return err
 }
 

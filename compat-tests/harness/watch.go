@@ -96,7 +96,7 @@ func (s *Stream) Take(step string) *pb.WatchResponse {
 			s.c.Fatalf("%s: the stream ended: %v", step, s.Err)
 		}
 		return answer
-	case <-time.After(Patience(Deadline)):
+	case <-time.After(Deadline):
 		s.c.Fatalf("%s: no watch answer in %v", step, Deadline)
 	}
 	return nil
@@ -134,7 +134,7 @@ func (s *Stream) Ended(step string) error {
 				return s.Err
 			}
 			s.c.Errorf("%s: an answer instead of the end: %v", step, answer)
-		case <-time.After(Patience(Deadline)):
+		case <-time.After(Deadline):
 			s.c.Fatalf("%s: the stream did not end in %v", step, Deadline)
 		}
 	}

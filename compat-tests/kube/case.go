@@ -134,7 +134,7 @@ func (c *Case) Apiserver() *Apiserver { return c.Apiservers[0] }
 
 // Context ends at the deadline of one call.
 func (c *Case) Context() context.Context {
-	ctx, cancel := context.WithTimeout(c.T.Context(), harness.Patience(Deadline))
+	ctx, cancel := context.WithTimeout(c.T.Context(), Deadline)
 	c.Cleanup(cancel)
 	return ctx
 }
@@ -142,7 +142,7 @@ func (c *Case) Context() context.Context {
 // Ask sends a request that must be answered, with whatever code.
 func (c *Case) Ask(method, path string, body any) Answer {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.T.Context(), harness.Patience(Deadline))
+	ctx, cancel := context.WithTimeout(c.T.Context(), Deadline)
 	defer cancel()
 	answer, err := c.Apiserver().Ask(ctx, method, path, body)
 	if err != nil {

@@ -58,7 +58,6 @@ func launchStore(t *testing.T, path, client, peer string) *process {
 
 func TestTheRecipeForEnvtestRunsAnApiserverOnEtched(t *testing.T) {
 	t.Parallel()
-	harness.Admit(t, 1)
 	path := followRecipe(t, "Kubernetes controllers with envtest", `echo "$TEST_ASSET_ETCD"`)
 	// envtest passes this flag only if the help lists it.
 	require.Regexp(t, `(?m)^\s*--unsafe-no-fsync\b`, string(need(exec.Command(path, "--help").CombinedOutput())))
@@ -78,7 +77,6 @@ func TestTheRecipeForEnvtestRunsAnApiserverOnEtched(t *testing.T) {
 
 func TestTheRecipeForLaunchersGivesThemEtchedUnderTheNameEtcd(t *testing.T) {
 	t.Parallel()
-	harness.Admit(t, 1)
 	path := followRecipe(t, "Launchers that look for `etcd`", "command -v etcd")
 	require.Regexp(t, `^etcd Version: 3\.\d+\.\d+\n`, string(need(exec.Command(path, "--version").Output())))
 	launchStore(t, path, harness.FreePort(t), "127.0.0.1:0").Stop(t)

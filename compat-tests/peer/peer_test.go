@@ -204,7 +204,7 @@ func (c client) putAndGet(key, value string) {
 
 func (c client) put(key, value string) {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(c.Context(), Deadline)
 	defer cancel()
 	if _, err := c.kv.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(value)}); err != nil {
 		c.Fatalf("put %s: %v", key, err)
@@ -213,7 +213,7 @@ func (c client) put(key, value string) {
 
 func (c client) get(key, value string) {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(c.Context(), Deadline)
 	defer cancel()
 	answer, err := c.kv.Range(ctx, &pb.RangeRequest{Key: []byte(key)})
 	if err != nil {
@@ -235,7 +235,7 @@ func (c client) leads() bool {
 
 func (c client) moveLeader(to uint64) {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(c.Context(), Deadline)
 	defer cancel()
 	if _, err := c.maintenance.MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: to}); err != nil {
 		c.Fatalf("move the leader: %v", err)

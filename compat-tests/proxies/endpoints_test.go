@@ -131,7 +131,7 @@ func TestAProxyLeavesAConnectionWithoutAnswers(t *testing.T) {
 		relay.Mute()
 		select {
 		case <-relay.CallerLeft:
-		case <-time.After(Patience(2 * Deadline)):
+		case <-time.After(2 * Deadline):
 			t.Error("it waits for answers")
 		}
 	})

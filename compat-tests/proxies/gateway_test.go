@@ -25,7 +25,7 @@ func connect(t *testing.T, endpoint string) *clientv3.Client {
 
 func soon(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(Deadline))
+	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
 	t.Cleanup(cancel)
 	return ctx
 }

@@ -99,7 +99,7 @@ func TestACompressedCallGoesThroughAProxy(t *testing.T) {
 	each(t, func(t *testing.T, kind Kind) {
 		proxy := before(t, Start(t, kind))
 		client, err := clientv3.New(clientv3.Config{
-			Endpoints: []string{proxy.Address}, DialTimeout: Patience(Deadline),
+			Endpoints: []string{proxy.Address}, DialTimeout: Deadline,
 			DialOptions: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.UseCompressor("gzip"))},
 		})
 		if err != nil {
@@ -265,7 +265,7 @@ func TestTheRightsOfAUserGoThroughAProxy(t *testing.T) {
 		}
 		proxy := before(t, server)
 		user, err := clientv3.New(clientv3.Config{Endpoints: []string{proxy.Address}, Username: "u", Password: "p",
-			DialTimeout: Patience(Deadline)})
+			DialTimeout: Deadline})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -325,7 +325,7 @@ func TestALoopOfProxiesIsReported(t *testing.T) {
 	one := FreePort(t)
 	two := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+one)
 	StartProxyAt(t, one, Etched, "grpc-proxy", "--endpoints="+two.Address)
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(5*time.Second))
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
 	_, err := connect(t, two.Address).Get(ctx, "k")
 	const text = "lead back to the proxy itself"

@@ -28,7 +28,7 @@ func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 			endpoints = append(endpoints, s.Client)
 		}
 		proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+strings.Join(endpoints, ","))
-		ctx, cancel := context.WithTimeout(context.Background(), Patience(time.Minute))
+		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
 		client := connect(t, proxy.Address)
 		put(t, client, "before", "v")
@@ -80,7 +80,7 @@ func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 		for _, s := range cluster.Members[1:] {
 			direct := connect(t, s.Client)
 			Within(t, 30*time.Second, "a leader of the others", func() bool {
-				one, cancel := context.WithTimeout(ctx, Patience(2*time.Second))
+				one, cancel := context.WithTimeout(ctx, 2*time.Second)
 				defer cancel()
 				_, err := direct.Put(one, "between", "v")
 				return err == nil
@@ -109,7 +109,7 @@ func TestWatchesLeaveAFrozenMemberWhileLeasesAreRenewed(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
 	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+members[0].Client+","+members[1].Client+","+members[2].Client)
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	client, direct := connect(t, proxy.Address), connect(t, members[1].Client)
 	put(t, client, "before", "v")

@@ -38,7 +38,7 @@ func open(t *testing.T, address string) *http2.Framer {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { connection.Close() })
-	_ = connection.SetDeadline(time.Now().Add(Patience(Deadline)))
+	_ = connection.SetDeadline(time.Now().Add(Deadline))
 	if _, err := io.WriteString(connection, http2.ClientPreface); err != nil {
 		t.Fatal(err)
 	}

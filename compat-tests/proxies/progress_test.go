@@ -22,7 +22,7 @@ func TestProgressIsTrueForEachWatcher(t *testing.T) {
 	proxy := before(t, server)
 	writer := connect(t, server.Client)
 	first := put(t, writer, "k0", "v")
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
 	if err != nil {

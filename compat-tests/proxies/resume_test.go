@@ -86,7 +86,7 @@ func TestAQuietWatchResumesAtItsProgressUnlessThatCanOvertakeEvents(t *testing.T
 				endpoints = append(endpoints, serve(t, server))
 			}
 			proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+strings.Join(endpoints, ","))
-			ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
 			require.NoError(t, err)
@@ -126,7 +126,7 @@ func TestAWatchFailsOverFromAnEndpointThatAutoSyncHasReplaced(t *testing.T) {
 		urls = append(urls, "http://"+serve(t, server))
 	}
 	proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints-auto-sync-interval=100ms", "--endpoints="+strings.TrimPrefix(urls[0], "http://"))
-	ctx, cancel := context.WithTimeout(t.Context(), Patience(time.Minute))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	stream, err := pb.NewWatchClient(dial(t, proxy.Address)).Watch(ctx)
 	require.NoError(t, err)
@@ -136,8 +136,8 @@ func TestAWatchFailsOverFromAnEndpointThatAutoSyncHasReplaced(t *testing.T) {
 	require.NoError(t, err)
 	members.urls.Store(urls)
 	synced := func() bool { return strings.Contains(proxy.Log(), "Resolver state updated") }
-	require.Eventually(t, synced, Patience(time.Minute), 10*time.Millisecond)
-	require.Eventually(t, first.asked.Load, Patience(time.Minute), 10*time.Millisecond, "a healthy member is asked for progress")
+	require.Eventually(t, synced, time.Minute, 10*time.Millisecond)
+	require.Eventually(t, first.asked.Load, time.Minute, 10*time.Millisecond, "a healthy member is asked for progress")
 	first.noLeader.Store(true)
 	answer, err := stream.Recv()
 	require.NoError(t, err)

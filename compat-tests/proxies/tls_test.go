@@ -36,7 +36,7 @@ func TestAProxyHasTLSOnBothSides(t *testing.T) {
 		}{{"good", good, 0}, {"no certificate", Pair{}, 0}, {"revoked", revoked, 0}, {"TLS 1.3", good, tls.VersionTLS13}} {
 			config := authority.Trusting(t, client.pair)
 			config.MinVersion = client.min
-			caller := http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: Patience(Deadline)}
+			caller := http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: Deadline}
 			for place, address := range map[string]string{"clients": proxy.Address, "metrics": metrics} {
 				answer, err := caller.Get("https://" + address + "/health")
 				if err != nil {

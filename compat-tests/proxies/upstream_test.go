@@ -218,7 +218,7 @@ func TestARenewalIsNotAnsweredByAnEarlierOne(t *testing.T) {
 	stream, err := pb.NewLeaseClient(dial(t, proxy.Address)).LeaseKeepAlive(soon(t))
 	require.NoError(t, err)
 	require.NoError(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: 1}))
-	require.Eventually(t, mock.renewed.Load, Patience(time.Minute), time.Millisecond)
+	require.Eventually(t, mock.renewed.Load, time.Minute, time.Millisecond)
 	// Both leases use the same stream to the server.
 	for _, id := range []int64{1, 17} {
 		require.NoError(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: id}))

@@ -16,7 +16,6 @@ READY = b"ready to serve client requests"
 DEADLINE_SECONDS = 20
 # For a lease whose end a test awaits. It outlasts a few slow syncs and a stall of the machine.
 LEASE_SECONDS = 6
-USUAL_LOAD, STRETCH_AT_MOST = 4, 4
 # Below the ephemeral range, and not the ports of the Go tests.
 PORTS = range(22000, 32000, 2)
 START_ATTEMPTS = 3
@@ -27,15 +26,9 @@ def binary(kind):
     return os.environ.get(kind.upper() + "_BIN") or os.path.join(TARGET, *default)
 
 
-def patience(seconds: float) -> float:
-    """Stretches a timeout that only ends a hang, as Patience in ../harness/patience.go does."""
-    load = os.getloadavg()[0] / len(os.sched_getaffinity(0))
-    return seconds * min(max(load / USUAL_LOAD, 1), STRETCH_AT_MOST)
-
-
 def eventually(what, holds, seconds=DEADLINE_SECONDS):
     """Asks until `holds()` is true; for states that no event announces. Returns its answer."""
-    end = time.monotonic() + patience(seconds)
+    end = time.monotonic() + seconds
     while True:
         answer = holds()
         if answer:
@@ -110,7 +103,7 @@ class Server:
             ready.set()
 
         threading.Thread(target=read, args=(self.process.stdout,), daemon=True).start()
-        served = ready.wait(patience(DEADLINE_SECONDS)) and self.process.poll() is None
+        served = ready.wait(DEADLINE_SECONDS) and self.process.poll() is None
         assert served, b"".join(lines[-12:]).decode(errors="replace")
 
     def kill(self):

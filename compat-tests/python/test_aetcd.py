@@ -6,7 +6,7 @@ import inspect
 import time
 
 import aetcd
-from server import DEADLINE_SECONDS, LEASE_SECONDS, patience
+from server import DEADLINE_SECONDS, LEASE_SECONDS
 
 
 def connected(body):
@@ -15,8 +15,8 @@ def connected(body):
     @functools.wraps(body)
     def run(server):
         async def main():
-            async with aetcd.Client(host=server.host, port=server.port, timeout=patience(10)) as client:
-                await asyncio.wait_for(body(server, client), patience(2 * DEADLINE_SECONDS))
+            async with aetcd.Client(host=server.host, port=server.port, timeout=10) as client:
+                await asyncio.wait_for(body(server, client), 2 * DEADLINE_SECONDS)
 
         asyncio.run(main())
 
@@ -107,7 +107,7 @@ async def test_leases(server, client):
     assert await client.get(b"leased") is None
     short = await client.lease(LEASE_SECONDS)
     put = await client.put(b"short", b"1", lease=short)
-    event = await client.watch_once(b"short", start_revision=put.header.revision + 1, timeout=patience(DEADLINE_SECONDS))
+    event = await client.watch_once(b"short", start_revision=put.header.revision + 1, timeout=DEADLINE_SECONDS)
     assert event.kind == "DELETE"
 
 
@@ -117,10 +117,10 @@ async def test_lock_excludes_other_clients(server, client):
 
     async def contend(name):
         nonlocal holders
-        async with aetcd.Client(host=server.host, port=server.port, timeout=patience(10)) as own:
+        async with aetcd.Client(host=server.host, port=server.port, timeout=10) as own:
             for _ in range(5):
                 lock = own.lock(b"lock", ttl=30)
-                assert await lock.acquire(timeout=patience(DEADLINE_SECONDS))
+                assert await lock.acquire(timeout=DEADLINE_SECONDS)
                 holders += 1
                 assert holders == 1
                 await own.get(b"anything")

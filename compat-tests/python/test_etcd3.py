@@ -10,14 +10,14 @@ import etcd3
 import grpc
 import pytest
 from etcd3 import exceptions
-from server import LEASE_SECONDS, eventually, patience
+from server import LEASE_SECONDS, eventually
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 
 
 @pytest.fixture
 def client(server):
-    with etcd3.client(host=server.host, port=server.port, timeout=patience(10)) as connected:
+    with etcd3.client(host=server.host, port=server.port, timeout=10) as connected:
         yield connected
 
 
@@ -90,7 +90,7 @@ def test_watch_callback_hears_puts_and_deletes(client):
     client.put("/w", "1")
     client.put("/other", "unheard")
     client.delete("/w")
-    first, second = (heard.get(timeout=patience(10)).events[0] for _ in range(2))
+    first, second = (heard.get(timeout=10).events[0] for _ in range(2))
     assert isinstance(first, etcd3.events.PutEvent)
     assert (first.key, first.value) == (b"/w", b"1")
     assert isinstance(second, etcd3.events.DeleteEvent)
@@ -98,7 +98,7 @@ def test_watch_callback_hears_puts_and_deletes(client):
     last = client.add_watch_callback("/w", heard.put, start_revision=2, prev_kv=True)
     events = []
     while len(events) < 2:  # history comes in one response or in several
-        events += heard.get(timeout=patience(10)).events
+        events += heard.get(timeout=10).events
     assert [type(event).__name__ for event in events] == ["PutEvent", "DeleteEvent"]
     assert events[1].prev_value == b"1"
     client.cancel_watch(last)
@@ -138,7 +138,7 @@ def test_lock_excludes_other_processes(server, client, tmp_path):
     count, rounds = 4, 5
     contenders = [worker("contend", server.port, rounds, tmp_path / "guard") for _ in range(count)]
     for contender in contenders:
-        _, errors = contender.communicate(timeout=patience(60))
+        _, errors = contender.communicate(timeout=60)
         assert contender.returncode == 0, errors.decode()
     assert client.get("/count")[0] == str(count * rounds).encode()
 
@@ -180,7 +180,7 @@ def test_no_update_of_sixteen_counting_threads_is_lost(server, client):
 
     def count_up():
         try:
-            with etcd3.client(host=server.host, port=server.port, timeout=patience(10)) as own:
+            with etcd3.client(host=server.host, port=server.port, timeout=10) as own:
                 for _ in range(rounds):
                     while True:
                         value, _ = own.get("/counter")
@@ -208,7 +208,7 @@ def test_clients_go_on_after_the_server_was_killed_and_restarted(server, client)
     heard = queue.Queue()
     client.add_watch_callback("/w", heard.put)
     server.kill()
-    assert isinstance(heard.get(timeout=patience(10)), (grpc.RpcError, exceptions.Etcd3Exception))
+    assert isinstance(heard.get(timeout=10), (grpc.RpcError, exceptions.Etcd3Exception))
     with pytest.raises(exceptions.Etcd3Exception):
         client.put("/meanwhile", "1")
     server.start()

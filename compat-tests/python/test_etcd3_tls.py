@@ -13,7 +13,7 @@ import grpc
 import pytest
 import trustme
 from etcd3 import etcdrpc, exceptions
-from server import KINDS, Server, patience
+from server import KINDS, Server
 
 # Hashing passwords is fast then.
 CHEAP = ("--bcrypt-cost", "4")
@@ -62,7 +62,7 @@ def start(request):
 
 
 def connect(server, files, **options):
-    return etcd3.client(host=server.host, port=server.port, ca_cert=files.ca, timeout=patience(10), **options)
+    return etcd3.client(host=server.host, port=server.port, ca_cert=files.ca, timeout=10, **options)
 
 
 def with_certificate(server, files, name):
@@ -98,7 +98,7 @@ def test_everything_goes_over_tls(start, files):
         heard = queue.Queue()
         watch = client.add_watch_callback("/w", heard.put)
         client.put("/w", "1")
-        assert heard.get(timeout=patience(10)).events[0].value == b"1"
+        assert heard.get(timeout=10).events[0].value == b"1"
         client.cancel_watch(watch)
         lease = client.lease(60)
         client.put("/leased", "1", lease=lease)
@@ -146,7 +146,7 @@ def test_users_do_what_their_roles_allow(start, files):
         heard = queue.Queue()
         alice.add_watch_prefix_callback("/a/", heard.put)
         alice.put("/a/1", "two")
-        assert heard.get(timeout=patience(10)).events[0].value == b"two"
+        assert heard.get(timeout=10).events[0].value == b"two"
 
 
 def test_a_wrong_password_gives_no_client(start, files):

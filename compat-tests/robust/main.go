@@ -37,7 +37,6 @@ import (
 	"etched.local/compat-tests/disks"
 	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/robust/promises"
-	"etched.local/compat-tests/slots"
 )
 
 type settings struct {
@@ -171,9 +170,6 @@ func (s *settings) round(seed int64, all *totals) {
 			fmt.Printf("SKIP seed %d: [needs root]\n", seed)
 		}
 		return
-	}
-	if !harness.HasOwnNetwork() {
-		defer slots.Acquire(len(p.Kinds)).Release()
 	}
 	if p.ownNetwork() && !harness.HasOwnNetwork() {
 		s.roundInOwnNetwork(seed, all)

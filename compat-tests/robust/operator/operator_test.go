@@ -154,7 +154,6 @@ func TestAnOperatorFaresNoWorseThanWithEtcd(t *testing.T) {
 		}
 		t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) {
 			t.Parallel()
-			harness.Admit(t, 9)
 			logs, err := filepath.Abs(fmt.Sprint("../../../target/robust/operator-", seed))
 			require.NoError(t, err)
 			require.NoError(t, os.RemoveAll(logs))
