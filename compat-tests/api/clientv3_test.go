@@ -21,7 +21,7 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 	"go.uber.org/zap"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 func openClient(c *Case) *clientv3.Client {

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // jsonStream is a streaming answer that is read line by line.

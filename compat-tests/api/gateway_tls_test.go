@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // secure is a client of the JSON gateway over TLS.
@@ -149,7 +149,7 @@ func TestGatewayServesANodeClient(t *testing.T) {
 	flags := append(files.serverPair(ca.sign("server", p256())), bothOnOne)
 	trusted := files.write("root.pem", ca.pem())
 	OnBoth(t, func(c *Case) {
-		script := filepath.Join("..", "node", "gateway.mjs")
+		script := filepath.Join("..", "support", "node", "gateway.mjs")
 		text, err := exec.CommandContext(c.Context(), node, script, "https://"+c.Server.Client, trusted).CombinedOutput()
 		if err != nil {
 			c.Fatalf("%v\n%s", err, text)

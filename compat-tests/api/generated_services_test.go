@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/protobuf/encoding/protowire"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // tonic has its own decoder, error texts and limit of 4 MiB. A client must notice none of them.

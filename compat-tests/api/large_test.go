@@ -13,7 +13,7 @@ import (
 	grpcgzip "google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/protobuf/proto"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 const largeKeys = 400

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"etched.local/compat-tests/collector"
-	. "etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/collector"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // stages are spans that etcd does not have: where the time of a proposal went.

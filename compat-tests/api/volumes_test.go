@@ -12,7 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // overwrite puts so many megabytes into one key, in values of 100 kB, and compacts what is old. It says how far it came.

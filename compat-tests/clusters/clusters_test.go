@@ -18,7 +18,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc/codes"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 var mixtures = [][]Kind{

@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	. "etched.local/compat-tests/harness"
 	"etched.local/compat-tests/robust/promises"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // lockClients are the clients of locks, elections and leases that `robust` has, without those in Python.

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // What raft says of an election; members are told apart by their ids.

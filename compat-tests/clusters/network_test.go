@@ -20,8 +20,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/net/dns/dnsmessage"
 
-	. "etched.local/compat-tests/harness"
-	"etched.local/compat-tests/process"
+	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // withPeerTLS are the flags for a peer certificate and a file of CAs, which may be none.

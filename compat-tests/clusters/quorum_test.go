@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // Several times what a server gives a request.

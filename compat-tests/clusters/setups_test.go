@@ -15,7 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // standby is the log line of a member that stays alive, but does not serve.

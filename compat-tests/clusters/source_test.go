@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // sources are the addresses that have open connections to this one, as the kernel lists them.

@@ -17,7 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 type statusFinding struct{ ID, Member, Peer, Evidence, Advice, Command string }

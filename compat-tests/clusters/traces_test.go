@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
 
-	"etched.local/compat-tests/collector"
-	. "etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/collector"
+	. "etched.local/compat-tests/support/harness"
 )
 
 func TestTracedRequestsSayHowLongTheOtherMembersTook(t *testing.T) {

@@ -16,7 +16,7 @@ import (
 	"sync"
 	"testing"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // tool finds a program of the machine.

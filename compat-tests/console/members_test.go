@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 func TestTheMembersOfTheConsoleHaveTheFieldsOfAllReleases(t *testing.T) {

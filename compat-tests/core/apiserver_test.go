@@ -6,8 +6,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/kube"
+	"etched.local/compat-tests/support/harness"
 )
 
 func TestAnApiserverCreatesListsWatchesAndDeletesObjects(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	. "etched.local/compat-tests/ctl"
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 var formats = []string{"simple", "json", "fields", "protobuf", "table"}

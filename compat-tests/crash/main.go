@@ -18,7 +18,7 @@ import (
 	"regexp"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 type settings struct {

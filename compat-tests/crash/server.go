@@ -14,7 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"etched.local/compat-tests/process"
+	"etched.local/compat-tests/support/process"
 )
 
 const (

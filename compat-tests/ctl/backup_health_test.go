@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // A backup may fail, but it must never report health while a restore would give less, older or other data.

@@ -16,7 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // backupHistory is a cluster, its backup, and the faults that happen to both. After each fault, either `status` fails or the

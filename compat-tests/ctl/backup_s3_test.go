@@ -19,7 +19,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // lockedBucket is as much of S3 as a backup needs, with Object Lock: it wants checksums, and removes nothing.

@@ -20,7 +20,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // commandTimeout ends an etcdctl that waits for who does not answer.

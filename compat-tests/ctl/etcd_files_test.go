@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // withFreePages fills a server so that it has history, a compaction, a lease and free pages.

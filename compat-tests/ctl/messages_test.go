@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 func TestACheckOfEtchedsOwnDirectorySaysThatItIsOne(t *testing.T) {

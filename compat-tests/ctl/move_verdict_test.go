@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 func TestTheRehearsalAndTheCheckAdviseOnlyAStartThatWorks(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // Scripts and dashboards depend on the names of commands, flags, feature gates, metrics and JSON fields. Each file in

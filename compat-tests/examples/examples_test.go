@@ -14,7 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // forClusters are examples that change the members: with one member etcd loses its quorum by the first.
@@ -28,7 +28,7 @@ var program = sync.OnceValues(func() (string, error) {
 	}
 	// Where nothing has asked for it yet, it is fetched.
 	download := exec.Command("go", "mod", "download", "-json", "go.etcd.io/etcd/tests/v3")
-	download.Dir = "../common"
+	download.Dir = "../long/common"
 	told, err := download.Output()
 	if err != nil {
 		return "", fmt.Errorf("the module of etcd's tests: %w: %s", err, told)

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // Deadline is how long a body waits for one answer or event: beside others on a busy machine.

@@ -18,7 +18,7 @@ import (
 	"strings"
 	"testing"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // Options are what sets one cluster apart from others.

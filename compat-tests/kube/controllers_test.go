@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 	"go.etcd.io/etcd/client/v3"
 )
 

@@ -14,7 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // followRecipe runs the first commands below a heading of TESTING.md in a shell whose PATH has etched and real etcd.

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 var readsFor = flag.Duration("reads-for", 20*time.Second, "the length of each phase with independent readers")

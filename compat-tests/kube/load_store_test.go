@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"

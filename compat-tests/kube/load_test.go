@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )

@@ -10,7 +10,7 @@ import (
 
 	"go.etcd.io/etcd/client/v3"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // moving is a case whose store moves, and which says when (`-v` prints it).

@@ -3,7 +3,7 @@ package kube
 import (
 	"testing"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // keys are the certificates and keys of one cluster. It has two authorities, as a cluster that kubeadm made.

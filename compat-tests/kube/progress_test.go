@@ -3,7 +3,7 @@ package kube
 import (
 	"testing"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 	"github.com/stretchr/testify/require"
 )
 

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"testing"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // SharedCluster is a cluster of each kind that several tests use side by side. The first test that

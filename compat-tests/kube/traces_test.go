@@ -7,8 +7,8 @@ import (
 	"slices"
 	"testing"
 
-	"etched.local/compat-tests/collector"
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/collector"
+	"etched.local/compat-tests/support/harness"
 )
 
 const tracing = `apiVersion: apiserver.config.k8s.io/v1

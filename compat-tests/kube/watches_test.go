@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // change is one write and what a watch must say of it.

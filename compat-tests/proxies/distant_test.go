@@ -13,8 +13,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	. "etched.local/compat-tests/harness"
-	"etched.local/compat-tests/relay"
+	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/relay"
 )
 
 // heldConn counts what a client sends. The client receives nothing while `hold` is locked.

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc"
 	_ "google.golang.org/grpc/encoding/gzip" // for the client
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 // before starts a gRPC proxy before a server.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 func sorted(lines []string) string {

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	. "etched.local/compat-tests/harness"
-	"etched.local/compat-tests/process"
+	. "etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
 )
 
 // Proxy is a running proxy.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	. "etched.local/compat-tests/harness"
+	. "etched.local/compat-tests/support/harness"
 )
 
 func TestAProxyHasTLSOnBothSides(t *testing.T) {

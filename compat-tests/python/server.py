@@ -1,4 +1,4 @@
-"""Starts and kills the servers that the tests run on, as compat-tests/harness does for Go."""
+"""Starts and kills the servers that the tests run on, as compat-tests/support/harness does for Go."""
 
 import os
 import shutil

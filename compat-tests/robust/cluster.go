@@ -13,9 +13,9 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"etched.local/compat-tests/harness"
-	"etched.local/compat-tests/relay"
 	"etched.local/compat-tests/robust/promises"
+	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/relay"
 )
 
 // cluster is the members of one round, behind proxies.

@@ -14,7 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"etched.local/compat-tests/disks"
+	"etched.local/compat-tests/support/disks"
 )
 
 // disk is what a member's data lies on, in rounds whose plan has a fault for it: a small file system of its own, behind

@@ -9,7 +9,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"etched.local/compat-tests/relay"
+	"etched.local/compat-tests/support/relay"
 )
 
 // fault disturbs a cluster; whatever it leaves behind, heal takes back.

@@ -34,9 +34,9 @@ import (
 	"sync"
 	"time"
 
-	"etched.local/compat-tests/disks"
-	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/robust/promises"
+	"etched.local/compat-tests/support/disks"
+	"etched.local/compat-tests/support/harness"
 )
 
 type settings struct {

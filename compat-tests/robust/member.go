@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
-	"etched.local/compat-tests/process"
-	"etched.local/compat-tests/relay"
+	"etched.local/compat-tests/support/process"
+	"etched.local/compat-tests/support/relay"
 )
 
 // member is one server of a cluster, started as often as faults want.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"etched.local/compat-tests/relay"
+	"etched.local/compat-tests/support/relay"
 )
 
 // manner is how bytes are kept from arriving.

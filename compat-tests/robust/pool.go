@@ -13,7 +13,7 @@ import (
 	"slices"
 	"time"
 
-	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/support/harness"
 )
 
 // withPool is the name of such rounds for -only.

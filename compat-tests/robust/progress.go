@@ -21,8 +21,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"etched.local/compat-tests/disks"
-	"etched.local/compat-tests/relay"
+	"etched.local/compat-tests/support/disks"
+	"etched.local/compat-tests/support/relay"
 )
 
 // progress is the name of such rounds for -only.

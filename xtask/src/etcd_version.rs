@@ -18,7 +18,7 @@ const MARKS: [&str; 6] = [
     "# Compatibility with etcd ",
     "# Where etched may differ from etcd ",
 ];
-const MODULES: [&str; 3] = ["compat-tests", "compat-tests/common", "compat-tests/descriptors"];
+const MODULES: [&str; 3] = ["compat-tests", "compat-tests/long/common", "compat-tests/descriptors"];
 /// The modules of the load generator and of the suites. They are not available for each release.
 const TOOLS: [&str; 2] = ["go.etcd.io/etcd/v3 ", "go.etcd.io/etcd/tests/v3 "];
 
@@ -108,7 +108,7 @@ mod tests {
         let module = "\tgo.etcd.io/etcd/api/v3 v3.7.1 // indirect\n\tgo.etcd.io/etcd/v3 v3.7.1\n\tgo.uber.org/zap v1.27.1\n";
         let expected = module.replacen("v3.7.1", "v3.7.9", 1);
         assert_eq!(rewritten("compat-tests/go.mod", module), expected);
-        assert_eq!(rewritten("compat-tests/older/v3.5/go.mod", module), module);
+        assert_eq!(rewritten("compat-tests/support/older/v3.5/go.mod", module), module);
         assert_eq!(
             rewritten("docs/a.md", "-t example.com/etcd:3.7.1 ."),
             "-t example.com/etcd:3.7.9 ."

@@ -1,4 +1,4 @@
-//! `cargo xtask bench calls`: runs `compat-tests/calls`, which has the table of calls and prints the result.
+//! `cargo xtask bench calls`: runs `compat-tests/bench/calls`, which has the table of calls and prints the result.
 
 use std::path::absolute;
 
@@ -16,7 +16,7 @@ pub(super) fn filter(arguments: &[String]) -> Result<&str, String> {
 
 pub(super) fn run(programs: &Programs, filter: &str) -> Result<(), String> {
     let arguments = ["test", "-tags=load", "-timeout=1h"];
-    let mut test = tools::command("compat-tests/calls", "go", &arguments);
+    let mut test = tools::command("compat-tests/bench/calls", "go", &arguments);
     let [etched, etcd] = &programs.servers;
     let paths =
         [("ETCHED_BIN", etched), ("ETCD_BIN", etcd), ("BENCHMARK_BIN", &programs.benchmark)];

@@ -1,4 +1,4 @@
-//! Our own load generator, `compat-tests/load`: how it is called and what it tells.
+//! Our own load generator, `compat-tests/bench/load`: how it is called and what it tells.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `cargo xtask bench cloud` and `bench largest`: run `compat-tests/machines`, which checks the flags and prints a table.
+//! `cargo xtask bench cloud` and `bench largest`: run `compat-tests/bench/machines`, which checks the flags and prints a table.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ pub(super) const BENCHMARKS: [&str; 2] = ["cloud", "largest"];
 
 pub(super) fn run(programs: &Programs, benchmark: &str, flags: &[String]) -> Result<(), String> {
     let program = programs.load.with_file_name("machines");
-    tools::run(tools::go_build("./machines", &program))?;
+    tools::run(tools::go_build("./bench/machines", &program))?;
     let ([etched, etcd], mut command) = (&programs.servers, Command::new(program));
     command.arg(benchmark).arg("--directory").arg(tools::target());
     command.arg("--etched").arg(etched).arg("--etcd").arg(etcd);

@@ -274,7 +274,7 @@ fn build() -> Result<Programs, String> {
         (&benchmark, "go.etcd.io/etcd/v3/tools/benchmark"),
         (&client, "go.etcd.io/etcd/etcdctl/v3"),
         (&tool, "go.etcd.io/etcd/etcdutl/v3"),
-        (&load, "./load"),
+        (&load, "./bench/load"),
     ];
     for (to, package) in programs {
         tools::run(tools::go_build(package, to))?;

@@ -51,7 +51,7 @@ impl Tests {
 
 /// The tests of a file, with all that belongs to them. What they name in other files does not: it serves many.
 fn tests_of(file: &TextFile, items: &[Item<'_>]) -> Vec<(String, String)> {
-    if file.path == "compat-tests/common/cases.txt" {
+    if file.path == "compat-tests/long/common/cases.txt" {
         let passed = file.text.lines().filter_map(|line| line.strip_prefix("pass "));
         let cases = passed.map(|case| case.split('/').next().unwrap_or_default());
         return cases.map(|case| (format!("{SUITE}{case}"), String::new())).collect();
@@ -208,7 +208,7 @@ mod tests {
         let python = "def test_a(server):\nasync def test_b(server):\ndef helper():\n";
         assert_eq!(names("compat-tests/python/test_a.py", python), ["test_a", "test_b"]);
         let suite = "pass TestA/JWT\nskip TestB\n";
-        assert_eq!(names("compat-tests/common/cases.txt", suite), ["common/TestA"]);
+        assert_eq!(names("compat-tests/long/common/cases.txt", suite), ["common/TestA"]);
     }
 
     #[test]

@@ -245,7 +245,7 @@ fn compat() -> Vec<Command> {
         parts(&["api", "ctl", "peer", "examples", "aetcd"]),
         parts(&["--timed=skip", "clusters", "proxies"]),
         go_test("compat-tests/descriptors", &["./..."]),
-        go_test("compat-tests", &["./disks", "./relay", "./load"]),
+        go_test("compat-tests", &["./support/disks", "./support/relay", "./bench/load"]),
     ]
 }
 
@@ -256,7 +256,7 @@ fn timed() -> Vec<Command> {
 
 fn common(arguments: &[&str]) -> Vec<Command> {
     let suite =
-        tools::command("compat-tests", "python3", &[&["common/run.py"], arguments].concat());
+        tools::command("compat-tests", "python3", &[&["long/common/run.py"], arguments].concat());
     in_namespaces("etcd's suite", vec![suite])
 }
 
@@ -315,7 +315,7 @@ fn dist() -> Vec<Command> {
 }
 
 fn kube_suites() -> Vec<Command> {
-    let suites = tools::command("compat-tests", "python3", &["suites/run.py"]);
+    let suites = tools::command("compat-tests", "python3", &["long/kube-suites/run.py"]);
     in_namespaces("Kubernetes' suites", vec![suites])
 }
 

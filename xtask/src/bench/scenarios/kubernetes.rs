@@ -1,5 +1,5 @@
 //! Writes as those of Kubernetes, at three fixed rates and at full rate, to three members with mutual TLS.
-//! `compat-tests/load` has the shape of the load, in `kubernetes.go`. Figures are of all members together, unless they name
+//! `compat-tests/bench/load` has the shape of the load, in `kubernetes.go`. Figures are of all members together, unless they name
 //! the leader.
 
 use std::process::Command;

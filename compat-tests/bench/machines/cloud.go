@@ -1,0 +1,61 @@
+// The benchmark of a throttled disk.
+
+package main
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"etched.local/compat-tests/support/disks"
+)
+
+// cloudBytes is the size of all pods at scale 1. Half of them are written twice.
+const cloudBytes = 1e9
+
+func cloud(r *run) (err error) {
+	w := workload{bytesMin: 3000, bytesMax: 9000, pageKeys: 10_000, updateRate: 200, smallRate: 200}.withBytes(r.scale * cloudBytes)
+	m, err := r.newMember("single")
+	if err != nil {
+		return err
+	}
+	limits, err := newThrottle(r.directory)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, m.remove(), limits.remove()) }()
+	fill := func() error { return errors.Join(m.fill(w, w.pods), m.fill(w, w.pods/2)) }
+	if err := steps(m.start, m.timed("fill", fill), r.wait(r.period/4), m.recordFileSize, m.reboot); err != nil {
+		return err
+	}
+	m.throttle = limits
+	firstList := m.underLoad(w, "first list", func() error {
+		return m.withMappedCache(func() error { return m.list(w) })
+	})
+	return steps(
+		m.timed("cold start and first list", func() error { return steps(m.timed("cold start", m.start), firstList) }),
+		m.underLoad(w, "before a compaction", r.wait(r.period/4)),
+		m.underLoad(w, "compaction", m.compact),
+		m.underLoad(w, "after the compaction", r.wait(r.period)),
+		m.underLoad(w, "snapshot", m.snapshot),
+		m.underLoad(w, "defragmentation", m.defragment),
+		r.optional("updates after a cold start", m.reboot, m.start, m.throughput(w, "updates after a cold start")),
+		r.optional("updates with syncs", func() error { return slowSyncs(m, w) }),
+	)
+}
+
+// slowSyncs restarts the member on a disk whose only limit is the time of a sync.
+func slowSyncs(m *member, w workload) error {
+	m.kill()
+	m.throttle, m.syncs = nil, disks.New()
+	if err := steps(m.start, func() error { return m.list(w) }); err != nil {
+		return err
+	}
+	for _, delay := range []time.Duration{10 * time.Millisecond, 100 * time.Millisecond} {
+		m.syncs.Set(disks.Syncs{Delay: delay})
+		if err := m.throughput(w, fmt.Sprint("updates with syncs of ", delay))(); err != nil {
+			return err
+		}
+	}
+	return nil
+}

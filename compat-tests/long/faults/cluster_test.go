@@ -1,0 +1,214 @@
+package faults
+
+// Three members with default timeouts and peer certificates. Each has a host and a volume of its own.
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/support/disks"
+	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
+)
+
+// stepDeadline bounds each step that must succeed, also on a busy machine.
+const stepDeadline = 90 * time.Second
+
+type member struct {
+	*host
+	name                           string
+	id                             uint64
+	clientURL, metricsURL, peerURL string
+	volume, dataDir                string
+	// command is the program with its flags, except those of the certificate.
+	command     []string
+	certificate harness.Pair
+	// disk is nil unless the row delays syncs.
+	disk    *disks.Disk
+	process *process.Process
+	// stopped is when the last graceful stop has ended.
+	stopped time.Time
+	// log has the output of all starts.
+	log process.Log
+	// admin is the test's own client of this member.
+	admin *clientv3.Client
+}
+
+type cluster struct {
+	t         *testing.T
+	row       row
+	variant   variant
+	together  *barrier
+	authority *harness.Authority
+	// members are the target, and then the others.
+	members []*member
+	// target has the fault, and the clients with one endpoint. If it is a follower, the first of the others leads.
+	target     *member
+	others     []*member
+	faultBegan time.Time
+	// endStarving is set while the target is starved.
+	endStarving func()
+}
+
+func startCluster(t *testing.T, r row, v variant, together *barrier) *cluster {
+	c := &cluster{t: t, row: r, variant: v, together: together, authority: newAuthority(t)}
+	var initial []string
+	for _, name := range []string{"m1", "m2", "m3"} {
+		m := c.newMember(name)
+		c.members, initial = append(c.members, m), append(initial, name+"="+m.peerURL)
+	}
+	for _, m := range c.members {
+		m.command = slices.Concat([]string{v.program(), "--name", m.name, "--data-dir", m.dataDir,
+			"--listen-client-urls", m.clientURL, "--advertise-client-urls", m.clientURL, "--listen-metrics-urls", m.metricsURL,
+			"--listen-peer-urls", m.peerURL, "--initial-advertise-peer-urls", m.peerURL,
+			"--initial-cluster", strings.Join(initial, ","),
+			"--peer-client-cert-auth", "--peer-trusted-ca-file", c.authority.File}, v.flags, r.flags)
+		m.start()
+	}
+	c.waitUntilAllServe()
+	return c
+}
+
+func (c *cluster) newMember(name string) *member {
+	m := &member{host: newHost(c.t), name: name, volume: c.t.TempDir()}
+	m.clientURL, m.metricsURL = "http://"+m.endpoint(), "http://"+m.address("clients")+":2381"
+	m.peerURL, m.dataDir = "https://"+m.address("peers")+":2380", filepath.Join(m.volume, "data")
+	m.certify(c.authority)
+	if c.row.delaysSyncs {
+		m.disk = disks.New()
+	}
+	require.NoError(c.t, syscall.Mount("tmpfs", m.volume, "tmpfs", 0, volumeSize))
+	c.t.Cleanup(func() {
+		m.process.Kill()
+		require.NoError(c.t, syscall.Unmount(m.volume, syscall.MNT_DETACH))
+		c.save(name+".log", m.log.String())
+	})
+	m.admin = connect(c.t, m.endpoint())
+	return m
+}
+
+// Only the used part of a volume takes memory.
+const volumeSize = "size=16g"
+
+func (m *member) endpoint() string { return m.address("clients") + ":2379" }
+
+// certify gives the member a peer certificate for its next start.
+func (m *member) certify(by *harness.Authority) {
+	m.certificate = by.SignChanged(m.t, func(template *x509.Certificate) {
+		template.IPAddresses = []net.IP{net.ParseIP(m.address("peers"))}
+	})
+}
+
+// start does not wait until the member serves. It leaves a running member alone.
+func (m *member) start() {
+	if m.process.Alive() {
+		return
+	}
+	command := append(m.inside(m.command...), "--peer-cert-file", m.certificate.CertFile, "--peer-key-file", m.certificate.KeyFile)
+	start := (*exec.Cmd).Start
+	if m.disk != nil {
+		start = m.disk.Start
+	}
+	var err error
+	m.process, err = process.StartBy(start, inOwnSession(command...), &m.log)
+	require.NoError(m.t, err)
+}
+
+func (m *member) stop() {
+	require.True(m.t, m.process.Stop(stepDeadline), "%s does not exit on SIGTERM", m.name)
+	m.stopped = time.Now()
+}
+
+func (c *cluster) endpoints() (all []string) {
+	for _, m := range c.members {
+		all = append(all, m.endpoint())
+	}
+	return all
+}
+
+// retry repeats a call until it succeeds, or the deadline of a step has passed.
+func retry(ctx context.Context, call func(ctx context.Context) error) error {
+	step, cancel := context.WithTimeout(ctx, stepDeadline)
+	defer cancel()
+	for timeout := time.Second; ; timeout *= 2 {
+		attempt, cancel := context.WithTimeout(step, timeout)
+		err := call(attempt)
+		cancel()
+		if err == nil || !pause(step, 100*time.Millisecond) {
+			return err
+		}
+	}
+}
+
+func (c *cluster) must(what string, call func(ctx context.Context) error) {
+	c.t.Helper()
+	require.NoError(c.t, retry(c.t.Context(), call), what)
+}
+
+func (c *cluster) waitUntilAllServe() {
+	for _, m := range c.members {
+		c.must(m.name+" serves", func(ctx context.Context) error {
+			require.True(c.t, m.process.Alive(), "%s has exited:\n%s", m.name, m.log.Tail(5))
+			response, err := m.admin.Get(ctx, pulseKey)
+			if err == nil {
+				m.id = response.Header.MemberId
+			}
+			return err
+		})
+	}
+}
+
+func (c *cluster) leader() (at int) {
+	c.must("a member leads", func(ctx context.Context) error {
+		status, err := c.members[0].admin.Status(ctx, c.members[0].endpoint())
+		if err != nil {
+			return err
+		}
+		if at = slices.IndexFunc(c.members, func(m *member) bool { return m.id == status.Leader }); at < 0 {
+			return fmt.Errorf("the leader is %x", status.Leader)
+		}
+		return nil
+	})
+	return at
+}
+
+func (c *cluster) chooseTarget(isLeader bool) {
+	from, to := c.leader(), 1
+	if isLeader {
+		to = 0
+	}
+	c.members[from], c.members[to] = c.members[to], c.members[from]
+	c.target, c.others = c.members[0], c.members[1:]
+}
+
+// waitUntil returns when the fault is so old, and the other variants have come as far.
+func (c *cluster) waitUntil(age time.Duration) {
+	time.Sleep(time.Until(c.faultBegan.Add(age)))
+	c.together.wait()
+}
+
+// violation reports a broken promise. Those of etcd and of an earlier release fail no test.
+func (c *cluster) violation(format string, values ...any) {
+	c.t.Helper()
+	if c.variant.kind == harness.Etcd || c.variant.name == earlierRelease.name {
+		c.t.Logf(format, values...)
+	} else {
+		c.t.Errorf(format, values...)
+	}
+}
+
+func (c *cluster) save(name, text string) {
+	save(c.t, filepath.Join(c.row.name, c.variant.name, name), text)
+}

@@ -1,0 +1,118 @@
+package faults
+
+// Python's etcd3 runs in a child process. All times are measured here.
+
+import (
+	"context"
+	_ "embed"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/support/process"
+)
+
+//go:embed etcd3_client.py
+var pythonSource string
+
+type pythonClient struct {
+	mu       sync.Mutex
+	commands *json.Encoder
+	// receivers has the function that takes the responses to each command, by its id.
+	receivers []func(pythonResponse)
+}
+
+type pythonResponse struct {
+	ID             int
+	Value, Version int64
+	Done           bool
+	Error          string
+}
+
+func startPython(t *testing.T, endpoint string) *pythonClient {
+	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, endpoint, fmt.Sprint(callDeadline.Seconds()))
+	var log process.Log
+	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	in, err := cmd.StdinPipe()
+	require.NoError(t, err)
+	out, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, cmd.Start())
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		require.EqualError(t, cmd.Wait(), "signal: killed", "Python has exited by itself:\n%s", log.Tail(10))
+	})
+	c := &pythonClient{commands: json.NewEncoder(in)}
+	go func() {
+		for responses := json.NewDecoder(out); ; {
+			var response pythonResponse
+			if responses.Decode(&response) != nil {
+				return
+			}
+			c.mu.Lock()
+			receive := c.receivers[response.ID]
+			c.mu.Unlock()
+			receive(response)
+		}
+	}()
+	return c
+}
+
+func (c *pythonClient) call(ctx context.Context, command object, each func(event)) (int64, error) {
+	responses := make(chan pythonResponse)
+	c.mu.Lock()
+	command["id"] = len(c.receivers)
+	c.receivers = append(c.receivers, func(response pythonResponse) {
+		select {
+		case responses <- response:
+		case <-ctx.Done():
+		}
+	})
+	err := c.commands.Encode(command)
+	c.mu.Unlock()
+	for err == nil {
+		select {
+		case response := <-responses:
+			if response.Error != "" {
+				return 0, errors.New(response.Error)
+			}
+			if response.Done {
+				return response.Value, nil
+			}
+			each(event{response.Value, response.Version})
+		case <-ctx.Done():
+			c.mu.Lock()
+			err = errors.Join(ctx.Err(), c.commands.Encode(object{"id": command["id"], "do": "cancel"}))
+			c.mu.Unlock()
+		}
+	}
+	return 0, err
+}
+
+func (c *pythonClient) put(ctx context.Context, key string) error {
+	_, err := c.call(ctx, object{"do": "put", "key": key}, nil)
+	return err
+}
+
+func (c *pythonClient) get(ctx context.Context, key string, serializable bool) (int64, error) {
+	return c.call(ctx, object{"do": "get", "key": key, "serializable": serializable}, nil)
+}
+
+func (c *pythonClient) watch(ctx context.Context, key string, from int64, each func(event)) error {
+	_, err := c.call(ctx, object{"do": "watch", "key": key, "from": from}, each)
+	return err
+}
+
+func (c *pythonClient) lock(ctx context.Context, name string) (int64, error) {
+	return c.call(ctx, object{"do": "lock", "name": name, "ttl": leaseTTL}, nil)
+}
+
+func (c *pythonClient) renew(ctx context.Context, lease int64) (int64, error) {
+	return c.call(ctx, object{"do": "renew", "lease": lease}, nil)
+}

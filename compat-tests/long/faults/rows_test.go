@@ -1,0 +1,282 @@
+package faults
+
+// The faults.
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/support/disks"
+	"etched.local/compat-tests/support/harness"
+)
+
+// row is a fault at the target of a cluster.
+type row struct {
+	name     string
+	atLeader bool
+	// flags are for all members.
+	flags       []string
+	delaysSyncs bool
+	// isBeyondHelp is whether no server could hide the fault: the member runs no code, or there is no quorum. Such a row is
+	// only compared with etcd.
+	isBeyondHelp bool
+	// prepare runs before the clients start, and may be nil.
+	prepare      func(c *cluster)
+	inject, heal func(c *cluster)
+	// confirm fails if the fault was not the intended one, and may be nil.
+	confirm func(c *cluster)
+}
+
+func rows() (all []row) {
+	for _, fault := range slices.Concat(processFaults(), networkFaults(), diskFaults(), returnFaults()) {
+		follower, leader := fault, fault
+		follower.name, leader.name, leader.atLeader = "follower-"+fault.name, "leader-"+fault.name, true
+		all = append(all, follower, leader)
+	}
+	return append(all,
+		row{name: "no-quorum", atLeader: true, isBeyondHelp: true, inject: func(c *cluster) { kill(c.others...) }, heal: startAll},
+		row{name: "all-start-apart", atLeader: true, isBeyondHelp: true, inject: startApart, heal: nothing})
+}
+
+func processFaults() []row {
+	signal := func(s syscall.Signal) func(*cluster) { return func(c *cluster) { c.target.process.Signal(s) } }
+	return []row{
+		{name: "stopped", inject: func(c *cluster) { c.target.stop() }, heal: startAfterMaintenance},
+		{name: "restarted", inject: func(c *cluster) { c.target.stop(); c.target.start() }, heal: nothing},
+		{name: "killed", inject: func(c *cluster) { kill(c.target) }, heal: startAll},
+		{name: "frozen", isBeyondHelp: true, inject: signal(syscall.SIGSTOP), heal: signal(syscall.SIGCONT)},
+		{name: "starved", inject: starve, heal: func(c *cluster) { c.endStarving() }},
+	}
+}
+
+// What happens to packets, in the language of nftables.
+const (
+	pass, drop = "accept", "drop"
+	refuse     = "ip protocol tcp tcp flags & rst == 0 reject with tcp reset"
+	// Bare acknowledgements pass, or TCP would stop in the other direction too.
+	dropData = "ip length > 80 drop"
+	dropSome = "numgen random mod 100 < 10 drop"
+)
+
+func networkFaults() []row {
+	links := func(in, out string) func(*cluster) { return func(c *cluster) { c.filterLinks(in, out) } }
+	fromOne := func(c *cluster) {
+		c.target.filter(from(c.others[0]) + drop)
+		c.others[0].filter(from(c.target) + drop)
+	}
+	return []row{
+		{name: "cut-off", inject: links(drop, drop), heal: reconnect},
+		{name: "cut-from-one", inject: fromOne, heal: reconnect},
+		{name: "cannot-receive", inject: links(dropData, pass), heal: reconnect},
+		{name: "cannot-send", inject: links(pass, dropData), heal: reconnect},
+		{name: "packet-loss", inject: links(dropSome, dropSome), heal: reconnect},
+	}
+}
+
+func diskFaults() []row {
+	syncs := func(how disks.Syncs) func(*cluster) { return func(c *cluster) { c.target.disk.Set(how) } }
+	return []row{
+		{name: "slow-disk", delaysSyncs: true, inject: syncs(disks.Syncs{Delay: 300 * time.Millisecond}), heal: syncs(disks.Syncs{})},
+		{name: "hanging-disk", delaysSyncs: true, inject: syncs(disks.Syncs{Hung: true}), heal: syncs(disks.Syncs{})},
+		{name: "full-disk", inject: fillVolume, heal: growVolume},
+	}
+}
+
+// returnFaults are those of a member that has been away.
+func returnFaults() []row {
+	shortLog := []string{"--snapshot-count=50", "--snapshot-catchup-entries=200"}
+	unthrottle := func(c *cluster) { c.target.unthrottle() }
+	behind := restartAfter(func(c *cluster) { writeBulk(c); c.target.throttle() })
+	const received = "received and saved database snapshot"
+	hasSnapshot := func(c *cluster) { c.expectInLog(received, true) }
+	return []row{
+		{name: "restart-long-log", inject: behind, heal: unthrottle, confirm: func(c *cluster) { c.expectInLog(received, false) }},
+		{name: "restart-snapshot", flags: shortLog, inject: behind, heal: unthrottle, confirm: hasSnapshot},
+		{name: "restart-firewall", inject: restartAfter(func(c *cluster) { c.filterLinks(drop, drop) }), heal: reconnect},
+		{name: "restart-wrong-certificate", inject: restartAfter(func(c *cluster) { c.target.certify(newAuthority(c.t)) }),
+			heal: func(c *cluster) { c.target.stop(); c.target.certify(c.authority); c.target.start() }},
+		{name: "snapshot-while-running", flags: shortLog, inject: fallBehind, heal: nothing, confirm: hasSnapshot},
+		{name: "repair", prepare: writeBulk, inject: restartAfter(damageStore), heal: endRepair,
+			confirm: func(c *cluster) { c.expectInLog("repairs itself", c.variant.kind == harness.Etched) }},
+	}
+}
+
+// nothing heals a fault that ends by itself.
+func nothing(*cluster) {}
+
+func kill(members ...*member) {
+	for _, m := range members {
+		m.process.Kill()
+	}
+}
+
+func startAll(c *cluster) {
+	for _, m := range c.members {
+		m.start()
+	}
+}
+
+// startAfterMaintenance counts from the exit, because etcd serves its open connections for seven seconds after SIGTERM.
+func startAfterMaintenance(c *cluster) {
+	time.Sleep(time.Until(c.target.stopped.Add(faultSpan)))
+	c.target.start()
+}
+
+func startApart(c *cluster) {
+	kill(c.members...)
+	for at, m := range c.members {
+		c.waitUntil(time.Duration(1+3*at) * time.Second)
+		m.start()
+	}
+}
+
+// starvedMembers counts the calls of starve.
+var starvedMembers atomic.Int64
+
+// starve lets the target run for 20 ms in every 400. The variants take turns, or they would share these 20 ms.
+func starve(c *cluster) {
+	const period, turns = 400 * time.Millisecond, 4
+	offset := time.Duration(starvedMembers.Add(1)%turns) * period / turns
+	ctx, cancel := context.WithCancel(c.t.Context())
+	c.endStarving = cancel
+	starved := c.target.process
+	go func() {
+		for pause(ctx, 20*time.Millisecond) {
+			starved.Signal(syscall.SIGSTOP)
+			pause(ctx, period-(time.Duration(time.Now().UnixNano())+offset)%period)
+			starved.Signal(syscall.SIGCONT)
+		}
+	}()
+}
+
+func from(m *member) string { return "ip saddr " + m.address("peers") + " " }
+
+// filterLinks sets what happens to packets from the others to the target, and to those from the target.
+func (c *cluster) filterLinks(in, out string) {
+	c.target.filter("iifname peers " + in)
+	for _, m := range c.others {
+		m.filter(from(c.target) + out)
+	}
+}
+
+func reconnect(c *cluster) { c.filterLinks(pass, pass) }
+
+// fillVolume shrinks the volume to what is used, and writes so much that the store has to grow.
+func fillVolume(c *cluster) {
+	c.must("the volume shrinks", func(context.Context) error {
+		var now syscall.Statfs_t
+		if err := syscall.Statfs(c.target.volume, &now); err != nil {
+			return err
+		}
+		return syscall.Mount("", c.target.volume, "", syscall.MS_REMOUNT, fmt.Sprint("nr_blocks=", now.Blocks-now.Bfree))
+	})
+	writeBulk(c)
+}
+
+func growVolume(c *cluster) {
+	require.NoError(c.t, syscall.Mount("", c.target.volume, "", syscall.MS_REMOUNT, volumeSize))
+	c.target.start()
+	c.must("the alarms end", func(ctx context.Context) error {
+		_, err := c.others[0].admin.AlarmDisarm(ctx, &clientv3.AlarmMember{})
+		return err
+	})
+}
+
+// absence is shorter than a lease, so that the return decides whether the lease is lost.
+const absence = 3 * time.Second
+
+// restartAfter kills the target, because the servers need different times for a graceful stop.
+func restartAfter(change func(c *cluster)) func(c *cluster) {
+	return func(c *cluster) {
+		kill(c.target)
+		change(c)
+		c.waitUntil(absence)
+		c.target.start()
+	}
+}
+
+// fallBehind opens both directions at once. A connection that is attempted between two steps would wait for a second.
+func fallBehind(c *cluster) {
+	c.target.filterBothWays("iifname peers "+refuse, "oifname peers "+refuse)
+	writeBulk(c)
+	c.waitUntil(absence)
+	c.target.filter(pass)
+}
+
+// writeBulk writes 400 entries with 4 MB, which take eight seconds on a throttled link.
+func writeBulk(c *cluster) {
+	failures := make([]error, 100)
+	var writers sync.WaitGroup
+	for writer := range failures {
+		writers.Go(func() {
+			value := make([]byte, 10_000)
+			for n := 0; n < 4 && failures[writer] == nil; n++ {
+				_, _ = rand.Read(value)
+				failures[writer] = retry(c.t.Context(), func(ctx context.Context) error {
+					_, err := c.members[1].admin.Put(ctx, fmt.Sprint("bulk/", writer, "/", n), string(value))
+					return unless(err, rpctypes.ErrNoSpace)
+				})
+			}
+		})
+	}
+	writers.Wait()
+	require.NoError(c.t, cmp.Or(failures...))
+}
+
+func damageStore(c *cluster) {
+	c.target.throttle()
+	require.NoError(c.t, os.Truncate(filepath.Join(c.target.dataDir, "member", "snap", "db"), 5000))
+}
+
+// endRepair replaces a member of etcd, which cannot repair itself.
+func endRepair(c *cluster) {
+	m, admin := c.target, c.others[0].admin
+	m.unthrottle()
+	if c.variant.kind == harness.Etched {
+		return
+	}
+	kill(m)
+	c.must("the member is removed", func(ctx context.Context) error {
+		_, err := admin.MemberRemove(ctx, m.id)
+		return unless(err, rpctypes.ErrMemberNotFound)
+	})
+	c.must("the member is added", func(ctx context.Context) error {
+		_, err := admin.MemberAdd(ctx, []string{m.peerURL})
+		return unless(err, rpctypes.ErrPeerURLExist)
+	})
+	c.must("both others know the member", func(ctx context.Context) error {
+		_, err := c.others[1].admin.MemberList(ctx)
+		return err
+	})
+	require.NoError(c.t, os.RemoveAll(m.dataDir))
+	m.command = append(m.command, "--initial-cluster-state=existing")
+	m.start()
+}
+
+func unless(err, expected error) error {
+	if errors.Is(err, expected) {
+		return nil
+	}
+	return err
+}
+
+func (c *cluster) expectInLog(text string, expected bool) {
+	if strings.Contains(c.target.log.String(), text) != expected {
+		c.t.Errorf("whether %s has logged %q should be %v", c.target.name, text, expected)
+	}
+}

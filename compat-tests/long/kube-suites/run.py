@@ -1,0 +1,187 @@
+#!/usr/bin/env python3
+"""Runs Kubernetes' own integration tests about storage, each on etched and on real etcd.
+
+    run.py [--server PATH] [--only REGEX] [--jobs N] [--build] [SUITE...]
+
+The suites are compiled through the Go module in kube/build; nothing of them is copied here. Each test function gets a
+new server (serve.py), and network, pid and mount namespaces of its own. It needs Go, util-linux and iproute2.
+
+A test passes if it passes on both servers, with the same subtests. It fails if it does not use the server that it is
+given: a test with an embedded etcd would show nothing. The logs stay in target/compat/suites/logs.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+TESTS = HERE.parent.parent
+ROOT = TESTS.parent
+MODULE = TESTS / "kube" / "build"
+BUILT = ROOT / "target" / "compat" / "suites"
+KUBERNETES = "k8s.io/kubernetes/test/integration"
+EXTENSIONS = "k8s.io/apiextensions-apiserver/test/integration"
+# The package of each suite, and how the names of its chosen tests go on after "Test".
+SUITES = {
+    "etcd": (KUBERNETES + "/etcd", ""),
+    "extensions": (EXTENSIONS, ""),
+    "conversion": (EXTENSIONS + "/conversion", ""),
+    "lists": (KUBERNETES + "/apiserver", "List|APIListChunking|WatchCache|PatchConflicts|MaxResourceSize"),
+    "watches": (KUBERNETES + "/apimachinery", "ReflectorWatchList"),
+    "versions": (KUBERNETES + "/storageversion", "StorageVersionBootstrap"),
+    "encryption": (KUBERNETES + "/controlplane/transformation", "KMSProvider$"),
+}
+# These tests store nothing, so they are not run.
+WITHOUT_STORE = {"OverlappingBuiltInResources", "ServerUp"}
+# kube-apiserver does not start without a default route. This one stays on the loopback device of the namespace.
+WITH_ROUTE = 'ip address add 192.0.2.1/24 dev lo && ip route add default via 192.0.2.1 dev lo && exec "$@"'
+TIMEOUT_SECONDS = 900
+# With -test.v=test2json, a line of Go's test runner starts with ^V.
+RESULT = re.compile(r"\x16\s*--- (PASS|FAIL|SKIP): (\S+) \(")
+
+
+@dataclass(frozen=True)
+class Test:
+    """A test function of a suite."""
+
+    suite: str
+    name: str
+
+    def log(self, kind: str) -> Path:
+        """What the test and this kind of server have printed."""
+        return BUILT / "logs" / f"{self.suite}-{self.name}-{kind}.log"
+
+
+@dataclass(frozen=True)
+class Result:
+    """What a test did on one server: why it failed, if it did, and the outcome and name of each subtest."""
+
+    failure: str
+    subtests: set[tuple[str, str]]
+
+
+def go(module: Path, *arguments: str | Path) -> str:
+    """What a command of Go prints. The compiler is faster if it collects garbage less often."""
+    variables = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB"}
+    return subprocess.check_output(["go", *arguments], cwd=module, env=os.environ | variables, text=True).strip()
+
+
+@cache
+def folder_of(package: str) -> Path:
+    """Where the sources of a package are."""
+    return Path(go(MODULE, "list", "-find", "-f", "{{.Dir}}", package))
+
+
+def program(suite: str) -> Path:
+    """The compiled suite. It has the name that Go would give it, because TestApplyScaleSubresource expects that."""
+    return BUILT / f"{Path(SUITES[suite][0]).name}.test"
+
+
+def build(suite: str) -> list[Test]:
+    """Compiles a suite, and lists its chosen tests. With the flags of the part kube, both share Go's cache."""
+    package, chosen = SUITES[suite]
+    go(MODULE, "test", "-c", "-vet=off", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o", program(suite), package)
+    # With -test.list, the program would connect to etcd's usual port, outside the namespaces.
+    sources = "".join(file.read_text(encoding="utf-8") for file in sorted(folder_of(package).glob("*_test.go")))
+    names = re.findall(r"^func Test(\w+)\(\w+ \*testing\.T\)", sources, re.MULTILINE)
+    return [Test(suite, "Test" + name) for name in names if re.match(chosen, name) and name not in WITHOUT_STORE]
+
+
+def workplace(test: Test, scratch: str) -> Path:
+    """A copy of a test's folder. TestEtcdStoragePath also reads k8s.io/api, at its place in Kubernetes' repository."""
+    api = Path(scratch, "staging", "src", "k8s.io", "api")
+    api.parent.mkdir(parents=True)
+    api.symlink_to(folder_of("k8s.io/api"))
+    return shutil.copytree(folder_of(SUITES[test.suite][0]), Path(scratch, "test", "integration", test.suite))
+
+
+def run(test: Test, kind: str, server: Path) -> Result:
+    """Runs a test on one server."""
+    with tempfile.TemporaryDirectory() as scratch, test.log(kind).open("wb") as log:
+        command: list[str | Path] = [
+            "setpriv", "--pdeathsig", "KILL",
+            "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]),
+            "--net", "--pid", "--mount", "--fork", "--kill-child", "--mount-proc",
+            sys.executable, HERE.parent / "common" / "inside.py", scratch,
+            "sh", "-c", WITH_ROUTE, "sh",
+            "timeout", str(TIMEOUT_SECONDS + 60),
+            sys.executable, HERE / "serve.py", server, scratch,
+            program(test.suite), f"-test.run=^{test.name}$", "-test.v=test2json", f"-test.timeout={TIMEOUT_SECONDS}s",
+        ]
+        variables = {"PATH": os.environ["PATH"] + ":/usr/sbin", "TMPDIR": scratch, "GOGC": "400"}
+        status = subprocess.run(command, cwd=workplace(test, scratch), env=variables, check=False,
+                                stdin=subprocess.DEVNULL, stdout=log, stderr=log).returncode
+        used = Path(scratch, "used").exists()
+    outcomes = set(RESULT.findall(test.log(kind).read_text(encoding="utf-8", errors="replace")))
+    subtests = {(outcome, name) for outcome, name in outcomes if name != test.name}
+    if status != 0 or ("PASS", test.name) not in outcomes:
+        return Result(f"it has not passed (status {status})", subtests)
+    return Result("" if used else "it has not used the server", subtests)
+
+
+def compare(test: Test, servers: dict[str, Path]) -> Counter[str]:
+    """Runs a test on both servers, prints the verdict, and counts."""
+    results = {kind: run(test, kind, server) for kind, server in servers.items()}
+    count: Counter[str] = Counter()
+    complaints = []
+    common = results["etcd"].subtests & results["etched"].subtests
+    for kind, result in results.items():
+        count[f"{kind} {'failed' if result.failure else 'passed'}"] += 1
+        count.update(f"{kind} {outcome}" for outcome, _ in result.subtests)
+        if result.failure:
+            complaints.append(f"on {kind}, {result.failure}: {test.log(kind).relative_to(ROOT)}")
+        complaints += [f"only on {kind}: {outcome} {name}" for outcome, name in sorted(result.subtests - common)[:10]]
+    count["failed" if complaints else "passed"] += 1
+    verdict = f"{'FAIL' if complaints else 'ok  '} {test.suite} {test.name}"
+    print("\n     ".join([verdict, *complaints]) + "\n", end="", flush=True)
+    return count
+
+
+def arguments() -> argparse.Namespace:
+    """The command line."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("suites", nargs="*", metavar="SUITE", help=", ".join(SUITES))
+    parser.add_argument("--server", type=Path, default=os.environ.get("ETCHED_BIN") or ROOT / "target" / "release" / "etched")
+    parser.add_argument("--only", default="", help="a regular expression for the names of test functions")
+    parser.add_argument("--jobs", type=int, default=1, help="tests at a time; some fail if their apiserver needs 10 s to start")
+    parser.add_argument("--build", action="store_true", help="compile the suites and etcd, and run no test")
+    options = parser.parse_args()
+    if unknown := set(options.suites) - set(SUITES):
+        parser.error(f"no suite is called {', '.join(sorted(unknown))}")
+    if not options.build and not os.access(options.server, os.X_OK):
+        parser.error(f"{options.server} is not there; build it with `cargo build --release`")
+    return options
+
+
+def main() -> None:
+    """Prints a line for each test, the counts of each server, and the totals."""
+    options = arguments()
+    (BUILT / "logs").mkdir(parents=True, exist_ok=True)
+    servers = {"etched": options.server.resolve(), "etcd": BUILT / "etcd"}
+    go(TESTS, "build", "-o", servers["etcd"], "go.etcd.io/etcd/server/v3")
+    tests = [test for suite in options.suites or SUITES for test in build(suite) if re.search(options.only, test.name)]
+    if options.build:
+        return
+    if not tests:
+        sys.exit(f"no test matches {options.only}")
+    with ThreadPoolExecutor(options.jobs) as pool:
+        total = sum(pool.map(lambda test: compare(test, servers), tests), Counter[str]())
+    for kind in servers:
+        tests_of = " ".join(f"{word}={total[f'{kind} {word}']}" for word in ("passed", "failed"))
+        subtests_of = " ".join(f"{word.lower()}={total[f'{kind} {word}']}" for word in ("PASS", "FAIL", "SKIP"))
+        print(f"-- {kind}: tests {tests_of}; subtests {subtests_of}")
+    print(f"{total['passed']} passed, {total['failed']} failed")
+    sys.exit(min(1, total["failed"]))
+
+
+if __name__ == "__main__":
+    main()

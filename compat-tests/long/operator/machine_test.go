@@ -1,0 +1,188 @@
+// One machine: its volume, its settings, and the supervisor that keeps its server running.
+
+package operator
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"etched.local/compat-tests/support/harness"
+	"etched.local/compat-tests/support/process"
+)
+
+const (
+	restartPause = 2 * time.Second
+	writePause   = 200 * time.Millisecond
+	stopLimit    = 10 * time.Second
+)
+
+// volume is a data directory.
+type volume struct {
+	dir      string
+	timeline *timeline
+	// isSound is whether it was seen to have the settled writes of its timeline.
+	isSound bool
+}
+
+type machine struct {
+	name, client, peerURL string
+	conn                  *grpc.ClientConn
+	log                   *os.File
+	releasePorts          func()
+	// With a network, peerURL is that of a relay in front of listenURL. The rules of the network need the id.
+	listenURL string
+	id        atomic.Uint64
+
+	// The settings count from the next start by the operator.
+	volume                *volume
+	initial, state, token string
+	release               string
+
+	run         atomic.Pointer[process.Process]
+	hasExited   atomic.Bool
+	unsupervise context.CancelFunc
+	supervisor  sync.WaitGroup
+}
+
+func (c *cluster) newMachine() *machine {
+	client, peer, release, err := process.ReservePorts()
+	must(err)
+	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: "http://" + peer,
+		release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), unsupervise: func() {}}
+	m.listenURL = m.peerURL
+	if c.network != nil {
+		front, err := c.network.Listen("127.0.0.1:0", peer, m.id.Load)
+		must(err)
+		m.peerURL, m.releasePorts = "http://"+front.Address, func() { front.Close(); release() }
+	}
+	again := backoff.Config{BaseDelay: writePause, Multiplier: 1, MaxDelay: writePause}
+	m.conn, err = grpc.NewClient("passthrough:///"+client, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: callLimit}))
+	must(err)
+	m.log, err = os.Create(filepath.Join(c.logs, m.name+".log"))
+	must(err)
+	c.machines = append(c.machines, m)
+	return m
+}
+
+func (c *cluster) newVolume(of *timeline) *volume {
+	dir, err := os.MkdirTemp(c.dir, "volume-")
+	must(err)
+	return &volume{dir: filepath.Join(dir, "data"), timeline: of}
+}
+
+// configure gives the machine the flags of a member of this cluster.
+func (m *machine) configure(members []*machine, state, token string) {
+	var names []string
+	for _, member := range members {
+		names = append(names, member.name+"="+member.peerURL)
+	}
+	m.initial, m.state, m.token = strings.Join(names, ","), state, token
+}
+
+// identity is the flags that the server and the tools share.
+func (m *machine) identity() []string {
+	return []string{"--name", m.name, "--data-dir", m.volume.dir, "--initial-advertise-peer-urls", m.peerURL,
+		"--initial-cluster", m.initial, "--initial-cluster-token", m.token}
+}
+
+// program is the server for the next start. An upgrade begins with ETCHED_OLD_BIN, or else with etcd.
+func (c *cluster) program(m *machine) string {
+	switch old := os.Getenv("ETCHED_OLD_BIN"); {
+	case m.release != "":
+		return harness.Binary(m.release)
+	case c.flavour == etcd, c.isBeforeUpgrade && old == "":
+		return harness.Binary("etcd")
+	case c.isBeforeUpgrade:
+		return old
+	}
+	return harness.Binary("etched")
+}
+
+func (c *cluster) start(machines ...*machine) {
+	for _, m := range machines {
+		c.startWith(m)
+	}
+}
+
+// startWith runs the server with further flags, and its client, until the operator stops them.
+func (c *cluster) startWith(m *machine, more ...string) {
+	program, timeline := c.program(m), m.volume.timeline
+	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.listenURL,
+		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client}, c.flags, more)
+	c.say("start %s", strings.Join(flags, " "))
+	launch := func() error {
+		cmd := exec.Command(program, flags...)
+		switch c.flavour {
+		case held:
+			cmd.Env = append(os.Environ(), "ETCHED_FEATURE_GATES=HoldClusterVersion=true")
+		case autoJoin:
+			cmd.Env = append(os.Environ(), "ETCHED_FEATURE_GATES=AutoJoin=true")
+		}
+		run, err := process.Start(cmd, m.log)
+		m.run.Store(run)
+		return err
+	}
+	must(launch())
+	ctx, cancel := context.WithCancel(context.Background())
+	m.unsupervise = cancel
+	m.hasExited.Store(false)
+	m.supervisor.Go(func() {
+		for passes(ctx, writePause) {
+			if m.run.Load().Alive() {
+				c.writesPaused.RLock()
+				_ = c.write(ctx, m, timeline)
+				c.writesPaused.RUnlock()
+				continue
+			}
+			m.hasExited.Store(true)
+			if passes(ctx, restartPause) {
+				c.say("the supervisor restarts %s: error %v", m.name, launch())
+			}
+		}
+	})
+}
+
+// passes waits, and returns false if the context is cancelled first.
+func passes(ctx context.Context, span time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(span):
+		return true
+	}
+}
+
+func (c *cluster) stop(machines ...*machine) { c.terminate(syscall.SIGTERM, machines) }
+
+func (c *cluster) kill(machines ...*machine) { c.terminate(syscall.SIGKILL, machines) }
+
+func (c *cluster) terminate(signal syscall.Signal, machines []*machine) {
+	for _, m := range machines {
+		m.unsupervise()
+		m.supervisor.Wait()
+		c.signal(signal, m)
+		m.run.Load().Wait(stopLimit)
+		m.run.Load().Kill()
+	}
+}
+
+func (c *cluster) signal(signal syscall.Signal, machines ...*machine) {
+	for _, m := range machines {
+		c.say("%s: %v", m.name, signal)
+		m.run.Load().Signal(signal)
+	}
+}

@@ -1,0 +1,168 @@
+// Package operator performs ordinary procedures, with their usual slips, on clusters of real processes. A seed chooses
+// the procedures, the order of the members and the pauses. The same script runs on etcd, on etched, and on etched with
+// AutoJoin. Meanwhile a supervisor restarts each member that exits, and a client writes at each member.
+//
+// There are three checks:
+//
+//  1. If etcd serves the right data after a procedure, so does etched (settle). After a restore, etched must do so
+//     even if etcd does not, because etcd mixes histories.
+//  2. etched never sets aside or overwrites the last sound copy of an acknowledged write (checkLastCopy).
+//  3. Two sides never both acknowledge writes, unless the operator has asked for a new cluster (write).
+//
+// Without flags, fixed seeds run. For others:
+//
+//	go test ./long/operator -timeout 0 -v -args -seed 100 -rounds 50 [-only REGEX]
+//
+// The logs of a seed that fails stay in target/robust/operator-N. A seed repeats the script, but not the scheduling.
+package operator
+
+import (
+	"cmp"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/support/harness"
+)
+
+const (
+	stepsOfSeed = 3
+	fixedSeeds  = 3
+)
+
+var (
+	firstSeed = flag.Int("seed", variable("ETCHED_SEED", 1), "the first seed")
+	rounds    = flag.Int("rounds", variable("ETCHED_ROUNDS", fixedSeeds), "the number of seeds")
+	only      = flag.String("only", "", "leave out the procedures whose names do not match")
+)
+
+func variable(name string, otherwise int) int {
+	number, _ := strconv.Atoi(os.Getenv(name))
+	return cmp.Or(number, otherwise)
+}
+
+// flavour is a program with its settings.
+type flavour string
+
+const (
+	etcd     flavour = "etcd"
+	etched   flavour = "etched"
+	autoJoin flavour = "etched-AutoJoin"
+	// held has members of several releases. Those of etched hold the cluster version.
+	held flavour = "held"
+)
+
+// step is a procedure with the seed of its choices.
+type step struct {
+	procedure
+	seed uint64
+}
+
+// script deals the procedures like cards, so that a few seeds in a row have all of them.
+func script(seed int) (steps []step) {
+	for card := (seed - 1) * stepsOfSeed; card < seed*stepsOfSeed; card++ {
+		deck := rand.New(rand.NewPCG(uint64(card/len(procedures)), 0)).Perm(len(procedures))
+		steps = append(steps, step{procedures[deck[card%len(procedures)]], uint64(card)})
+	}
+	return steps
+}
+
+// outcome is what came of one step.
+type outcome struct {
+	// failure is why the cluster does not serve the right data afterwards.
+	failure error
+	// harm is what the second and third checks have found.
+	harm []string
+}
+
+// play gives each step the cluster that the one before has left, or a new one after a failure.
+func play(t *testing.T, f flavour, steps []step, logs string) (outcomes []outcome) {
+	var c *cluster
+	for number, s := range steps {
+		if c == nil {
+			c = &cluster{flavour: f, dir: t.TempDir(), logs: filepath.Join(logs, fmt.Sprint(f, "-", number))}
+			c.isBeforeUpgrade = s.name == upgradeName
+			if err := attempt(c.bootstrap); err != nil {
+				t.Errorf("%s does not start: %v", f, err)
+				c.close()
+				return nil
+			}
+		}
+		c.random = rand.New(rand.NewPCG(s.seed, 1))
+		failure := attempt(func() {
+			c.say("== %s", s.name)
+			s.perform(c)
+			c.settle()
+		})
+		c.say("== failure: %v", failure)
+		outcomes = append(outcomes, outcome{failure, c.takeHarm()})
+		if failure != nil || number == len(steps)-1 || steps[number+1].name == upgradeName {
+			c.close()
+			c = nil
+		}
+	}
+	return outcomes
+}
+
+func compare(t *testing.T, steps []step, logs string) {
+	flavours := []flavour{etcd, etched, autoJoin}
+	outcomes := make([][]outcome, len(flavours))
+	var all sync.WaitGroup
+	for number, f := range flavours {
+		all.Go(func() { outcomes[number] = play(t, f, steps, logs) })
+	}
+	all.Wait()
+	if t.Failed() {
+		return
+	}
+	for at, s := range steps {
+		t.Log(s.name)
+		mustServe := outcomes[0][at].failure == nil || strings.HasPrefix(s.name, "restore")
+		for number, f := range flavours {
+			found := outcomes[number][at]
+			report := t.Logf
+			if f != etcd && (found.harm != nil || mustServe) {
+				report = t.Errorf
+			}
+			if found.failure != nil || found.harm != nil {
+				report("    %s: failure: %v; harm: %q", f, found.failure, found.harm)
+			}
+		}
+	}
+}
+
+func TestAnOperatorFaresNoWorseThanWithEtcd(t *testing.T) {
+	harness.NeedsEtched(t)
+	require.Positive(t, *firstSeed)
+	wanted, err := regexp.Compile(*only)
+	require.NoError(t, err)
+	require.True(t, slices.ContainsFunc(procedures, func(p procedure) bool { return wanted.MatchString(p.name) }), "no such procedure")
+	for seed := *firstSeed; seed < *firstSeed+*rounds; seed++ {
+		steps := slices.DeleteFunc(script(seed), func(s step) bool { return !wanted.MatchString(s.name) })
+		if len(steps) == 0 {
+			continue
+		}
+		t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) {
+			t.Parallel()
+			logs, err := filepath.Abs(fmt.Sprint("../../../target/robust/operator-", seed))
+			require.NoError(t, err)
+			require.NoError(t, os.RemoveAll(logs))
+			compare(t, steps, logs)
+			if t.Failed() {
+				t.Log("the logs are in", logs)
+			} else {
+				require.NoError(t, os.RemoveAll(logs))
+			}
+		})
+	}
+}
