@@ -220,13 +220,13 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
 }
 
 #[test]
-fn what_is_no_store_of_ours_is_named() {
+fn a_missing_store_is_named_and_a_snapshot_is_hashed() {
     let (_kept, directory) = directory_with("snapshot", SNAPSHOT);
     assert_eq!(
         refused(&directory, "hashkv missing"),
         "Error: stat missing: no such file or directory"
     );
-    assert!(refused(&directory, "hashkv snapshot").contains("etcd"));
+    assert_eq!(said(&directory, "hashkv snapshot"), HASH);
     assert_eq!(
         refused(&directory, "defrag --data-dir none"),
         "Error: Failed to defragment etcd data[none] (stat none/member/snap/db: no such file or \
