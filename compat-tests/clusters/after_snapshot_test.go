@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	. "etched.local/compat-tests/support/harness"
@@ -15,7 +16,7 @@ import (
 func TestAMemberRenewsLeasesAsSoonAsItHasInstalledASnapshot(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5")
+	members, relays := behindRelays(t, threeEtched, 50*time.Millisecond, StableLeader, "--snapshot-catchup-entries=5")
 	first := dialServices(t, members[0])
 	last := client(t, members[2])
 	lease, err := last.Grant(soon(t), 600)
@@ -32,8 +33,12 @@ func TestAMemberRenewsLeasesAsSoonAsItHasInstalledASnapshot(t *testing.T) {
 	defer hang(t, members[1], "log")()
 	reconnect()
 	awaitLine(t, members[2], "a leader sent a snapshot")
+	// Go's client gives up its watches and renewals after this error, so the restart must not cause it.
+	plain := dialServices(t, members[2])
 	Within(t, time.Minute, "a read from the snapshot", func() bool {
-		response, err := last.Get(soon(t), "k", clientv3.WithSerializable())
+		request := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
+		response, err := plain.Range(clientv3.WithRequireLeader(soon(t)), request)
+		require.NotErrorIs(t, err, rpctypes.ErrGRPCNoLeader)
 		return err == nil && len(response.Kvs) == 1
 	})
 	_, err = last.KeepAliveOnce(soon(t), lease.ID)

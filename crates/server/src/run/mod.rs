@@ -673,6 +673,11 @@ async fn accept_clients(
             lifecycle.advance(Transition::Set(Impairment::Unpublished, true));
         }
         lifecycle.wait_for(Phase::accepts_clients).await;
+        if lifecycle.is_published() {
+            // After a snapshot, raft has not heard its leader yet. Calls that require one would fail for good.
+            let has_leader = shared.raft.until_leader_is_not(0);
+            let _ = tokio::time::timeout(shared.config.request_timeout(), has_leader).await;
+        }
         spawn_accept(&local, clients, senders, &stopped);
         visibility::run(shared).await;
         log_serving(shared, &served);
