@@ -76,7 +76,7 @@ func TestACallThatASnapshotEndsLosesItsKeyUnlessItMayBeRepeated(t *testing.T) {
 	}
 }
 
-func TestACallThatASnapshotEndsLosesItsKeyWhileAnotherMemberIsDown(t *testing.T) {
+func TestALockThatASnapshotEndsLosesItsKeyWhileAnotherMemberIsDown(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5", "--strict-reconfig-check=false")
@@ -91,7 +91,8 @@ func TestACallThatASnapshotEndsLosesItsKeyWhileAnotherMemberIsDown(t *testing.T)
 	reconnect := separate(t, relays, members[2], id(t, members[2]))
 	queues[2].release()
 	rejoinBySnapshot(t, t.Context(), members, reconnect)
-	for _, q := range queues {
+	for _, q := range []*lockQueue{queues[0], queues[2]} {
 		Eventually(t, "the deletion of the key of "+q.name, func() bool { return q.version() == 0 })
 	}
+	require.NotZero(t, queues[1].version(), "the silent member may be an etcd at which the Campaign was repeated")
 }

@@ -74,13 +74,14 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
             let late_at = match peers {
                 // Each repeated call has put the key, however long the restart took.
                 PeerReleases::AllRecent => Instant::now() + timeout,
-                // As for a cancelled call.
-                PeerReleases::SomeUnreachable => abandoned_at + timeout,
-                // A Campaign that waits at etcd would win without its key, beside the next candidate.
-                PeerReleases::SomeOlder if has_campaign => {
+                // A Campaign that waits at etcd would win without its key, beside the next candidate. A member that
+                // does not respond here may be such an etcd.
+                PeerReleases::SomeUnreachable | PeerReleases::SomeOlder if has_campaign => {
                     api.held_keys.finish_deletion(&key);
                     continue;
                 }
+                // As for a cancelled call.
+                PeerReleases::SomeUnreachable => abandoned_at + timeout,
                 // A Lock may have won there with this key. One that still waits fails without it.
                 PeerReleases::SomeOlder => abandoned_at,
             };
