@@ -11,6 +11,8 @@ import (
 	"fmt"
 	seeded "math/rand/v2"
 	"net/url"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -37,6 +39,15 @@ func reissued(m, issuer *made, apply change) *made {
 	return &made{cert: &changed, key: m.key}
 }
 
+// hasIrregularName is whether Go refuses a string in a name of this chain. etched is more lenient there, as
+// TestCertificatesThatOnlyGoRefusesKeepWorking shows.
+func hasIrregularName(client *made) bool {
+	return slices.ContainsFunc(append([]*made{client}, client.rest...), func(m *made) bool {
+		_, err := x509.ParseCertificate(m.cert.Raw)
+		return err != nil && strings.Contains(err.Error(), "invalid attribute value")
+	})
+}
+
 // judgeAsGo checks that a server accepts exactly the clients that Go's library does. etcd cannot be asked, because one
 // malformed CA makes it refuse its whole file.
 func judgeAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
@@ -58,6 +69,9 @@ func judgeAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
 			_, err = leaf.Verify(x509.VerifyOptions{
 				Roots: roots, Intermediates: pool(client.rest), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 			})
+		}
+		if err != nil && hasIrregularName(client) {
+			continue
 		}
 		want := "refused"
 		if err == nil {

@@ -148,6 +148,44 @@ func TestStringTypesOfNamesCountAsInGo(t *testing.T) {
 	judgeAtEachPlace(t, variants)
 }
 
+// Release 0.1.2 accepted these, so an upgrade must not lock their holders out. The refused ones limit that leniency.
+func TestCertificatesThatOnlyGoRefusesKeepWorking(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	ca := root("ca", p256())
+	selfSigned := root("self", p256())
+	files := newFolder(t)
+	server := Start(t, Etched, append(files.serverPair(ca.sign("server", p256())), bothOnOne, "--client-cert-auth",
+		"--trusted-ca-file="+files.authorities(ca, selfSigned))...)
+	leaf := func(apply change) *made { return forge(ca, "a", false, variant{template: apply}) }
+	visibleOrganization := func(c *x509.Certificate) {
+		pair := element(tagSequence, fromHex("060355040a"), element(26, "a"))
+		c.RawSubject = element(tagSequence, element(tagSet, pair))
+	}
+	malformed := forge(ca, "unused", true, withExtension(14, fromHex("0500")))
+	for want, clients := range map[string]map[string]*made{
+		"accepted": {
+			"a PrintableString with _ and @":   leaf(commonName(asn1.TagPrintableString, "a_b@c")),
+			"a VisibleString":                  leaf(visibleOrganization),
+			"a renewed self-signed one":        root("self", selfSigned.key),
+			"a malformed one that is not used": ca.sign("a", p256()).with(malformed),
+		},
+		"refused": {
+			"a common name that is not UTF-8":  leaf(commonName(asn1.TagUTF8String, "\xff")),
+			"a common name that is not ASCII":  leaf(commonName(asn1.TagPrintableString, "\u00e9")),
+			"half a character of a BMPString":  leaf(commonName(asn1.TagBMPString, "\xd8\x3d")),
+			"a self-signed one with a new key": root("self", p256()),
+			"a malformed one that is needed":   forge(malformed, "a", false, variant{}),
+		},
+	} {
+		for name, client := range clients {
+			if got := verdict(&Case{T: t, Server: server}, ca, client, tls.VersionTLS13); got != want {
+				t.Errorf("%s: %s", name, got)
+			}
+		}
+	}
+}
+
 func TestDatesCountAsInGo(t *testing.T) {
 	t.Parallel()
 	date := func(text string) []byte {

@@ -56,9 +56,14 @@ pub(crate) fn verify(
 ) -> Result<(), Rejection> {
     let leaf = parse_sent(leaf_der)?;
     let mut sent = Vec::new();
+    let mut unusable = None;
     for (position, der) in intermediates.iter().enumerate() {
         if !intermediates[..position].contains(der) {
-            sent.push(parse_sent(der)?);
+            match parse_sent(der) {
+                Ok(certificate) => sent.push(certificate),
+                // Unlike in Go, this matters only if there is no valid chain without it.
+                Err(reason) => unusable = unusable.or(Some(reason)),
+            }
         }
     }
     let now = seconds(now);
@@ -74,10 +79,13 @@ pub(crate) fn verify(
         signature_checks_left: SIGNATURE_CHECKS_MAX,
         comparisons_left: constraints::COMPARISONS_MAX,
     };
-    if roots.contains(leaf_der) { search.check_chain(&[&leaf]) } else { search.extend(&[&leaf]) }
+    if roots.contains(leaf_der) {
+        return search.check_chain(&[&leaf]);
+    }
+    search.extend(&[&leaf]).map_err(|reason| unusable.unwrap_or(reason))
 }
 
-/// Go's TLS library ends the handshake for each of these errors, even if no chain needs the certificate.
+/// Parses a certificate of the handshake, and refuses a key whose size would make its verification slow.
 fn parse_sent(der: &[u8]) -> Result<Certificate<'_>, Rejection> {
     let certificate = Certificate::parse(der)?;
     if certificate.key.is_oversized() {
@@ -129,7 +137,9 @@ impl Search<'_> {
         issuer: &Certificate<'_>,
         is_root: bool,
     ) -> Result<(), Rejection> {
-        if is_repeated(chain, issuer) {
+        // Unlike in Go, a self-signed certificate may be renewed with its key while the old one is still trusted.
+        let is_renewal = is_root && chain.len() == 1;
+        if !is_renewal && is_repeated(chain, issuer) {
             return Err(Rejection::UnknownAuthority);
         }
         match is_root {

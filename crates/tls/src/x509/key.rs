@@ -16,6 +16,7 @@ const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 const PKCS1: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1];
 const ECDSA_WITH_SHA2: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3];
 const SHA2: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
+const NIST_SIGNATURES: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 3];
 
 /// Encoded object identifiers.
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
@@ -41,7 +42,8 @@ impl<'a> PublicKey<'a> {
     /// Parses a SubjectPublicKeyInfo.
     pub(crate) fn parse(key_info: &'a [u8]) -> Result<Self, Malformed> {
         let mut key_info = Reader(key_info).nested(SEQUENCE)?;
-        let Identifier { oid, parameters } = Identifier::parse(key_info.content(SEQUENCE)?)?;
+        let identifier = Identifier::parse(key_info.content(SEQUENCE)?)?;
+        let Identifier { oid, parameters } = identifier;
         let bytes = key_info.bit_string()?.whole_bytes().ok_or(Malformed)?;
         let algorithm = match oid {
             RSA => {
@@ -53,7 +55,7 @@ impl<'a> PublicKey<'a> {
                 require(parameters.is_empty() && bytes.len() == 32)?;
                 Ok(alg_id::ED25519)
             }
-            _ => Err(Rejection::UnknownKey),
+            _ => identifier.ml_dsa().ok_or(Rejection::UnknownKey),
         };
         Ok(Self { algorithm, bytes })
     }
@@ -102,12 +104,11 @@ fn rsa_algorithm(key: &[u8]) -> Result<Result<AlgorithmIdentifier, Rejection>, M
     })
 }
 
-/// Go accepts only named curves and uncompressed points.
+/// Only named curves are valid. Unlike in Go, the point may be compressed.
 fn curve_algorithm(
     curve: &[u8],
     point: &[u8],
 ) -> Result<Result<AlgorithmIdentifier, Rejection>, Malformed> {
-    const UNCOMPRESSED: u8 = 4;
     let (algorithm, coordinate_bytes) = match curve {
         P224 => (Err(Rejection::OnlyInGo(OnlyInGo::P224)), 28),
         P256 => (Ok(alg_id::ECDSA_P256), 32),
@@ -115,7 +116,12 @@ fn curve_algorithm(
         P521 => (Ok(alg_id::ECDSA_P521), 66),
         _ => return Err(Malformed),
     };
-    require(point.len() == 1 + 2 * coordinate_bytes && point[0] == UNCOMPRESSED)?;
+    let coordinates = match point.first() {
+        Some(2 | 3) => 1,
+        Some(4) => 2,
+        _ => return Err(Malformed),
+    };
+    require(point.len() == 1 + coordinates * coordinate_bytes)?;
     Ok(algorithm)
 }
 
@@ -146,7 +152,18 @@ impl<'a> Identifier<'a> {
             (2, ECDSA_WITH_SHA2) => Some(alg_id::ECDSA_SHA256),
             (3, ECDSA_WITH_SHA2) => Some(alg_id::ECDSA_SHA384),
             (4, ECDSA_WITH_SHA2) => Some(alg_id::ECDSA_SHA512),
-            _ => (self.oid == ED25519 && self.parameters.is_empty()).then_some(alg_id::ED25519),
+            _ if self.oid == ED25519 => self.parameters.is_empty().then_some(alg_id::ED25519),
+            _ => self.ml_dsa(),
+        }
+    }
+
+    /// ML-DSA has one identifier for its keys and its signatures. Go does not support it.
+    fn ml_dsa(&self) -> Option<AlgorithmIdentifier> {
+        match (self.oid.strip_prefix(NIST_SIGNATURES)?, self.parameters) {
+            ([17], []) => Some(alg_id::ML_DSA_44),
+            ([18], []) => Some(alg_id::ML_DSA_65),
+            ([19], []) => Some(alg_id::ML_DSA_87),
+            _ => None,
         }
     }
 }
@@ -174,4 +191,31 @@ fn hash_function(mut reader: Reader<'_>) -> Result<&[u8], Malformed> {
     let Identifier { oid, parameters } = Identifier::parse(reader.content(SEQUENCE)?)?;
     require(parameters.is_empty() || parameters == NULL)?;
     Ok(oid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A SubjectPublicKeyInfo of less than 128 bytes.
+    fn key_info(algorithm: &AlgorithmIdentifier, key: &[u8]) -> Vec<u8> {
+        let element = |tag: u8, content: &[u8]| [&[tag, content.len() as u8], content].concat();
+        let bits = element(3, &[&[0], key].concat());
+        element(SEQUENCE, &[element(SEQUENCE, algorithm), bits].concat())
+    }
+
+    #[test]
+    fn ml_dsa_keys_and_compressed_points_get_the_algorithms_of_rustls() {
+        for algorithm in [alg_id::ML_DSA_44, alg_id::ML_DSA_65, alg_id::ML_DSA_87] {
+            let encoded = key_info(&algorithm, &[1]);
+            assert_eq!(PublicKey::parse(&encoded).unwrap().algorithm, Ok(algorithm));
+            assert_eq!(
+                Identifier::parse(&algorithm).unwrap().signature_algorithm(),
+                Some(algorithm)
+            );
+        }
+        let compressed = key_info(&alg_id::ECDSA_P256, &[2; 33]);
+        assert_eq!(PublicKey::parse(&compressed).unwrap().algorithm, Ok(alg_id::ECDSA_P256));
+        assert!(PublicKey::parse(&key_info(&alg_id::ECDSA_P256, &[4; 33])).is_err());
+    }
 }

@@ -1,6 +1,7 @@
 //! Decodes the attributes of a subject or an issuer.
 //!
-//! The common name selects a user, so a value that Go cannot decode makes the whole name invalid.
+//! The common name selects a user, so it must decode as in Go. Unlike Go, this module does not validate the attributes that
+//! it is not asked for, and accepts any ASCII character in a PrintableString: older CAs write `_` and `@` there.
 
 use super::der::{Element, Reader, SEQUENCE, SET};
 use super::rejection::{Malformed, require};
@@ -17,7 +18,7 @@ const T61_STRING: u8 = 0x14;
 const IA5_STRING: u8 = 0x16;
 const BMP_STRING: u8 = 0x1e;
 
-/// The values of one attribute of an encoded name, in their order. All other attributes are validated too.
+/// The values of one attribute of an encoded name, in their order.
 pub(crate) fn values(name: &[u8], attribute: &[u8]) -> Result<Vec<String>, Malformed> {
     let mut sets = Reader(name).nested(SEQUENCE)?;
     let mut found = Vec::new();
@@ -26,9 +27,9 @@ pub(crate) fn values(name: &[u8], attribute: &[u8]) -> Result<Vec<String>, Malfo
         while !set.is_empty() {
             let mut pair = set.nested(SEQUENCE)?;
             let oid = pair.oid()?;
-            let value = decode(pair.any()?)?;
+            let value = pair.any()?;
             if oid == attribute {
-                found.push(value);
+                found.push(decode(value)?);
             }
         }
     }
@@ -40,8 +41,7 @@ fn decode(Element { tag, content, .. }: Element<'_>) -> Result<String, Malformed
         UTF8_STRING => return String::from_utf8(content.to_vec()).map_err(|_| Malformed),
         BMP_STRING => return decode_bmp(content),
         NUMERIC_STRING => |byte| byte.is_ascii_digit() || *byte == b' ',
-        PRINTABLE_STRING => |byte| byte.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(byte),
-        IA5_STRING => u8::is_ascii,
+        PRINTABLE_STRING | IA5_STRING => u8::is_ascii,
         // Go and OpenSSL read it as Latin-1.
         T61_STRING => |_| true,
         _ => return Err(Malformed),
