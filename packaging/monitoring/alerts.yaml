@@ -181,8 +181,9 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} refuses writes.
           description: >-
-            Most likely the alarm NOSPACE is on: see `etcdctl alarm list`. Make space. etched then ends the alarm; etcd needs
-            `etcdctl alarm disarm`. Without an alarm, the member has too many requests.
+            Most likely the alarm NOSPACE is on: see `etcdctl --endpoints=MEMBER_URL alarm list`. Make space. etched then ends
+            the alarm; etcd needs `etcdctl --endpoints=MEMBER_URL alarm disarm`.
+            Without an alarm, the member has too many requests.
           runbook: docs/TROUBLESHOOTING.md#nospace
 
       - alert: EtcdDiskFull
