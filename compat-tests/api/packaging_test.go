@@ -20,8 +20,8 @@ func TestTheUnitFitsTheSampleConfigFileAndLockedMemory(t *testing.T) {
 
 func TestTheLocalClusterFindsWhatCargoServeBuilds(t *testing.T) {
 	target := t.TempDir()
-	require.NoError(t, os.Mkdir(filepath.Join(target, "try"), 0o755))
-	require.NoError(t, os.WriteFile(filepath.Join(target, "try", "etched"), []byte("#!/bin/sh\necho found\n"), 0o755))
+	require.NoError(t, os.MkdirAll(filepath.Join(target, "debug", "examples"), 0o755))
+	require.NoError(t, os.WriteFile(filepath.Join(target, "debug", "examples", "serve"), []byte("#!/bin/sh\necho found\n"), 0o755))
 	command := exec.CommandContext(t.Context(), "../../packaging/local-cluster", "--data-dir", t.TempDir(), "m1")
 	command.Env = append(os.Environ(), "ETCHED_BIN=", "CARGO_TARGET_DIR="+target)
 	// The script fails, because its member exits.
