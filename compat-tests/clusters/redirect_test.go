@@ -231,9 +231,14 @@ func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing
 	require.NoError(t, err)
 	_, err = c.KeepAliveOnce(soon(t), lease.ID)
 	require.NoError(t, err)
-	response := <-c.Watch(soon(t), "counted", clientv3.WithRev(1))
-	require.NotEmpty(t, response.Events, response.Err())
-	require.True(t, hasRefused(cut, "Watch"))
+	// A stream reaches the member only while the client's connection to it is ready.
+	WithinSlowly(t, time.Minute, "a watch that the member refuses", func() bool {
+		watcher := clientv3.NewWatcher(c)
+		defer watcher.Close()
+		response := <-watcher.Watch(soon(t), "counted", clientv3.WithRev(1))
+		require.NotEmpty(t, response.Events, response.Err())
+		return hasRefused(cut, "Watch")
+	})
 
 	// Unlike the streams above, this one is not repeated by gRPC, and each attempt begins with a login.
 	renewals, err := c.KeepAlive(t.Context(), lease.ID)
