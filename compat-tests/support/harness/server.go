@@ -33,7 +33,8 @@ const (
 const AdvertisedPeer = "http://127.0.0.1:2380"
 
 const (
-	readyDeadline = 20 * time.Second
+	// It only ends a hang. An unoptimised server may need over 20 s to defragment a large store at its start.
+	readyDeadline = time.Minute
 	startAttempts = 3
 )
 
