@@ -111,7 +111,7 @@ func TestAPausedListNeverHasTheLastHandleOfAReplacedFile(t *testing.T) {
 	handles := func() (count int) {
 		links, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", server.Pid()))
 		for _, link := range links {
-			if path, _ := os.Readlink(link); strings.HasSuffix(path, "/db (deleted)") {
+			if path, _ := os.Readlink(link); strings.HasSuffix(path, "/db.replaced (deleted)") {
 				count++
 			}
 		}
