@@ -68,7 +68,8 @@ func TestAProxyLogsMessagesWhenAskedTo(t *testing.T) {
 		}
 		must(pb.NewClusterClient(connection).MemberList(ctx, &pb.MemberListRequest{}))
 
-		must(pb.NewLeaseClient(connection).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 3, TTL: 100}))
+		// etcd's proxy can drop the first response to a renewal. The next one comes after a third of the TTL.
+		must(pb.NewLeaseClient(connection).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 3, TTL: 24}))
 		renewals, err := pb.NewLeaseClient(connection).LeaseKeepAlive(ctx)
 		must(nil, err)
 		must(nil, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 3}))
