@@ -16,7 +16,7 @@ import (
 func TestAMemberRenewsLeasesAsSoonAsItHasInstalledASnapshot(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members, relays := behindRelays(t, threeEtched, 50*time.Millisecond, StableLeader, "--snapshot-catchup-entries=5")
+	members, relays := behindRelays(t, threeEtched, 300*time.Millisecond, StableLeader, "--snapshot-catchup-entries=5")
 	first := dialServices(t, members[0])
 	last := client(t, members[2])
 	lease, err := last.Grant(soon(t), 600)
