@@ -83,7 +83,7 @@ func TestALockThatASnapshotEndsLosesItsKeyWhileAnotherMemberIsDown(t *testing.T)
 	neverStarted := &pb.MemberAddRequest{PeerURLs: []string{"http://" + FreePort(t)}, IsLearner: true}
 	succeeds(t, soon(t), dialServices(t, members[0]).MemberAdd, neverStarted)
 	var queues []*lockQueue
-	for _, name := range []string{"lock", "election", "released"} {
+	for _, name := range []string{"lock", "election", "released-lock"} {
 		q := newLockQueue(t, members[0], name)
 		q.wait(members[2])
 		queues = append(queues, q)

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -74,7 +75,7 @@ func (q *lockQueue) call(s *Server, lease clientv3.LeaseID) (<-chan error, conte
 	conn, done := s.Dial(q.T), make(chan error, 1)
 	go func() {
 		var err error
-		if name := []byte(q.name); q.name == "lock" {
+		if name := []byte(q.name); strings.HasSuffix(q.name, "lock") {
 			_, err = lockpb.NewLockClient(conn).Lock(ctx, &lockpb.LockRequest{Name: name, Lease: int64(lease)})
 		} else {
 			_, err = electionpb.NewElectionClient(conn).Campaign(ctx, &electionpb.CampaignRequest{Name: name, Lease: int64(lease), Value: name})
