@@ -109,7 +109,7 @@ def compare(release: str) -> bool:
     rows = [line.split("\t") for line in (TESTS / "support" / "older" / "losses.txt").read_text().splitlines() if not line.startswith("#")]
     known = [re.compile(pattern) for releases, pattern, _reason in rows if release in releases.split()]
     steps, unknown = 0, 0
-    for test in compared_tests():
+    for test in (test for suite in SUITES for test in compared_tests(suite)):
         old, new = read(release, test), read("etched", test)
         steps += len(old)
         if len(old) < len(new):

@@ -1,6 +1,6 @@
 //! Keeps text from a cluster, a backup or a data directory from controlling the terminal or forging lines.
 //!
-//! [`lines`] filters a command's whole output. A name that is inserted into a report also needs [`line`], because only
+//! [`lines`] filters a command's whole output. A name that is inserted into a report also needs [`line()`], because only
 //! there is it known that a line break belongs to the name. The escapes have the form of JSON, so that JSON output keeps
 //! its values.
 
@@ -11,7 +11,7 @@ pub(crate) fn line(text: &str) -> String {
     escape(text, is_special)
 }
 
-/// As [`line`], but keeps line feeds and tabs.
+/// As [`line()`], but keeps line feeds and tabs.
 pub(crate) fn lines(text: &str) -> String {
     escape(text, |character| is_special(character) && !matches!(character, '\n' | '\t'))
 }
