@@ -4,8 +4,8 @@
 //! network threads ── propose ──> raft::inbox ──> raft thread ──> apply ──> flush ──> store's file
 //!        └── read: store, watch hub, leases <─────────────────────┴──> watch streams
 //! ```
-//! Each directory has one subject. Its module `state` has what other threads share, and starts no work. [`state`] joins
-//! these parts, and [`start`] makes a running member of them.
+//! Each directory has one subject. [`state`] holds the data that the threads share, and [`start`] builds a running member
+//! from it.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
@@ -26,3 +26,4 @@ pub mod store;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+pub mod watch;

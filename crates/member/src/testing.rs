@@ -15,9 +15,9 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
-use crate::peers::state::client::PeerClient;
-use crate::peers::state::received_snapshots::ReceivedSnapshots;
-use crate::raft::state::event::Event;
+use crate::peers::links::client::PeerClient;
+use crate::peers::links::received_snapshots::ReceivedSnapshots;
+use crate::raft::interface::event::Event;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::open_storage;
 use crate::start::bootstrap::{Environment, MemberParts, boot};
@@ -145,8 +145,8 @@ pub async fn propose(
 pub struct Internals<'m> {
     pub lessor: &'m parking_lot::Mutex<etched_lease::Lessor>,
     pub storage: &'m Arc<etched_storage::Storage>,
-    pub flush: &'m crate::store::state::flush_queue::FlushQueue,
-    pub inbox: &'m crate::raft::state::inbox::Inbox<Event>,
+    pub flush: &'m crate::store::database::flush_queue::FlushQueue,
+    pub inbox: &'m crate::raft::interface::inbox::Inbox<Event>,
     pub received: &'m ReceivedSnapshots,
 }
 

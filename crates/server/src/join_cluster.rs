@@ -4,7 +4,7 @@ use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
 use etched_discovery as discovery;
 use etched_member::cluster::setting_warnings;
-use etched_member::peers::state::client::PeerClient;
+use etched_member::peers::links::client::PeerClient;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::running_cluster::{join, refuse_running_cluster};
 use etched_member::state::config::Config;

@@ -8,12 +8,12 @@
 //! Another program, such as a test, calls [`start`] and keeps the [`Handle`]. The member stops when the handle is dropped:
 //!
 //! ```
-//! use etched_server::Config;
+//! use crate::Config;
 //!
 //! #[tokio::main(flavor = "current_thread")]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let dir = tempfile::tempdir()?;
-//!     let member = etched_server::start(Config::in_directory(dir.path()))?;
+//!     let member = crate::start(Config::in_directory(dir.path()))?;
 //!     member.ready().await?;
 //!     // A client of etcd connects to this URL, for example http://127.0.0.1:40123.
 //!     let url = member.client_urls()[0].clone();

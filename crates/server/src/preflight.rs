@@ -12,7 +12,7 @@ use etched_datadir::exchange::Exchange;
 use etched_datadir::takeover;
 use etched_member::cluster::older_releases::{self, ClusterConditions};
 use etched_member::cluster::peer_versions::Versions;
-use etched_member::peers::state::client::{PeerClient, PeerRequest};
+use etched_member::peers::links::client::{PeerClient, PeerRequest};
 use etched_member::state::config::Config;
 use tokio::task::JoinSet;
 

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use etched_member::lifecycle::{StopReason, Transition};
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::state::config::{Config, Listen};
 use etched_wal::disk::RealDisk;
 

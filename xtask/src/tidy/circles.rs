@@ -14,10 +14,11 @@ const LEFT: [(&str, usize); 1] = [
 ];
 
 /// The layers of `crates/member/src`, from the lowest one. A module imports only from its own layer and from lower ones.
-/// Each module named `state` is in the lowest layer. For the others, the longest matching path decides.
+/// The longest matching path decides.
 const MEMBER_LAYERS: [&str; 4] = [
-    "lifecycle network_thread spans auth cluster::older_members cluster::older_releases cluster::own_version cluster::report",
-    "raft apply peers store::flush store::watch_catch_up cluster::publish auth::root_user",
+    "state raft::interface peers::links store::database leases::table repair::evidence watch \
+     lifecycle network_thread spans auth cluster::older_members cluster::older_releases cluster::own_version cluster::report",
+    "raft apply peers store::flush watch::catch_up cluster::publish auth::root_user",
     "cluster leases store",
     "repair start",
 ];
@@ -58,9 +59,6 @@ fn upward_imports(modules: &Modules<'_>) -> Vec<String> {
 }
 
 fn layer(module: &str) -> Option<usize> {
-    if module.split("::").any(|name| name == "state") {
-        return Some(0);
-    }
     let layers = MEMBER_LAYERS.iter().enumerate();
     let paths = layers.flat_map(|(layer, paths)| paths.split(' ').map(move |path| (layer, path)));
     let matching = paths.filter(|(_, path)| is_within(module, path));

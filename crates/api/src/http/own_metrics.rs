@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use etched_exposition::Family;
 use etched_member::cluster::setting_warnings;
-use etched_member::repair::state::repair_state::{metrics, render_free_space};
+use etched_member::repair::evidence::repair_state::{metrics, render_free_space};
 use etched_member::state::clock;
 use etched_member::state::config::AutoCompaction;
 use etched_member::state::gate::Gate;

@@ -1,4 +1,4 @@
-//! Answers the requests of [`etched_member::repair::state::protocol`] at the peer port.
+//! Answers the requests of [`etched_member::repair::evidence::protocol`] at the peer port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use etched_member::repair::evidence::protocol::MARK;
+use etched_member::repair::evidence::refusal::Refusal;
 use etched_member::repair::running::donor::StoreStream;
 use etched_member::repair::running::serve::{RepairResponse, handle};
-use etched_member::repair::state::protocol::MARK;
-use etched_member::repair::state::refusal::Refusal;
 use etched_member::state::member::MemberState;
 use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::mpsc;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use etched_apply::fatal::Fatal;
 
 use super::Apply;
-use crate::raft::state::event::{Event, Waiter};
+use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
 
 /// Pause of a compaction while a reader reads below the compact revision, or while it waits for the flusher.

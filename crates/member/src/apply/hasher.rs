@@ -1,12 +1,12 @@
-//! Makes the [rolling hashes](crate::repair::state::rolling) and the [history](crate::repair::state::history) while entries are applied.
+//! Makes the [rolling hashes](crate::repair::evidence::rolling) and the [history](crate::repair::evidence::history) while entries are applied.
 
 use etched_apply::error::Error;
 use etched_apply::response::ApplyResponse;
 use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
 
-use crate::repair::state::removals::Removal;
-use crate::repair::state::repair_state::RepairState;
+use crate::repair::evidence::removals::Removal;
+use crate::repair::evidence::repair_state::RepairState;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 

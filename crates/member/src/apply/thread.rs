@@ -22,8 +22,8 @@ use etched_mvcc::Revision;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Apply;
-use crate::raft::state::event::Event;
-use crate::raft::state::inbox::Inbox;
+use crate::raft::interface::event::Event;
+use crate::raft::interface::inbox::Inbox;
 use crate::state::background::spawn_permanent;
 
 /// A compaction gets a slice after this many bytes of entries. Otherwise a member that catches up would remove nothing

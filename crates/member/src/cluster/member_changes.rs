@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::network_thread::{self, deadlines};
 use crate::peers;
-use crate::raft::state::event::{Event, Waiter};
+use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
 use crate::state::member::MemberState;
 

@@ -7,7 +7,7 @@ use etched_transport::RESPONDER;
 use futures_util::future::join_all;
 use serde::Deserialize;
 
-use crate::peers::state::client::{PeerClient, PeerRequest, PeerResponse};
+use crate::peers::links::client::{PeerClient, PeerRequest, PeerResponse};
 use crate::state::member::MemberState;
 
 /// The response of `/version`.

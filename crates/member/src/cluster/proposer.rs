@@ -15,7 +15,7 @@ use tokio::sync::futures::Notified;
 
 use super::downgrade;
 use crate::cluster::own_version;
-use crate::peers::state::client::PeerClient;
+use crate::peers::links::client::PeerClient;
 use crate::state::member::MemberState;
 use crate::store::compaction;
 

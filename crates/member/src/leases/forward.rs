@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{RenewedTtl, local};
 use crate::cluster::leader::{LEASES, LeaderResponse, PROTOBUF, forward_to_leader};
-use crate::peers::state::client::PeerRequest;
+use crate::peers::links::client::PeerRequest;
 use crate::state::member::MemberState;
 
 /// etcd's text for a request about a lease that has waited too long.

@@ -10,9 +10,9 @@ use etched_proto::etcdserverpb as pb;
 use parking_lot::MutexGuard;
 
 use super::RenewedTtl;
-use crate::leases::state::Leases;
+use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
-use crate::raft::state::event::Event;
+use crate::raft::interface::event::Event;
 use crate::state::member::MemberState;
 
 /// The longest pause before an uncertain renewal is made again.

@@ -16,7 +16,7 @@ pub mod forward;
 pub mod local;
 pub mod pulse;
 mod rounds;
-pub(crate) mod state;
 pub mod stream;
+pub(crate) mod table;
 
-pub use crate::leases::state::renewal_queue::RenewedTtl;
+pub use crate::leases::table::renewal_queue::RenewedTtl;

@@ -9,9 +9,9 @@ use etched_apply::error::Error;
 use tokio::time::Instant;
 
 use super::{RenewedTtl, forward, local};
-use crate::leases::state::Leases;
-use crate::leases::state::renewal_queue::{Renewal, RenewalQueue};
-use crate::raft::state::handle::RaftHandle;
+use crate::leases::table::Leases;
+use crate::leases::table::renewal_queue::{Renewal, RenewalQueue};
+use crate::raft::interface::handle::RaftHandle;
 use crate::state::member::MemberState;
 
 /// Most renewals in a round. Their request stays below the 64 KiB that etcd reads.

@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
 
 use super::{RenewedTtl, local, rounds};
-use crate::leases::state::renewal_queue::{Renewal, RenewalResult};
+use crate::leases::table::renewal_queue::{Renewal, RenewalResult};
 use crate::state::member::MemberState;
 
 /// Most renewals of one stream that wait for their responses. Further ones wait in the connection, whose windows limit

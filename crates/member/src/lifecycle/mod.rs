@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch::{Receiver, Sender};
 
-use crate::repair::state::damage::DataFault;
+use crate::repair::evidence::damage::DataFault;
 use crate::state::background::Threads;
 use crate::state::clock;
 pub use phase::{Impairment, Impairments, Phase, StopReason, Transition, WaitReason};

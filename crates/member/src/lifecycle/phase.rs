@@ -11,7 +11,7 @@ use std::fmt;
 
 use etched_exposition::Family;
 
-use crate::repair::state::damage::DamageKind;
+use crate::repair::evidence::damage::DamageKind;
 
 /// The state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

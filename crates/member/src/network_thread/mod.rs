@@ -9,7 +9,6 @@
 
 pub mod deadlines;
 pub mod enter;
-pub mod wakes;
 
 use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
@@ -20,8 +19,8 @@ use etched_apply::response::Outcome;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::raft::state::event::Event;
-use crate::raft::state::inbox::Inbox;
+use crate::raft::interface::event::Event;
+use crate::raft::interface::inbox::Inbox;
 use crate::spans;
 
 thread_local! {

@@ -5,10 +5,10 @@
 //! ```
 //! The transport only puts events into the inbox. The raft thread handles them.
 
+pub mod links;
 pub mod local_address;
 pub mod receive_snapshot;
 pub mod send_snapshot;
-pub mod state;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -26,9 +26,9 @@ use etched_transport::{
 use etched_wal::disk::RealDisk;
 use tokio::runtime::Handle;
 
-use crate::peers::state::network::Network;
-use crate::raft::state::event::Event;
-use crate::repair::state::protocol::Caller;
+use crate::peers::links::network::Network;
+use crate::raft::interface::event::Event;
+use crate::repair::evidence::protocol::Caller;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;

@@ -41,7 +41,7 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::peers::state::received_snapshots::{ReceivedSnapshots, SUFFIX, snapshot_path};
+use crate::peers::links::received_snapshots::{ReceivedSnapshots, SUFFIX, snapshot_path};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 

@@ -24,10 +24,10 @@ use etched_wal::SnapshotMark;
 use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 
-use crate::raft::state::event::Event;
+use crate::raft::interface::event::Event;
 use crate::state::clock;
 use crate::state::member::MemberState;
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 /// Parts of a snapshot that may wait for the connection.
 const CHANNEL_CAPACITY: usize = 8;

@@ -28,7 +28,7 @@ impl<D: Disk> RaftThread<D> {
             self.shared.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
             // A client that has its response and asks for the status must find the index of its entry there.
             self.update_status();
-            crate::store::state::removals::append(&mut self.committed, entries);
+            crate::store::database::removals::append(&mut self.committed, entries);
         }
         let waited = self.committed.len();
         // A snapshot has newer members than any waiting change.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etched_proto::raftpb::Message;
 use prost::Message as _;
 
-use crate::peers::state::message_budget::WAITING_MAX;
+use crate::peers::links::message_budget::WAITING_MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct HeldProposals {

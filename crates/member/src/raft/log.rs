@@ -22,12 +22,12 @@ use etched_wal::disk::Disk;
 use etched_wal::{IoTimes, SnapshotMark};
 use parking_lot::Mutex;
 
-use crate::raft::state::event::Event;
-use crate::raft::state::inbox::Inbox;
+use crate::raft::interface::event::Event;
+use crate::raft::interface::inbox::Inbox;
 use crate::state::background::spawn_permanent;
 use crate::state::clock;
 use crate::state::member::MemberState;
-use crate::store::state::checkpoint_log::CheckpointLog;
+use crate::store::database::checkpoint_log::CheckpointLog;
 
 /// A sync of the log that takes longer is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);

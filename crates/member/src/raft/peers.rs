@@ -12,9 +12,9 @@ use super::dropped::Reason;
 use super::{Fatal, RaftThread};
 use crate::lifecycle::{StopReason, Transition};
 use crate::peers::{receive_snapshot, send_snapshot};
-use crate::raft::state::lost_entries;
-use crate::repair::state::damage::DataFault;
-use crate::repair::state::survey::Survey;
+use crate::raft::interface::lost_entries;
+use crate::repair::evidence::damage::DataFault;
+use crate::repair::evidence::survey::Survey;
 use crate::state::clock;
 
 /// The first election timeout is shortened only within this much time after the start, as in etcd.

@@ -11,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::raft::state::event::{ReadWaiter, RenewalWaiter};
+use crate::raft::interface::event::{ReadWaiter, RenewalWaiter};
 
 /// Who waits for a round.
 #[derive(Debug)]

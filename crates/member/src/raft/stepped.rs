@@ -19,7 +19,7 @@ use prost::Message;
 
 use super::{Fatal, RaftThread};
 pub use crate::apply::Journal;
-use crate::raft::state::event::Event;
+use crate::raft::interface::event::Event;
 use crate::start::bootstrap::MemberParts;
 use crate::state::clock;
 use crate::state::member::MemberState;

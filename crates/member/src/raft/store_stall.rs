@@ -10,7 +10,7 @@ use etched_consensus::DISK_STALL_MAX;
 use etched_wal::disk::Disk;
 
 use super::RaftThread;
-use crate::leases::state::Leases;
+use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
 
 /// When apply and the flusher of this leader were last seen to work.

@@ -11,8 +11,8 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use crate::network_thread::Mailbox;
-use crate::raft::state::event::{ReadWaiter, Waiter};
-use crate::raft::state::status::RaftStatus;
+use crate::raft::interface::event::{ReadWaiter, Waiter};
+use crate::raft::interface::status::RaftStatus;
 
 /// Clients that wait for an entry to be applied.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::repair::state::protocol::{Hashed, RollingHash};
+use crate::repair::evidence::protocol::{Hashed, RollingHash};
 
 /// What is known about the leases of the other members. Both maps have the nonce of a process by its member id.
 #[derive(Debug, Default)]

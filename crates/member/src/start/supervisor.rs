@@ -16,11 +16,11 @@ use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
 use crate::lifecycle::{Cause, Failure, StopReason};
-use crate::peers::state::received_snapshots::ReceivedSnapshots;
+use crate::peers::links::received_snapshots::ReceivedSnapshots;
+use crate::repair::evidence::damage::DataFault;
+use crate::repair::evidence::files::RepairFiles;
+use crate::repair::evidence::ticket::JoinSecret;
 use crate::repair::standby::{self, Start, StartContext};
-use crate::repair::state::damage::DataFault;
-use crate::repair::state::files::RepairFiles;
-use crate::repair::state::ticket::JoinSecret;
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::member::MemberState;

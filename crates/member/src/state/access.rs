@@ -13,11 +13,11 @@ use tokio::sync::oneshot;
 
 use crate::lifecycle::{Cause, Failure};
 use crate::network_thread;
-use crate::peers::state::client::PeerClient;
-use crate::raft::state::event::{Event, Waiter};
-use crate::repair::state::damage::{Damage, DamageKind, DataFault};
-use crate::repair::state::history::LogHistory;
-use crate::repair::state::protocol::Caller;
+use crate::peers::links::client::PeerClient;
+use crate::raft::interface::event::{Event, Waiter};
+use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::evidence::protocol::Caller;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 

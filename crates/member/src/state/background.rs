@@ -11,7 +11,7 @@ pub use etched_authentication::lower_priority;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::raft::state::status::RaftStatus;
+use crate::raft::interface::status::RaftStatus;
 use crate::state::clock;
 
 /// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.

@@ -28,20 +28,20 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use crate::leases::state::Leases;
+use crate::leases::table::Leases;
 use crate::lifecycle::{Lifecycle, Phase, StopReason, Transition};
 use crate::network_thread;
 use crate::network_thread::deadlines::{Elapsed, with_deadline};
-use crate::network_thread::wakes::StreamWakers;
-use crate::peers::state::PeerHandles;
-use crate::raft::state::event::{Event, Waiter};
-use crate::raft::state::handle::RaftHandle;
-use crate::repair::state::repair_state::RepairState;
+use crate::peers::links::PeerHandles;
+use crate::raft::interface::event::{Event, Waiter};
+use crate::raft::interface::handle::RaftHandle;
+use crate::repair::evidence::repair_state::RepairState;
 use crate::spans;
 use crate::state::clock;
 use crate::state::config::Config;
-use crate::store::state::Store;
-use crate::store::state::disk_state::FileState;
+use crate::store::database::Store;
+use crate::store::database::disk_state::FileState;
+use crate::watch::wakes::StreamWakers;
 
 /// A read that its client cancels after this time counts as slow. etcd asks for the read index again then.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);

@@ -10,11 +10,11 @@ use super::lines;
 use super::others::assert_has;
 use super::running::{Running, caller, pass, with_member};
 use crate::lifecycle::Transition;
-use crate::repair::running::compare;
-use crate::repair::state::damage::{Damage, DamageKind, DataFault};
-use crate::repair::state::protocol::{
+use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
+use crate::repair::evidence::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
 };
+use crate::repair::running::compare;
 use crate::state::gate::Gate::SelfRepair;
 
 impl Running {

@@ -6,17 +6,17 @@ use http::Response;
 
 use super::others::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
 use super::running::{caller, pass};
-use crate::peers::state::client::{CLUSTER_ID, PeerClient};
-use crate::repair::state::callers::UnknownPeers;
-use crate::repair::state::damage::DamageKind;
-use crate::repair::state::files::{PastRepair, PeersFile};
-use crate::repair::state::forks::Forks;
-use crate::repair::state::history::LogHistory;
-use crate::repair::state::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
-use crate::repair::state::removals::Removal;
-use crate::repair::state::repair_state::{RepairState, metrics};
-use crate::repair::state::survey::Survey;
-use crate::repair::state::ticket::{self, JoinSecret};
+use crate::peers::links::client::{CLUSTER_ID, PeerClient};
+use crate::repair::evidence::callers::UnknownPeers;
+use crate::repair::evidence::damage::DamageKind;
+use crate::repair::evidence::files::{PastRepair, PeersFile};
+use crate::repair::evidence::forks::Forks;
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::evidence::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
+use crate::repair::evidence::removals::Removal;
+use crate::repair::evidence::repair_state::{RepairState, metrics};
+use crate::repair::evidence::survey::Survey;
+use crate::repair::evidence::ticket::{self, JoinSecret};
 use crate::state::clock;
 
 fn survey(view: ClusterView) -> Survey {

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use super::others::damage;
 use super::stopped::{OLD_STORE, Stopped};
-use crate::repair::state::damage::{Damage, DamageKind};
-use crate::repair::state::files::{PeersFile, RepairFiles};
+use crate::repair::evidence::damage::{Damage, DamageKind};
+use crate::repair::evidence::files::{PeersFile, RepairFiles};
 
 #[test]
 fn only_errors_that_prove_damage_cause_a_repair() {

@@ -8,9 +8,9 @@ use etched_proto::etcdserverpb::AlarmType;
 use super::others::{CLUSTER, assert_has, member, view};
 use super::running::{Running, caller, pass, with_member};
 use super::stopped::Stopped;
+use crate::repair::evidence::damage::{DataFault, FullDisk};
+use crate::repair::evidence::protocol::{ClusterView, STATUS, Status, StatusRequest};
 use crate::repair::running::full_member;
-use crate::repair::state::damage::{DataFault, FullDisk};
-use crate::repair::state::protocol::{ClusterView, STATUS, Status, StatusRequest};
 use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
 
 fn short(id: u64) -> ClusterView {

@@ -10,14 +10,14 @@ use tokio::task::spawn_local;
 use super::others::{history, removal, urls, view};
 use super::running::{Running, SECRET, caller, pass, with_member};
 use crate::lifecycle::Transition;
-use crate::repair::running::serve::{self, RepairResponse};
-use crate::repair::running::{join, promote};
-use crate::repair::state::protocol::{
+use crate::repair::evidence::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
     STORE_HASH, Standby, Status, StatusRequest, StoreRequest,
 };
-use crate::repair::state::refusal::Refusal;
-use crate::repair::state::ticket::{JoinSecret, Ticket};
+use crate::repair::evidence::refusal::Refusal;
+use crate::repair::evidence::ticket::{JoinSecret, Ticket};
+use crate::repair::running::serve::{self, RepairResponse};
+use crate::repair::running::{join, promote};
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 /// The status of a damaged process that has sent this ticket to the member `helper`.

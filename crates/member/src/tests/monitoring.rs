@@ -8,10 +8,10 @@ use tokio::task::spawn_local;
 use super::lines;
 use super::others::{config, history, removal, urls, view};
 use super::running::{Running, pass, with_config, with_member};
+use crate::repair::evidence::history::{EMPTY_ORIGIN, UNRECORDED_ORIGIN};
+use crate::repair::evidence::protocol::{ClusterView, STATUS};
 use crate::repair::running::monitor;
 use crate::repair::standby::was_replaced;
-use crate::repair::state::history::{EMPTY_ORIGIN, UNRECORDED_ORIGIN};
-use crate::repair::state::protocol::{ClusterView, STATUS};
 use crate::state::config::Config;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::peers::state::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
-use crate::repair::state::damage::{Damage, DamageKind};
-use crate::repair::state::history::LogHistory;
-use crate::repair::state::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
-use crate::repair::state::removals::{Removal, Replaced};
+use crate::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
+use crate::repair::evidence::damage::{Damage, DamageKind};
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::evidence::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
+use crate::repair::evidence::removals::{Removal, Replaced};
 use crate::state::config::{Config, Feature};
 use crate::state::gate::Gate;
 

@@ -12,14 +12,14 @@ use super::lines;
 use super::others::{CLUSTER, assert_has, damage, history, removal, urls, view};
 use super::running::caller;
 use super::stopped::{OLD_STORE, Stopped, mark};
-use crate::raft::state::lost_entries::LostEntries;
-use crate::repair::running::store::LocalLog;
-use crate::repair::standby::{Start, advice, can_enter_standby};
-use crate::repair::state::damage::{DamageKind, DataFault};
-use crate::repair::state::files::RepairFiles;
-use crate::repair::state::protocol::{
+use crate::raft::interface::lost_entries::LostEntries;
+use crate::repair::evidence::damage::{DamageKind, DataFault};
+use crate::repair::evidence::files::RepairFiles;
+use crate::repair::evidence::protocol::{
     ClusterView, JOIN, JoinRequest, Joined, STATUS, STORE, Standby, Status,
 };
+use crate::repair::running::store::LocalLog;
+use crate::repair::standby::{Start, advice, can_enter_standby};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 

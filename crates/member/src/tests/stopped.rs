@@ -18,11 +18,11 @@ use http::Response;
 use prost::Message as _;
 
 use super::others::{CLUSTER, Others, config, damage, history, member, urls};
-use crate::peers::state::client::PeerClient;
+use crate::peers::links::client::PeerClient;
+use crate::repair::evidence::damage::{DamageKind, DataFault};
+use crate::repair::evidence::files::{PeersFile, RepairFiles};
+use crate::repair::evidence::protocol::{self, MARK, STORE};
 use crate::repair::standby::{StandbyEndpoints, StandbyHost, Start};
-use crate::repair::state::damage::{DamageKind, DataFault};
-use crate::repair::state::files::{PeersFile, RepairFiles};
-use crate::repair::state::protocol::{self, MARK, STORE};
 use crate::state::clock;
 use crate::state::config::{Config, wal_options};
 use crate::state::gate::Gate;

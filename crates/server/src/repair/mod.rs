@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
-use etched_member::peers::state::client::PeerClient;
+use etched_member::peers::links::client::PeerClient;
 use etched_member::repair::standby::{StandbyEndpoints, StandbyHost, Start, StartContext};
 use etched_member::state::config::Config;
 use etched_storage::{Options, Storage};

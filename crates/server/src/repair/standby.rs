@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
+use etched_member::repair::evidence::protocol::STATUS;
 use etched_member::repair::standby::StandbyEndpoints;
-use etched_member::repair::state::protocol::STATUS;
 use etched_member::state::config::Config;
 use etched_net::grpc::Body;
 use http::{Response, StatusCode};

@@ -23,13 +23,13 @@ use etched_member::lifecycle::{
 };
 use etched_member::network_thread;
 use etched_member::peers::NetworkSetup;
-use etched_member::peers::state::client::PeerClient;
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
-use etched_member::raft::state::event::Event;
+use etched_member::peers::links::client::PeerClient;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
+use etched_member::raft::interface::event::Event;
+use etched_member::repair::evidence::damage::{Damage, DataFault};
+use etched_member::repair::evidence::files::RepairFiles;
+use etched_member::repair::evidence::ticket::JoinSecret;
 use etched_member::repair::standby::{self, StartContext};
-use etched_member::repair::state::damage::{Damage, DataFault};
-use etched_member::repair::state::files::RepairFiles;
-use etched_member::repair::state::ticket::JoinSecret;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
@@ -39,7 +39,7 @@ use etched_member::start::{tasks, visibility};
 use etched_member::state::blocking::Pool;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
-use etched_member::store::watch_catch_up;
+use etched_member::watch::catch_up;
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
@@ -339,7 +339,7 @@ pub(crate) fn start_on<D: Disk>(
     join_cluster::warn_if_separate_cluster(&shared);
     let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up =
-        spawn_critical("watch-catch-up", &shared, |shared| watch_catch_up::run(catch_up, shared));
+        spawn_critical("watch-catch-up", &shared, |shared| catch_up::run(catch_up, shared));
     let raft_thread = spawn_critical("raft", &shared, move |_| raft_thread.run());
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);

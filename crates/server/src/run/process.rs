@@ -9,10 +9,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
+use etched_member::repair::evidence::damage::{Damage, DamageKind, DataFault};
+use etched_member::repair::evidence::files::RepairFiles;
 use etched_member::repair::standby::{self, Start, StartContext};
-use etched_member::repair::state::damage::{Damage, DamageKind, DataFault};
-use etched_member::repair::state::files::RepairFiles;
 use etched_member::start::bootstrap::MemberParts;
 use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
 use etched_member::state::config::Config;

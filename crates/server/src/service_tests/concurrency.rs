@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use etched_apply::raft_request::{self, RequestKind};
-use etched_member::raft::state::event::Event;
+use etched_member::raft::interface::event::Event;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::v3lockpb::{LockRequest, LockResponse};
 

@@ -15,8 +15,8 @@ use etched_authentication::{Credentials, NoCredentials};
 use etched_cluster::member::Member;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
-use etched_member::raft::state::event::{Event, Waiter};
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
+use etched_member::raft::interface::event::{Event, Waiter};
 use etched_member::start::bootstrap::MemberParts;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
@@ -407,7 +407,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         };
         let large = put(1 << 20);
         while shared.reader.memory_bytes()
-            < etched_member::store::state::flush_queue::MEMORY_TABLE_BYTES_MAX
+            < etched_member::store::database::flush_queue::MEMORY_TABLE_BYTES_MAX
         {
             shared.propose(NoCredentials, RequestKind::Put, &large).await.expect("there is memory");
         }

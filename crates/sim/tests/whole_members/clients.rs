@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_apply::response::Outcome;
 use etched_consensus::ConfChange;
 use etched_member::leases::stream::Renewals;
-use etched_member::raft::state::event::{Event, Waiter};
+use etched_member::raft::interface::event::{Event, Waiter};
 use tokio::sync::oneshot;
 
 use crate::host::Running;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_cluster::conf_change::promotion_context;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
-use etched_member::raft::state::event::Event;
+use etched_member::raft::interface::event::Event;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::network::FaultRates;
 use etched_watch::Budget;

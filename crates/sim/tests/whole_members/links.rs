@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_member::leases::forward;
+use etched_member::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
+use etched_member::peers::links::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
-use etched_member::peers::state::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
-use etched_member::peers::state::network::Network;
-use etched_member::raft::state::event::Event;
+use etched_member::raft::interface::event::Event;
 use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::network::Packet;

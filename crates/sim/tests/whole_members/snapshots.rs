@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
 use etched_sim::SimDisk;
 use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::SnapshotMark;

@@ -21,7 +21,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::peers::state::client::{PeerRequest, PeerResponse};
+use crate::peers::links::client::{PeerRequest, PeerResponse};
 use crate::state::member::MemberState;
 
 /// Path that renews a lease.

@@ -22,7 +22,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::{LeaderResponse, PROTOBUF, forward_to_leader};
-use crate::peers::state::client::PeerRequest;
+use crate::peers::links::client::PeerRequest;
 use crate::state::blocking::{self, IfRefused};
 use crate::state::member::MemberState;
 

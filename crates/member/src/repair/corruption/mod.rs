@@ -20,7 +20,7 @@ use etched_mvcc::KvHash;
 use etched_proto::etcdserverpb::AlarmType;
 use tokio::sync::{oneshot, watch};
 
-use crate::raft::state::event::Event;
+use crate::raft::interface::event::Event;
 use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;

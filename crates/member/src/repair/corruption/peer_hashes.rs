@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::lifecycle::Lifecycle;
-use crate::peers::state::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
-use crate::raft::state::event::Event;
+use crate::peers::links::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
+use crate::raft::interface::event::Event;
 use crate::state::member::MemberState;
 
 /// Path that returns a hash.

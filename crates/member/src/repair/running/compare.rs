@@ -22,13 +22,13 @@ use tokio::sync::watch;
 use super::verdict::{HashVote, HashVoteOutcome, tally};
 use crate::apply::hasher::EMPTY_STATE;
 use crate::repair::corruption::spawn_with_permit;
-use crate::repair::state::damage::{Damage, DamageKind, DataFault};
-use crate::repair::state::protocol::{
+use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
+use crate::repair::evidence::protocol::{
     self, CallError, Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash,
     StoreHashRequest,
 };
-use crate::repair::state::refusal::Refusal;
-use crate::repair::state::repair_state::RepairState;
+use crate::repair::evidence::refusal::Refusal;
+use crate::repair::evidence::repair_state::RepairState;
 use crate::repair::stray_leases::{StrayLeases, agree};
 use crate::state::clock;
 use crate::state::gate::Gate;

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 
 use super::sender;
 use crate::peers::send_snapshot;
-use crate::repair::state::protocol::{self, StoreRequest};
-use crate::repair::state::refusal::Refusal;
+use crate::repair::evidence::protocol::{self, StoreRequest};
+use crate::repair::evidence::refusal::Refusal;
 use crate::state::member::MemberState;
 
 /// Parts of the store that may wait for the connection.
@@ -23,7 +23,7 @@ const CHANNEL_CAPACITY: usize = 8;
 
 /// The store on its way.
 pub struct StoreStream {
-    /// The value of the header [`MARK`](crate::repair::state::protocol::MARK).
+    /// The value of the header [`MARK`](crate::repair::evidence::protocol::MARK).
     pub mark: String,
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }

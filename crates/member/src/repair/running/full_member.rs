@@ -16,9 +16,9 @@ use etched_wal::disk::Disk;
 use prost::Message as _;
 
 use super::monitor;
-use crate::repair::state::damage::{DataFault, FullDisk};
-use crate::repair::state::files::RepairFiles;
-use crate::repair::state::survey::Survey;
+use crate::repair::evidence::damage::{DataFault, FullDisk};
+use crate::repair::evidence::files::RepairFiles;
+use crate::repair::evidence::survey::Survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::upkeep::alarm;

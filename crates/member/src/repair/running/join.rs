@@ -16,11 +16,11 @@ use prost::Message;
 
 use super::{donor, monitor, sender};
 use crate::cluster::member_changes;
-use crate::repair::state::protocol::{JoinRequest, Joined};
-use crate::repair::state::refusal::Refusal;
-use crate::repair::state::removals::Replaced;
-use crate::repair::state::repair_state::RepairState;
-use crate::repair::state::survey;
+use crate::repair::evidence::protocol::{JoinRequest, Joined};
+use crate::repair::evidence::refusal::Refusal;
+use crate::repair::evidence::removals::Replaced;
+use crate::repair::evidence::repair_state::RepairState;
+use crate::repair::evidence::survey;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 

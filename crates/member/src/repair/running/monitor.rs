@@ -11,11 +11,11 @@ use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
-use crate::repair::state::damage::DataFault;
-use crate::repair::state::files::{PeersFile, RepairFiles};
-use crate::repair::state::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
-use crate::repair::state::protocol::StatusRequest;
-use crate::repair::state::survey::Survey;
+use crate::repair::evidence::damage::DataFault;
+use crate::repair::evidence::files::{PeersFile, RepairFiles};
+use crate::repair::evidence::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
+use crate::repair::evidence::protocol::StatusRequest;
+use crate::repair::evidence::survey::Survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
-use crate::peers::state::PeerHandles;
-use crate::repair::state::protocol::{self, STATUS, Standby, Status, StatusRequest};
-use crate::repair::state::refusal::Refusal;
-use crate::repair::state::ticket::Ticket;
+use crate::peers::links::PeerHandles;
+use crate::repair::evidence::protocol::{self, STATUS, Standby, Status, StatusRequest};
+use crate::repair::evidence::refusal::Refusal;
+use crate::repair::evidence::ticket::Ticket;
 use crate::state::blocking::{self, IfRefused};
 use crate::state::config::Config;
 use crate::state::member::MemberState;

@@ -1,4 +1,4 @@
-//! Answers the requests of [`protocol`](crate::repair::state::protocol) for a running member. `SECURITY.md` says who may send each.
+//! Answers the requests of [`protocol`](crate::repair::evidence::protocol) for a running member. `SECURITY.md` says who may send each.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use serde::de::DeserializeOwned;
 use super::donor::{self, StoreStream};
 use super::{compare, join, promote};
 use crate::lifecycle::WaitReason;
-use crate::repair::state::history::LogHistory;
-use crate::repair::state::protocol::{
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::evidence::protocol::{
     Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
     Status, StatusRequest, StoreHashRequest, StoreRequest,
 };
-use crate::repair::state::refusal::Refusal;
-use crate::repair::state::survey;
+use crate::repair::evidence::refusal::Refusal;
+use crate::repair::evidence::survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 

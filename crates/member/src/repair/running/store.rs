@@ -17,12 +17,12 @@ use etched_wal::disk::Disk;
 use etched_wal::{HardState, SnapshotMark, Wal};
 use prost::Message as _;
 
+use crate::peers::links::received_snapshots::{ReceivedSnapshots, snapshot_path};
 use crate::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
-use crate::peers::state::received_snapshots::{ReceivedSnapshots, snapshot_path};
-use crate::repair::state::damage::Damage;
-use crate::repair::state::files::RepairFiles;
-use crate::repair::state::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
-use crate::repair::state::protocol::Caller;
+use crate::repair::evidence::damage::Damage;
+use crate::repair::evidence::files::RepairFiles;
+use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
+use crate::repair::evidence::protocol::Caller;
 use crate::state::config::Config;
 
 /// The log of a member that does not run.

@@ -6,12 +6,12 @@ use etched_exposition::Family;
 use parking_lot::Mutex;
 
 use crate::lifecycle::{Phase, Transition, WaitReason};
-use crate::repair::state::callers::UnknownPeers;
-use crate::repair::state::damage::DataFault;
-use crate::repair::state::files::PastRepair;
-use crate::repair::state::protocol::{Standby, Status};
-use crate::repair::state::repair_state::{metrics, render_free_space};
-use crate::repair::state::ticket::Ticket;
+use crate::repair::evidence::callers::UnknownPeers;
+use crate::repair::evidence::damage::DataFault;
+use crate::repair::evidence::files::PastRepair;
+use crate::repair::evidence::protocol::{Standby, Status};
+use crate::repair::evidence::repair_state::{metrics, render_free_space};
+use crate::repair::evidence::ticket::Ticket;
 
 /// The state that the rounds of standby share with the listeners.
 pub struct StandbyEndpoints {
@@ -48,7 +48,7 @@ impl StandbyEndpoints {
         *self.phase.lock()
     }
 
-    /// The response at [`STATUS`](crate::repair::state::protocol::STATUS).
+    /// The response at [`STATUS`](crate::repair::evidence::protocol::STATUS).
     pub fn status(&self) -> String {
         serde_json::to_string(&Status::Standby(self.standby.lock().clone())).unwrap_or_default()
     }

@@ -13,9 +13,9 @@
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 
-use crate::repair::state::history::EMPTY_ORIGIN;
-use crate::repair::state::protocol::{ClusterView, Joined, Standby, Status};
-use crate::repair::state::survey::{self, Survey};
+use crate::repair::evidence::history::EMPTY_ORIGIN;
+use crate::repair::evidence::protocol::{ClusterView, Joined, Standby, Status};
+use crate::repair::evidence::survey::{self, Survey};
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::config::Config;
 
@@ -89,7 +89,7 @@ mod tests {
     use etched_cluster::initial::InitialMember;
 
     use super::*;
-    use crate::repair::state::protocol::CallError;
+    use crate::repair::evidence::protocol::CallError;
 
     fn config() -> Config {
         let member = |name: &str| InitialMember {

@@ -6,8 +6,8 @@ use etched_wal::disk::Disk;
 
 use super::round::{StandbyHost, StandbyState, Step, Wait};
 use crate::lifecycle::WaitReason;
-use crate::repair::state::damage::FullDisk;
-use crate::repair::state::survey::Survey;
+use crate::repair::evidence::damage::FullDisk;
+use crate::repair::evidence::survey::Survey;
 use crate::state::clock;
 
 /// The member starts when a volume has gained this much free space.

@@ -5,10 +5,10 @@ use etched_wal::disk::Disk;
 
 use super::first_start::{self, FirstStart};
 use super::round::{StandbyHost, StandbyState, Step, io};
+use crate::repair::evidence::damage::{Damage, DamageKind};
+use crate::repair::evidence::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
+use crate::repair::evidence::survey::Survey;
 use crate::repair::running::join;
-use crate::repair::state::damage::{Damage, DamageKind};
-use crate::repair::state::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
-use crate::repair::state::survey::Survey;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
 use crate::state::gate::Gate;

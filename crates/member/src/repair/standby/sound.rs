@@ -5,12 +5,12 @@ use etched_wal::disk::Disk;
 
 use super::round::{StandbyHost, StandbyState, Step, Wait, io};
 use crate::lifecycle::WaitReason;
-use crate::raft::state::lost_entries::{self, LostEntries};
-use crate::repair::state::damage::{Damage, DamageKind, DataFault};
-use crate::repair::state::files::OUTVOTED;
-use crate::repair::state::history::LogHistory;
-use crate::repair::state::protocol::{CallError, Caller, Status};
-use crate::repair::state::survey::{self, Survey};
+use crate::raft::interface::lost_entries::{self, LostEntries};
+use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
+use crate::repair::evidence::files::OUTVOTED;
+use crate::repair::evidence::history::LogHistory;
+use crate::repair::evidence::protocol::{CallError, Caller, Status};
+use crate::repair::evidence::survey::{self, Survey};
 use crate::state::gate::Gate;
 
 pub(super) fn step<D: Disk>(

@@ -9,13 +9,13 @@ use http::StatusCode;
 
 use super::round::{StandbyHost, StandbyState, Step, io};
 use crate::lifecycle::Transition;
+use crate::peers::links::client::{PeerClient, PeerRequest};
 use crate::peers::receive_snapshot::IncomingSnapshot;
-use crate::peers::state::client::{PeerClient, PeerRequest};
-use crate::raft::state::lost_entries::{self, LostEntries};
+use crate::raft::interface::lost_entries::{self, LostEntries};
+use crate::repair::evidence::damage::{Damage, DamageKind};
+use crate::repair::evidence::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
+use crate::repair::evidence::survey::Survey;
 use crate::repair::running::store::{LocalLog, Replacement};
-use crate::repair::state::damage::{Damage, DamageKind};
-use crate::repair::state::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
-use crate::repair::state::survey::Survey;
 use crate::state::clock;
 
 /// After this many transfers from one member that have failed, this one exits.

@@ -35,23 +35,22 @@ use etched_watch::{CatchUp, Hub};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
-use crate::leases::state::Leases;
+use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
-use crate::network_thread::wakes::StreamWakers;
 use crate::peers::NetworkSetup;
-use crate::peers::state::PeerHandles;
-use crate::peers::state::client::PeerClient;
-use crate::peers::state::network::NoNetwork;
+use crate::peers::links::PeerHandles;
+use crate::peers::links::client::PeerClient;
+use crate::peers::links::network::NoNetwork;
 use crate::raft::RaftThread;
+use crate::raft::interface::handle::RaftHandle;
+use crate::raft::interface::lost_entries;
 use crate::raft::log::Log;
-use crate::raft::state::handle::RaftHandle;
-use crate::raft::state::lost_entries;
 use crate::repair::corruption::PEER_HASHES_MAX;
-use crate::repair::state::files::{PeersFile, RepairFiles};
-use crate::repair::state::history::{EMPTY_ORIGIN, FIRST_TERM};
-use crate::repair::state::protocol::Caller;
-use crate::repair::state::repair_state::RepairState;
-use crate::repair::state::ticket::JoinSecret;
+use crate::repair::evidence::files::{PeersFile, RepairFiles};
+use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM};
+use crate::repair::evidence::protocol::Caller;
+use crate::repair::evidence::repair_state::RepairState;
+use crate::repair::evidence::ticket::JoinSecret;
 use crate::spans::Tracer;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::OpenedStorage;
@@ -59,9 +58,10 @@ use crate::state::config::{Config, wal_options};
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::request_id::IdGenerator;
+use crate::store::database::Store;
+use crate::store::database::file_sizes::FileSizes;
 use crate::store::flush::Flusher;
-use crate::store::state::Store;
-use crate::store::state::file_sizes::FileSizes;
+use crate::watch::wakes::StreamWakers;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
 pub struct MemberParts<D: Disk> {

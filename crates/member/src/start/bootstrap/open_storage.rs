@@ -14,8 +14,8 @@ use etched_mvcc::IndexLoader;
 use etched_storage::{FORMAT_VERSION, OpenedState, Storage};
 use etched_wal::disk::Disk;
 
+use crate::peers::links::received_snapshots::ReceivedSnapshots;
 use crate::peers::receive_snapshot;
-use crate::peers::state::received_snapshots::ReceivedSnapshots;
 use crate::state::config::Config;
 
 /// The store's file, opened.

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::older_releases::{self, ClusterConditions, UnsafeRelease};
 use crate::cluster::peer_versions::{downgrade_enabled, fetch_versions};
-use crate::peers::state::client::{PeerClient, PeerRequest, PeerResponse};
+use crate::peers::links::client::{PeerClient, PeerRequest, PeerResponse};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, remote_peer_urls};
 use crate::state::config::Config;
 

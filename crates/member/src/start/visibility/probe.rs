@@ -13,8 +13,8 @@ use etched_transport::Error;
 use futures_util::future::join_all;
 use http::StatusCode;
 
-use crate::peers::state::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
-use crate::repair::state::protocol::{Caller, STATUS, Status, StatusRequest};
+use crate::peers::links::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
+use crate::repair::evidence::protocol::{Caller, STATUS, Status, StatusRequest};
 use crate::state::member::MemberState;
 
 /// What is known about a voter. Of several answers, the greatest one counts.
@@ -133,7 +133,7 @@ fn read_error(error: &Error) -> Voter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::state::protocol::{ClusterView, Standby};
+    use crate::repair::evidence::protocol::{ClusterView, Standby};
 
     const OWN: Caller = Caller { cluster_id: 7, member_id: 1 };
     const LEARNER: u64 = 4;

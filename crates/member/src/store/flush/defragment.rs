@@ -17,11 +17,11 @@ use etched_storage::RetiredFile;
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Impairment, Transition};
-use crate::raft::state::handle::RaftHandle;
+use crate::raft::interface::handle::RaftHandle;
 use crate::state::background::Throttle;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
 const STEP_BYTES: usize = 1 << 20;

@@ -18,8 +18,8 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::network_thread::deadlines::with_deadline;
 use crate::state::member::MemberState;
+use crate::store::database::disk_state::FileState;
 use crate::store::flush::space;
-use crate::store::state::disk_state::FileState;
 
 /// A deletion of more keys may have to be measured. For fewer keys there is always space, unless the file is
 /// [`FileState::Exhausted`].

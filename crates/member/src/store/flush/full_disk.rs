@@ -18,8 +18,8 @@ use etched_storage::{Durability, Error as StorageError, Margin};
 
 use super::{Flusher, space};
 use crate::state::clock;
-use crate::store::state::disk_state::FileState;
-use crate::store::state::flush_queue::FlushStep;
+use crate::store::database::disk_state::FileState;
+use crate::store::database::flush_queue::FlushStep;
 
 /// Time between two checks whether there is space again.
 pub(super) const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -33,13 +33,13 @@ use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Commit, Durability, Error as StorageError};
 use etched_wal::SnapshotMark;
 
-use crate::raft::state::event::Event;
+use crate::raft::interface::event::Event;
 use crate::state::background::Throttle;
 use crate::state::clock;
 use crate::state::member::MemberState;
-use crate::store::state::flush_queue::{FlushStep, notify_committed};
-use crate::store::state::removals;
-use crate::store::state::removals::RecordRemovals;
+use crate::store::database::flush_queue::{FlushStep, notify_committed};
+use crate::store::database::removals;
+use crate::store::database::removals::RecordRemovals;
 
 /// A checkpoint is due after this many removed records. Until then their space cannot be used again.
 const CHECKPOINT_REMOVED: usize = 100_000;

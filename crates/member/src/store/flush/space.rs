@@ -8,7 +8,7 @@ use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::state::config::Config;
 use crate::state::member::MemberState;
-use crate::store::state::VolumeSizes;
+use crate::store::database::VolumeSizes;
 
 /// Between two checkpoints, the log may grow by the free space divided by this. The store's file grows by about as much
 /// at the same time.

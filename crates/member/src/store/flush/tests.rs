@@ -12,11 +12,11 @@ use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_proto::etcdserverpb as pb;
 use etched_sim::{Loss, SimDisk};
 
-use crate::raft::state::event::{Event, Waiter};
+use crate::raft::interface::event::{Event, Waiter};
 use crate::raft::stepped::SteppedMember;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
-use crate::store::state::disk_state::FileState;
+use crate::store::database::disk_state::FileState;
 use crate::testing;
 
 /// Keys of one request.

@@ -17,7 +17,7 @@ use crate::state::background::Threads;
 use crate::state::clock::{self, JobTicker};
 use crate::state::config::Config;
 use crate::state::gate::Gate;
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 const GATE: Gate = Gate::AutoDisarm;
 const NOSPACE: i32 = AlarmType::Nospace as i32;

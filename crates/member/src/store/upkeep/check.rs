@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use etched_metrics::Metrics;
 
 use super::on_thread;
-use crate::raft::state::event::Event;
-use crate::raft::state::handle::RaftHandle;
+use crate::raft::interface::event::Event;
+use crate::raft::interface::handle::RaftHandle;
 use crate::state::background::{Threads, Throttle};
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 /// Time between the end of a check and the next one.
 const INTERVAL: Duration = Duration::from_hours(24);

@@ -13,7 +13,7 @@ use crate::cluster::proposer::Proposer;
 use crate::state::clock::{self, JobTicker};
 use crate::state::config::{AutoCompaction, Config};
 use crate::state::gate::Gate;
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;
 /// The quota is divided into this many steps. Reaching any step but the first causes a warning.

@@ -9,10 +9,10 @@ use etched_mvcc::Reader;
 use etched_storage::{IndexStatus, IndexWriter};
 
 use super::on_thread;
-use crate::raft::state::handle::RaftHandle;
+use crate::raft::interface::handle::RaftHandle;
 use crate::state::background::{Threads, Throttle};
 use crate::state::clock::{self, JobTicker};
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 /// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
 const STORE_BYTES_MIN: u64 = 256 << 20;

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::on_thread;
 use crate::state::background::Threads;
-use crate::store::state::Store;
+use crate::store::database::Store;
 
 /// A smaller store was read whole by the start.
 const STORE_BYTES_MIN: u64 = 8 << 20;

@@ -13,8 +13,8 @@ use crate::state::background::Threads;
 use crate::state::clock::{self, JobTicker};
 use crate::state::config::Config;
 use crate::state::gate::Gate;
+use crate::store::database::Store;
 use crate::store::flush::defragment::Error;
-use crate::store::state::Store;
 
 const GATE: Gate = Gate::AutoDefrag;
 /// Less unused space is not worth a copy.

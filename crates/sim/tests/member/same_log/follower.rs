@@ -1,7 +1,7 @@
 //! A member that applies the log while random crashes, flushes and compactions interrupt it.
 
 use etched_fuzz::Rng;
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::stepped::Error;
 use etched_member::state::config::Config;
 use etched_sim::{Loss, SimDisk};

@@ -8,7 +8,7 @@ use etched_authentication::NoCredentials;
 use etched_bolt::Database;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::restore::{Restore, RestoreDisk};
-use etched_member::repair::state::damage::DamageKind;
+use etched_member::repair::evidence::damage::DamageKind;
 use etched_proto::etcdserverpb::LeaseGrantRequest;
 use etched_sim::SimDisk;
 use etched_wal::disk::Disk as _;

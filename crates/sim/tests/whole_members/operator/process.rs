@@ -13,8 +13,8 @@ use etched_member::leases;
 use etched_member::lifecycle::{Cause, StopReason, Transition};
 use etched_member::network_thread;
 use etched_member::peers::NetworkSetup;
-use etched_member::peers::state::client::PeerClient;
-use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::peers::links::client::PeerClient;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::stepped::{SteppedMember, Thread};
 use etched_member::repair::standby::{
     StandbyEndpoints, StandbyHost, Start, StartContext, check_opened,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_fuzz::Rng;
 use etched_member::cluster::member_changes;
-use etched_member::peers::state::client::PeerClient;
+use etched_member::peers::links::client::PeerClient;
 use etched_member::repair::running::promote;
 use etched_member::state::clock;
 use etched_member::state::config::{Config, Feature};

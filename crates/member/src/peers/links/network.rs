@@ -14,11 +14,11 @@ pub trait Network: Send + Sync {
     fn send(&self, messages: Vec<Message>);
 
     /// Begins to send a snapshot of `view` with its message. Returns false if it cannot. Otherwise the raft thread gets
-    /// [`Event::SnapshotSent`](crate::raft::state::event::Event::SnapshotSent) later.
+    /// [`Event::SnapshotSent`](crate::raft::interface::event::Event::SnapshotSent) later.
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
 
     /// Sends a member a probe that is larger than any packet. Unless it gets lost, the raft thread gets
-    /// [`Event::Probed`](crate::raft::state::event::Event::Probed) later.
+    /// [`Event::Probed`](crate::raft::interface::event::Event::Probed) later.
     fn probe_large(&self, _id: u64) {}
 
     /// The time since which a member is connected without a break.

@@ -9,7 +9,7 @@ use etched_lease::Lessor;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::leases::state::renewal_queue::RenewalQueue;
+use crate::leases::table::renewal_queue::RenewalQueue;
 
 pub(crate) struct Leases {
     pub(crate) lessor: Arc<Mutex<Lessor>>,

@@ -25,9 +25,9 @@ use etched_storage::{Commit, Table};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::raft::state::event::Waiter;
+use crate::raft::interface::event::Waiter;
 use crate::state::clock;
-use crate::store::state::removals::{self, Batch, RecordRemovals, append};
+use crate::store::database::removals::{self, Batch, RecordRemovals, append};
 
 /// Most bytes of records that are in memory and in the log, but not in the file yet. Above it, proposals with new data
 /// wait for the flusher. On a disk with little space the limit is lower.

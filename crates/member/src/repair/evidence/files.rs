@@ -25,7 +25,7 @@ use super::damage::{Damage, DamageKind};
 use super::history::LogHistory;
 use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW};
 use super::removals::Removals;
-use crate::raft::state::lost_entries;
+use crate::raft::interface::lost_entries;
 use crate::state::config::Config;
 
 const PEERS: &str = "peers";

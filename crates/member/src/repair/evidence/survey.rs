@@ -11,7 +11,7 @@ use super::history::LogHistory;
 use super::protocol::{
     self, CallError, Caller, ClusterView, STATUS, Standby, Status, StatusRequest,
 };
-use crate::peers::state::client::{PeerClient, PeerRequest};
+use crate::peers::links::client::{PeerClient, PeerRequest};
 use crate::state::config::Config;
 
 /// The peer URLs of each other member: those that this member last knew, or else those of `--initial-cluster`.
@@ -216,7 +216,7 @@ async fn fetch_etcd_view(
 ) -> Result<Status, CallError> {
     let response = client.request_any(urls, &PeerRequest::get("/members"), timeout).await;
     let view = response.and_then(|response| {
-        let id = response.headers.get(crate::peers::state::client::CLUSTER_ID)?.to_str().ok()?;
+        let id = response.headers.get(crate::peers::links::client::CLUSTER_ID)?.to_str().ok()?;
         Some(ClusterView {
             cluster_id: u64::from_str_radix(id, 16).ok()?,
             members: serde_json::from_slice(&response.body).ok()?,

@@ -10,10 +10,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::network_thread::{self, Mailbox};
-use crate::raft::state::event::Event;
-use crate::raft::state::inbox::Inbox;
-use crate::raft::state::pauses::PauseDetector;
-use crate::raft::state::status::RaftStatus;
+use crate::raft::interface::event::Event;
+use crate::raft::interface::inbox::Inbox;
+use crate::raft::interface::pauses::PauseDetector;
+use crate::raft::interface::status::RaftStatus;
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::request_id::IdGenerator;

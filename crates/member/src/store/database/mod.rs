@@ -16,11 +16,11 @@ use etched_tls::FileThread;
 use parking_lot::Mutex;
 
 use crate::state::config::Config;
-use crate::store::state::checkpoint_log::CheckpointLog;
-use crate::store::state::disk_state::DiskState;
-use crate::store::state::file_sizes::FileSizes;
-use crate::store::state::flush_queue::FlushQueue;
-use crate::store::state::own_alarm::OwnAlarm;
+use crate::store::database::checkpoint_log::CheckpointLog;
+use crate::store::database::disk_state::DiskState;
+use crate::store::database::file_sizes::FileSizes;
+use crate::store::database::flush_queue::FlushQueue;
+use crate::store::database::own_alarm::OwnAlarm;
 
 /// Usual bytes of the key index for a key, and for each of its records.
 const INDEX_KEY_BYTES: usize = 96;

@@ -13,7 +13,7 @@ use etched_apply::applier::{FINISHED_COMPACTION, SCHEDULED_COMPACTION};
 use etched_mvcc::Revision;
 use etched_storage::Table;
 
-use crate::raft::state::event::Waiter;
+use crate::raft::interface::event::Waiter;
 
 /// With this many waiting records, the sweep has to wait. Each record takes 16 bytes.
 pub const WAITING_MAX: usize = 1_000_000;

@@ -9,7 +9,7 @@ use std::path::Path;
 use etched_datadir::error::StartError;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
-use crate::repair::state::history::LogHistory;
+use crate::repair::evidence::history::LogHistory;
 
 /// The name of this file.
 pub(crate) const MARKER: &str = etched_datadir::paths::LOST_ENTRIES;

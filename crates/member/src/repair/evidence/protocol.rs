@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::history::LogHistory;
 use super::removals::Removals;
 use super::ticket::Ticket;
-use crate::peers::state::client::{PeerClient, PeerRequest};
+use crate::peers::links::client::{PeerClient, PeerRequest};
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/etched/";

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_watch::{Budget, CatchUp};
 
-use crate::raft::state::status::RaftStatus;
+use crate::raft::interface::status::RaftStatus;
 use crate::state::member::MemberState;
 
 /// The longest wait for the events of a round to be sent, and the longest pause after a round.

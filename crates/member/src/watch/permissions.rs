@@ -1,0 +1,104 @@
+//! Checks a user's permission when a watch is created, and again whenever users or roles change.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::raft_request::AuthRequest;
+use etched_auth_store::{Action, Caller, LeaseKeys};
+use etched_authentication::Credentials;
+use etched_proto::etcdserverpb::WatchCreateRequest;
+use etched_watch::{Access, PermissionCheck, Stream, WatchCreateError};
+
+use crate::state::member::MemberState;
+
+/// The reason for a watch that is refused or ended. It has the form of a gRPC status of Go, because etcd's clients read
+/// it.
+pub fn watch_refusal(error: Error) -> String {
+    let (code, text) = error.status();
+    format!("rpc error: code = {code:?} desc = {text}")
+}
+
+impl MemberState {
+    /// Creates a watch that gets only events that its user may read. The token is checked only now. As in etcd, an
+    /// invalid start revision is refused first. `seen` is that of [`Stream::create_after`].
+    ///
+    /// # Errors
+    /// Why the caller has no permission. The stream has no response then. It has one for the inner error.
+    pub fn create_watch(
+        &self,
+        stream: &Stream,
+        credentials: &Credentials,
+        seen: i64,
+        create: &WatchCreateRequest,
+    ) -> Result<Result<i64, WatchCreateError>, Error> {
+        if create.start_revision < 0 {
+            return Ok(stream.create_after(seen, create));
+        }
+        let caller = self.caller(credentials)?;
+        let user = match caller.username.as_str() {
+            // Authentication may be enabled later.
+            "" => credentials.certificate_user().unwrap_or_default(),
+            user => user,
+        };
+        stream.create_for(user, seen, create, || {
+            self.auth.authorize(&caller, Action::Watch(create), self)
+        })
+    }
+
+    /// Called after `change` of users or roles is applied, and before any later entry is.
+    ///
+    /// A role is edited by a revocation and a grant. So a watch survives until an event is due that its user may not see.
+    pub(crate) fn end_forbidden_watches(&self, change: &AuthRequest) {
+        let may_forbid = matches!(
+            change,
+            AuthRequest::AuthEnable(_)
+                | AuthRequest::AuthUserDelete(_)
+                | AuthRequest::AuthUserRevokeRole(_)
+                | AuthRequest::AuthRoleDelete(_)
+                | AuthRequest::AuthRoleRevokePermission(_)
+                // It replaces an older permission for the same keys.
+                | AuthRequest::AuthRoleGrantPermission(_)
+        );
+        if !may_forbid || !self.auth.is_enabled() {
+            return;
+        }
+        let access = |user: &str, key: Bytes, range_end: Bytes| {
+            if user.is_empty() {
+                // The client may have a password. It logs in for a new stream, but it would give up a canceled watch.
+                return Access::Closed;
+            }
+            // No token is checked, so no revision of the auth store is too new for this caller.
+            let caller = Caller { username: user.to_owned(), revision: u64::MAX };
+            let users = Arc::clone(self.auth.users());
+            let refusal = move |key, range_end| {
+                let watch = WatchCreateRequest { key, range_end, ..Default::default() };
+                users.authorize(&caller, Action::Watch(&watch), &NoLeases).err().map(watch_refusal)
+            };
+            match (refusal(key, range_end), change) {
+                (None, _) => Access::Full,
+                // A later user with the same name may be somebody else.
+                (Some(reason), AuthRequest::AuthUserDelete(deleted)) if deleted.name == user => {
+                    Access::Canceled(reason)
+                }
+                (Some(_), _) => Access::Guarded(PermissionCheck(Box::new(move |key| {
+                    refusal(Bytes::copy_from_slice(key), Bytes::new())
+                }))),
+            }
+        };
+        self.wakes.wake(self.hub.recheck_permissions(access));
+    }
+}
+
+/// For the permission to watch, which depends on no lease.
+struct NoLeases;
+
+impl LeaseKeys for NoLeases {
+    fn try_for_each_key(
+        &self,
+        _: i64,
+        _: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
+    ) -> Result<(), etched_auth_store::Error> {
+        Ok(())
+    }
+}
