@@ -1,7 +1,7 @@
 //! The API of a member over HTTP: gRPC, the JSON gateway, and plain paths.
 //!
 //! ```text
-//! http2 ──> grpc (framing) ──> v3rpc (one file per service) ──> member
+//! http2 ──> grpc (framing) ──> v3rpc (services) ──> member
 //! HTTP/1 ──> http ──> gateway (JSON) ──^
 //! ```
 
@@ -10,7 +10,7 @@
 mod admission;
 pub mod gateway;
 pub mod http;
-mod services;
 mod spill;
 pub mod state;
+mod tonic_services;
 pub mod v3rpc;

@@ -32,7 +32,7 @@ use tonic::Status;
 use crate::http::request_body::{HttpRequestBody, discard_body};
 use crate::state::Api;
 use crate::v3rpc;
-use crate::v3rpc::intake::{self, RequestMemory};
+use crate::v3rpc::call::intake::{self, RequestMemory};
 use etched_net::grpc::{self, Body};
 
 /// All paths of the gateway begin with this.

@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
 use crate::state::memory::SMALL_BYTES;
-use crate::v3rpc::intake::RequestMemory;
+use crate::v3rpc::call::intake::RequestMemory;
 use etched_net::grpc::{self, ChunkSource, PREFIX_LEN, ReceiveProgress};
 use etched_net::origin::CallContext;
 

@@ -1,41 +1,15 @@
-//! The gRPC services, one file each, and the dispatch of requests to them.
+//! Dispatches gRPC requests to the services.
 //!
-//! KV, Watch, Lease, Snapshot and Health are functions that get a `Call`. The other services implement tonic's generated
-//! traits, and `tonic_adapter` passes their calls on.
+//! - `call`: what every call passes through, such as its deadline, memory budget, metrics and redirects.
+//! - `services`: the handlers.
+//! - `responses`: the ways to send a response.
 
-mod auth;
-mod blocking;
-mod call;
-mod call_guard;
-mod chunked;
-mod cluster;
-mod commit;
-mod concurrency;
-mod estimate;
-mod health;
-pub(crate) mod intake;
-mod kv;
-mod large_range;
-mod lease;
-mod maintenance;
-mod phase_bound;
-mod prefetch;
-mod range_stream;
-mod renewals;
-mod reply;
-mod response_stream;
-mod slow;
+pub(crate) mod call;
+mod read_pool;
+mod responses;
+mod services;
 pub(crate) mod slow_reads;
-mod snapshot;
 mod tonic_adapter;
-mod traced;
-mod watch;
-mod watch_chunks;
-mod watch_compacted;
-mod watch_progress;
-mod watch_spilled;
-mod whole_response;
-mod write;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,14 +28,15 @@ use crate::state::Api;
 use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
 use etched_net::origin::CallContext;
 
-pub use blocking::{ReadPool, ReadThreads};
-use call::Call;
+use call::call_guard::CallGuard;
 pub use call::redirect::Redirects;
 use call::redirect::{self, Client};
+use call::{Call, traced};
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
-use call_guard::CallGuard;
-pub use concurrency::resume_cleanups;
-pub use prefetch::BLOCKING_THREADS;
+pub use read_pool::{ReadPool, ReadThreads};
+pub use services::concurrency::resume_cleanups;
+pub use services::prefetch::BLOCKING_THREADS;
+use services::{concurrency, health, kv, lease, range_stream, renewals, snapshot, watch};
 
 /// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
 /// `common_name` is the one of the client's certificate, if clients must have certificates. `waits_since` is set

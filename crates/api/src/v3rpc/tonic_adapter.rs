@@ -21,19 +21,19 @@ use tokio::task::coop::unconstrained;
 use tonic::codegen::{BoxFuture, Service as _};
 use tonic::{Code, Status};
 
-use super::auth::AuthService;
 use super::call::{Call, ResponseFuture, malformed, rewrite_like_etcd, stopped};
-use super::cluster::ClusterService;
-use super::concurrency::Client;
-use super::maintenance::MaintenanceService;
-use super::reply::{check_length, mismatch};
-use super::response_stream::{self, ResponseStream};
-use crate::services::auth_server::{self, AuthServer};
-use crate::services::cluster_server::{self, ClusterServer};
-use crate::services::election_server::ElectionServer;
-use crate::services::lock_server::{self, LockServer};
-use crate::services::maintenance_server::{self, MaintenanceServer};
+use super::responses::reply::{check_length, mismatch};
+use super::responses::response_stream::{self, ResponseStream};
+use super::services::auth::AuthService;
+use super::services::cluster::ClusterService;
+use super::services::concurrency::Client;
+use super::services::maintenance::MaintenanceService;
 use crate::state::Api;
+use crate::tonic_services::auth_server::{self, AuthServer};
+use crate::tonic_services::cluster_server::{self, ClusterServer};
+use crate::tonic_services::election_server::ElectionServer;
+use crate::tonic_services::lock_server::{self, LockServer};
+use crate::tonic_services::maintenance_server::{self, MaintenanceServer};
 
 /// Serves a call with one response.
 pub(super) fn unary(

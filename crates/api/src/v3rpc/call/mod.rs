@@ -20,15 +20,20 @@ use tokio::sync::watch as watch_channel;
 use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
-use super::blocking::on_read_pool;
-use super::call_guard::CallGuard;
-use super::intake::{self, RequestMemory};
-use super::slow::{PendingRequest, SlowRequest};
+use super::call::call_guard::CallGuard;
+use super::call::intake::{self, RequestMemory};
+use super::call::slow::{PendingRequest, SlowRequest};
+use super::read_pool::on_read_pool;
 use crate::state::{Api, ClientCounters};
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::{CallContext, CallerResolver};
 
+pub(super) mod call_guard;
+pub(crate) mod intake;
+pub(super) mod phase_bound;
 pub(super) mod redirect;
+pub(super) mod slow;
+pub(super) mod traced;
 
 use redirect::{Client, Redirects};
 

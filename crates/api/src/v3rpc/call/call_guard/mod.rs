@@ -1,0 +1,205 @@
+//! Tells the metrics and the audit log what a call received, what it sent, and how it ended.
+
+mod audited;
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_audit::Outcome;
+use etched_authentication::Credentials;
+use etched_member::lifecycle::{Impairment, Phase};
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+use etched_watch::Stream;
+use http::Response;
+use prost::Message as _;
+use tokio::time::Instant as Deadline;
+use tonic::{Code, Status};
+
+use super::phase_bound::end_when;
+use crate::state::{Api, ClientCounters};
+use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
+
+use audited::AuditedCall;
+
+/// Counts the end of a call once. If the call is dropped before its end, the client has cancelled it.
+pub(crate) struct CallGuard {
+    shared: Arc<Api>,
+    method: Method,
+    code: Code,
+    client: ClientCounters,
+    /// None with the default settings. Boxed, because the future of a call should be small.
+    details: Option<Box<Details>>,
+    /// Whether a stream of the call ends when there has been no leader for too long.
+    pub(crate) requires_leader: bool,
+}
+
+struct Details {
+    /// None if handling times are not measured.
+    began: Option<Instant>,
+    /// None without an audit log.
+    audited: Option<RefCell<AuditedCall>>,
+}
+
+impl CallGuard {
+    /// `sender` is called only if there is an audit log.
+    pub(crate) fn new(
+        shared: &Arc<Api>,
+        method: Method,
+        wants_leader: bool,
+        client: &ClientCounters,
+        sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
+    ) -> Self {
+        let (shared, began, client) = (Arc::clone(shared), shared.stopwatch(), client.clone());
+        let audited = shared.member.audit.as_ref().map(|_| {
+            let (credentials, address) = sender();
+            RefCell::new(AuditedCall::new(method, credentials, address))
+        });
+        let details =
+            (began.is_some() || audited.is_some()).then(|| Box::new(Details { began, audited }));
+        Self {
+            shared,
+            method,
+            code: Code::Cancelled,
+            client,
+            details,
+            requires_leader: wants_leader,
+        }
+    }
+
+    fn audited(&self) -> Option<&RefCell<AuditedCall>> {
+        self.details.as_ref()?.audited.as_ref()
+    }
+
+    /// Without a result, the client has cancelled the call. Only the first end is logged.
+    fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
+            call.borrow_mut().end(&self.shared.member, audit, result);
+        }
+    }
+
+    /// Called with the only request of the call.
+    pub(crate) fn on_request(&self, request: &Bytes) {
+        self.shared.record_received(self.method, request.len());
+        self.client.add_received(request.len());
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
+            call.borrow_mut().received(&self.shared.member, audit, request);
+        }
+    }
+
+    /// Called with the only answer of the call, before it is compressed.
+    pub(crate) fn on_response(&self, result: &Result<Framed, Status>) {
+        let Ok(response) = result else { return };
+        self.client.add_sent(response.len());
+        if self.audited().is_some() {
+            self.audit(Some(Ok(&response.summary())));
+        }
+    }
+
+    /// Called at the end of a call that fails.
+    pub(crate) fn fail(self, status: &Status) {
+        self.audit(Some(Err(status)));
+        self.finish(status.code());
+    }
+
+    /// Called when a watch stream begins.
+    pub(crate) fn on_watch_stream(&self, stream: &Arc<Stream>) -> WatchAudit {
+        self.client.add_stream(stream);
+        WatchAudit { address: self.audited().and_then(|call| call.borrow().address()) }
+    }
+
+    /// Called at the end of the call.
+    pub(crate) fn finish(mut self, code: Code) {
+        self.code = code;
+    }
+
+    /// Makes the streaming response of the call. The end of the stream is the end of the call.
+    pub(crate) fn stream(
+        self,
+        source: impl ChunkSource + 'static,
+        encoding: Encoding,
+        deadline: Option<Deadline>,
+    ) -> Response<Body> {
+        if self.method == Method::Snapshot {
+            // The client gets the data from now on, even if it does not wait for the end.
+            self.audit(Some(Ok(&Bytes::new())));
+        }
+        let mut response = grpc::stream(source, encoding, deadline);
+        if self.requires_leader {
+            let lacks_leader = |phase: Phase| phase.has(Impairment::NoLeader);
+            response =
+                end_when(&self.shared.member.lifecycle, lacks_leader, Error::NoLeader, response);
+        }
+        response.map(|body| match body {
+            Body::Stream(source) => Body::Stream(Box::pin(GuardedStream { source, guard: self })),
+            other => other,
+        })
+    }
+}
+
+impl Drop for CallGuard {
+    fn drop(&mut self) {
+        self.audit(None);
+        let began = self.details.as_ref().and_then(|details| details.began);
+        self.shared.record_handled(self.method, self.code, began);
+    }
+}
+
+/// Logs the watches of a stream that are refused. The stream goes on after them.
+pub(crate) struct WatchAudit {
+    address: Option<SocketAddr>,
+}
+
+impl WatchAudit {
+    pub(crate) fn log_refusal(
+        &self,
+        shared: &MemberState,
+        credentials: &Credentials,
+        create: pb::WatchCreateRequest,
+        error: Error,
+    ) {
+        let Some(audit) = shared.audit.as_ref() else { return };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        let request = pb::WatchRequest { request_union }.encode_to_vec().into();
+        let origin = audited::origin(shared, credentials, self.address);
+        audit.on_call_end(
+            &origin,
+            Method::Watch.path(),
+            Some(&request),
+            Outcome::Refused(error.status().1),
+        );
+    }
+}
+
+struct GuardedStream {
+    source: Pin<Box<dyn ChunkSource>>,
+    guard: CallGuard,
+}
+
+impl ChunkSource for GuardedStream {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        let chunk = ready!(self.source.as_mut().poll_chunk(cx));
+        match &chunk {
+            Some(Ok(bytes)) => self.guard.client.add_sent(bytes.len()),
+            Some(Err(status)) => {
+                self.guard.audit(Some(Err(status)));
+                self.guard.code = status.code();
+            }
+            None => self.guard.code = Code::Ok,
+        }
+        Poll::Ready(chunk)
+    }
+
+    fn is_inside_message(&self) -> bool {
+        self.source.is_inside_message()
+    }
+}

@@ -1,0 +1,202 @@
+//! Finds memory for a request while it arrives, and keeps it until the request is answered.
+//!
+//! ```text
+//! large Put or Txn ──waits unread, in turn──> share for its announced length
+//!                                               │ its client stalls, and others wait
+//! any other request ────────────────────────────┴──> share for the received bytes, or `too many requests`
+//! ```
+//! The second kind of permit comes from a pool without a queue. So a client that stalls in the middle of a request
+//! blocks nobody.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_net::grpc::{MessageReader, Method, ReceiveProgress};
+use etched_net::http2::WAITING_REQUESTS_MAX;
+use etched_net::origin::CallContext;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tonic::Status;
+
+use crate::state::Api;
+use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
+
+/// A request up to this size does not wait while there is room. It may be a transaction that needs no quorum.
+const UNQUEUED_BYTES_MAX: usize = 128 << 10;
+/// A client has stalled if it sends less than [`SMALL_BYTES`] in this many ticks. Ticks are counted, because this
+/// process may be paused too.
+const STALL_TICKS: u32 = 10;
+/// It has also stalled if its request takes longer than this.
+const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
+/// This many of the largest messages always fit. In JSON, one message may need eight of them.
+const MESSAGES_MIN: usize = 10;
+
+/// The memory of one request. A small one allocates nothing here.
+#[derive(Default)]
+pub(crate) struct RequestMemory(Option<Box<State>>);
+
+enum State {
+    Queued { share: Pin<Box<dyn Future<Output = MemoryPermit> + Send>>, timer: Pin<Box<Sleep>> },
+    Admitted(Admitted),
+    Unqueued(MemoryPermit),
+}
+
+struct Admitted {
+    permit: MemoryPermit,
+    received: usize,
+    ticks: u32,
+    silent_ticks: u32,
+    timer: Pin<Box<Sleep>>,
+}
+
+/// Whether large requests of a method wait for their memory.
+pub(crate) const fn is_queued(method: Method) -> bool {
+    matches!(method, Method::Put | Method::Txn)
+}
+
+/// The next message of a stream. It has its memory only while it arrives.
+pub(crate) async fn next(
+    api: &Api,
+    mut origin: CallContext,
+    reader: &mut MessageReader,
+) -> Result<Option<Bytes>, Status> {
+    let mut intake = RequestMemory::default();
+    reader.next_with_capacity(|cx, arrival| intake.poll(cx, api, &mut origin, false, arrival)).await
+}
+
+impl RequestMemory {
+    /// Ready if more of the request may be read. To be called whenever its task runs, until it has arrived.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        api: &Api,
+        origin: &mut CallContext,
+        is_queued: bool,
+        arrival: ReceiveProgress,
+    ) -> Poll<Result<(), Status>> {
+        let state = match &mut self.0 {
+            Some(state) => &mut **state,
+            None if arrival.expected <= SMALL_BYTES => return Poll::Ready(Ok(())),
+            none => none.insert(Box::new(State::new(api, origin, is_queued, arrival.expected)?)),
+        };
+        loop {
+            match state {
+                State::Queued { share, timer } => {
+                    if let Poll::Ready(share) = share.as_mut().poll(cx) {
+                        *state = State::admitted(share);
+                    } else {
+                        ready!(timer.as_mut().poll(cx));
+                        timer.as_mut().reset(api.writes.deadline(origin)?);
+                    }
+                }
+                State::Admitted(admitted) => {
+                    let bytes = if !admitted.keeps_permit(cx, arrival) {
+                        0
+                    } else if admitted.can_move_to_unqueued(api, arrival) {
+                        arrival.expected
+                    } else {
+                        return Poll::Ready(Ok(()));
+                    };
+                    *state =
+                        State::Unqueued(api.memory.unqueued.force_acquire(origin.caller, bytes));
+                }
+                State::Unqueued(share) => {
+                    return Poll::Ready(grow(api, share, arrival.received));
+                }
+            }
+        }
+    }
+}
+
+impl State {
+    fn new(
+        api: &Api,
+        origin: &mut CallContext,
+        is_queued: bool,
+        expected: usize,
+    ) -> Result<Self, Status> {
+        let (queued, unqueued) = (&api.memory.write_requests, &api.memory.unqueued);
+        let caller = origin.caller;
+        if !is_queued {
+            Ok(Self::Unqueued(unqueued.force_acquire(caller, 0)))
+        } else if let Some(share) = queued.try_acquire(caller, expected) {
+            Ok(Self::admitted(share))
+        } else if expected <= UNQUEUED_BYTES_MAX && unqueued.used(caller).total < unqueued.bytes / 4
+        {
+            Ok(Self::Unqueued(unqueued.force_acquire(caller, expected)))
+        } else if queued.has_too_many_waiters(caller, WAITING_REQUESTS_MAX) {
+            Err(too_many_requests())
+        } else {
+            let timer = Box::pin(sleep_until(api.writes.deadline(origin)?));
+            Ok(Self::Queued { share: Box::pin(queued.acquire(caller, expected)), timer })
+        }
+    }
+
+    fn admitted(mut share: MemoryPermit) -> Self {
+        share.set_ttl(ARRIVAL_TIME_MAX);
+        Self::Admitted(Admitted {
+            permit: share,
+            received: 0,
+            ticks: 0,
+            silent_ticks: 0,
+            timer: Box::pin(sleep(POLL_INTERVAL)),
+        })
+    }
+}
+
+impl Admitted {
+    /// Whether a slow sender holds others up, and its whole request fits into the other pool. So it is never refused.
+    fn can_move_to_unqueued(&self, api: &Api, arrival: ReceiveProgress) -> bool {
+        self.ticks >= STALL_TICKS
+            && arrival.received < arrival.expected
+            && self.permit.has_waiters()
+            && api.memory.unqueued.used(self.permit.caller()).total + arrival.expected
+                <= unqueued_bytes_max(api) / 4 * 3
+    }
+
+    fn keeps_permit(
+        &mut self,
+        cx: &mut Context<'_>,
+        ReceiveProgress { expected, received }: ReceiveProgress,
+    ) -> bool {
+        self.permit.resize(expected);
+        if received >= self.received + SMALL_BYTES {
+            (self.received, self.silent_ticks) = (received, 0);
+        }
+        while received < expected && self.timer.as_mut().poll(cx).is_ready() {
+            self.ticks += 1;
+            self.silent_ticks += 1;
+            if self.permit.must_release()
+                || self.silent_ticks >= STALL_TICKS && self.permit.has_waiters()
+            {
+                return false;
+            }
+            self.timer.as_mut().reset(Instant::now() + POLL_INTERVAL);
+        }
+        true
+    }
+}
+
+/// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that hold little, so that
+/// the client that causes the overload is the one that is rejected.
+fn grow(api: &Api, share: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
+    let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
+    let pool = &api.memory.unqueued;
+    let (used, largest) = (pool.used(share.caller()), api.member.config.message_limit());
+    let all = unqueued_bytes_max(api);
+    let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
+    if used.total + more > allowed {
+        return Err(too_many_requests());
+    }
+    share.resize(bytes);
+    Ok(())
+}
+
+fn unqueued_bytes_max(api: &Api) -> usize {
+    api.memory.unqueued.bytes.max(api.member.config.message_limit().saturating_mul(MESSAGES_MIN))
+}
+
+fn too_many_requests() -> Status {
+    Status::resource_exhausted("etcdserver: too many requests")
+}

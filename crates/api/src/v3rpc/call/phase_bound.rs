@@ -1,0 +1,61 @@
+//! Ends a stream when the phase of the member demands it, so that the client tries another member.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_member::lifecycle::{Lifecycle, Phase};
+use http::Response;
+use tonic::Status;
+
+use etched_net::grpc::{Body, ChunkSource};
+
+/// Makes a streaming response end with `error` when the phase matches.
+pub(crate) fn end_when(
+    lifecycle: &Lifecycle,
+    matches: fn(Phase) -> bool,
+    error: Error,
+    response: Response<Body>,
+) -> Response<Body> {
+    let mut phase = lifecycle.subscribe();
+    response.map(|body| match body {
+        Body::Stream(source) => {
+            let lost = Box::pin(async move {
+                if phase.wait_for(|phase| matches(*phase)).await.is_err() {
+                    // The server has stopped, which ends the stream anyway.
+                    std::future::pending::<()>().await;
+                }
+            });
+            Body::Stream(Box::pin(PhaseBoundStream { source, lost, error, ended: false }))
+        }
+        other => other,
+    })
+}
+
+struct PhaseBoundStream {
+    source: Pin<Box<dyn ChunkSource>>,
+    lost: Pin<Box<dyn Future<Output = ()> + Send>>,
+    error: Error,
+    ended: bool,
+}
+
+impl ChunkSource for PhaseBoundStream {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        if !self.source.is_inside_message() && self.lost.as_mut().poll(cx).is_ready() {
+            self.ended = true;
+            return Poll::Ready(Some(Err(self.error.into())));
+        }
+        self.source.as_mut().poll_chunk(cx)
+    }
+
+    fn is_inside_message(&self) -> bool {
+        self.source.is_inside_message()
+    }
+}

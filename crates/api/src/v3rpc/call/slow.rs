@@ -1,0 +1,235 @@
+//! Logs slow requests with etcd's messages and fields: the request, the size of its response, and its client.
+//!
+//! A quick request costs nothing here. Keys are cut and quoted, and values are only counted.
+
+use std::cell::RefCell;
+use std::marker::PhantomData;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etched_member::state::member::MemberState;
+use etched_mvcc::check;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::schema::Schema;
+use etched_proto::text;
+use prost::Message as _;
+use tonic::Status;
+
+use etched_net::grpc::{Framed, Method, PREFIX_LEN};
+
+thread_local! {
+    /// The requests in progress on a network thread. They are here and not in the futures of the calls, because each
+    /// future would be larger then.
+    static IN_FLIGHT: RefCell<InFlightRequests> = const { RefCell::new(InFlightRequests { all: Vec::new(), free: Vec::new() }) };
+}
+
+/// The requests and their start times.
+struct InFlightRequests {
+    all: Vec<Option<(Instant, Bytes)>>,
+    free: Vec<u32>,
+}
+
+/// A request in progress. It must stay on its thread.
+pub(crate) struct PendingRequest {
+    slot: u32,
+    _thread: PhantomData<Rc<()>>,
+}
+
+impl PendingRequest {
+    pub(crate) fn begin(asked: Bytes) -> Self {
+        let slot = IN_FLIGHT.with_borrow_mut(|slots| {
+            let slot = slots.free.pop().unwrap_or_else(|| {
+                slots.all.push(None);
+                u32::try_from(slots.all.len() - 1).expect("memory ends before")
+            });
+            slots.all[slot as usize] = Some((Instant::now(), asked));
+            slot
+        });
+        Self { slot, _thread: PhantomData }
+    }
+
+    /// If the request has taken longer than `slow_request_time`, returns its time and its message.
+    pub(crate) fn slower_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
+        IN_FLIGHT.with_borrow(|slots| {
+            let (began, asked) = slots.all[self.slot as usize].as_ref()?;
+            let took = began.elapsed();
+            (took > slow_request_time).then(|| (took, asked.clone()))
+        })
+    }
+}
+
+impl Drop for PendingRequest {
+    fn drop(&mut self) {
+        // At the end of the thread, its thread-locals may be gone.
+        let _ = IN_FLIGHT.try_with(|slots| {
+            let mut slots = slots.borrow_mut();
+            slots.all[self.slot as usize] = None;
+            slots.free.push(self.slot);
+        });
+    }
+}
+
+/// A slow request to log.
+pub(crate) struct SlowRequest<'a> {
+    pub(crate) shared: &'a MemberState,
+    pub(crate) method: Method,
+    /// The address of the client. None for a unix socket.
+    pub(crate) remote: Option<SocketAddr>,
+    /// The message as the client sent it.
+    pub(crate) request: Bytes,
+    pub(crate) took: Duration,
+    pub(crate) result: &'a Result<Framed, Status>,
+}
+
+/// The size of a request and its response. As in etcd, -1 means that a number does not apply.
+struct RequestStats {
+    request_count: i64,
+    request_bytes: i64,
+    response_count: i64,
+    response_bytes: i64,
+}
+
+const NO_STATS: RequestStats =
+    RequestStats { request_count: -1, request_bytes: -1, response_count: -1, response_bytes: -1 };
+
+impl SlowRequest<'_> {
+    /// Logs the lines whose time limits are exceeded.
+    #[cold]
+    pub(crate) fn report(&self) {
+        let config = &self.shared.config;
+        if self.took > config.warning_apply {
+            self.report_read(config.warning_apply);
+        }
+        if self.took > config.warning_request {
+            self.report_request();
+        }
+    }
+
+    /// A read is not applied, but etcd logs it as if it were.
+    fn report_read(&self, expected: Duration) {
+        let prefix = match self.method {
+            Method::Range => "read-only range ",
+            Method::Txn if self.is_read_only_txn() => "read-only txn ",
+            _ => return,
+        };
+        let response = match self.result {
+            Ok(response) => {
+                // As in etcd, the size includes the revision in the header, and not the other fields of the header.
+                let filled = self.shared.header(0).encoded_len();
+                let size = (response.len() - PREFIX_LEN).saturating_sub(filled);
+                format!("{}size:{size}", self.format_range_counts())
+            }
+            Err(_) => String::new(),
+        };
+        let error = self.result.as_ref().err().map(|status| status.message().to_owned());
+        self.shared.metrics.slow_apply.inc();
+        tracing::warn!(
+            took = ?self.took,
+            "expected-duration" = ?expected,
+            prefix,
+            request = self.content(),
+            response,
+            error,
+            "apply request took too long"
+        );
+    }
+
+    fn report_request(&self) {
+        let (extent, method) = (self.stats(), self.method);
+        let remote = self.remote.map(|remote| remote.to_string());
+        let is_counted = extent.request_count >= 0;
+        tracing::warn!(
+            "time spent" = ?self.took,
+            remote = remote.unwrap_or_default(),
+            "response type" = %format!("/{}", method.path()),
+            "request count" = extent.request_count,
+            "request size" = extent.request_bytes,
+            "response count" = extent.response_count,
+            "response size" = extent.response_bytes,
+            "request content" = if is_counted { self.content() } else { String::new() },
+            "request stats"
+        );
+    }
+
+    fn content(&self) -> String {
+        let method = Schema::get().method(self.method.path());
+        method.map_or_else(String::new, |method| text::describe(method.input, &self.request))
+    }
+
+    fn is_read_only_txn(&self) -> bool {
+        pb::TxnRequest::decode(self.request.clone())
+            .is_ok_and(|request| check::is_read_only(&request))
+    }
+
+    /// `range_response_count:5 `, if the whole response is in memory.
+    fn format_range_counts(&self) -> String {
+        let Some(response) = self.response_body() else { return String::new() };
+        let count = |range: &pb::RangeResponse| format!("range_response_count:{}", range.kvs.len());
+        if self.method == Method::Range {
+            return count(&pb::RangeResponse::decode(response).unwrap_or_default()) + " ";
+        }
+        let response = pb::TxnResponse::decode(response).unwrap_or_default();
+        let ranges = response.responses.iter().filter_map(|one| match &one.response {
+            Some(pb::response_op::Response::ResponseRange(range)) => Some(count(range)),
+            _ => None,
+        });
+        format!("responses:<{}> ", ranges.collect::<Vec<_>>().join(" "))
+    }
+
+    fn stats(&self) -> RequestStats {
+        let bytes = |length: usize| i64::try_from(length).unwrap_or(i64::MAX);
+        let (asked_bytes, response) = (bytes(self.request.len()), self.response_body());
+        let answered_bytes =
+            self.result.as_ref().map_or(0, |response| bytes(response.len() - PREFIX_LEN));
+        let extent = |asked, answered| RequestStats {
+            request_count: asked,
+            request_bytes: asked_bytes,
+            response_count: answered,
+            response_bytes: answered_bytes,
+        };
+        match self.method {
+            Method::Range => extent(0, self.range_count(response)),
+            Method::Put => extent(1, 0),
+            Method::DeleteRange => {
+                let response =
+                    response.and_then(|bytes| pb::DeleteRangeResponse::decode(bytes).ok());
+                extent(0, response.map_or(0, |response| response.deleted))
+            }
+            Method::Txn => {
+                let request = pb::TxnRequest::decode(self.request.clone()).unwrap_or_default();
+                let response = response.and_then(|bytes| pb::TxnResponse::decode(bytes).ok());
+                let operations = match response.is_some_and(|response| response.succeeded) {
+                    true => request.success,
+                    false => request.failure,
+                };
+                let size = operations.iter().map(prost::Message::encoded_len).sum();
+                RequestStats { request_bytes: bytes(size), ..extent(bytes(operations.len()), 0) }
+            }
+            _ => NO_STATS,
+        }
+    }
+
+    /// The message of the response, if the whole response is in memory.
+    fn response_body(&self) -> Option<Bytes> {
+        match self.result {
+            Ok(Framed::Whole(bytes)) => Some(bytes.slice(PREFIX_LEN..)),
+            _ => None,
+        }
+    }
+
+    /// Number of keys in the range. In a large response this number comes last and is not known yet, so the keys are
+    /// counted again.
+    fn range_count(&self, response: Option<Bytes>) -> i64 {
+        if self.result.is_err() {
+            return 0;
+        }
+        if let Some(bytes) = response {
+            return pb::RangeResponse::decode(bytes).unwrap_or_default().count;
+        }
+        let mut request = pb::RangeRequest::decode(self.request.clone()).unwrap_or_default();
+        request.count_only = true;
+        self.shared.reader.range(&request).map_or(-1, |(response, _)| response.count)
+    }
+}

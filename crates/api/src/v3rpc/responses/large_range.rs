@@ -1,0 +1,233 @@
+//! Sends a large response to Range in key order, window by window.
+//!
+//! ```text
+//! length known ──> share of the budget, in turn ──> window read on the pool ──block by block──> HTTP/2 stream
+//!                       ^                                                   (as fast as the client takes)
+//!                       └────────── next window, or the rest of this one ───────────┘
+//! ```
+//! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages again and again. Such
+//! a response takes a large window if that memory is free, but it does not wait for one.
+//!
+//! A client loses its window if it has had it for [`PERMIT_TTL`] or stalls, and others wait. It continues with windows of the
+//! size that it has taken in that time. An old revision is kept for [`PIN_TIMEOUT`]. After that, a compaction above it
+//! ends the response with an error. A physical compaction does not wait for that time.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use etched_mvcc::{LargeRange, Window};
+use etched_proto::raw::{RawRangeResponse, Wire};
+use tonic::Status;
+
+use super::chunked::{self, Sender};
+use super::reply::{check_length, read_error};
+use super::whole_response;
+use crate::state::Api;
+use crate::state::memory::{LARGE_BYTES, MemoryPermit, PERMIT_TTL, POLL_INTERVAL};
+use crate::v3rpc::read_pool::on_read_pool_with_cost;
+use etched_net::grpc::{Framed, GzipMessage, PREFIX_LEN};
+use etched_net::origin::{CallContext, CallerId};
+
+/// This many usual windows fit into the memory for reads.
+const WINDOWS: usize = 20;
+const WINDOW_BYTES_MAX: usize = 8 << 20;
+/// How long a response can delay a compaction.
+const PIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Answers a range window by window. `revision` is for the header.
+///
+/// # Errors
+/// The first window cannot be read, or the response is larger than a message may be.
+pub(crate) async fn stream_in_chunks(
+    api: Arc<Api>,
+    origin: CallContext,
+    range: LargeRange,
+    revision: i64,
+) -> Result<Framed, Status> {
+    let head = RawRangeResponse {
+        header: Some(api.member.header(revision)),
+        ..RawRangeResponse::default()
+    };
+    let tail = range.head();
+    let length = head.wire_len() + range.bytes() + tail.wire_len();
+    check_length(length)?;
+    let mut start = BytesMut::with_capacity(64);
+    start.put_u8(0);
+    start.put_u32(length as u32);
+    head.write(&mut start);
+    let mut end = BytesMut::with_capacity(16);
+    tail.write(&mut end);
+    let mut response = WindowedRange {
+        api: Arc::clone(&api),
+        caller: origin.caller,
+        left: range.bytes(),
+        range: Arc::new(range),
+        sent: 0,
+        window_max: usize::MAX,
+        scattered: false,
+        began: Instant::now(),
+    };
+    let (start, end) = (start.freeze(), end.freeze());
+    if origin.compresses {
+        let (message, share) = response.compress(start, end).await?;
+        return whole_response::send_message(api, share, message).await;
+    }
+    chunked::message(&api.memory, |to| async move { response.send(&to, start, end).await }).await
+}
+
+struct WindowedRange {
+    api: Arc<Api>,
+    caller: CallerId,
+    range: Arc<LargeRange>,
+    /// Bytes from the position of `range` to its end.
+    left: usize,
+    /// How many of the `left` bytes are already sent.
+    sent: usize,
+    /// The size of a window that the client can take in time.
+    window_max: usize,
+    /// Whether a window has shown that the records are scattered.
+    scattered: bool,
+    began: Instant,
+}
+
+impl WindowedRange {
+    async fn send(&mut self, to: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
+        let mut start = Some(start);
+        while !self.range.is_done() {
+            let (window, share) = self.read(to).await?;
+            if let Some(start) = start.take() {
+                to.send(start).await?;
+            }
+            if !self.send_window(to, window, share).await? {
+                // The rest is read again only when the client continues to read.
+                self.wait_with_pin_timeout(to.ready()).await?;
+            }
+        }
+        self.range_mut().unpin();
+        to.send(end).await
+    }
+
+    /// Makes the whole compressed message, because its length is known only at the end.
+    async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, MemoryPermit), Status> {
+        let (api, bytes) = (Arc::clone(&self.api), self.left.min(self.default_window_bytes()));
+        let caller = self.caller;
+        let mut share =
+            self.wait_with_pin_timeout(api.memory.reads.acquire(caller, self.left + bytes)).await;
+        let mut gzip = GzipMessage::default().push(&start[PREFIX_LEN..])?;
+        while !self.range.is_done() {
+            self.unpin_if_expired();
+            let step = move || {
+                let window = self.range.window(bytes, true);
+                let window = window.map_err(read_error)?;
+                let window = window.expect("scattered records are accepted");
+                self.range_mut().advance(&window);
+                let gzip = window.blocks.iter().try_fold(gzip, |gzip, block| gzip.push(block))?;
+                Ok((self, gzip, share))
+            };
+            (self, gzip, share) = on_read_pool_with_cost(caller, bytes, step).await?;
+        }
+        Ok((gzip.push(&end)?.finish()?.into_bytes(), share))
+    }
+
+    fn default_window_bytes(&self) -> usize {
+        (self.api.memory.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
+    }
+
+    /// Sends the part of a window that the client does not have yet. Returns false if it had to give the window up.
+    async fn send_window(
+        &mut self,
+        to: &Sender,
+        mut window: Window,
+        mut share: MemoryPermit,
+    ) -> Result<bool, Status> {
+        // A single record may be larger than the window.
+        share.resize(window.blocks.iter().map(Bytes::len).sum());
+        share.set_ttl(PERMIT_TTL);
+        let (mut at, sent_before) = (0, self.sent);
+        for mut block in std::mem::take(&mut window.blocks) {
+            let length = block.len();
+            block.advance(length.min(self.sent - at));
+            at += length;
+            if !block.is_empty() {
+                self.wait_with_pin_timeout(to.send_with_permit(&mut block, &share)).await?;
+                self.sent = at - block.len();
+            }
+            if !block.is_empty() {
+                self.window_max = (self.sent - sent_before).max(LARGE_BYTES);
+                return Ok(false);
+            }
+            share.resize(share.bytes().saturating_sub(length));
+        }
+        if !share.is_expired() {
+            self.window_max = self.window_max.saturating_mul(2);
+        }
+        (self.left, self.sent) = (self.left - at, self.sent - at);
+        self.range_mut().advance(&window);
+        Ok(true)
+    }
+
+    /// Reads the next window. Also returns its permit of the memory.
+    async fn read(&mut self, to: &Sender) -> Result<(Window, MemoryPermit), Status> {
+        let api = Arc::clone(&self.api);
+        let (pool, most) = (&api.memory.reads, self.left.min(self.window_max));
+        loop {
+            // Many responses take smaller windows, unless that makes them read more.
+            let part =
+                if self.scattered { most } else { (to.fair_share_bytes() / 4).max(LARGE_BYTES) };
+            let usual = most.min(part).min(self.default_window_bytes());
+            let sizes = std::iter::successors(Some(most.min(pool.permit_bytes_max())), |size| {
+                Some(size / 2)
+            });
+            let mut sizes = sizes.take_while(|size| self.scattered && *size > usual);
+            let share = match sizes.find_map(|size| pool.try_acquire(self.caller, size)) {
+                Some(large) => large,
+                None => self.wait_with_pin_timeout(pool.acquire(self.caller, usual)).await,
+            };
+            // A larger window would not help for the last part.
+            match self.window(self.scattered || usual == most, share).await? {
+                (Some(window), share) => return Ok((window, share)),
+                (None, _) => self.scattered = true,
+            }
+        }
+    }
+
+    /// Waits for `event`, and unpins the revision if [`PIN_TIMEOUT`] elapses in the meantime.
+    async fn wait_with_pin_timeout<T>(&mut self, event: impl Future<Output = T>) -> T {
+        let mut event = pin!(event);
+        loop {
+            self.unpin_if_expired();
+            if let Ok(event) = tokio::time::timeout(POLL_INTERVAL, event.as_mut()).await {
+                return event;
+            }
+        }
+    }
+
+    async fn window(
+        &self,
+        scattered: bool,
+        share: MemoryPermit,
+    ) -> Result<(Option<Window>, MemoryPermit), Status> {
+        let range = Arc::clone(&self.range);
+        on_read_pool_with_cost(self.caller, share.bytes(), move || {
+            let window = range.window(share.bytes(), scattered);
+            // Dropped before the response is returned, because the caller expects to be its only owner.
+            drop(range);
+            Ok((window.map_err(read_error)?, share))
+        })
+        .await
+    }
+
+    fn unpin_if_expired(&mut self) {
+        if self.began.elapsed() >= PIN_TIMEOUT {
+            self.range_mut().unpin();
+        } else if self.api.member.may_compact_under_readers() {
+            self.range_mut().release_compaction();
+        }
+    }
+
+    fn range_mut(&mut self) -> &mut LargeRange {
+        Arc::get_mut(&mut self.range).expect("nobody reads while a window is sent")
+    }
+}

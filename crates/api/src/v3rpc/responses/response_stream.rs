@@ -1,0 +1,110 @@
+//! A streaming response whose messages come from another task.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use etched_apply::error::Error;
+use etched_proto::raw::Wire;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use crate::state::Api;
+use etched_net::grpc::{ChunkSource, Method, push_frame};
+
+/// Chunks of one stream that may wait for the connection. With more, the task that makes them waits.
+const WAITING_MAX: usize = 16;
+/// Bytes of messages in one chunk. That is as much as one frame of HTTP/2 has.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// The body of the stream: chunks, and then possibly a status that ends it.
+pub(crate) struct ResponseStream {
+    shared: Arc<Api>,
+    method: Method,
+    receiver: mpsc::Receiver<Result<Chunk, Status>>,
+}
+
+/// Framed messages, and their number.
+#[derive(Default)]
+struct Chunk {
+    framed: BytesMut,
+    messages: u64,
+}
+
+/// The end of a stream for the task that makes the messages.
+pub(crate) struct Sender {
+    sender: mpsc::Sender<Result<Chunk, Status>>,
+    chunk: Chunk,
+}
+
+/// The client is gone.
+pub(crate) struct Disconnected;
+
+impl ResponseStream {
+    /// Makes the two ends of a stream: for the task, and for the response.
+    pub(crate) fn new(shared: Arc<Api>, method: Method) -> (Sender, Self) {
+        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        let sender = Sender { sender, chunk: Chunk::default() };
+        (sender, Self { shared, method, receiver })
+    }
+}
+
+impl Sender {
+    /// Adds a message. It is sent with the next [`Self::flush`], or when there are enough for a chunk.
+    pub(crate) async fn push(&mut self, message: &impl Wire) -> Result<(), Disconnected> {
+        push_frame(message, &mut self.chunk.framed);
+        self.chunk.messages += 1;
+        if self.chunk.framed.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
+    }
+
+    /// Sends a message that has its prefix.
+    pub(crate) async fn send_framed(&mut self, message: Bytes) -> Result<(), Disconnected> {
+        self.chunk.framed.unsplit(message.into());
+        self.chunk.messages += 1;
+        self.flush().await
+    }
+
+    /// Sends all added messages.
+    pub(crate) async fn flush(&mut self) -> Result<(), Disconnected> {
+        if self.chunk.messages == 0 {
+            return Ok(());
+        }
+        let chunk = std::mem::take(&mut self.chunk);
+        self.sender.send(Ok(chunk)).await.map_err(|_| Disconnected)
+    }
+}
+
+/// Runs `work` until it ends, the client leaves or `stopped` is ready. An error becomes the status of the stream.
+pub(crate) async fn run(
+    work: impl AsyncFnOnce(&mut Sender) -> Result<(), Status>,
+    mut responses: Sender,
+    stopped: impl Future<Output = ()>,
+) {
+    let to = responses.sender.clone();
+    let end = tokio::select! {
+        end = work(&mut responses) => end,
+        // The client is gone.
+        () = to.closed() => return,
+        () = stopped => Err(Error::Stopped.into()),
+    };
+    if let Err(status) = end {
+        // The client may be gone, and needs no status then.
+        let _ = to.send(Err(status)).await;
+    }
+}
+
+impl ChunkSource for ResponseStream {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        let next = ready!(self.receiver.poll_recv(cx));
+        Poll::Ready(next.map(|next| {
+            next.map(|chunk| {
+                self.shared.record_sent(self.method, chunk.messages, chunk.framed.len());
+                chunk.framed.freeze()
+            })
+        }))
+    }
+}

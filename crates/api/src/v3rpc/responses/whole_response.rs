@@ -1,0 +1,226 @@
+//! Sends large responses that have to be in memory as a whole: sorted ranges, transactions, previous values of a
+//! deletion, lists of leases and their keys, and compressed responses.
+//!
+//! ```text
+//! estimate ──> permit from the memory pool ──> response ──> chunks ──as fast as the client takes──> HTTP/2 stream
+//!                                                            └──slow client, and others wait──> file ──^
+//! ```
+//! The permit is acquired before the response is built, and for a write before it is proposed. Such a response cannot
+//! be rebuilt, so for a slow client the remainder is spilled to a file. An estimate may delay a request, but only a
+//! measured size rejects it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use etched_proto::etcdserverpb as pb;
+use etched_proto::raw::Wire;
+use etched_watch::{SpillStore as _, SpilledBytes};
+use tonic::Status;
+
+use super::chunked::{self, Sender};
+use super::estimate::Estimate;
+use super::reply::{read_error, respond};
+use crate::state::Api;
+use crate::state::memory::{MemoryPermit, MemoryPool, PERMIT_TTL, SMALL_BYTES};
+use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
+use etched_net::grpc::{Framed, PREFIX_LEN};
+use etched_net::origin::{CallContext, CallerId};
+
+/// The extra time that a slow client gets if its response cannot be spilled to disk. After it, the call fails if others
+/// wait.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Memory for a response that is not made yet.
+pub(crate) enum Reservation {
+    /// The connection is expected to get it in one piece.
+    Whole(Option<MemoryPermit>),
+    Chunked(MemoryPermit),
+}
+
+impl Reservation {
+    /// Reserves memory for a response of about `bytes`, if that is possible without waiting.
+    pub(crate) fn try_acquire(api: &Api, caller: CallerId, bytes: usize) -> Option<Self> {
+        if bytes <= SMALL_BYTES {
+            return Some(Self::Whole(None));
+        }
+        let fits = bytes <= api.memory.unchunked_bytes_max(caller);
+        fits.then(|| Self::Whole(Some(api.memory.unsent.force_acquire(caller, bytes))))
+    }
+
+    /// Waits for the memory of a response of about `bytes`.
+    pub(crate) async fn acquire(
+        api: &Api,
+        caller: CallerId,
+        pool: &MemoryPool,
+        bytes: usize,
+    ) -> Self {
+        match Self::try_acquire(api, caller, bytes) {
+            Some(reserved) => reserved,
+            // The records and the encoded response exist at the same time.
+            None => Self::Chunked(pool.acquire(caller, bytes.saturating_mul(2)).await),
+        }
+    }
+
+    /// Converts the reservation to a permit for sending `bytes` in chunks. `bytes` may differ from the estimate.
+    pub(crate) fn into_permit(self, api: &Api, caller: CallerId, bytes: usize) -> MemoryPermit {
+        match self {
+            Self::Whole(_) => api.memory.reads.force_acquire(caller, bytes),
+            Self::Chunked(mut share) => {
+                share.resize(bytes);
+                share
+            }
+        }
+    }
+}
+
+/// Returns the hard memory limit if a response of `bytes` is too large for it.
+pub(crate) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
+    api.memory.hard_limit.filter(|limit| bytes > limit / 8 * 3)
+}
+
+/// Measures the response to a request whose estimate is too large. The caller has checked the permissions.
+///
+/// # Errors
+/// The response that the request has now does not fit into the memory limit.
+pub(crate) async fn check_size(
+    api: &Arc<Api>,
+    caller: CallerId,
+    estimate: Estimate,
+    request: impl FnOnce() -> pb::TxnRequest,
+) -> Result<(), Status> {
+    if exceeded_limit(api, estimate.response_bytes).is_none() {
+        return Ok(());
+    }
+    let (reading, request) = (Arc::clone(api), request());
+    let measure = move || reading.member.reader.txn_response_bytes(&request).map_err(read_error);
+    match exceeded_limit(api, on_read_pool(caller, measure).await?) {
+        None => Ok(()),
+        Some(limit) => Err(Status::resource_exhausted(format!(
+            "etched: the answer does not fit into the server's memory limit \
+             of {limit} bytes; ask for fewer keys, or use a plain Range in key order"
+        ))),
+    }
+}
+
+/// A transaction with one operation.
+pub(crate) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
+    pb::TxnRequest { success: vec![pb::RequestOp { request: Some(op) }], ..Default::default() }
+}
+
+/// Encodes and sends a response.
+///
+/// # Errors
+/// The response is larger than a message may be.
+pub(crate) async fn send(
+    api: Arc<Api>,
+    origin: CallContext,
+    mut reserved: Reservation,
+    response: impl Wire + Send + 'static,
+) -> Result<Framed, Status> {
+    if let Reservation::Whole(share) = &mut reserved {
+        // From here on, the actual response is counted instead of the reservation.
+        *share = None;
+    }
+    let (bytes, CallContext { caller, compresses, .. }) = (response.wire_len(), origin);
+    if bytes <= SMALL_BYTES || bytes <= api.memory.unchunked_bytes_max(caller) {
+        return respond(&response);
+    }
+    let share = reserved.into_permit(&api, caller, 2 * bytes);
+    let encode = move || {
+        let message = respond(&response)?;
+        drop(response);
+        Ok((if compresses { message.gzip()? } else { message }, share))
+    };
+    let (message, share) = on_read_pool_with_cost(caller, bytes, encode).await?;
+    send_message(api, share, message.into_bytes()).await
+}
+
+/// Sends a framed message. The result is always [`Framed::Large`], which is not compressed again.
+pub(crate) async fn send_message(
+    api: Arc<Api>,
+    share: MemoryPermit,
+    mut message: Bytes,
+) -> Result<Framed, Status> {
+    let sending = Arc::clone(&api);
+    let send = |to: Sender| async move {
+        to.send(Bytes::copy_from_slice(&message[..PREFIX_LEN])).await?;
+        message.advance(PREFIX_LEN);
+        send_all(&sending, &to, share, message).await
+    };
+    chunked::message(&api.memory, send).await
+}
+
+/// Sends bytes that cannot be made again.
+///
+/// # Errors
+/// The client has left. Or it reads slowly, others wait, and the disk cannot take the response.
+pub(crate) async fn send_all(
+    api: &Arc<Api>,
+    to: &Sender,
+    share: MemoryPermit,
+    data: Bytes,
+) -> Result<(), Status> {
+    let Some((mut rest, mut share)) = send_or_spill(api, to, share, data).await? else {
+        return Ok(());
+    };
+    share.set_ttl(GRACE_PERIOD);
+    to.send_until(&mut rest, |_| share.must_release()).await?;
+    if rest.is_empty() {
+        return Ok(());
+    }
+    tracing::warn!(
+        "canceled a large answer, because its client is slow and the disk cannot take it"
+    );
+    Err(Status::unavailable(
+        "etched: the client takes its large answer too slowly while others wait",
+    ))
+}
+
+/// Sends `data`, from the disk if the permit has to be given up. Returns the rest if the disk cannot take it.
+pub(crate) async fn send_or_spill(
+    api: &Arc<Api>,
+    to: &Sender,
+    mut share: MemoryPermit,
+    mut data: Bytes,
+) -> Result<Option<(Bytes, MemoryPermit)>, Status> {
+    share.resize(data.len());
+    share.set_ttl(PERMIT_TTL);
+    to.send_with_permit(&mut data, &share).await?;
+    if data.is_empty() {
+        return Ok(None);
+    }
+    let (spill, rest, bytes) = (api.spill.clone(), data.clone(), data.len());
+    let (caller, write) = (share.caller(), move || Ok(spill.write(bytes, &|at| rest.slice(at))));
+    match on_read_pool_with_cost(caller, bytes, write).await? {
+        Ok(spilled) => {
+            drop((data, share));
+            send_spilled(to, caller, spilled.into(), bytes).await.map(|()| None)
+        }
+        Err(error) => {
+            tracing::debug!(%error, "cannot move a large answer to the disk");
+            Ok(Some((data, share)))
+        }
+    }
+}
+
+async fn send_spilled(
+    to: &Sender,
+    caller: CallerId,
+    spilled: Arc<dyn SpilledBytes>,
+    bytes: usize,
+) -> Result<(), Status> {
+    let mut at = 0;
+    while at < bytes {
+        to.ready().await?;
+        let (spilled, most) = (Arc::clone(&spilled), to.chunk_bytes());
+        let piece = on_read_pool_with_cost(caller, most, move || Ok(spilled.read(at, most)))
+            .await?
+            .map_err(|error| {
+                Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
+            })?;
+        at += piece.len();
+        to.send(piece).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,293 @@
+//! `etcdserverpb.Auth`.
+//!
+//! Every call goes through the log, even a read. So it is linearizable, and apply decides whether its caller is
+//! allowed. Passwords do not get into the log: they are hashed or checked before.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::{ApplyResponse, AuthResponse};
+use etched_auth_store::Action;
+use etched_authentication::{Credentials, Passwords};
+use etched_member::state::member::MemberState;
+use etched_net::origin::CallContext;
+use etched_proto::etcdserverpb as pb;
+use prost::Message;
+use tonic::{Request, Status};
+
+use crate::admission::writes::ProposalQueue;
+use crate::tonic_services::auth_server::Auth;
+use crate::v3rpc::responses::reply::{Reply, mismatch};
+
+/// Most bytes in the name of a user or role. This is the limit for a key in a bbolt file, and snapshots have the names
+/// there.
+const NAME_BYTES_MAX: usize = 32_768;
+
+fn check_name(name: &str) -> Result<(), Error> {
+    if name.len() > NAME_BYTES_MAX { Err(Error::RequestTooLarge) } else { Ok(()) }
+}
+
+type Header = Option<pb::ResponseHeader>;
+
+/// The service for one call.
+pub(crate) struct AuthService {
+    pub(crate) member: Arc<MemberState>,
+    pub(crate) writes: ProposalQueue,
+    pub(crate) origin: CallContext,
+    pub(crate) credentials: Credentials,
+    /// The request as the client encoded it, for the log.
+    pub(crate) body: Bytes,
+}
+
+impl AuthService {
+    /// Proposes a request, and returns its response.
+    async fn propose(
+        &self,
+        credentials: &Credentials,
+        field: RequestKind,
+        body: &[u8],
+    ) -> Result<(Header, AuthResponse), Status> {
+        if self.member.auth.is_enabled() && self.member.may_lose_authentication(credentials) {
+            // Apply checks only the name of the caller. A new password may have ended its token.
+            self.member.catch_up_for_proposal().await?;
+        }
+        let outcome = self.writes.propose(self.origin, credentials, field, body, 0).await?;
+        match outcome.result? {
+            ApplyResponse::Auth(response) => {
+                Ok((Some(self.member.header(outcome.revision)), *response))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Proposes the request of the client, whose response has only a header.
+    async fn forward(&self, field: RequestKind) -> Result<Header, Status> {
+        Ok(self.propose(&self.credentials, field, &self.body).await?.0)
+    }
+
+    /// Proposes the request of the client, which asks for names.
+    async fn propose_for_names(&self, field: RequestKind) -> Result<(Header, Vec<String>), Status> {
+        match self.propose(&self.credentials, field, &self.body).await? {
+            (header, AuthResponse::Names(names)) => Ok((header, names)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Checks the password. Returns the revision of the auth store at the check.
+    async fn check_password(&self, request: &pb::AuthenticateRequest) -> Result<u64, Error> {
+        let stored = || self.member.auth.password(&request.name);
+        let revision = self.member.auth.passwords.check(&request.password, stored).await?;
+        revision.ok_or(Error::AuthFailed)
+    }
+
+    /// Hashes a password for the log. A caller that may not change users is refused before the costly hash. Apply checks
+    /// the permission again.
+    async fn hash_password(&self, password: String) -> Result<String, Error> {
+        Passwords::check_length(&password)?;
+        if self.member.auth.is_enabled() {
+            self.member.wait_for_linearizable_read().await?;
+            self.member.authorize(&self.credentials, Action::Admin)?;
+        }
+        self.member.auth.passwords.hash_for_request(password).await
+    }
+}
+
+#[tonic::async_trait]
+impl Auth for AuthService {
+    /// Refuses a grant that would report success and leave an older right in force. Apply must stay as in etcd. A revocation
+    /// and a grant in its place would not be atomic: between them, the role's reads would fail and its watches would end.
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
+        self.member.catch_up_for_proposal().await?;
+        if self.member.auth.users().grant_leaves_conflicting_permission(request.get_ref()) {
+            self.member.authorize(&self.credentials, Action::Admin)?;
+            return Err(Status::failed_precondition(
+                "etched: the role would keep its older permission for this range; revoke that permission first, or \
+                 grant readwrite",
+            ));
+        }
+        let field = RequestKind::AuthRoleGrantPermission;
+        let outcome =
+            self.writes.propose(self.origin, &self.credentials, field, &self.body, 0).await?;
+        outcome.result?;
+        let header = Some(self.member.header(outcome.revision));
+        Ok(pb::AuthRoleGrantPermissionResponse { header }.into())
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Reply<pb::AuthRoleAddResponse> {
+        check_name(&request.get_ref().name)?;
+        Ok(pb::AuthRoleAddResponse { header: self.forward(RequestKind::AuthRoleAdd).await? }.into())
+    }
+
+    async fn auth_status(
+        &self,
+        _: Request<pb::AuthStatusRequest>,
+    ) -> Reply<pb::AuthStatusResponse> {
+        match self.propose(&self.credentials, RequestKind::AuthStatus, &self.body).await? {
+            (header, AuthResponse::Status { enabled, revision }) => {
+                Ok(pb::AuthStatusResponse { header, enabled, auth_revision: revision }.into())
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Checks a password, and returns a token.
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Reply<pb::AuthenticateResponse> {
+        let request = request.into_inner();
+        self.member.wait_for_linearizable_read().await?;
+        loop {
+            let checked = match self.check_password(&request).await {
+                Ok(revision) => revision,
+                Err(error) => {
+                    if error != Error::AuthNotEnabled {
+                        let (user, error) = (&request.name, error.status().1);
+                        tracing::warn!(user, error, "invalid authentication was requested");
+                    }
+                    return Err(error.into());
+                }
+            };
+            let internal = pb::InternalAuthenticateRequest {
+                name: request.name.clone(),
+                password: String::new(),
+                simple_token: self.member.auth.generate_token_prefix(),
+            };
+            let body = internal.encode_to_vec();
+            let response =
+                self.propose(&Credentials::default(), RequestKind::Authenticate, &body).await?;
+            let (header, AuthResponse::Token { assigned, revision }) = response else {
+                return Err(mismatch());
+            };
+            // The password may have been changed between its check and the token.
+            if checked != self.member.auth.revision() {
+                tracing::info!("revision when password checked became stale; retrying");
+                continue;
+            }
+            let token = self.member.auth.token(request.name, assigned, revision).await?;
+            return Ok(pb::AuthenticateResponse { header, token }.into());
+        }
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Reply<pb::AuthUserAddResponse> {
+        let mut request = request.into_inner();
+        check_name(&request.name)?;
+        let password = std::mem::take(&mut request.password);
+        if !request.options.is_some_and(|options| options.no_password) {
+            request.hashed_password = self.hash_password(password).await?;
+        }
+        let body = request.encode_to_vec();
+        let (header, _) = self.propose(&self.credentials, RequestKind::AuthUserAdd, &body).await?;
+        Ok(pb::AuthUserAddResponse { header }.into())
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Reply<pb::AuthUserChangePasswordResponse> {
+        let mut request = request.into_inner();
+        let password = std::mem::take(&mut request.password);
+        if !password.is_empty() {
+            request.hashed_password = self.hash_password(password).await?;
+        }
+        let body = request.encode_to_vec();
+        let (header, _) =
+            self.propose(&self.credentials, RequestKind::AuthUserChangePassword, &body).await?;
+        Ok(pb::AuthUserChangePasswordResponse { header }.into())
+    }
+
+    async fn user_get(&self, _: Request<pb::AuthUserGetRequest>) -> Reply<pb::AuthUserGetResponse> {
+        let (header, roles) = self.propose_for_names(RequestKind::AuthUserGet).await?;
+        Ok(pb::AuthUserGetResponse { header, roles }.into())
+    }
+
+    async fn user_list(
+        &self,
+        _: Request<pb::AuthUserListRequest>,
+    ) -> Reply<pb::AuthUserListResponse> {
+        let (header, users) = self.propose_for_names(RequestKind::AuthUserList).await?;
+        Ok(pb::AuthUserListResponse { header, users }.into())
+    }
+
+    async fn role_list(
+        &self,
+        _: Request<pb::AuthRoleListRequest>,
+    ) -> Reply<pb::AuthRoleListResponse> {
+        let (header, roles) = self.propose_for_names(RequestKind::AuthRoleList).await?;
+        Ok(pb::AuthRoleListResponse { header, roles }.into())
+    }
+
+    async fn role_get(&self, _: Request<pb::AuthRoleGetRequest>) -> Reply<pb::AuthRoleGetResponse> {
+        match self.propose(&self.credentials, RequestKind::AuthRoleGet, &self.body).await? {
+            (header, AuthResponse::Permissions(perm)) => {
+                Ok(pb::AuthRoleGetResponse { header, perm }.into())
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn auth_enable(
+        &self,
+        _: Request<pb::AuthEnableRequest>,
+    ) -> Reply<pb::AuthEnableResponse> {
+        Ok(pb::AuthEnableResponse { header: self.forward(RequestKind::AuthEnable).await? }.into())
+    }
+
+    async fn auth_disable(
+        &self,
+        _: Request<pb::AuthDisableRequest>,
+    ) -> Reply<pb::AuthDisableResponse> {
+        Ok(pb::AuthDisableResponse { header: self.forward(RequestKind::AuthDisable).await? }.into())
+    }
+
+    async fn user_delete(
+        &self,
+        _: Request<pb::AuthUserDeleteRequest>,
+    ) -> Reply<pb::AuthUserDeleteResponse> {
+        let header = self.forward(RequestKind::AuthUserDelete).await?;
+        Ok(pb::AuthUserDeleteResponse { header }.into())
+    }
+
+    async fn user_grant_role(
+        &self,
+        _: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Reply<pb::AuthUserGrantRoleResponse> {
+        let header = self.forward(RequestKind::AuthUserGrantRole).await?;
+        Ok(pb::AuthUserGrantRoleResponse { header }.into())
+    }
+
+    async fn user_revoke_role(
+        &self,
+        _: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Reply<pb::AuthUserRevokeRoleResponse> {
+        let header = self.forward(RequestKind::AuthUserRevokeRole).await?;
+        Ok(pb::AuthUserRevokeRoleResponse { header }.into())
+    }
+
+    async fn role_delete(
+        &self,
+        _: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Reply<pb::AuthRoleDeleteResponse> {
+        let header = self.forward(RequestKind::AuthRoleDelete).await?;
+        Ok(pb::AuthRoleDeleteResponse { header }.into())
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        _: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Reply<pb::AuthRoleRevokePermissionResponse> {
+        let header = self.forward(RequestKind::AuthRoleRevokePermission).await?;
+        Ok(pb::AuthRoleRevokePermissionResponse { header }.into())
+    }
+}

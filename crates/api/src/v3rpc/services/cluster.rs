@@ -1,0 +1,98 @@
+//! `etcdserverpb.Cluster`. Its responses have no revision.
+
+use std::sync::Arc;
+
+use etched_apply::error::Error;
+use etched_auth_store::Action;
+use etched_authentication::Credentials;
+use etched_cluster::member::Member;
+use etched_member::cluster::member_changes;
+use etched_member::repair::running::promote;
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+use etched_transport::peer_urls;
+use tonic::Request;
+
+use crate::tonic_services::cluster_server::Cluster;
+use crate::v3rpc::responses::reply::Reply;
+
+/// The service for one call.
+pub(crate) struct ClusterService {
+    pub(crate) member: Arc<MemberState>,
+    pub(crate) credentials: Credentials,
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Reply<pb::MemberListResponse> {
+        self.member.authorize(&self.credentials, Action::Authenticated)?;
+        if request.get_ref().linearizable {
+            self.member.wait_for_linearizable_read().await?;
+            self.member.authorize(&self.credentials, Action::Authenticated)?;
+        }
+        let members = self.member.cluster().members.values().map(Member::to_proto).collect();
+        Ok(pb::MemberListResponse { header: Some(self.member.header(0)), members }.into())
+    }
+
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Reply<pb::MemberAddResponse> {
+        let request = request.into_inner();
+        let urls = peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        self.member.authorize(&self.credentials, Action::Admin)?;
+        // Without a quorum, this gives its reason at once.
+        member_changes::check_add(&self.member, request.is_learner)?;
+        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
+        let (member, members) = member_changes::add(&self.member, urls, request.is_learner).await?;
+        let (member, members) = (Some(member.to_proto()), protos(&members));
+        Ok(pb::MemberAddResponse { header: Some(self.member.header(0)), member, members }.into())
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> Reply<pb::MemberRemoveResponse> {
+        let request = request.into_inner();
+        self.member.authorize(&self.credentials, Action::Admin)?;
+        // Without a quorum, this gives its reason at once.
+        member_changes::check_remove(&self.member, request.id)?;
+        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
+        let members = protos(&member_changes::remove(&self.member, request.id).await?);
+        Ok(pb::MemberRemoveResponse { header: Some(self.member.header(0)), members }.into())
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> Reply<pb::MemberUpdateResponse> {
+        let request = request.into_inner();
+        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
+        // etcd does not check the URLs here, and its other members crash on invalid ones.
+        peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        let members = member_changes::update(&self.member, request.id, request.peer_ur_ls).await?;
+        let members = protos(&members);
+        Ok(pb::MemberUpdateResponse { header: Some(self.member.header(0)), members }.into())
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> Reply<pb::MemberPromoteResponse> {
+        let (id, token) = (request.get_ref().id, self.credentials.token());
+        // A follower passes the token on, and the leader checks it again.
+        if self.member.is_leader() {
+            self.member.catch_up_for_proposal().await?;
+        }
+        self.member.authorize(&self.credentials, Action::Admin)?;
+        let members = protos(&promote::for_client(&self.member, id, token).await?);
+        Ok(pb::MemberPromoteResponse { header: Some(self.member.header(0)), members }.into())
+    }
+}
+
+fn protos(members: &[Member]) -> Vec<pb::Member> {
+    members.iter().map(Member::to_proto).collect()
+}

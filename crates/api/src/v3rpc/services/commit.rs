@@ -1,0 +1,51 @@
+//! Waits until the store's file has all applied writes, for calls that read the file and not the index.
+//!
+//! On a slow disk this takes as long as it takes, as in etcd: the deadline of the call is the limit. On a full disk the
+//! commit may never come, so there the call fails after the timeout of a request.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use etched_member::state::member::MemberState;
+
+/// With less free space, a commit may be waiting for space. It is more than all records that may wait, and the margin.
+const LOW_SPACE_BYTES: u64 = 256 << 20;
+
+/// # Errors
+/// [`Error::Timeout`] on a disk that may be full; [`Error::Stopped`].
+pub(crate) async fn commit(member: &MemberState) -> Result<(), Error> {
+    let may_be_full = || member.recent_available_bytes() < LOW_SPACE_BYTES;
+    timeout_if_disk_full(member.commit_now(), member.config.request_timeout(), may_be_full).await?
+}
+
+async fn timeout_if_disk_full<T>(
+    work: impl Future<Output = T>,
+    timeout: Duration,
+    may_be_full: impl Fn() -> bool,
+) -> Result<T, Error> {
+    let mut work = pin!(work);
+    loop {
+        match tokio::time::timeout(timeout, work.as_mut()).await {
+            Ok(done) => return Ok(done),
+            Err(_) if may_be_full() => return Err(Error::Timeout),
+            Err(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn a_slow_commit_is_waited_for_unless_the_disk_may_be_full() {
+        let timeout = Duration::from_secs(7);
+        let slow = || tokio::time::sleep(10 * timeout);
+        assert!(timeout_if_disk_full(slow(), timeout, || false).await.is_ok());
+        assert!(matches!(
+            timeout_if_disk_full(slow(), timeout, || true).await,
+            Err(Error::Timeout)
+        ));
+    }
+}

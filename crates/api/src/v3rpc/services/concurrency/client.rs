@@ -1,0 +1,213 @@
+//! A client of this member for the lock and election services. It has the permissions of their caller.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::quota;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::ApplyResponse;
+use etched_auth_store::Action;
+use etched_authentication::Credentials;
+use etched_member::state::member::MemberState;
+use etched_mvcc::check;
+use etched_net::origin::CallContext;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
+use etched_proto::raw::{RawResponseOp, RawTxnResponse};
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::super::kv::status;
+use crate::admission::writes::ProposalQueue;
+use crate::state::Api;
+use crate::state::held_keys::HeldKeys;
+use crate::v3rpc::read_pool::on_read_pool;
+use crate::v3rpc::responses::reply::{Reply, mismatch, read_error};
+
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::request_op;
+
+/// TTL in seconds of a lease that the server makes for a call without one. Nothing renews it.
+pub(super) const SESSION_TTL: i64 = 60;
+
+/// A client with the credentials of the caller. So these services may do only what their callers may do.
+#[derive(Clone)]
+pub(crate) struct Client {
+    pub(super) member: Arc<MemberState>,
+    pub(super) held_keys: Arc<HeldKeys>,
+    pub(super) locking: tokio::sync::watch::Sender<()>,
+    pub(super) credentials: Arc<Credentials>,
+    writes: ProposalQueue,
+    origin: CallContext,
+}
+
+impl Client {
+    pub(crate) fn new(api: &Api, origin: CallContext, credentials: Credentials) -> Self {
+        let (member, held_keys) = (Arc::clone(&api.member), Arc::clone(&api.held_keys));
+        let (credentials, writes) = (Arc::new(credentials), api.writes.clone());
+        Self { member, held_keys, locking: api.locking.clone(), credentials, writes, origin }
+    }
+
+    /// Proposes a request in turn. Returns its response and its revision.
+    pub(super) async fn propose(
+        &self,
+        field: RequestKind,
+        body: &[u8],
+    ) -> Result<(ApplyResponse, i64), Error> {
+        let outcome = self.writes.propose(self.origin, &*self.credentials, field, body, 0).await?;
+        Ok((outcome.result?, outcome.revision))
+    }
+}
+
+/// The lease that a call names, or a new one.
+pub(super) async fn lease_or_grant(client: &Client, named: i64) -> Result<i64, Status> {
+    if named != etched_lease::NO_LEASE {
+        return Ok(named);
+    }
+    client.member.check_quota(quota::LEASE_COST)?;
+    client.member.authorize_linearizable(&client.credentials, Action::Authenticated).await?;
+    let id = client.member.raft.next_lease_id();
+    let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
+    client.propose(RequestKind::LeaseGrant, &request.encode_to_vec()).await?;
+    Ok(id)
+}
+
+/// The key of `lease` under `name`, and the prefix of all keys of that name.
+pub(super) fn key_and_prefix(name: &[u8], lease: i64) -> (Bytes, Bytes) {
+    let prefix = [name, b"/"].concat();
+    let sign = if lease < 0 { "-" } else { "" };
+    let lease = format!("{sign}{:x}", lease.unsigned_abs());
+    ([&prefix[..], lease.as_bytes()].concat().into(), prefix.into())
+}
+
+/// All keys with `prefix`, which ends in `/`. The range ends at the next byte after `/`.
+pub(super) fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
+    let mut end = prefix.to_vec();
+    if let Some(last) = end.last_mut() {
+        *last += 1;
+    }
+    pb::RangeRequest { key: prefix.clone(), range_end: end.into(), ..Default::default() }
+}
+
+/// True while the key exists with this create revision. 0: true while it does not exist.
+pub(super) fn compare_create_revision(key: &Bytes, revision: i64) -> pb::Compare {
+    pb::Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Create as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Default::default()
+    }
+}
+
+pub(super) fn op(request: request_op::Request) -> pb::RequestOp {
+    pb::RequestOp { request: Some(request) }
+}
+
+/// Puts the key, if it has this create revision.
+pub(super) fn put_txn(created: i64, put: pb::PutRequest) -> pb::TxnRequest {
+    pb::TxnRequest {
+        compare: vec![compare_create_revision(&put.key, created)],
+        success: vec![op(request_op::Request::RequestPut(put))],
+        failure: Vec::new(),
+    }
+}
+
+/// Deletes the key, if it still has this create revision.
+pub(super) fn delete_txn(key: &Bytes, created: i64) -> pb::TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
+    pb::TxnRequest {
+        compare: vec![compare_create_revision(key, created)],
+        success: vec![op(request_op::Request::RequestDeleteRange(delete))],
+        failure: Vec::new(),
+    }
+}
+
+/// Proposes a transaction as for a client. Returns its response and its revision.
+pub(super) async fn transact(
+    client: &Client,
+    txn: &pb::TxnRequest,
+) -> Result<(RawTxnResponse, i64), Status> {
+    check::txn(txn, client.member.config.max_txn_ops).map_err(status)?;
+    client.member.check_quota(quota::txn_cost(txn))?;
+    match client.propose(RequestKind::Txn, &txn.encode_to_vec()).await? {
+        (ApplyResponse::Txn(reply), revision) => Ok((reply, revision)),
+        _ => Err(mismatch()),
+    }
+}
+
+/// Reads these ranges in one linearizable read. Also returns its revision.
+pub(super) async fn read_linearizable(
+    client: &Client,
+    ranges: Vec<pb::RangeRequest>,
+) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
+    client.member.wait_for_linearizable_read().await?;
+    read_serializable(client, ranges).await
+}
+
+/// As [`read_linearizable`], but the state may be stale.
+pub(super) async fn read_serializable(
+    client: &Client,
+    ranges: Vec<pb::RangeRequest>,
+) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
+    let success = ranges.into_iter().map(|range| op(request_op::Request::RequestRange(range)));
+    let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
+    let allowed = client.member.authorize(&client.credentials, Action::Txn(&txn))?;
+    let reading = Arc::clone(&client.member);
+    on_read_pool(client.origin.caller, move || {
+        let (reply, revision) = reading.reader.txn_read_only(&txn).map_err(read_error)?;
+        reading.check_auth_revision(allowed)?;
+        let found = reply.responses.iter().map(first_kv).collect::<Result<_, _>>()?;
+        Ok((found, revision))
+    })
+    .await
+}
+
+/// The first key of a range's response.
+pub(super) fn first_kv(reply: &RawResponseOp) -> Result<Option<KeyValue>, Status> {
+    let RawResponseOp::Range(range) = reply else { return Err(mismatch()) };
+    let first = range.kvs.first().map(|kv| KeyValue::decode(kv.clone()));
+    first.transpose().map_err(|_| mismatch())
+}
+
+/// The result of a call as these services return it.
+pub(super) fn respond<T>(result: Result<T, Status>) -> Reply<T> {
+    result.map(Into::into).map_err(|status| to_service_status(&status))
+}
+
+/// An error as these services return it. If the server stops, etcd only closes the connection.
+pub(super) fn to_service_status(status: &Status) -> Status {
+    let is = |error: Error| {
+        let (code, text) = error.status();
+        (status.code() as i32, status.message()) == (code as i32, text)
+    };
+    if is(Error::Timeout) {
+        return etched_net::grpc::deadline_exceeded();
+    }
+    match status.code() {
+        _ if is(Error::Stopped) => status.clone(),
+        Code::DeadlineExceeded => status.clone(),
+        _ => Status::unknown(status.message()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_named_after_its_lease_in_hexadecimal() {
+        let key = |name: &[u8], lease| key_and_prefix(name, lease).0;
+        assert_eq!(key(b"n", 0x1f), "n/1f");
+        assert_eq!(key(b"", i64::MAX), "/7fffffffffffffff");
+        assert_eq!(key(b"n/", -1), "n//-1");
+        assert_eq!(key(b"n", i64::MIN), "n/-8000000000000000");
+    }
+
+    #[test]
+    fn keys_under_a_name_are_no_others() {
+        let range = prefix_range(&key_and_prefix(b"n", 1).1);
+        assert_eq!((&range.key[..], &range.range_end[..]), (&b"n/"[..], &b"n0"[..]));
+    }
+}

@@ -1,0 +1,163 @@
+//! `v3electionpb.Election`.
+
+use bytes::Bytes;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
+use etched_proto::mvccpb::event::EventType;
+use etched_proto::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use futures_util::stream::try_unfold;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Status};
+
+use super::client::{
+    Client, delete_txn, key_and_prefix, lease_or_grant, prefix_range, put_txn, read_linearizable,
+    respond, to_service_status, transact,
+};
+use super::queue::QueuedKey;
+use super::watching::{EventKind, KeyWatch};
+use crate::tonic_services::election_server::Election;
+use crate::v3rpc::responses::reply::Reply;
+
+use pb::range_request::{SortOrder, SortTarget};
+
+const NOT_LEADER: &str = "election: not leader";
+const NO_LEADER: &str = "election: no leader";
+const MISSING_LEADER: &str = "\"leader\" field must be provided";
+
+#[tonic::async_trait]
+impl Election for Client {
+    async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
+        respond(campaign(self, request.into_inner()).await)
+    }
+
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
+        respond(proclaim(self, request.into_inner()).await)
+    }
+
+    async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
+        respond(resign(self, request.into_inner()).await)
+    }
+
+    async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
+        respond(leader(self, request.into_inner()).await)
+    }
+
+    type ObserveStream = BoxStream<LeaderResponse>;
+
+    /// Streams the leader and each change of it, until the client leaves.
+    async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
+        let name = request.into_inner().name;
+        let observer = Observer { client: self.clone(), name, last: None, watch: None };
+        let values = try_unfold(observer, |mut observer| async {
+            let value = observer.next().await.map_err(|status| to_service_status(&status))?;
+            Ok(Some((value, observer)))
+        });
+        Ok(tonic::Response::new(Box::pin(values)))
+    }
+}
+
+async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    let lease = lease_or_grant(client, request.lease).await?;
+    let mut queued = QueuedKey::enqueue(client, &request.name, lease, Some(request.value)).await?;
+    queued.wait(NOT_LEADER).await?;
+    let header = Some(client.member.header(queued.enqueued_revision));
+    let (key, rev) = (queued.key.clone(), queued.created);
+    queued.keep();
+    let leader = Some(LeaderKey { name: request.name, key, rev, lease });
+    Ok(CampaignResponse { header, leader })
+}
+
+async fn proclaim(client: &Client, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
+    let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
+    let lease = lease_or_grant(client, leader.lease).await?;
+    let put = pb::PutRequest { key: leader.key, value: request.value, lease, ..Default::default() };
+    let (updated, revision) = transact(client, &put_txn(leader.rev, put)).await?;
+    if !updated.succeeded {
+        return Err(Status::unknown(NOT_LEADER));
+    }
+    Ok(ProclaimResponse { header: Some(client.member.header(revision)) })
+}
+
+async fn resign(client: &Client, request: ResignRequest) -> Result<ResignResponse, Status> {
+    let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
+    let (_, revision) = transact(client, &delete_txn(&leader.key, leader.rev)).await?;
+    Ok(ResignResponse { header: Some(client.member.header(revision)) })
+}
+
+async fn leader(client: &Client, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+    let (leader, revision) = current_leader(client, &request.name).await?;
+    let kv = Some(leader.ok_or_else(|| Status::unknown(NO_LEADER))?);
+    Ok(LeaderResponse { header: Some(client.member.header(revision)), kv })
+}
+
+/// The oldest key of the name, and the revision of the read.
+async fn current_leader(client: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64), Status> {
+    let (found, revision) = read_linearizable(client, vec![oldest_key_range(name)]).await?;
+    Ok((found.into_iter().next().flatten(), revision))
+}
+
+fn oldest_key_range(name: &[u8]) -> pb::RangeRequest {
+    pb::RangeRequest {
+        limit: 1,
+        sort_order: SortOrder::Ascend as i32,
+        sort_target: SortTarget::Create as i32,
+        ..prefix_range(&key_and_prefix(name, 0).1)
+    }
+}
+
+/// The key of a leader, and the header for it.
+type Value = (pb::ResponseHeader, KeyValue);
+
+struct Observer {
+    client: Client,
+    name: Bytes,
+    /// The key and the revision of the last value sent. The next leader may have put its key before that revision.
+    last: Option<(Bytes, i64)>,
+    /// Watches the key of the leader, while one is known.
+    watch: Option<KeyWatch>,
+}
+
+impl Observer {
+    /// Waits for a value of a leader that was not just sent.
+    async fn next(&mut self) -> Result<LeaderResponse, Status> {
+        loop {
+            let found = match self.watch.take() {
+                Some(watch) => self.stream_leader_values(watch).await?,
+                None => self.find_leader().await?,
+            };
+            let Some((header, kv)) = found else { continue };
+            let current = Some((kv.key.clone(), kv.mod_revision));
+            if current != self.last {
+                self.last = current;
+                return Ok(LeaderResponse { header: Some(header), kv: Some(kv) });
+            }
+        }
+    }
+
+    /// Waits until there is a leader, and watches its key. None: read again.
+    async fn find_leader(&mut self) -> Result<Option<Value>, Status> {
+        let (leader, revision) = match current_leader(&self.client, &self.name).await? {
+            (Some(leader), revision) => (leader, revision),
+            (None, revision) => {
+                let all = [prefix_range(&key_and_prefix(&self.name, 0).1)];
+                let mut watch = KeyWatch::open(&self.client, &all, revision + 1, EventKind::Put)?;
+                let first = watch.next().await?.and_then(|(_, event)| event.kv);
+                let Some(leader) = first else { return Ok(None) };
+                (leader.clone(), leader.mod_revision)
+            }
+        };
+        let key = [pb::RangeRequest { key: leader.key.clone(), ..Default::default() }];
+        self.watch = Some(KeyWatch::open(&self.client, &key, revision + 1, EventKind::Any)?);
+        Ok(Some((self.client.member.header(revision), leader)))
+    }
+
+    /// Waits for the next value of the leader. None if its key is deleted, or if the watch has ended.
+    async fn stream_leader_values(&mut self, mut watch: KeyWatch) -> Result<Option<Value>, Status> {
+        let put = watch.next().await?.filter(|(_, event)| event.r#type() == EventType::Put);
+        self.watch = put.is_some().then_some(watch);
+        Ok(put.and_then(|(header, event)| Some((header, event.kv?))))
+    }
+}

@@ -1,0 +1,71 @@
+//! `v3lockpb.Lock`.
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::raft_request::RequestKind;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use prost::Message as _;
+use tonic::{Request, Status};
+
+use super::client::{Client, delete_txn, lease_or_grant, read_serializable, respond, transact};
+use super::queue::QueuedKey;
+use crate::state::client_closed::has_client_closed;
+use crate::tonic_services::lock_server::Lock;
+use crate::v3rpc::responses::reply::Reply;
+
+/// etcd's text for a waiter whose key was deleted.
+const SESSION_EXPIRED: &str = "mutex: session is expired";
+
+#[tonic::async_trait]
+impl Lock for Client {
+    async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
+        respond(lock(self, request.into_inner()).await)
+    }
+
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Reply<UnlockResponse> {
+        respond(unlock(self, request.into_inner()).await)
+    }
+}
+
+async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
+    let _delays_stop = client.locking.subscribe();
+    let lease = lease_or_grant(client, request.lease).await?;
+    let mut queued = QueuedKey::enqueue(client, &request.name, lease, None).await?;
+    let revision = queued.wait(SESSION_EXPIRED).await?.unwrap_or(queued.enqueued_revision);
+    let header = Some(client.member.header(revision));
+    let key = queued.key.clone();
+    queued.keep();
+    Ok(LockResponse { header, key })
+}
+
+async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockResponse, Status> {
+    let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
+    if delete.key.is_empty() {
+        return Err(Error::EmptyKey.into());
+    }
+    let revision = match release_known_key(client, &delete.key).await? {
+        Some(revision) => revision,
+        None => client.propose(RequestKind::DeleteRange, &delete.encode_to_vec()).await?.1,
+    };
+    Ok(UnlockResponse { header: Some(client.member.header(revision)) })
+}
+
+/// Deletes only the key that this member knows. The proposal may be delayed until its client has unlocked at another
+/// member, and holds the lock again. None for a single member, and for a caller that may not read the key.
+async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
+    let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
+    let has_peers = client.member.cluster().members.len() > 1;
+    while has_peers && let Ok((found, _)) = read_serializable(client, vec![range.clone()]).await {
+        let created = found.iter().flatten().next().map_or(0, |kv| kv.create_revision);
+        let (reply, revision) = transact(client, &delete_txn(key, created)).await?;
+        if reply.succeeded {
+            return Ok(Some(revision));
+        }
+        // This member was behind, and has caught up now. The key may be a later lock of a client that has left.
+        if has_client_closed() {
+            return Err(Status::cancelled("context canceled"));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,108 @@
+//! Waits for a change of a key, as a client of the watch hub.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_member::network_thread;
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::Event;
+use etched_proto::raw::RawWatchResponse;
+use etched_watch::{Limits, Stream};
+use prost::Message as _;
+use tonic::Status;
+
+use super::client::Client;
+use crate::v3rpc::responses::reply::mismatch;
+
+use pb::watch_create_request::FilterType;
+
+/// Bytes of events that may wait here. Further events stay in the store.
+const OUTBOX_BYTES: usize = 64 << 10;
+
+/// The kind of events that a watch returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EventKind {
+    Put,
+    Delete,
+    Any,
+}
+
+/// Watches of some ranges. Dropping it ends them.
+pub(super) struct KeyWatch {
+    member: Arc<MemberState>,
+    stream: Stream,
+    replies: VecDeque<RawWatchResponse>,
+    /// The header and the remaining events of the current reply.
+    header: pb::ResponseHeader,
+    events: VecDeque<Bytes>,
+}
+
+impl KeyWatch {
+    /// Watches `ranges` for changes from revision `from` on.
+    ///
+    /// # Errors
+    /// The caller may not read these keys.
+    pub(super) fn open(
+        client: &Client,
+        ranges: &[pb::RangeRequest],
+        from: i64,
+        change: EventKind,
+    ) -> Result<Self, Status> {
+        let stream = client.member.hub.open_stream(Limits {
+            outbox_bytes: OUTBOX_BYTES,
+            fragment_bytes: client.member.config.message_limit(),
+            group: network_thread::current(),
+        });
+        let filters = match change {
+            EventKind::Put => vec![FilterType::Nodelete as i32],
+            EventKind::Delete => vec![FilterType::Noput as i32],
+            EventKind::Any => Vec::new(),
+        };
+        for range in ranges {
+            let create = pb::WatchCreateRequest {
+                key: range.key.clone(),
+                range_end: range.range_end.clone(),
+                start_revision: from,
+                filters: filters.clone(),
+                ..Default::default()
+            };
+            // If the hub refuses the watch, the stream ends.
+            let _ = client.member.create_watch(&stream, &client.credentials, 0, &create)?;
+        }
+        let (replies, header, events) = Default::default();
+        Ok(Self { member: Arc::clone(&client.member), stream, replies, header, events })
+    }
+
+    /// The next event. None if a watch has ended because its revision is compacted, or because its user has lost
+    /// the permission.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub(super) async fn next(&mut self) -> Result<Option<(pb::ResponseHeader, Event)>, Status> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return Ok(Some((self.header, Event::decode(event).map_err(|_| mismatch())?)));
+            }
+            if let Some(reply) = self.replies.pop_front() {
+                if reply.head.canceled {
+                    return Ok(None);
+                }
+                self.header = reply.head.header.unwrap_or_default();
+                self.events = reply.events.into();
+                continue;
+            }
+            let mut replies = Vec::new();
+            let header = self.member.header(0);
+            let open =
+                poll_fn(|cx| self.stream.poll_responses(cx, &header, OUTBOX_BYTES, &mut replies));
+            if !open.await {
+                return Err(Error::Stopped.into());
+            }
+            self.replies.extend(replies);
+        }
+    }
+}

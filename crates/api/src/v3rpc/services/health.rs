@@ -1,0 +1,134 @@
+//! `grpc.health.v1.Health`: a server that answers is healthy, except before it has joined its cluster, and during a
+//! defragmentation with the gate StopGRPCServiceOnDefrag.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_member::lifecycle::{Impairment, Phase};
+use http::{Request, Response};
+use tokio::sync::{mpsc, watch};
+use tonic::Status;
+
+use crate::state::Api;
+use crate::v3rpc::call::Call;
+use crate::v3rpc::responses::reply::respond;
+use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
+
+/// `HealthCheckRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct CheckRequest {
+    /// Empty for the whole server.
+    #[prost(string, tag = "1")]
+    pub(crate) service: String,
+}
+
+/// `HealthCheckResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct CheckResponse {
+    #[prost(int32, tag = "1")]
+    status: i32,
+}
+
+/// `HealthListRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct HealthListRequest {}
+
+/// `HealthListResponse`: a map, which is a list of entries on the wire.
+#[derive(Clone, PartialEq, prost::Message)]
+struct ListResponse {
+    #[prost(message, repeated, tag = "1")]
+    statuses: Vec<ListEntry>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ListEntry {
+    #[prost(string, tag = "1")]
+    service: String,
+    #[prost(message, optional, tag = "2")]
+    status: Option<CheckResponse>,
+}
+
+const SERVING: i32 = 1;
+const NOT_SERVING: i32 = 2;
+const SERVICE_UNKNOWN: i32 = 3;
+
+fn serving_status(phase: Phase) -> i32 {
+    if phase.has(Impairment::Unpublished) || phase.has(Impairment::Defragmenting) {
+        NOT_SERVING
+    } else {
+        SERVING
+    }
+}
+
+pub(crate) async fn check(shared: Arc<Api>, request: CheckRequest) -> Result<Framed, Status> {
+    if request.service.is_empty() {
+        return respond(&CheckResponse { status: serving_status(shared.member.lifecycle.phase()) });
+    }
+    Err(Status::not_found("unknown service"))
+}
+
+pub(crate) async fn list(shared: Arc<Api>, _: HealthListRequest) -> Result<Framed, Status> {
+    let whole = CheckResponse { status: serving_status(shared.member.lifecycle.phase()) };
+    let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
+    respond(&ListResponse { statuses })
+}
+
+/// Streams the state: first the present one, then each change. A slow client gets only the last change.
+pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Response<Body> {
+    let asked = call.with_deadline(call.read_single_message::<CheckRequest>(request)).await;
+    let known = match asked {
+        Ok(request) => request.service.is_empty(),
+        Err(status) => return call.finish(Err(status)),
+    };
+    let (sender, states) = mpsc::channel(1);
+    let Call { shared, connection, encoding, deadline, guard: ending, .. } = call;
+    let phase = shared.member.lifecycle.subscribe();
+    tokio::task::spawn_local(async move {
+        tokio::select! {
+            () = crate::v3rpc::call::stopped(connection) => {}
+            () = sender.closed() => {}
+            () = send_status_changes(&sender, phase, known) => {}
+        }
+    });
+    ending.stream(State { shared, states }, encoding, deadline)
+}
+
+/// Sends each change of the state until the client leaves.
+async fn send_status_changes(
+    sender: &mpsc::Sender<i32>,
+    mut phase: watch::Receiver<Phase>,
+    known: bool,
+) {
+    loop {
+        let Ok(permit) = sender.reserve().await else { return };
+        let status = serving_status(*phase.borrow_and_update());
+        permit.send(if known { status } else { SERVICE_UNKNOWN });
+        // The state of an unknown service never changes.
+        let changed = phase.wait_for(|phase| known && serving_status(*phase) != status);
+        if changed.await.is_err() {
+            return;
+        }
+    }
+}
+
+struct State {
+    shared: Arc<Api>,
+    states: mpsc::Receiver<i32>,
+}
+
+impl ChunkSource for State {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        if let Some(status) = ready!(self.states.poll_recv(cx)) {
+            let message = frame(&CheckResponse { status }).into_bytes();
+            self.shared.record_sent(Method::HealthWatch, 1, message.len());
+            return Poll::Ready(Some(Ok(message)));
+        }
+        Poll::Ready(Some(Err(Error::Stopped.into())))
+    }
+}

@@ -1,0 +1,398 @@
+//! `etcdserverpb.KV`: checks each request, then reads the store or proposes the write.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::quota;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::Outcome;
+use etched_auth_store::Action;
+use etched_authentication::{Credentials, HasCredentials};
+use etched_member::spans;
+use etched_member::state::member::MemberState;
+use etched_member::store::compaction;
+use etched_metrics::TimedRequest;
+use etched_mvcc::{RangeResult, check};
+use etched_proto::as_go::Malformed;
+use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
+use etched_proto::{etcdserverpb as pb, txn};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::write::Write;
+use crate::state::Api;
+use crate::state::memory::{LARGE_BYTES, SMALL_BYTES};
+use crate::v3rpc::call::{malformed, rewrite_like_etcd};
+use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
+use crate::v3rpc::responses::estimate::{Estimate, Estimator};
+use crate::v3rpc::responses::large_range::stream_in_chunks;
+use crate::v3rpc::responses::reply::{read_error, respond};
+use crate::v3rpc::responses::whole_response::{self, Reservation, as_txn, check_size};
+use etched_net::grpc::{Framed, Method};
+use etched_net::origin::{CallContext, CallerId};
+
+/// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
+/// requests of the thread do not wait for them.
+const INLINE_KEYS_MAX: i64 = 500;
+/// The same for a range with a sort or without a limit, as locks and elections read them.
+const INLINE_UNBOUNDED_KEYS_MAX: usize = 32;
+/// A transaction that needs more bytes of records uses the read pool. The unsent data of its caller would not slow a
+/// flood of them down, because a compare adds nothing to the response.
+const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) async fn range(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: pb::RangeRequest,
+    credentials: impl HasCredentials,
+) -> Result<Framed, Status> {
+    if !request.serializable && api.member.raft.is_learner() {
+        return Err(Error::NotSupportedForLearner.into());
+    }
+    check::range(&request).map_err(status)?;
+    spans::range(&request);
+    if !request.serializable {
+        api.member.wait_for_linearizable_read().await?;
+    }
+    // Boxed, because the future of a small read should be small.
+    let auth_revision = match api.member.auth.is_enabled() {
+        true => api.member.authorize(credentials.credentials(), Action::Range(&request))?,
+        false => 0,
+    };
+    api.member.metrics.mvcc_range.inc();
+    let started = Instant::now();
+    let result = if is_small(&api.member, &request)
+        && !api.slow_reads.are_recent(started)
+        && let Some(small) = range_inline(&api, origin.caller, &request).transpose()
+    {
+        api.slow_reads.record_with_cache(started, || api.member.reader.is_cold());
+        small
+    } else {
+        // Boxed, because the future of a small read should be small.
+        Box::pin(range_on_pool(Arc::clone(&api), origin, request)).await
+    };
+    let result = api.member.check_auth_revision(auth_revision).map_err(Status::from).and(result);
+    let took = started.elapsed();
+    let metrics = &api.member.metrics;
+    metrics.range[usize::from(result.is_ok())].observe(took.as_secs_f64());
+    metrics.observe_request(TimedRequest::Range, result.is_ok(), took);
+    result
+}
+
+/// Whether a range is small enough for the network thread. At an old revision even a small range can be slow, so the
+/// store declines to read it inline.
+fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
+    let sorted = request.sort_order != 0 || request.sort_target != 0;
+    request.range_end.is_empty()
+        || request.count_only
+        || (!sorted && request.limit > 0 && request.limit <= INLINE_KEYS_MAX)
+        || member.reader.count(&request.key, &request.range_end) <= INLINE_UNBOUNDED_KEYS_MAX
+}
+
+/// Answers a slow range on the read pool, unless the response is large.
+async fn read_range_on_pool(
+    api: &Arc<Api>,
+    caller: CallerId,
+    request: pb::RangeRequest,
+) -> Result<(pb::RangeRequest, RangeResult, i64), Status> {
+    let reading = Arc::clone(api);
+    on_read_pool(caller, move || {
+        let started = Instant::now();
+        let most = reading.memory.unchunked_bytes_max(caller);
+        let (response, revision) =
+            reading.member.reader.range_bounded(&request, most).map_err(read_error)?;
+        // Only a read that could have run on the network thread shows that such reads are slow.
+        if matches!(response, RangeResult::Complete(_))
+            && (request.range_end.is_empty()
+                || request.revision == 0 && is_small(&reading.member, &request))
+        {
+            reading.slow_reads.record(started);
+        }
+        Ok((request, response, revision))
+    })
+    .await
+}
+
+/// Answers a range that may be slow or large.
+async fn range_on_pool(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: pb::RangeRequest,
+) -> Result<Framed, Status> {
+    super::prefetch::for_range(&api, &request).await;
+    let (request, response, revision) = read_range_on_pool(&api, origin.caller, request).await?;
+    match response {
+        RangeResult::Complete(mut response) => {
+            response.header = Some(api.member.header(revision));
+            respond(&response)
+        }
+        RangeResult::Large(range) => stream_in_chunks(api, origin, range, revision).await,
+        RangeResult::LargeUnordered => {
+            let (response, reserved) = read_large(&api, origin.caller, request).await?;
+            whole_response::send(api, origin, reserved, response).await
+        }
+    }
+}
+
+/// Reads the whole response to a range. Also returns its memory.
+pub(crate) async fn read_whole(
+    api: &Arc<Api>,
+    caller: CallerId,
+    request: pb::RangeRequest,
+) -> Result<(RawRangeResponse, Reservation), Status> {
+    match read_range_on_pool(api, caller, request).await? {
+        (_, RangeResult::Complete(small), revision) => Ok((
+            RawRangeResponse { header: Some(api.member.header(revision)), ..small },
+            Reservation::Whole(None),
+        )),
+        (request, large, _) => {
+            // It would delay compactions while this waits.
+            drop(large);
+            read_large(api, caller, request).await
+        }
+    }
+}
+
+async fn read_large(
+    api: &Arc<Api>,
+    caller: CallerId,
+    request: pb::RangeRequest,
+) -> Result<(RawRangeResponse, Reservation), Status> {
+    let reader = api.member.reader.clone();
+    let measure = move || Ok((Estimator::exact(&reader).range(&request), request));
+    let (estimate, request) = on_read_pool(caller, measure).await?;
+    let txn = || as_txn(pb::request_op::Request::RequestRange(request.clone()));
+    check_size(api, caller, estimate, txn).await?;
+    let reserved =
+        Reservation::acquire(api, caller, &api.memory.reads, estimate.response_bytes).await;
+    let api = Arc::clone(api);
+    on_read_pool_with_cost(caller, estimate.work, move || {
+        let (response, revision) = api.member.reader.range(&request).map_err(read_error)?;
+        Ok((RawRangeResponse { header: Some(api.member.header(revision)), ..response }, reserved))
+    })
+    .await
+}
+
+/// Most bytes of records that a read may need on the network thread.
+fn inline_bytes_max(api: &Api, caller: CallerId) -> usize {
+    // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
+    let used = api.memory.unsent.used(caller);
+    let is_busy = used.by_caller >= LARGE_BYTES || used.total >= api.memory.unsent.bytes;
+    if is_busy { SMALL_BYTES } else { LARGE_BYTES }
+}
+
+fn range_inline(
+    api: &Api,
+    caller: CallerId,
+    request: &pb::RangeRequest,
+) -> Result<Option<Framed>, Status> {
+    let response = api.member.reader.range_if_small(request, inline_bytes_max(api, caller));
+    let Some((mut response, revision)) = response.map_err(read_error)? else { return Ok(None) };
+    response.header = Some(api.member.header(revision));
+    respond(&response).map(Some)
+}
+
+/// The decoded message is checked before the future is made, so that the future does not need it.
+pub(crate) fn put<W: HasCredentials>(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: &pb::PutRequest,
+    body: Bytes,
+    credentials: W,
+) -> impl Future<Output = Result<Framed, Status>> + use<W> {
+    let checked = check::put(request).map_err(status);
+    let admitted = checked.and_then(|()| Ok(api.member.check_quota(quota::put_cost(request))?));
+    let estimate = Estimator::quick(&api.member.reader).put(request);
+    async move {
+        admitted?;
+        Write { origin, kind: RequestKind::Put, body, estimate }.run(api, credentials).await
+    }
+}
+
+pub(crate) async fn delete_range(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: pb::DeleteRangeRequest,
+    mut body: Bytes,
+    credentials: impl HasCredentials,
+) -> Result<Framed, Status> {
+    check::delete_range(&request).map_err(status)?;
+    normalise(&api.member, &request, &mut body);
+    let estimate = Estimator::quick(&api.member.reader).delete(&request);
+    let _guard = match api.member.admit_deletion(&request)? {
+        true => Some(Box::pin(api.member.measure_deletions(vec![request])).await?),
+        false => None,
+    };
+    Write { origin, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
+}
+
+/// Gives a request the encoding that it would have in etcd's log. etcd 3.5 and 3.6 read other encodings differently: they
+/// take a range end that is present but empty for the end of all keys. They can also get this log on the way back.
+fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Bytes) {
+    let may_differ = request.encoded_len() != body.len() || member.allows_older_members();
+    if may_differ && body.len() <= member.config.max_request_bytes {
+        *body = request.encode_to_vec().into();
+    }
+}
+
+/// Decodes a transaction. One that is nested too deeply is refused as in etcd, because each level needs at least one
+/// operation. After that, `body` has a form that etcd and etched decode in the same way.
+fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status> {
+    if txn::depth(body) > txn::DEPTH_MAX.min(max_ops.saturating_add(1)) {
+        rewrite_like_etcd(Method::Txn, body).map_err(malformed)?;
+        return Err(Error::TooManyOps.into());
+    }
+    txn::decode(body.clone()).or_else(|_| {
+        *body = rewrite_like_etcd(Method::Txn, body).map_err(malformed)?;
+        txn::decode(body.clone()).map_err(|_| malformed(Malformed::Wire))
+    })
+}
+
+/// The message is decoded and checked before the future is made, so that the future does not need it.
+pub(crate) fn txn<W: HasCredentials>(
+    api: Arc<Api>,
+    origin: CallContext,
+    mut body: Bytes,
+    credentials: W,
+) -> impl Future<Output = Result<Framed, Status>> + use<W> {
+    let checked = check_txn(&api.member, &mut body);
+    async move {
+        let (_guard, estimate) = match checked? {
+            CheckedTxn::Reads(request) => {
+                return Box::pin(read_only_txn(api, origin, request, credentials)).await;
+            }
+            CheckedTxn::DeletesMany(keys, estimate) => {
+                (Some(Box::pin(api.member.measure_deletions(keys)).await?), estimate)
+            }
+            CheckedTxn::Writes(estimate) => (None, estimate),
+        };
+        Write { origin, kind: RequestKind::Txn, body, estimate }.run(api, credentials).await
+    }
+}
+
+/// The result of the check of a transaction.
+enum CheckedTxn {
+    Reads(Box<pb::TxnRequest>),
+    /// It has deletions that have to be measured first.
+    DeletesMany(Vec<pb::DeleteRangeRequest>, Estimate),
+    Writes(Estimate),
+}
+
+/// Checks a transaction, also against the quota.
+fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<CheckedTxn, Status> {
+    let request = decode_txn(body, member.config.max_txn_ops)?;
+    check::txn(&request, member.config.max_txn_ops).map_err(status)?;
+    if check::is_read_only(&request) {
+        return Ok(CheckedTxn::Reads(Box::new(request)));
+    }
+    normalise(member, &request, body);
+    member.check_quota(quota::txn_cost(&request))?;
+    let mut many = Vec::new();
+    quota::visit_deletions(&request, &mut |deletion| {
+        if member.admit_deletion(deletion)? {
+            many.push(deletion.clone());
+        }
+        Ok::<_, Error>(())
+    })?;
+    let estimate = Estimator::quick(&member.reader).txn(&request);
+    Ok(if many.is_empty() {
+        CheckedTxn::Writes(estimate)
+    } else {
+        CheckedTxn::DeletesMany(many, estimate)
+    })
+}
+
+async fn read_only_txn(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: Box<pb::TxnRequest>,
+    credentials: impl HasCredentials,
+) -> Result<Framed, Status> {
+    spans::read_only_txn(&request);
+    if !check::is_serializable(&request) {
+        api.member.wait_for_linearizable_read().await?;
+    }
+    let auth_revision = api.member.authorize(credentials.credentials(), Action::Txn(&request))?;
+    let started = Instant::now();
+    let result = if !api.slow_reads.are_recent(started)
+        && let Some(small) = txn_inline(&api, origin.caller, &request, auth_revision).transpose()
+    {
+        api.slow_reads.record(started);
+        small
+    } else {
+        Box::pin(txn_on_pool(Arc::clone(&api), origin, request, auth_revision)).await
+    };
+    api.member.metrics.observe_request(
+        TimedRequest::ReadonlyTxn,
+        result.is_ok(),
+        started.elapsed(),
+    );
+    result
+}
+
+/// Answers a small transaction that only reads. `auth_revision` is the revision of the auth store at its check.
+fn txn_inline(
+    api: &Api,
+    caller: CallerId,
+    request: &pb::TxnRequest,
+    auth_revision: u64,
+) -> Result<Option<Framed>, Status> {
+    let most = inline_bytes_max(api, caller).min(INLINE_TXN_BYTES_MAX);
+    let response = api.member.reader.txn_if_small(request, most);
+    let Some((response, revision)) = response.map_err(read_error)? else { return Ok(None) };
+    api.member.check_auth_revision(auth_revision)?;
+    respond(&RawTxnResponse { header: Some(api.member.header(revision)), ..response }).map(Some)
+}
+
+/// As [`txn_inline`], for one that may be slow or large.
+async fn txn_on_pool(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: Box<pb::TxnRequest>,
+    auth_revision: u64,
+) -> Result<Framed, Status> {
+    let (caller, reader) = (origin.caller, api.member.reader.clone());
+    let quick = Estimator::quick(&reader).txn(&request);
+    let (estimate, request) = match quick.is_rough {
+        true => {
+            let measure = move || Ok((Estimator::exact(&reader).txn(&request), request));
+            on_read_pool(caller, measure).await?
+        }
+        false => (quick, request),
+    };
+    check_size(&api, caller, estimate, || (*request).clone()).await?;
+    let reserved =
+        Reservation::acquire(&api, caller, &api.memory.reads, estimate.response_bytes).await;
+    let reading = Arc::clone(&api);
+    let (response, reserved) = on_read_pool_with_cost(caller, estimate.work, move || {
+        let started = Instant::now();
+        let (response, revision) =
+            reading.member.reader.txn_read_only(&request).map_err(read_error)?;
+        if estimate.work <= INLINE_TXN_BYTES_MAX {
+            reading.slow_reads.record(started);
+        }
+        reading.member.check_auth_revision(auth_revision)?;
+        Ok((RawTxnResponse { header: Some(reading.member.header(revision)), ..response }, reserved))
+    })
+    .await?;
+    whole_response::send(api, origin, reserved, response).await
+}
+
+pub(crate) async fn compact(
+    api: Arc<Api>,
+    request: pb::CompactionRequest,
+    credentials: Credentials,
+) -> Result<Framed, Status> {
+    api.member.authorize_linearizable(&credentials, Action::Admin).await?;
+    let Outcome { result, revision } =
+        compaction::propose(&api.member, &credentials, request).await?;
+    result?;
+    respond(&pb::CompactionResponse { header: Some(api.member.header(revision)) })
+}
+
+/// The status for an error of the request checks.
+pub(crate) fn status(error: etched_mvcc::Error) -> Status {
+    Error::from_mvcc(&error).map_or_else(|| Status::unknown(error.to_string()), Status::from)
+}

@@ -1,0 +1,222 @@
+//! `etcdserverpb.Lease`, except for renewals.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::quota;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::ApplyResponse;
+use etched_auth_store::{Action, Caller, LeaseKeys};
+use etched_authentication::Credentials;
+use etched_member::cluster::leader::{self, rights};
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+use prost::Message;
+use tonic::Status;
+
+use crate::state::Api;
+use crate::v3rpc::read_pool::on_read_pool;
+use crate::v3rpc::responses::estimate::{DELETE_COST, KEY_BYTES};
+use crate::v3rpc::responses::reply::{mismatch, respond};
+use crate::v3rpc::responses::whole_response::{self, Reservation};
+use etched_net::grpc::Framed;
+use etched_net::origin::CallContext;
+
+/// A longer list of leases is sorted and encoded on the read pool. So is a list whose keys have to be checked.
+const INLINE_LEASES_MAX: usize = 1000;
+/// Bytes of memory for each lease of a list.
+const LISTED_BYTES: usize = 16;
+
+pub(crate) async fn grant(
+    api: Arc<Api>,
+    origin: CallContext,
+    mut request: pb::LeaseGrantRequest,
+    mut body: Bytes,
+    credentials: Credentials,
+) -> Result<Framed, Status> {
+    api.member.check_quota(quota::LEASE_COST)?;
+    api.member.authorize_linearizable(&credentials, Action::Authenticated).await?;
+    if request.id == etched_lease::NO_LEASE {
+        request.id = unused_id(&api.member);
+        body = request.encode_to_vec().into();
+    }
+    let outcome =
+        api.writes.propose(origin, &credentials, RequestKind::LeaseGrant, &body, 0).await?;
+    let ApplyResponse::LeaseGranted { id, ttl } = outcome.result? else { return Err(mismatch()) };
+    let header = Some(api.member.header(outcome.revision));
+    respond(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
+}
+
+/// An id that no lease has. A client may have chosen the next one for its own lease.
+fn unused_id(member: &MemberState) -> i64 {
+    loop {
+        let id = member.raft.next_lease_id();
+        if !member.lessor().exists(id) {
+            return id;
+        }
+    }
+}
+
+pub(crate) async fn revoke(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: pb::LeaseRevokeRequest,
+    body: Bytes,
+    credentials: Credentials,
+) -> Result<Framed, Status> {
+    api.member.authorize_linearizable(&credentials, Action::Authenticated).await?;
+    let _guard = api.member.admit_revocation(request.id).await?;
+    let work = api.member.lessor().key_count(request.id) * DELETE_COST;
+    let outcome =
+        api.writes.propose(origin, &credentials, RequestKind::LeaseRevoke, &body, work).await?;
+    outcome.result?;
+    respond(&pb::LeaseRevokeResponse { header: Some(api.member.header(outcome.revision)) })
+}
+
+pub(crate) async fn time_to_live(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: pb::LeaseTimeToLiveRequest,
+    credentials: Credentials,
+) -> Result<Framed, Status> {
+    api.member.authorize(&credentials, Action::Authenticated)?;
+    if request.keys {
+        api.member.authorize(&credentials, Action::ReadLease(request.id))?;
+    }
+    let (pool, bytes) = (&api.memory.write_responses, keys_bytes(&api.member, &request));
+    let reserved = Reservation::acquire(&api, origin.caller, pool, bytes).await;
+    let here = match api.member.is_leader() {
+        true => local_time_to_live(&api.member, &request).await,
+        false => Err(Error::LeaderChanged),
+    };
+    let is_forwarded = matches!(here, Err(Error::LeaderChanged));
+    let found = match is_forwarded {
+        true => Box::pin(leader::time_to_live(&api.member, request.id, request.keys)).await?,
+        false => here?,
+    };
+    let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
+    let mut response = found.unwrap_or_else(none);
+    // The lease may have got more keys since the first check, and the caller may have lost rights.
+    let check = || authorize_response(&api.member, &credentials, &response);
+    let needs_rights =
+        !response.keys.is_empty() || api.member.may_lose_authentication(&credentials);
+    if is_forwarded && needs_rights {
+        // The leader has checked no permission, and this member may lack a revocation.
+        let catch_up = api.member.wait_for_linearizable_read();
+        Box::pin(rights::check_current(&api.member, &credentials, catch_up, check)).await?;
+    } else {
+        check()?;
+    }
+    response.header = Some(api.member.header(api.member.reader.current_revision()));
+    whole_response::send(api, origin, reserved, response).await
+}
+
+/// The keys of a lease as a response names them.
+struct ResponseKeys<'a>(&'a [Bytes]);
+
+impl LeaseKeys for ResponseKeys<'_> {
+    fn try_for_each_key(
+        &self,
+        _: i64,
+        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
+    ) -> Result<(), etched_auth_store::Error> {
+        self.0.iter().try_for_each(|key| check(key))
+    }
+}
+
+/// Checks that the caller may see the keys in `response`.
+fn authorize_response(
+    member: &MemberState,
+    credentials: &Credentials,
+    response: &pb::LeaseTimeToLiveResponse,
+) -> Result<(), Error> {
+    let caller = member.caller(credentials)?;
+    for asked in [Action::Authenticated, Action::ReadLease(response.id)] {
+        member.auth.authorize(&caller, asked, &ResponseKeys(&response.keys))?;
+    }
+    Ok(())
+}
+
+/// About the bytes of the keys in the response.
+fn keys_bytes(member: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> usize {
+    if !request.keys {
+        return 0;
+    }
+    let lessor = member.lessor();
+    let mean = lessor.attached_bytes().checked_div(lessor.attached_count()).unwrap_or_default();
+    lessor.key_count(request.id) * (mean + KEY_BYTES)
+}
+
+/// The lease as the lessor of this leader has it. None if there is no such lease.
+async fn local_time_to_live(
+    member: &MemberState,
+    request: &pb::LeaseTimeToLiveRequest,
+) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
+    member.wait_for_linearizable_read().await?;
+    let found = member.lessor().time_to_live(request.id, member.now(), request.keys);
+    let Some(lease) = found else { return Ok(None) };
+    Ok(Some(pb::LeaseTimeToLiveResponse {
+        header: None,
+        id: request.id,
+        // This member has lost the leadership, or has only just got it, and does not know the remaining time.
+        ttl: lease.remaining.ok_or(Error::LeaderChanged)?,
+        granted_ttl: lease.granted,
+        keys: lease.keys,
+    }))
+}
+
+pub(crate) async fn leases(
+    api: Arc<Api>,
+    origin: CallContext,
+    _: pb::LeaseLeasesRequest,
+    credentials: Credentials,
+) -> Result<Framed, Status> {
+    let begin = || match api.member.auth.is_enabled() {
+        true => ListAuthorizer::begin(&api.member, &credentials),
+        false => Ok(None),
+    };
+    let catch_up = api.member.catch_up_if_quorum();
+    let check = rights::check_current(&api.member, &credentials, catch_up, begin).await?;
+    let count = api.member.lessor().lease_count();
+    let reserved =
+        Reservation::acquire(&api, origin.caller, &api.memory.reads, count * LISTED_BYTES).await;
+    let listing = api.member.lessor().listing();
+    let header = Some(api.member.header(api.member.reader.current_revision()));
+    let is_short = check.is_none() && listing.count() <= INLINE_LEASES_MAX;
+    let checking = Arc::clone(&api);
+    let response = move || {
+        let ids = listing.ids();
+        check.map_or(Ok(()), |check| check.authorize_all(&checking.member, &ids))?;
+        let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+        Ok(pb::LeaseLeasesResponse { header, leases })
+    };
+    let response = if is_short { response() } else { on_read_pool(origin.caller, response).await }?;
+    whole_response::send(api, origin, reserved, response).await
+}
+
+/// Checks the permission to list leases. A user other than root must be able to read all keys of each lease. There may
+/// be many keys, so this does not run on the network thread.
+struct ListAuthorizer {
+    caller: Caller,
+    /// The revision of the auth store before the check.
+    revision: u64,
+}
+
+impl ListAuthorizer {
+    /// None if there is nothing to check.
+    fn begin(member: &MemberState, credentials: &Credentials) -> Result<Option<Self>, Error> {
+        let revision = member.authorize_at_store_revision(credentials, Action::Authenticated)?;
+        if member.authorize(credentials, Action::Admin).is_ok() {
+            return Ok(None);
+        }
+        Ok(Some(Self { caller: member.caller(credentials)?, revision }))
+    }
+
+    fn authorize_all(&self, member: &MemberState, leases: &[i64]) -> Result<(), Error> {
+        for lease in leases {
+            member.auth.authorize(&self.caller, Action::ReadLease(*lease), member)?;
+        }
+        member.check_auth_revision(self.revision)
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads the previous values that a write needs before it is proposed, while the page cache is cold.
+//!
+//! Otherwise apply would wait for the disk, and with it all other writes. This only fills caches, so it never changes
+//! what a write does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_member::state::blocking::{self, IfRefused};
+use etched_mvcc::Revision;
+use etched_proto::etcdserverpb as pb;
+use pb::compare::CompareTarget;
+use pb::request_op::Request as Op;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::state::Api;
+
+/// The limit of the blocking threads of a network thread.
+pub const BLOCKING_THREADS: usize = 32;
+/// After this time, the write is proposed anyway.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Limits the prefetches of the process, also while the disk hangs. Further writes wait for a permit.
+static FOR_WRITES: Semaphore = Semaphore::const_new(16);
+/// The same for Gets, so that a flood of them holds up no write.
+static FOR_RANGES: Semaphore = Semaphore::const_new(8);
+
+pub(crate) async fn run(shared: &Api, request: &pb::TxnRequest) {
+    let mut keys = Vec::new();
+    collect_keys(request, &|key| shared.member.hub.wants_previous(key), &mut keys);
+    let current = shared.member.reader.current_revision();
+    let revisions: Vec<Revision> =
+        keys.iter().filter_map(|key| shared.member.reader.stored_revision(key, current)).collect();
+    if !revisions.is_empty() {
+        let reader = shared.member.reader.clone();
+        run_limited(&FOR_WRITES, move || reader.prefetch(&revisions)).await;
+    }
+}
+
+/// The same for a range of one key. It would otherwise wait for the disk on one of the few threads of the read pool.
+pub(crate) async fn for_range(shared: &Arc<Api>, request: &pb::RangeRequest) {
+    let reader = &shared.member.reader;
+    if request.range_end.is_empty()
+        && !(request.count_only || request.keys_only)
+        && reader.is_cold()
+        && let Some(revision) = reader.stored_revision(&request.key, request.revision)
+    {
+        let shared = Arc::clone(shared);
+        let read = move || {
+            let started = Instant::now();
+            shared.member.reader.prefetch(&[revision]);
+            shared.slow_reads.record_with_cache(started, || true);
+        };
+        run_limited(&FOR_RANGES, read).await;
+    }
+}
+
+async fn run_limited(permits: &'static Semaphore, read: impl FnOnce() + Send + 'static) {
+    let prefetch = async {
+        let permit = permits.acquire().await;
+        let task = blocking::run(IfRefused::Skip, move || {
+            read();
+            drop(permit);
+        });
+        task.await;
+    };
+    let _ = tokio::time::timeout(WAIT_MAX, prefetch).await;
+}
+
+/// Leaves out the branch for a failure, which seldom runs, and all keys of a range but the first.
+fn collect_keys<'a>(
+    txn: &'a pb::TxnRequest,
+    is_watched: &dyn Fn(&[u8]) -> bool,
+    keys: &mut Vec<&'a [u8]>,
+) {
+    let in_records = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
+    let compares = txn.compare.iter().filter(|compare| in_records.contains(&compare.target));
+    keys.extend(compares.map(|compare| &compare.key[..]));
+    for op in &txn.success {
+        match &op.request {
+            Some(Op::RequestPut(put))
+                if put.prev_kv || put.ignore_value || put.ignore_lease || is_watched(&put.key) =>
+            {
+                keys.push(&put.key)
+            }
+            Some(Op::RequestDeleteRange(delete)) if delete.prev_kv || is_watched(&delete.key) => {
+                keys.push(&delete.key)
+            }
+            Some(Op::RequestRange(range)) if !range.count_only && !range.keys_only => {
+                keys.push(&range.key)
+            }
+            Some(Op::RequestTxn(nested)) => collect_keys(nested, is_watched, keys),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! RangeStream: a range in several messages. The next one is read while the one before is sent.
+//!
+//! A message goes to the connection in one piece while there is room for that. Otherwise it is sent as other large
+//! answers are. If it can stay neither in memory nor on the disk, it is read again when the client continues.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use etched_apply::error::Error;
+use etched_auth_store::Action;
+use etched_authentication::Credentials;
+use etched_member::spans;
+use etched_mvcc::{Chunk, FIRST_CHUNK_KEYS, RangeStream, check};
+use etched_proto::etcdserverpb as pb;
+use etched_proto::raw::{RawRangeResponse, Wire};
+use http::{Request, Response};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use tonic::Status;
+
+use super::kv::{read_whole, status};
+use crate::state::Api;
+use crate::v3rpc::call::Call;
+use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
+use crate::v3rpc::responses::chunked::{self, Receiver, Sender};
+use crate::v3rpc::responses::estimate::Estimator;
+use crate::v3rpc::responses::reply::read_error;
+use crate::v3rpc::responses::whole_response::{self, Reservation};
+use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
+use etched_net::http2::MessagePosition;
+use etched_net::origin::CallContext;
+
+/// Most bytes before the keys in a message of a stream: two lengths, and a header with four numbers.
+const HEADER_BYTES_MAX: usize = 64;
+
+pub(crate) async fn range_stream(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> Response<Body> {
+    let open = async {
+        let message: pb::RangeRequest = call.read_single_message(request).await?;
+        check::range_stream(&message).map_err(status)?;
+        spans::range_stream(&message);
+        if !message.serializable {
+            call.shared.member.wait_for_linearizable_read().await?;
+        }
+        let allowed = call.shared.member.authorize(&credentials, Action::Range(&message))?;
+        call.shared.member.metrics.mvcc_range.inc();
+        let (api, origin) = (Arc::clone(&call.shared), call.origin);
+        let messages = if message.sort_target == 0 {
+            let stream =
+                api.member.reader.range_stream(&message, api.member.config.max_request_bytes);
+            let stream = stream.map_err(read_error)?;
+            let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
+            let expected = Estimator::quick(&api.member.reader).range(&first).response_bytes;
+            chunked::spawn(&call.shared.memory, |to| send_chunks(api, origin, stream, expected, to))
+        } else {
+            stream_sorted(api, origin, message).await?
+        };
+        // All chunks are read at one revision, so this check is enough.
+        call.shared.member.check_auth_revision(allowed)?;
+        Ok(messages)
+    };
+    match call.with_deadline(open).await {
+        Ok(messages) => {
+            let Call { shared: api, encoding, deadline, guard: ending, .. } = call;
+            let position = MessagePosition::default();
+            ending.stream(Messages { api, messages, position }, encoding, deadline)
+        }
+        Err(status) => call.finish(Err(status)),
+    }
+}
+
+/// Sends a range in key order. Its first message has about `expected` bytes.
+async fn send_chunks(
+    api: Arc<Api>,
+    origin: CallContext,
+    mut stream: RangeStream,
+    mut expected: usize,
+    to: Sender,
+) -> Result<(), Status> {
+    let (memory, caller) = (&api.memory, origin.caller);
+    // A message that is read again must have the same bytes. The client has `sent` of them.
+    let (header, mut sent) = (api.member.header(0), 0);
+    loop {
+        to.ready().await?;
+        let reserved = match Reservation::try_acquire(&api, caller, expected) {
+            Some(reserved) => reserved,
+            None => Reservation::Chunked(memory.reads.acquire(caller, expected).await),
+        };
+        let (mut next, compresses) = (stream.clone(), origin.compresses);
+        let read = move || {
+            let chunk = next.next_chunk(HEADER_BYTES_MAX).map_err(read_error)?;
+            let chunk = chunk.expect("the last chunk is not passed");
+            let (bytes, next) = (chunk.kvs.len(), chunk.final_revision.is_none().then_some(next));
+            Ok((encoded(frame_chunk(header, chunk).into(), compresses)?, bytes, next, reserved))
+        };
+        let (mut message, bytes, next, reserved) =
+            on_read_pool_with_cost(caller, expected, read).await?;
+        let length = message.len();
+        // A chunk has twice the keys of a small one before it.
+        expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
+        if sent == 0 && length <= memory.unsent.capacity_for(caller) {
+            drop(reserved);
+            to.send(memory.count_unsent(caller, message)).await?;
+        } else {
+            message.advance(sent);
+            let share = reserved.into_permit(&api, caller, length);
+            if let Some((rest, _)) =
+                whole_response::send_or_spill(&api, &to, share, message).await?
+            {
+                sent = length - rest.len();
+                continue;
+            }
+        }
+        let Some(next) = next else { return to.send(END).await };
+        (stream, sent) = (next, 0);
+    }
+}
+
+fn encoded(message: Framed, compresses: bool) -> Result<Bytes, Status> {
+    Ok(if compresses { message.gzip()? } else { message }.into_bytes())
+}
+
+/// Writes the rest of the message around the encoded keys, without moving them.
+fn frame_chunk(
+    header: pb::ResponseHeader,
+    Chunk { kvs: mut out, more, count, final_revision: last, .. }: Chunk,
+) -> Bytes {
+    let header = last.map(|revision| pb::ResponseHeader { revision, ..header });
+    RawRangeResponse { more, count, ..RawRangeResponse::default() }.write(&mut out);
+    let head = RawRangeResponse { header, ..RawRangeResponse::default() };
+    let body = out.len() - HEADER_BYTES_MAX + head.wire_len();
+    let mut start = BytesMut::with_capacity(HEADER_BYTES_MAX);
+    start.put_u8(0);
+    start.put_u32((key_len(1) + encoded_len_varint(body as u64) + body) as u32);
+    encode_key(1, WireType::LengthDelimited, &mut start);
+    encode_varint(body as u64, &mut start);
+    head.write(&mut start);
+    let unused = HEADER_BYTES_MAX - start.len();
+    out[unused..HEADER_BYTES_MAX].copy_from_slice(&start);
+    out.advance(unused);
+    out.freeze()
+}
+
+/// Answers a range that is not in key order. The whole response is made at once and then sent in parts.
+async fn stream_sorted(
+    api: Arc<Api>,
+    origin: CallContext,
+    request: pb::RangeRequest,
+) -> Result<Receiver, Status> {
+    let (whole, reserved) = read_whole(&api, origin.caller, request).await?;
+    let share = reserved.into_permit(&api, origin.caller, 2 * whole.wire_len());
+    let (bytes, compresses) = (api.member.config.max_request_bytes, origin.compresses);
+    let (messages, share) =
+        on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, share))).await?;
+    let sending = Arc::clone(&api);
+    Ok(chunked::spawn(&api.memory, |to| async move {
+        whole_response::send_all(&sending, &to, share, messages).await?;
+        to.send(END).await
+    }))
+}
+
+/// Encodes a response as messages with about `bytes` of keys, and at least one key if any are left.
+fn split(mut whole: RawRangeResponse, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
+    let length = whole.wire_len();
+    let count = (length / bytes.max(1)).min(whole.kvs.len()) + 1;
+    let mut messages = BytesMut::with_capacity(length + count * HEADER_BYTES_MAX);
+    let mut all = std::mem::take(&mut whole.kvs).into_iter().peekable();
+    loop {
+        let (mut kvs, mut taken) = (Vec::new(), 0);
+        while let Some(kv) = all.next_if(|_| taken < bytes.max(1)) {
+            taken += kv.len();
+            kvs.push(kv);
+        }
+        if all.peek().is_none() {
+            let last = StreamResponse(RawRangeResponse { kvs, ..whole });
+            messages.put(encoded(frame(&last), compresses)?);
+            return Ok(messages.freeze());
+        }
+        let part = StreamResponse(RawRangeResponse { kvs, ..RawRangeResponse::default() });
+        messages.put(encoded(frame(&part), compresses)?);
+    }
+}
+
+/// Comes after the last message. Without it, the response counts as incomplete.
+const END: Bytes = Bytes::new();
+
+struct Messages {
+    api: Arc<Api>,
+    messages: Receiver,
+    position: MessagePosition,
+}
+
+impl ChunkSource for Messages {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        Poll::Ready(match ready!(self.messages.poll_recv(cx)) {
+            Some(Ok(message)) if message.is_empty() => None,
+            Some(Ok(message)) => {
+                let begun = self.position.advance(&message);
+                self.api.record_sent(Method::RangeStream, begun, message.len());
+                Some(Ok(message))
+            }
+            Some(Err(status)) => Some(Err(status)),
+            None => Some(Err(Error::Stopped.into())),
+        })
+    }
+
+    fn is_inside_message(&self) -> bool {
+        !self.position.is_at_boundary()
+    }
+
+    fn compresses(&self) -> bool {
+        true
+    }
+}
+
+/// `etcdserverpb.RangeStreamResponse`: the response in field 1.
+struct StreamResponse(RawRangeResponse);
+
+impl Wire for StreamResponse {
+    fn wire_len(&self) -> usize {
+        let body = self.0.wire_len();
+        key_len(1) + encoded_len_varint(body as u64) + body
+    }
+
+    fn write(&self, out: &mut BytesMut) {
+        encode_key(1, WireType::LengthDelimited, out);
+        encode_varint(self.0.wire_len() as u64, out);
+        self.0.write(out);
+    }
+}

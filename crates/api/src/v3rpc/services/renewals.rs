@@ -1,0 +1,238 @@
+//! `etcdserverpb.Lease/LeaseKeepAlive`: reads renewals, checks their permissions, and sends their responses.
+//!
+//! ```text
+//! requests that are there ──> batch ──> Renewals ──> answers
+//! ```
+//! The stream goes on reading while earlier renewals wait. [`etched_member::leases`] has the rest.
+
+use std::future::{Future as _, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use etched_auth_store::Action;
+use etched_authentication::Credentials;
+use etched_member::leases::stream::{Renewals, Renewed};
+use etched_member::lifecycle::Phase;
+use etched_member::spans;
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+use http::{Request, Response};
+use tokio::task::coop::unconstrained;
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Status;
+
+use crate::state::Api;
+use crate::v3rpc::call::intake;
+use crate::v3rpc::call::redirect::Client;
+use crate::v3rpc::call::{Call, ConnectionRef, decode_streamed, stopped};
+use crate::v3rpc::responses::response_stream::{self, Disconnected, ResponseStream};
+use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
+use etched_net::origin::CallContext;
+
+/// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
+const BATCH_MAX: usize = 2048;
+/// At a stop, a stream still takes renewals for at least this time. Many clients open a stream for each renewal.
+const STOP_GRACE: Duration = Duration::from_millis(300);
+
+pub(crate) fn keep_alive(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> Response<Body> {
+    let reader = call.reader(request);
+    let Call { shared, connection, origin, encoding, deadline, guard: ending, client, .. } = call;
+    let (sender, responses) = ResponseStream::new(Arc::clone(&shared), Method::LeaseKeepAlive);
+    spans::spawn_local(async move {
+        let work = async |responses: &mut response_stream::Sender| {
+            run(&shared, origin, &credentials, reader, responses, &connection, client).await
+        };
+        response_stream::run(work, sender, std::future::pending()).await;
+    });
+    ending.stream(responses, encoding, deadline)
+}
+
+/// Serves a stream. Its end comes after the responses to all earlier renewals.
+async fn run(
+    shared: &Api,
+    origin: CallContext,
+    credentials: &Credentials,
+    mut reader: MessageReader,
+    responses: &mut response_stream::Sender,
+    connection: &ConnectionRef,
+    client: Client,
+) -> Result<(), Status> {
+    let mut renewals = Renewals::new(Arc::clone(&shared.member));
+    let (mut ids, mut renewed, mut end) = (Vec::new(), Vec::new(), None);
+    let mut must_catch_up = shared.member.may_have_auth();
+    let mut stop = pin!(async {
+        stopped(Rc::clone(connection)).await;
+        sleep(STOP_GRACE).await;
+        // A Lock on this very connection may prolong the stop.
+        shared.locking.closed().await;
+        // A slow client prolongs the stop, and a client without another endpoint must not lose its lease meanwhile.
+        connection.drain_guard.take();
+        shared.draining.closed().await;
+    });
+    while end.is_none() || !renewals.is_empty() {
+        let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
+        let waits_since = renewals.waits_since().filter(|_| client == Client::Go);
+        tokio::select! {
+            biased;
+            () = &mut stop, if end.is_none() => {
+                // Go's client repeats a redirected renewal. Others get their responses first, as from etcd.
+                if client == Client::Go && !renewals.is_empty() {
+                    return Err(Error::Redirect.into());
+                }
+                end = Some(Err(Error::Stopped.into()));
+            }
+            result = renewals.next(&mut renewed), if !renewals.is_empty() => {
+                result?;
+                reader.pause();
+                if renewals.is_empty() {
+                    spans::renewed();
+                }
+                if send(&shared.member, &mut renewed, responses).await.is_err() {
+                    return Ok(());
+                }
+            }
+            Some(error) = give_up(&shared.member, waits_since) => return Err(error.into()),
+            ended = read(shared, origin, &mut reader, &mut ids, most), if most > 0 => {
+                spans::renew(&ids);
+                if std::mem::take(&mut must_catch_up) {
+                    Box::pin(catch_up(&shared.member, &ids)).await;
+                }
+                let refused = remove_refused(&shared.member, credentials, &mut ids).await;
+                end = refused.map(|error| Err(error.into())).or(ended);
+                renewals.add(&ids);
+                if ids.len() == BATCH_MAX {
+                    // There may be more requests, but other tasks of this thread get their turn first.
+                    yield_now().await;
+                }
+            }
+        }
+    }
+    end.unwrap_or(Ok(()))
+}
+
+/// Ends when a renewal has waited for half an election timeout at a member that lacks a quorum. The client gives its lease up
+/// unless another member renews it soon.
+async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<Error> {
+    let deadline = waits_since? + member.config.election_timeout / 2;
+    member.lifecycle.wait_for(Phase::lacks_quorum).await;
+    sleep_until(deadline).await;
+    member.lifecycle.phase().lacks_quorum().then_some(Error::Redirect)
+}
+
+/// Waits for a request, and takes all others that have arrived too, up to `most`. Returns the end of the stream, if it
+/// has come. A call that is dropped has taken no request.
+async fn read(
+    shared: &Api,
+    origin: CallContext,
+    reader: &mut MessageReader,
+    ids: &mut Vec<i64>,
+    most: usize,
+) -> Option<Result<(), Status>> {
+    ids.clear();
+    while ids.len() < most {
+        // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
+        let polled = {
+            let mut next = pin!(unconstrained(intake::next(shared, origin, reader)));
+            let waits = ids.is_empty();
+            poll_fn(|cx| match next.as_mut().poll(cx) {
+                Poll::Pending if waits => Poll::Pending,
+                polled => Poll::Ready(polled),
+            })
+            .await
+        };
+        let Poll::Ready(next) = polled else {
+            reader.pause();
+            return None;
+        };
+        match next {
+            Ok(Some(body)) => {
+                shared.record_received(Method::LeaseKeepAlive, body.len());
+                match decode_streamed(Method::LeaseKeepAlive, body) {
+                    Ok(pb::LeaseKeepAliveRequest { id }) => ids.push(id),
+                    Err(status) => return Some(Err(status)),
+                }
+            }
+            Ok(None) => return Some(Ok(())),
+            Err(status) => {
+                shared.member.metrics.stream_failed("receive", "lease-keepalive");
+                return Some(Err(status));
+            }
+        }
+    }
+    None
+}
+
+/// Sends the responses in `renewed`, and empties it.
+async fn send(
+    shared: &MemberState,
+    renewed: &mut Vec<Renewed>,
+    responses: &mut response_stream::Sender,
+) -> Result<(), Disconnected> {
+    for Renewed { id, ttl, revision } in renewed.drain(..) {
+        let header = Some(shared.header(revision));
+        responses.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
+    }
+    responses.flush().await
+}
+
+/// Waits for the revocations of rights from before this stream. But no lease may expire because this member lags or its
+/// disk hangs. So this waits for at most a tenth of the time of these leases, and half an election timeout.
+async fn catch_up(shared: &MemberState, ids: &[i64]) {
+    let seconds = ids.iter().filter_map(|id| {
+        let lease = shared.lessor().time_to_live(*id, shared.now(), false)?;
+        Some(u64::try_from(lease.remaining.unwrap_or(lease.granted)).unwrap_or(0))
+    });
+    let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
+    let max_wait = (shortest / 10).min(shared.config.election_timeout / 2);
+    // After that, the users of this member decide.
+    let _ = tokio::time::timeout(max_wait, shared.wait_for_linearizable_read()).await;
+}
+
+/// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.
+async fn remove_refused(
+    shared: &MemberState,
+    credentials: &Credentials,
+    ids: &mut Vec<i64>,
+) -> Option<Error> {
+    if ids.is_empty() || !shared.auth.is_enabled() {
+        return None;
+    }
+    let mut refused = first_refused(shared, credentials, ids)?;
+    if shared.is_leader() {
+        // The caller may have got the permission through a member that has applied more.
+        refused = match shared.wait_for_linearizable_read().await {
+            Ok(()) => first_refused(shared, credentials, ids)?,
+            Err(error) => (refused.0, error),
+        };
+    }
+    ids.truncate(refused.0);
+    Some(refused.1)
+}
+
+/// Finds the first lease that the caller may not renew, and the reason. The caller must be known, and must have the
+/// permission to write all keys of the lease.
+fn first_refused(
+    shared: &MemberState,
+    credentials: &Credentials,
+    ids: &[i64],
+) -> Option<(usize, Error)> {
+    let caller = match shared.caller(credentials) {
+        Ok(caller) => caller,
+        Err(error) => return Some((0, error)),
+    };
+    let may = |asked| shared.auth.authorize(&caller, asked, shared);
+    let refused = |(at, id): (usize, &i64)| {
+        let allowed = may(Action::Authenticated).and_then(|()| may(Action::WriteLease(*id)));
+        allowed.err().map(|error| (at, error))
+    };
+    ids.iter().enumerate().find_map(refused)
+}

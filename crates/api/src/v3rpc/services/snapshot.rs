@@ -1,0 +1,286 @@
+//! `etcdserverpb.Maintenance.Snapshot`.
+//!
+//! ```text
+//! thread: view, measure, write ──messages──> task: as fast as the client takes, or gives up ──> HTTP/2 stream
+//! ```
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use etched_apply::error::Error;
+use etched_authentication::Credentials;
+use etched_datadir::snapshot;
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+use etched_storage::View;
+use http::{Request, Response};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tonic::Status;
+
+use crate::state::{Api, SNAPSHOTS_MAX};
+use crate::v3rpc::call::Call;
+use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
+
+/// Bytes of messages in one chunk, so that not every message wakes a thread.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Chunks that may wait for the client.
+const CHANNEL_CAPACITY: usize = 2;
+/// Most memory for measuring a snapshot with the key index. A store with more records is read twice.
+const MEASURING_BYTES_MAX: usize = 64 << 20;
+/// A snapshot that begins alone uses at most the memory limit divided by this for measuring. So do all others together.
+const MEASURING_MEMORY_DIVISOR: usize = 16;
+/// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The total time for which a client may stall the snapshot. Each chunk that it reads refills this budget ([`REFILL_BYTES_PER_SECOND`]),
+/// up to this maximum. After the budget is used up, the client is cut off once a quarter of the free disk space is
+/// gone.
+const STALL_BUDGET: Duration = Duration::from_secs(15 * 60);
+/// Reading this many bytes refills the budget by one second. That is a third of the rate of a 100 Mbit/s link.
+const REFILL_BYTES_PER_SECOND: u64 = 4 << 20;
+
+/// The messages of a chunk, and their number.
+type Messages = Result<(Bytes, u64), Status>;
+
+/// An empty chunk marks the successful end.
+const END: (Bytes, u64) = (Bytes::new(), 0);
+
+pub(crate) async fn snapshot(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> Response<Body> {
+    let open = async {
+        let _: pb::SnapshotRequest = call.read_single_message(request).await?;
+        super::maintenance::require_root(&call.shared.member, &credentials).await?;
+        open(&call.shared).await
+    };
+    let (view, permit) = match call.with_deadline(open).await {
+        Ok(opened) => opened,
+        Err(status) => return call.finish(Err(status)),
+    };
+    let Call { shared, encoding, deadline, guard: ending, .. } = call;
+    let (to, chunks) = mpsc::channel(CHANNEL_CAPACITY);
+    let writer = Arc::clone(&shared);
+    let is_alone = shared.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
+    let work = move || {
+        let _permit = permit;
+        etched_member::state::background::lower_priority();
+        if let Err(status) = send(&writer.member, &view, is_alone, &to) {
+            // The client may have disconnected.
+            let _ = to.blocking_send(Err(status));
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
+        let status = Status::unknown(error.to_string());
+        ending.finish(status.code());
+        return grpc::error(&status);
+    }
+    let (out, parts) = mpsc::channel(1);
+    let (member, free) = (Arc::clone(&shared.member), shared.member.recent_available_bytes());
+    let costs_space = move || member.recent_available_bytes() < free - free / 4;
+    tokio::task::spawn_local(forward_chunks(chunks, out, costs_space));
+    ending.stream(SnapshotStream { shared, parts, ended: false }, encoding, deadline)
+}
+
+/// Opens a view of the store that has all acknowledged writes.
+async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
+    let permit = Arc::clone(&shared.snapshots).acquire_owned().await;
+    let permit = permit.map_err(|_| Error::Stopped)?;
+    super::commit::commit(&shared.member).await?;
+    Ok((shared.member.store.view(), permit))
+}
+
+/// Makes the messages, on a thread of its own.
+fn send(
+    shared: &MemberState,
+    view: &View,
+    is_alone: bool,
+    to: &mpsc::Sender<Messages>,
+) -> Result<(), Status> {
+    let (started, version) = (Instant::now(), shared.storage_version());
+    tracing::info!(storage_version = version, "sending database snapshot to client");
+    let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
+    let (mut chunk, mut messages) = (empty(), 0);
+    let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
+    let shares = if is_alone { 1 } else { SNAPSHOTS_MAX };
+    let memory_max = shared.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
+        MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / shares)
+    });
+    let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {
+        let (remaining_bytes, blob) = (part.remaining, part.bytes.into());
+        let version = version.clone();
+        push_frame(
+            &pb::SnapshotResponse { header: None, remaining_bytes, blob, version },
+            &mut chunk,
+        );
+        messages += 1;
+        if chunk.len() >= CHUNK_BYTES {
+            let whole = std::mem::replace(&mut chunk, empty()).freeze();
+            return to.blocking_send(Ok((whole, std::mem::take(&mut messages)))).map_err(gone);
+        }
+        Ok(())
+    });
+    let total = written.map_err(|error| Status::unknown(error.to_string()))?;
+    for chunk in [(chunk.freeze(), messages), END] {
+        to.blocking_send(Ok(chunk)).map_err(|_| Error::Stopped)?;
+    }
+    shared.metrics.backend_snapshot.observe(started.elapsed().as_secs_f64());
+    tracing::info!(
+        total_bytes = total,
+        took = ?started.elapsed(),
+        storage_version = version,
+        "successfully sent database snapshot to client"
+    );
+    Ok(())
+}
+
+/// Passes chunks to the client until it reads so slowly that it costs too much disk space. Then the thread that makes
+/// them notices that the receiver is gone. When the server stops, this goes on for as long as other requests do. Only the
+/// time for which the client lets it wait counts, and not the time to make a chunk.
+async fn forward_chunks(
+    mut chunks: mpsc::Receiver<Messages>,
+    to: mpsc::Sender<Messages>,
+    costs_space: impl Fn() -> bool,
+) {
+    let passing = async {
+        let mut stall_budget = STALL_BUDGET;
+        while let Some(chunk) = chunks.recv().await {
+            let bytes = chunk.as_ref().map_or(0, |(bytes, _)| bytes.len() as u64);
+            let asked = tokio::time::Instant::now();
+            let limit = if stall_budget < IDLE_TIMEOUT && costs_space() {
+                stall_budget
+            } else {
+                IDLE_TIMEOUT
+            };
+            match tokio::time::timeout(limit, to.send(chunk)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return,
+                Err(_) => {
+                    tracing::warn!("a client takes a snapshot too slowly; giving it up");
+                    return;
+                }
+            }
+            let earned = Duration::from_micros(bytes * 1_000_000 / REFILL_BYTES_PER_SECOND);
+            stall_budget =
+                (stall_budget.saturating_sub(asked.elapsed()) + earned).min(STALL_BUDGET);
+        }
+    };
+    tokio::select! {
+        () = passing => {}
+        () = to.closed() => {}
+    }
+}
+
+/// The body of the response. An end without [`END`] is an error.
+struct SnapshotStream {
+    shared: Arc<Api>,
+    parts: mpsc::Receiver<Messages>,
+    ended: bool,
+}
+
+impl SnapshotStream {
+    fn end(&mut self, status: Option<Status>) -> Poll<Option<Result<Bytes, Status>>> {
+        self.ended = true;
+        Poll::Ready(status.map(Err))
+    }
+}
+
+impl ChunkSource for SnapshotStream {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        match std::task::ready!(self.parts.poll_recv(cx)) {
+            Some(Ok((_, 0))) => self.end(None),
+            Some(Ok((chunk, messages))) => {
+                self.shared.record_sent(Method::Snapshot, messages, chunk.len());
+                Poll::Ready(Some(Ok(chunk)))
+            }
+            Some(Err(status)) => self.end(Some(status)),
+            None => self.end(Some(Error::Stopped.into())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    /// Chunks of 8 GiB.
+    const ALL: usize = (8 << 30) / CHUNK_BYTES;
+
+    /// How many chunks a client gets that takes one each `pause`, and how long that lasts.
+    async fn taken(pause: impl Fn(usize) -> Duration) -> (usize, Duration) {
+        taken_while(true, pause).await
+    }
+
+    async fn taken_while(
+        costs_space: bool,
+        pause: impl Fn(usize) -> Duration,
+    ) -> (usize, Duration) {
+        let (from, chunks) = mpsc::channel(CHANNEL_CAPACITY);
+        let (to, mut parts) = mpsc::channel(1);
+        let chunk = Bytes::from(vec![0; CHUNK_BYTES]);
+        tokio::task::spawn_local(forward_chunks(chunks, to, move || costs_space));
+        tokio::task::spawn_local(async move {
+            for _ in 0..ALL {
+                if from.send(Ok((chunk.clone(), 8))).await.is_err() {
+                    break;
+                }
+            }
+        });
+        let (began, mut count) = (tokio::time::Instant::now(), 0);
+        while parts.recv().await.is_some() {
+            count += 1;
+            tokio::time::sleep(pause(count)).await;
+        }
+        (count, began.elapsed())
+    }
+
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn a_client_that_takes_a_little_now_and_then_is_given_up_after_a_quarter_of_an_hour() {
+        let local = LocalSet::new();
+        let seldom = local.run_until(taken(|_| IDLE_TIMEOUT - Duration::from_secs(1)));
+        let (count, lasted) = seldom.await;
+        assert!(
+            count < 20 && lasted < STALL_BUDGET + 3 * IDLE_TIMEOUT,
+            "{count} chunks in {lasted:?}"
+        );
+        let slow = local.run_until(taken(|_| Duration::from_millis(500)));
+        let (count, lasted) = slow.await;
+        assert!(count < ALL && lasted < STALL_BUDGET * 5 / 4, "{count} chunks in {lasted:?}");
+        // This client has read much before.
+        let late =
+            local.run_until(taken(
+                |count| if count < ALL / 2 { Duration::ZERO } else { IDLE_TIMEOUT / 2 },
+            ));
+        let (count, lasted) = late.await;
+        assert!(
+            count < ALL && lasted < STALL_BUDGET + 3 * IDLE_TIMEOUT,
+            "{count} chunks in {lasted:?}"
+        );
+    }
+
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn a_client_behind_a_slow_link_gets_all_of_a_large_snapshot() {
+        let local = LocalSet::new();
+        // 10 MB each second, in bursts with long pauses too.
+        let even = local.run_until(taken(|_| Duration::from_millis(26)));
+        assert_eq!(even.await.0, ALL);
+        let burst =
+            |count| if count % 1500 == 0 { Duration::from_secs(39) } else { Duration::ZERO };
+        assert_eq!(local.run_until(taken(burst)).await.0, ALL);
+        // 250 kB each second, while the disk has space. A client that stops is still given up.
+        assert_eq!(local.run_until(taken_while(false, |_| Duration::from_secs(1))).await.0, ALL);
+        assert!(local.run_until(taken_while(false, |_| 2 * IDLE_TIMEOUT)).await.0 < 5);
+    }
+}

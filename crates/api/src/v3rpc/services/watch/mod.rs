@@ -1,0 +1,305 @@
+//! `etcdserverpb.Watch`.
+//!
+//! ```text
+//! requests ──> task: create, cancel, progress ──> Stream (hub) ──poll_responses──> body of the response
+//! ```
+//! All responses of the stream go through one queue. While that queue is full, the task that takes requests waits. So a
+//! client that only sends requests cannot fill the memory.
+//!
+//! Python's etcd3 notices a cancellation only if it has a compact revision. So it gets one also if the hub cancels its
+//! watcher for lack of permission.
+
+mod chunks;
+mod compacted;
+mod progress;
+mod spilled;
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_authentication::Credentials;
+use etched_failpoints::{Failpoint, hit_without_sleeping};
+use etched_member::network_thread;
+use etched_member::spans;
+use etched_member::state::member::MemberState;
+use etched_member::watch::permissions::watch_refusal;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::raw::RawWatchResponse;
+use etched_watch::{Limits, Stream};
+use http::header::USER_AGENT;
+use http::{Request, Response};
+use tokio::task::JoinHandle;
+use tokio::time::Sleep;
+use tonic::Status;
+
+use super::watch::chunks::Chunks;
+use super::watch::compacted::CompactedTimer;
+use super::watch::progress::ProgressWindow;
+use super::watch::spilled::SpillableMessage;
+use crate::state::Api;
+use crate::v3rpc::call::intake;
+use crate::v3rpc::call::redirect::{self, WatchMove};
+use crate::v3rpc::call::{Call, decode_streamed};
+use etched_net::grpc::{
+    Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method, ORDERED_PROGRESS,
+    gzip_chunk,
+};
+use etched_net::origin::{CallContext, CallerId};
+
+use pb::watch_request::RequestUnion;
+
+/// If more bytes wait for a slow client, its watchers read from the store later.
+const OUTBOX_BYTES: usize = 1 << 20;
+/// Under a memory limit, a new stream gets its part of the budget instead, but at least this.
+const OUTBOX_BYTES_MIN: usize = 8 << 10;
+/// Bytes of one chunk for the connection. With many streams, each gets its part of the budget, down to the minimum.
+const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES_MIN: usize = 4 << 10;
+
+pub(crate) fn watch(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> Response<Body> {
+    let shared = Arc::clone(&call.shared);
+    let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
+    let outbox_bytes = shared.memory.limit.map_or(OUTBOX_BYTES, |_| shared.memory.events / streams);
+    let stream = Arc::new(shared.member.hub.open_stream_with_spill(Limits {
+        outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
+        fragment_bytes: shared.member.config.message_limit(),
+        group: network_thread::current(),
+    }));
+    let moving = redirect::watch_move(&call, &stream);
+    let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+    let ignores_cancellations = agent.is_some_and(|agent| agent.contains("grpc-python/"));
+    let ordered_progress = request.headers().get(ORDERED_PROGRESS).cloned();
+    let reader = call.reader(request);
+    let watching = call.guard.on_watch_stream(&stream);
+    let (api, own) = (Arc::clone(&shared), Arc::clone(&stream));
+    let window = ProgressWindow::new(&shared, ordered_progress.is_some());
+    let requests = handle_requests(api, call.origin, credentials, reader, own, watching, window);
+    let ticker = tick(Arc::clone(&shared.member), Arc::clone(&stream));
+    let (encoding, deadline, ending) = (call.encoding, call.deadline, call.guard);
+    let replies = WatchResponses {
+        shared,
+        stream,
+        requests: spans::spawn_local(requests),
+        ticker: tokio::task::spawn_local(ticker),
+        requests_ended: false,
+        ignores_cancellations,
+        chunks: Chunks::default(),
+        spillable: None,
+        caller: call.origin.caller,
+        delay: None,
+        moving,
+        encoding,
+    };
+    let mut response = ending.stream(replies, encoding, deadline);
+    if let Some(value) = ordered_progress {
+        response.headers_mut().insert(ORDERED_PROGRESS, value);
+    }
+    response
+}
+
+/// Handles the client's requests. If the client ends its side, the stream goes on.
+async fn handle_requests(
+    shared: Arc<Api>,
+    origin: CallContext,
+    credentials: Credentials,
+    mut reader: MessageReader,
+    stream: Arc<Stream>,
+    watching: crate::v3rpc::call::call_guard::WatchAudit,
+    mut window: ProgressWindow,
+) -> Result<(), Status> {
+    let mut has_caught_up = false;
+    let mut compacted = CompactedTimer::new(&stream);
+    while let Some(body) = intake::next(&shared, origin, &mut reader).await? {
+        shared.record_received(Method::Watch, body.len());
+        let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
+        poll_fn(|cx| stream.poll_capacity(cx)).await;
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                // A watch that begins now must not wait, because it would miss the events of that time.
+                if create.start_revision > 0 && !has_caught_up {
+                    // Boxed, because an idle stream should be small. A member that lags delays the events, but fails no
+                    // watch.
+                    while Box::pin(shared.member.catch_up_if_quorum()).await == Err(Error::Timeout)
+                    {
+                    }
+                    has_caught_up = true;
+                }
+                let seen = shared.member.reader.current_revision();
+                match shared.member.create_watch(&stream, &credentials, seen, &create) {
+                    Ok(Ok(id)) => spans::watch(id, &create),
+                    // The response is in the stream.
+                    Ok(Err(_)) => {}
+                    Err(refused) => {
+                        watching.log_refusal(&shared.member, &credentials, create, refused);
+                        stream.refuse(&watch_refusal(refused));
+                    }
+                }
+                compacted.start_if_needed(&stream);
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                stream.cancel(cancel.watch_id);
+                spans::watch_canceled(cancel.watch_id);
+            }
+            Some(RequestUnion::ProgressRequest(_)) => window.on_request(&shared, &stream),
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Sends progress notifications. Each interval is up to a tenth longer, so that streams do not all send at the same
+/// time.
+async fn tick(shared: Arc<MemberState>, stream: Arc<Stream>) {
+    let interval = shared.config.watch_progress_interval;
+    let jitter = interval / 10 * (shared.raft.next_id() % 11) as u32 / 10;
+    let mut ticker = tokio::time::interval(interval + jitter);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    ticker.tick().await;
+    loop {
+        ticker.tick().await;
+        let started = Instant::now();
+        stream.progress_tick();
+        shared.metrics.watch_progress.observe(started.elapsed().as_secs_f64());
+    }
+}
+
+/// Whether `reply` cancels a watcher for lack of permission. No other cancellation of an existing watcher has a reason.
+const fn is_denial(reply: &RawWatchResponse) -> bool {
+    reply.head.canceled && !reply.head.created && !reply.head.cancel_reason.is_empty()
+}
+
+struct WatchResponses {
+    shared: Arc<Api>,
+    stream: Arc<Stream>,
+    requests: JoinHandle<Result<(), Status>>,
+    ticker: JoinHandle<()>,
+    requests_ended: bool,
+    ignores_cancellations: bool,
+    chunks: Chunks,
+    /// It comes after `chunks`. Boxed, because an idle stream should be small.
+    spillable: Option<Box<SpillableMessage>>,
+    caller: CallerId,
+    /// Set while a failpoint holds `chunks` back.
+    delay: Option<Pin<Box<Sleep>>>,
+    moving: Option<WatchMove>,
+    encoding: Encoding,
+}
+
+impl ChunkSource for WatchResponses {
+    fn poll_chunk(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
+        let this = &mut *self;
+        if !this.is_inside_message()
+            && let Some(status) = this.poll_requests(cx)
+        {
+            this.shared.member.metrics.stream_failed("receive", "watch");
+            return Poll::Ready(Some(Err(status)));
+        }
+        if this.chunks.is_empty() && this.spillable.is_none() {
+            let (header, out, mut last) =
+                (this.shared.member.header(0), &mut this.chunks.replies, None);
+            let is_open = this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last);
+            if is_open.is_pending()
+                && this.moving.take_if(|moving| moving.as_mut().poll(cx).is_ready()).is_some()
+            {
+                return Poll::Ready(Some(Err(Error::Redirect.into())));
+            }
+            if !ready!(is_open) {
+                // The server stops, or authentication was enabled. Either way, the client has to open another stream.
+                return Poll::Ready(Some(Err(Error::Stopped.into())));
+            }
+            if this.ignores_cancellations {
+                for reply in out.iter_mut().filter(|reply| is_denial(reply)) {
+                    reply.head.compact_revision = this.shared.member.reader.current_revision();
+                }
+            }
+            this.spillable = last.map(|reply| Box::new(SpillableMessage::new(reply)));
+            let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);
+            this.delay = delay.map(|time| Box::pin(tokio::time::sleep(time)));
+        }
+        if let Some(delay) = &mut this.delay {
+            ready!(delay.as_mut().poll(cx));
+            this.delay = None;
+        }
+        this.poll_encode(cx).map(Some)
+    }
+
+    fn is_inside_message(&self) -> bool {
+        self.chunks.is_inside_message()
+            || self.spillable.as_ref().is_some_and(|rest| rest.is_begun())
+    }
+
+    fn compresses(&self) -> bool {
+        true
+    }
+}
+
+impl WatchResponses {
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Option<Status> {
+        if self.requests_ended {
+            return None;
+        }
+        match Pin::new(&mut self.requests).poll(cx) {
+            Poll::Pending => None,
+            Poll::Ready(Ok(Ok(()))) => {
+                self.requests_ended = true;
+                None
+            }
+            Poll::Ready(Ok(Err(status))) => Some(status),
+            Poll::Ready(Err(_)) => Some(Error::Stopped.into()),
+        }
+    }
+
+    fn poll_encode(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+        let started = Instant::now();
+        let part = self.shared.memory.events / self.shared.watch_streams.load(Ordering::Relaxed);
+        let bytes = part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
+        let spillable = self.spillable.as_mut().filter(|_| self.chunks.is_empty());
+        let compresses = self.encoding == Encoding::Gzip && spillable.is_none();
+        let (chunk, replies, events) = match spillable {
+            Some(message) => {
+                let replies = usize::from(!message.is_begun());
+                (ready!(message.poll_chunk(cx, self.caller, bytes))?, replies, message.events.count)
+            }
+            // Only whole messages can be compressed.
+            None => self.chunks.next(if compresses { usize::MAX } else { bytes }),
+        };
+        self.spillable.take_if(|message| message.events.remaining() == 0);
+        if replies > 0 {
+            self.observe_duration(started.elapsed().as_secs_f64(), events);
+        }
+        self.shared.record_sent(Method::Watch, replies as u64, chunk.len());
+        Poll::Ready(if compresses { gzip_chunk(chunk) } else { Ok(chunk) })
+    }
+
+    /// Records the time that it took to encode a chunk with `events` events.
+    fn observe_duration(&self, seconds: f64, events: usize) {
+        let metrics = &self.shared.member.metrics;
+        if events == 0 {
+            metrics.watch_control.observe(seconds);
+        } else {
+            metrics.watch_events.observe(seconds);
+            metrics.watch_per_event.observe(seconds / events as f64);
+        }
+    }
+}
+
+impl Drop for WatchResponses {
+    fn drop(&mut self) {
+        self.shared.watch_streams.fetch_sub(1, Ordering::Relaxed);
+        self.requests.abort();
+        self.ticker.abort();
+    }
+}

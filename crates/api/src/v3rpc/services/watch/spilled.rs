@@ -1,0 +1,69 @@
+//! Sends a watch response whose events are in the hub's spill buffer, in chunks.
+//!
+//! Such a message is never compressed, because each stream would need a copy of it. gRPC allows this for any message.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use etched_net::origin::CallerId;
+use etched_proto::raw::Wire as _;
+use etched_watch::{SpillableEvents, SpillableResponse};
+use tonic::Status;
+
+use crate::v3rpc::read_pool::on_read_pool_with_cost;
+
+type ReadFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
+
+/// The rest of one message.
+pub(super) struct SpillableMessage {
+    /// The bytes before the events. They go with the first piece, so that a failure to read it can be a status.
+    head: Option<BytesMut>,
+    pub(super) events: SpillableEvents,
+    reading: Option<ReadFuture>,
+}
+
+impl SpillableMessage {
+    pub(super) fn new((response, events): SpillableResponse) -> Self {
+        let mut head = BytesMut::new();
+        head.put_u8(0);
+        head.put_u32((response.wire_len() + events.remaining()) as u32);
+        response.write(&mut head);
+        Self { head: Some(head), events, reading: None }
+    }
+
+    pub(super) const fn is_begun(&self) -> bool {
+        self.head.is_none()
+    }
+
+    /// The next piece, of about `bytes`.
+    pub(super) fn poll_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        caller: CallerId,
+        bytes: usize,
+    ) -> Poll<Result<Bytes, Status>> {
+        let piece = match self.events.copy(bytes) {
+            Some(piece) => piece,
+            None => {
+                let begin = || read(self.events.clone(), caller, bytes);
+                let piece = ready!(self.reading.get_or_insert_with(begin).as_mut().poll(cx));
+                self.reading = None;
+                piece?
+            }
+        };
+        self.events.advance(piece.len());
+        Poll::Ready(Ok(match self.head.take() {
+            Some(head) => [&head[..], &piece].concat().into(),
+            None => piece,
+        }))
+    }
+}
+
+fn read(events: SpillableEvents, caller: CallerId, bytes: usize) -> ReadFuture {
+    Box::pin(on_read_pool_with_cost(caller, bytes, move || {
+        events.read(bytes).map_err(|error| {
+            Status::unavailable(format!("etched: cannot read large events back: {error}"))
+        })
+    }))
+}

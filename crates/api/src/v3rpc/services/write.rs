@@ -1,0 +1,218 @@
+//! Proposes a Put, a DeleteRange or a Txn in turn, and answers it within the memory budget.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::raft_request::RequestKind;
+use etched_apply::response::{ApplyResponse, Outcome};
+use etched_auth_store::Action;
+use etched_authentication::{Credentials, HasCredentials};
+use etched_proto::raw::{
+    RawDeleteRangeResponse, RawPutResponse, RawRangeResponse, RawResponseOp, RawTxnResponse,
+};
+use etched_proto::{etcdserverpb as pb, txn};
+use pb::request_op::Request as Op;
+use prost::Message as _;
+use tonic::Status;
+
+use super::prefetch;
+use crate::state::Api;
+use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
+use crate::v3rpc::read_pool::on_read_pool;
+use crate::v3rpc::responses::estimate::{Estimate, Estimator};
+use crate::v3rpc::responses::reply::{mismatch, respond};
+use crate::v3rpc::responses::whole_response::{
+    Reservation, as_txn, check_size, exceeded_limit, send,
+};
+use etched_net::grpc::Framed;
+use etched_net::origin::CallContext;
+
+/// A write that has passed its checks, with a quick estimate.
+pub(crate) struct Write {
+    pub(crate) origin: CallContext,
+    pub(crate) kind: RequestKind,
+    pub(crate) body: Bytes,
+    pub(crate) estimate: Estimate,
+}
+
+impl Write {
+    pub(crate) async fn run(
+        self,
+        api: Arc<Api>,
+        credentials: impl HasCredentials,
+    ) -> Result<Framed, Status> {
+        if self.estimate.response_bytes > SMALL_BYTES
+            || self.estimate.is_rough
+            || self.must_catch_up(&api)
+            || api.member.reader.is_cold()
+        {
+            // Boxed, because the future of a small write should be small.
+            return Box::pin(self.run_with_values(api, credentials)).await;
+        }
+        let outcome = self.propose(&api, credentials).await?;
+        let header = Some(api.member.header(outcome.revision));
+        match outcome.result? {
+            ApplyResponse::Put(response) => respond(&RawPutResponse { header, ..response }),
+            ApplyResponse::DeleteRange(response) => {
+                respond(&RawDeleteRangeResponse { header, ..response })
+            }
+            ApplyResponse::Txn(response) => respond(&RawTxnResponse { header, ..response }),
+            _ => Err(mismatch()),
+        }
+    }
+
+    fn propose(
+        &self,
+        api: &Api,
+        credentials: impl HasCredentials,
+    ) -> impl Future<Output = Result<Outcome, Error>> {
+        api.writes.propose(self.origin, credentials, self.kind, &self.body, self.estimate.work)
+    }
+
+    /// Whether the response could exceed the memory limit, and this member may lack the keys or permissions that decide it.
+    fn must_catch_up(&self, api: &Api) -> bool {
+        let most =
+            api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
+        let may_lag = || {
+            let position = api.member.raft.log_position();
+            !api.member.is_leader() || position.applied < position.commit
+        };
+        exceeded_limit(api, most).is_some() && may_lag()
+    }
+
+    /// Waits for previous values and for the memory of the response first.
+    async fn run_with_values(
+        mut self,
+        api: Arc<Api>,
+        credentials: impl HasCredentials,
+    ) -> Result<Framed, Status> {
+        if api.member.reader.is_cold()
+            && let Ok(request) = self.decode()
+            && api.member.authorize(credentials.credentials(), Action::Txn(&request)).is_ok()
+        {
+            Box::pin(prefetch::run(&api, &request)).await;
+        }
+        let (reserved, mut borrowed) = self.reserve(&api, credentials.credentials()).await?;
+        let outcome = tokio::select! {
+            outcome = self.propose(&api, credentials) => outcome?,
+            never = release_when_due(&mut borrowed) => match never {},
+        };
+        let (origin, reserved) = (self.origin, borrowed.map_or(reserved, Reservation::Chunked));
+        let header = Some(api.member.header(outcome.revision));
+        let response = outcome.result?;
+        let summary = match api.member.audit.as_ref() {
+            Some(_) => summary(header, &response)?.summary(),
+            None => Bytes::new(),
+        };
+        let message = match response {
+            ApplyResponse::Put(response) => {
+                send(api, origin, reserved, RawPutResponse { header, ..response }).await
+            }
+            ApplyResponse::DeleteRange(response) => {
+                send(api, origin, reserved, RawDeleteRangeResponse { header, ..response }).await
+            }
+            ApplyResponse::Txn(response) => {
+                send(api, origin, reserved, RawTxnResponse { header, ..response }).await
+            }
+            _ => Err(mismatch()),
+        };
+        Ok(message?.with_summary(summary))
+    }
+
+    /// Waits for the memory of the response. One that is larger than the pool of writes also borrows from that of reads.
+    async fn reserve(
+        &mut self,
+        api: &Arc<Api>,
+        credentials: &Credentials,
+    ) -> Result<(Reservation, Option<MemoryPermit>), Status> {
+        let caller = self.origin.caller;
+        if self.must_catch_up(api) {
+            api.writes.catch_up(&mut self.origin).await?;
+            self.estimate = Estimator::quick(&api.member.reader).txn(&self.decode()?);
+        }
+        if !self.estimate.is_rough
+            && let Some(reserved) =
+                Reservation::try_acquire(api, caller, self.estimate.response_bytes)
+        {
+            return Ok((reserved, None));
+        }
+        let request = self.decode()?;
+        let is_allowed = || api.member.authorize(credentials, Action::Txn(&request)).is_ok();
+        if !is_allowed() {
+            // Apply refuses it with etcd's error. Nothing that its caller sees may depend on the keys.
+            self.estimate = Estimate::default();
+            return Ok((Reservation::Whole(None), None));
+        }
+        if self.estimate.is_rough {
+            let (reader, request) = (api.member.reader.clone(), request.clone());
+            self.estimate =
+                on_read_pool(caller, move || Ok(Estimator::exact(&reader).txn(&request))).await?;
+        }
+        let (bytes, pool) = (self.estimate.response_bytes, &api.memory.write_responses);
+        if exceeded_limit(api, bytes).is_some() {
+            // Even a leader may have been replaced, and would measure keys that are deleted already.
+            api.writes.catch_up(&mut self.origin).await?;
+            if is_allowed() {
+                check_size(api, caller, self.estimate, || request.clone()).await?;
+            }
+        }
+        let reserved = api
+            .writes
+            .with_deadline(&mut self.origin, Reservation::acquire(api, caller, pool, bytes))
+            .await?;
+        let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
+            0 => None,
+            lacking => Some(api.memory.reads.acquire(caller, lacking).await),
+        };
+        Ok((reserved, borrowed))
+    }
+
+    /// Decodes the request again, so that the future of a small write need not keep it.
+    fn decode(&self) -> Result<pb::TxnRequest, Status> {
+        let body = self.body.clone();
+        let request = match self.kind {
+            RequestKind::Put => pb::PutRequest::decode(body).ok().map(Op::RequestPut).map(as_txn),
+            RequestKind::DeleteRange => {
+                pb::DeleteRangeRequest::decode(body).ok().map(Op::RequestDeleteRange).map(as_txn)
+            }
+            _ => txn::decode(body).ok(),
+        };
+        request.ok_or_else(|| Status::internal("etched: cannot decode a request again"))
+    }
+}
+
+/// Reads must not wait for the quorum of a write.
+async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
+    while borrowed.as_ref().is_some_and(|share| !share.must_release()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    *borrowed = None;
+    std::future::pending().await
+}
+
+/// A response without its values, for the audit log.
+fn summary(header: Option<pb::ResponseHeader>, answer: &ApplyResponse) -> Result<Framed, Status> {
+    fn summarize_delete(answer: &RawDeleteRangeResponse) -> RawDeleteRangeResponse {
+        RawDeleteRangeResponse { deleted: answer.deleted, ..RawDeleteRangeResponse::default() }
+    }
+    fn summarize_txn(answer: &RawTxnResponse) -> RawTxnResponse {
+        let responses = answer.responses.iter().map(|response| match response {
+            RawResponseOp::Range(_) => RawResponseOp::Range(RawRangeResponse::default()),
+            RawResponseOp::Put(_) => RawResponseOp::Put(RawPutResponse::default()),
+            RawResponseOp::DeleteRange(answer) => {
+                RawResponseOp::DeleteRange(summarize_delete(answer))
+            }
+            RawResponseOp::Txn(answer) => RawResponseOp::Txn(summarize_txn(answer)),
+        });
+        RawTxnResponse { header: None, succeeded: answer.succeeded, responses: responses.collect() }
+    }
+    match answer {
+        ApplyResponse::DeleteRange(answer) => {
+            respond(&RawDeleteRangeResponse { header, ..summarize_delete(answer) })
+        }
+        ApplyResponse::Txn(answer) => respond(&RawTxnResponse { header, ..summarize_txn(answer) }),
+        _ => respond(&RawPutResponse { header, prev_kv: None }),
+    }
+}
