@@ -43,7 +43,7 @@ impl Passwords {
                 COST_DEFAULT
             }
         };
-        let cores = etched_budgets::cores();
+        let cores = etched_system::cores();
         // Half of the cores get a thread of normal priority. The rest get one of low priority, which yields to
         // requests.
         let own = (cores / 2).max(1);

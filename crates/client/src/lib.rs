@@ -11,10 +11,10 @@
 mod access;
 mod channel;
 mod client;
-pub mod discovery;
 pub mod endpoint;
 mod error;
 pub mod metrics_page;
+pub mod srv;
 
 pub use access::{ClientConfig, Timeouts};
 pub use channel::{Channel, ClusterStatus};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_cli::go_values::{GoDuration, parse_bool};
-use etched_client::discovery::clients::find_client_urls;
 use etched_client::endpoint::Endpoint;
+use etched_client::srv::clients::find_client_urls;
 use etched_client::{Client, ClientConfig, Timeouts};
 use etched_server::TlsInfo;
 

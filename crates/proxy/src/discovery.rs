@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched_client::discovery::clients::{ClientUrl, find_client_urls};
+use etched_client::srv::clients::{ClientUrl, find_client_urls};
 use tokio::time::timeout;
 
 use crate::StartError;

@@ -4,10 +4,10 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_budgets::{Budgets, Limit};
 use etched_member::state::blocking::{self, IfRefused};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_system::{Budgets, Limit};
 use tokio::sync::watch;
 
 /// Bytes of the index for a key, in addition to the key itself.
@@ -20,13 +20,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The lower one of the member's `own` limit and that of the process.
 fn effective_limit(own: Option<usize>) -> Option<Limit> {
     let own = own.map(|value| Limit { value, source: "builder" });
-    own.into_iter().chain(etched_budgets::init_limits().memory).min_by_key(|limit| limit.value)
+    own.into_iter().chain(etched_system::init_limits().memory).min_by_key(|limit| limit.value)
 }
 
 /// Chooses the budgets of a member, and lowers the settings of `config` that do not fit.
 pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
-    let budgets = etched_budgets::init_limits().budgets(own);
-    for (name, value) in &etched_budgets::init_limits().ignored {
+    let budgets = etched_system::init_limits().budgets(own);
+    for (name, value) in &etched_system::init_limits().ignored {
         tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
     }
     config.cache_bytes = config.cache_bytes.min(budgets.cache.unwrap_or(usize::MAX));
@@ -40,7 +40,7 @@ pub(crate) fn report(
     own: Option<usize>,
     network_threads: usize,
 ) {
-    let limits = etched_budgets::init_limits();
+    let limits = etched_system::init_limits();
     tracing::info!(
         "memory-limit-bytes" = budgets.limit,
         "memory-limit-source" = effective_limit(own).map_or("none", |limit| limit.source),

@@ -68,7 +68,7 @@ pub trait ReplacedFile: Debug + Send {
 impl ReplacedFile for File {
     #[cfg(target_os = "linux")]
     fn is_only_handle(&self) -> io::Result<bool> {
-        etched_budgets::is_only_handle(self)
+        etched_system::is_only_handle(self)
     }
 
     fn is_linked(&self) -> io::Result<bool> {
@@ -337,7 +337,7 @@ impl Medium for FileMedium {
             // ramfs and some FUSE file systems report no size.
             0 => unknown,
             total => {
-                let blocks = etched_budgets::Blocks {
+                let blocks = etched_system::Blocks {
                     total: disk.f_blocks,
                     free: disk.f_bfree,
                     available: disk.f_bavail,

@@ -20,7 +20,7 @@ const PURE: [&str; 10] =
 
 const RULES: [CrateRule; 39] = [
     CrateRule { name: "etched-test-features", may_use: &["etched-proto"], must_not_reach: &[] },
-    CrateRule { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
+    CrateRule { name: "etched-system", may_use: &[], must_not_reach: &PURE },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
@@ -34,12 +34,12 @@ const RULES: [CrateRule; 39] = [
     CrateRule { name: "etched-auth-store", may_use: &["etched-proto"], must_not_reach: &PURE },
     CrateRule {
         name: "etched-wal",
-        may_use: &["etched-budgets", "etched-failpoints", "etched-proto"],
+        may_use: &["etched-system", "etched-failpoints", "etched-proto"],
         must_not_reach: &NET_AND_RAFT,
     },
     CrateRule {
         name: "etched-storage",
-        may_use: &["etched-budgets", "etched-failpoints", "etched-proto", "etched-mvcc"],
+        may_use: &["etched-system", "etched-failpoints", "etched-proto", "etched-mvcc"],
         must_not_reach: &NET_AND_RAFT,
     },
     CrateRule {
@@ -79,7 +79,7 @@ const RULES: [CrateRule; 39] = [
     },
     CrateRule {
         name: "etched-authentication",
-        may_use: &["etched-auth-store", "etched-budgets", "etched-tls", "etched-apply"],
+        may_use: &["etched-auth-store", "etched-system", "etched-tls", "etched-apply"],
         must_not_reach: &["hyper", "h2", "tonic"],
     },
     CrateRule {
@@ -171,7 +171,7 @@ const RULES: [CrateRule; 39] = [
         name: "etched-member",
         may_use: &[
             "etched-audit",
-            "etched-budgets",
+            "etched-system",
             "etched-failpoints",
             "etched-bolt",
             "etched-proto",
@@ -197,7 +197,7 @@ const RULES: [CrateRule; 39] = [
         name: "etched-api",
         may_use: &[
             "etched-audit",
-            "etched-budgets",
+            "etched-system",
             "etched-failpoints",
             "etched-proto",
             "etched-mvcc",
@@ -221,7 +221,7 @@ const RULES: [CrateRule; 39] = [
         name: "etched-server",
         may_use: &[
             "etched-audit",
-            "etched-budgets",
+            "etched-system",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",

@@ -20,9 +20,9 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::Outcome;
 use etched_authentication::HasCredentials;
-use etched_budgets::Budgets;
 use etched_member::network_thread::deadlines::{Elapsed, with_deadline};
 use etched_member::state::member::MemberState;
+use etched_system::Budgets;
 use tokio::time::Instant;
 
 use super::{AdmissionDecision, AdmissionPolicy, Demand, FairSemaphore, Permit, Usage};

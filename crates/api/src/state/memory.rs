@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_budgets::Budgets;
+use etched_system::Budgets;
 use etched_watch::SpillLimits;
 use tokio::time::Instant;
 

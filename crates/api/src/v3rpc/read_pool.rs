@@ -37,7 +37,7 @@ impl ReadThreads {
     /// As many threads as the cores and the memory limit allow.
     pub fn new(memory_limit: Option<usize>) -> Self {
         let count =
-            etched_budgets::cores().min(memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD);
+            etched_system::cores().min(memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD);
         Self((0..count.max(READ_THREADS)).map(|_| Pool::new("read", 1)).collect())
     }
 
@@ -88,7 +88,7 @@ struct ReadPoolPolicy {
 
 impl ReadPoolPolicy {
     fn new(all: usize) -> Self {
-        Self { all, shared: etched_budgets::cores().clamp(2, all - all / 4) }
+        Self { all, shared: etched_system::cores().clamp(2, all - all / 4) }
     }
 }
 

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use etched_client::discovery::dns::SrvRecord;
+use etched_client::srv::dns::SrvRecord;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::rc::Rc;
 use std::time::Duration;
 
-use etched_client::discovery::dns::SrvRecord;
+use etched_client::srv::dns::SrvRecord;
 use etched_net::descriptors::raise_descriptors;
 use etched_net::systemd::ready;
 use etched_net::tcp::{self, pause_after, set_keepalive};

@@ -28,7 +28,7 @@ pub(super) fn limit(config: &Config, memory_limit: Option<usize>) -> usize {
     let by_memory = memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD;
     config
         .network_threads
-        .unwrap_or((etched_budgets::cores() / 2).min(by_files).min(by_memory))
+        .unwrap_or((etched_system::cores() / 2).min(by_files).min(by_memory))
         .max(1)
 }
 

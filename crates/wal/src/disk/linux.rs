@@ -19,7 +19,7 @@ const FREE_STEP_PAUSE: Duration = Duration::from_millis(2);
 
 pub(super) fn free_in_steps(file: &File) -> io::Result<()> {
     let metadata = file.metadata()?;
-    if metadata.nlink() == 0 && etched_budgets::is_only_handle(file)? {
+    if metadata.nlink() == 0 && etched_system::is_only_handle(file)? {
         for steps in (1..metadata.len().div_ceil(FREE_STEP_BYTES)).rev() {
             file.set_len(steps * FREE_STEP_BYTES)?;
             std::thread::sleep(FREE_STEP_PAUSE);

@@ -98,7 +98,7 @@ impl Disk for RealDisk {
         };
         // ramfs and some FUSE file systems report no size.
         let is_known = disk.f_blocks > 0 && disk.f_frsize > 0;
-        let blocks = etched_budgets::Blocks {
+        let blocks = etched_system::Blocks {
             total: disk.f_blocks,
             free: disk.f_bfree,
             available: disk.f_bavail,

@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn a_message_that_ends_too_soon_is_an_error() {
         run(async {
-            let memory = Memory::new(etched_budgets::Budgets::default());
+            let memory = Memory::new(etched_system::Budgets::default());
             let response = message(&memory, |to| async move {
                 to.send(prefix(3)).await?;
                 to.send(Bytes::from_static(&[1, 2])).await
@@ -235,7 +235,7 @@ mod tests {
         run(async {
             let alive = Arc::new(());
             let held = Arc::clone(&alive);
-            let memory = Memory::new(etched_budgets::Budgets::default());
+            let memory = Memory::new(etched_system::Budgets::default());
             let response = message(&memory, |to| async move {
                 let _held = held;
                 to.send(prefix(9)).await?;

@@ -8,7 +8,7 @@ pub mod received_snapshots;
 
 use std::sync::Arc;
 
-use etched_budgets::Budgets;
+use etched_system::Budgets;
 use tokio::sync::Semaphore;
 
 use client::PeerClient;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use etched_apply::fatal::Fatal;
-use etched_budgets::Budgets;
+use etched_system::Budgets;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
