@@ -20,7 +20,6 @@ mod credentials;
 mod jwt;
 mod key;
 mod passwords;
-mod priority;
 mod verified;
 mod workers;
 
@@ -39,7 +38,6 @@ use credentials::fingerprint;
 pub use credentials::{Credentials, HasCredentials, NoCredentials};
 use jwt::Jwt;
 pub use passwords::Passwords;
-pub use priority::lower_priority;
 use workers::WorkerPool;
 
 /// Random bytes that are drawn for the prefix of a token. They are nearly always enough.

@@ -151,7 +151,7 @@ impl ThreadGroup {
             let thread = std::thread::Builder::new().name(format!("{}{kind}-{number}", self.name));
             let work = move || {
                 if is_low_priority {
-                    crate::priority::lower_priority();
+                    etched_system::lower_priority();
                 }
                 work(&receiver);
             };

@@ -49,7 +49,6 @@ mod stall_tests;
 #[cfg(test)]
 mod stop_tests;
 mod system;
-mod terminal;
 mod tls_settings;
 // The recorded counts are those of a debug build, because an optimizer would change them.
 #[cfg(all(test, debug_assertions))]
@@ -79,13 +78,13 @@ pub use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
 pub use etched_migrate::copy;
 pub use etched_migrate::plan::{Copied, CopyError, CopyPlan};
 pub use etched_mvcc::KvHash;
+pub use etched_system::has_window;
 pub use etched_tls::{check_cipher_suites, self_signed};
 pub use preflight::{
     MoveStep, MoveVerdict, check_move, check_older_members, refused_certificates, try_memory_lock,
 };
 pub use run::report_damage_on_panic;
 pub use system::disable_huge_pages;
-pub use terminal::has_window;
 
 pub use builder::{AuditLog, Builder};
 pub use embed_cluster::start_cluster;

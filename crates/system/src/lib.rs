@@ -1,4 +1,5 @@
-//! How much memory and how many cores each part of a server may use, how much of a volume, and whether it has a file to itself.
+//! What the server asks of the operating system: memory and CPU limits, free disk space, file handles and thread
+//! priorities. The memory budgets are derived from these limits.
 //!
 //! ```text
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
@@ -14,6 +15,8 @@ mod go_variables;
 #[cfg(target_os = "linux")]
 mod only_handle;
 mod page_cache;
+mod priority;
+mod terminal;
 mod volume;
 
 use std::path::Path;
@@ -22,6 +25,8 @@ use std::sync::OnceLock;
 #[cfg(target_os = "linux")]
 pub use only_handle::is_only_handle;
 pub use page_cache::page_cache_bytes;
+pub use priority::lower_priority;
+pub use terminal::has_window;
 pub use volume::Blocks;
 
 const MIB: usize = 1 << 20;

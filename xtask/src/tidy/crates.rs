@@ -20,7 +20,7 @@ const PURE: [&str; 10] =
 
 const RULES: [CrateRule; 39] = [
     CrateRule { name: "etched-test-features", may_use: &["etched-proto"], must_not_reach: &[] },
-    CrateRule { name: "etched-system", may_use: &[], must_not_reach: &PURE },
+    CrateRule { name: "etched-system", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },

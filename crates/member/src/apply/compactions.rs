@@ -59,7 +59,7 @@ impl Apply {
     pub(super) fn run_hash_job(&self, job: etched_mvcc::HashJob) {
         let shared = Arc::clone(&self.shared);
         let work = move || {
-            crate::state::background::lower_priority();
+            etched_system::lower_priority();
             match job.run(&|| !shared.store.flush.is_stopping()) {
                 Ok(None) => {}
                 Ok(Some(hash)) => tracing::info!(

@@ -94,7 +94,7 @@ pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
 
 /// Makes the snapshot and passes it to the transport, on a thread of its own.
 pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
-    crate::state::background::lower_priority();
+    etched_system::lower_priority();
     let (to, Some(transport)) = (message.to(), shared.peers.transport()) else { return };
     let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);

@@ -7,7 +7,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_apply::fatal::Fatal;
-pub use etched_authentication::lower_priority;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

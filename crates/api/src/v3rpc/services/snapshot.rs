@@ -68,7 +68,7 @@ pub(crate) async fn snapshot(
     let is_alone = shared.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
     let work = move || {
         let _permit = permit;
-        etched_member::state::background::lower_priority();
+        etched_system::lower_priority();
         if let Err(status) = send(&writer.member, &view, is_alone, &to) {
             // The client may have disconnected.
             let _ = to.blocking_send(Err(status));

@@ -265,7 +265,7 @@ async fn hash_on_thread(shared: &Arc<MemberState>) -> Result<(KvHash, bool), Che
     let (done, hash) = oneshot::channel();
     let member = Arc::clone(shared);
     let work = move || {
-        crate::state::background::lower_priority();
+        etched_system::lower_priority();
         // The receiver may be gone.
         let _ = done.send(hash_now(&member));
     };

@@ -80,7 +80,7 @@ async fn hash_in_background<T: Send + 'static>(
 ) -> Result<T, Refusal> {
     let member = Arc::clone(shared);
     let work = move |waits: &dyn Fn() -> bool| {
-        crate::state::background::lower_priority();
+        etched_system::lower_priority();
         hash(&member, &|| waits() && !member.store.flush.is_stopping())
     };
     let hashed = spawn_with_permit(&shared.lifecycle, &shared.repair.hash_permit, work)

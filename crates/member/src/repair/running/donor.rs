@@ -60,7 +60,7 @@ pub(super) async fn send(
     audit(format!("member {id:x}"), Outcome::Done(&nothing));
     let ((sender, parts), member) = (mpsc::channel(CHANNEL_CAPACITY), Arc::clone(shared));
     let work = move || {
-        crate::state::background::lower_priority();
+        etched_system::lower_priority();
         let send = |part: Vec<u8>| {
             member.repair.mark_under_repair(id);
             sender.blocking_send(Ok(part.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())

@@ -1,5 +1,4 @@
-//! Asks the system whether a terminal has a window. The function is here because the crate `etched` makes no system
-//! calls itself.
+//! Detects whether a terminal has a window.
 
 use std::os::fd::AsFd;
 
