@@ -5,6 +5,5 @@ pub mod completion;
 pub mod go_values;
 pub mod initial_cluster;
 pub mod manual;
-pub mod settings_review;
 pub mod spelling;
 pub mod urls;

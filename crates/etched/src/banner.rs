@@ -12,9 +12,9 @@ use tracing::subscriber::Interest;
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 use crate::help::{ETCD_VERSION, ETCHED_VERSION};
-use crate::settings::Settings;
 use crate::terminal::print_err;
 use etched_cli::urls::{Url, join};
+use etched_config::settings::Settings;
 
 /// The line by which scripts, too, know that etcd and etched are ready.
 const READY: &str = "ready to serve client requests";

@@ -9,20 +9,19 @@ use std::ffi::OsString;
 use std::fmt;
 use std::process::ExitCode;
 
-use etched_server::Gate;
 use tracing::dispatcher::{self, Dispatch};
 use tracing::{error, info, warn};
 
-use crate::arguments::{self, ArgumentError, hints};
-use crate::environment::{self, Environment, EnvironmentError};
-use crate::logging::{Level, LogSubscriber, Options, Output};
-use crate::settings::{Logging, Settings, SettingsError, logging};
 use crate::terminal::{default_format, print_err, print_out};
-use crate::values::Values;
-use crate::{
-    banner, config_file, flags, help, old_settings, proxies, start, starting, terminal, texts,
-};
+use crate::{banner, help, proxies, start, starting, terminal, texts};
 use etched_cli::go_values::quote;
+use etched_config::arguments::{self, ArgumentError, hints};
+use etched_config::environment::{self, Environment, EnvironmentError};
+use etched_config::settings::{Logging, Settings, SettingsError, logging};
+use etched_config::sources::{SourceError, merge_sources};
+use etched_config::values::Values;
+use etched_config::{flags, old_settings};
+use etched_logging::{Level, LogSubscriber, Options, Output};
 
 /// Runs the command of this process to its end.
 pub fn main() -> ExitCode {
@@ -127,12 +126,14 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
         if values.bool("version") {
             return Plan::Print { out: help::version(), err: String::new() };
         }
-        match merge_sources(values, environment).and_then(translate_old_settings) {
+        match merge_sources(values, environment)
+            .map_err(Failure::Source)
+            .and_then(translate_old_settings)
+        {
             Ok(values) => plan_start(arguments, &values, environment),
-            Err(error @ Failure::Environment(EnvironmentError::Shadowed { .. })) => {
-                let Failure::Environment(EnvironmentError::Shadowed { variable }) = &error else {
-                    unreachable!("matched above");
-                };
+            Err(Failure::Source(SourceError::Environment(
+                ref error @ EnvironmentError::Shadowed { ref variable },
+            ))) => {
                 error!(level = "fatal", "environment-variable" = variable, "{error}");
                 Plan::Refuse(1)
             }
@@ -143,12 +144,10 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
 
 /// Why no server starts.
 #[derive(Debug)]
-pub(crate) enum Failure {
+enum Failure {
     UnexpectedArgument(String),
     OldSetting(String),
-    IgnoredHold,
-    Environment(EnvironmentError),
-    ConfigFile(config_file::ConfigFileError),
+    Source(SourceError),
     Settings(SettingsError),
 }
 
@@ -156,10 +155,8 @@ impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnexpectedArgument(word) => write!(out, "{} is not a valid flag", quote(word)),
-            Self::IgnoredHold => out.write_str("--feature-gates has no effect with a config file: put HoldClusterVersion=true in its key feature-gates"),
             Self::OldSetting(reason) => reason.fmt(out),
-            Self::Environment(error) => error.fmt(out),
-            Self::ConfigFile(error) => error.fmt(out),
+            Self::Source(error) => error.fmt(out),
             Self::Settings(error) => error.fmt(out),
         }
     }
@@ -169,40 +166,14 @@ impl Failure {
     fn hint(&self) -> Option<String> {
         match self {
             Self::UnexpectedArgument(word) => hints::for_positional(word),
-            Self::Environment(EnvironmentError::InvalidValue { variable, value, .. }) => {
-                hints::for_value(flags::all().find(|flag| flag.variable() == *variable)?, value)
-            }
+            Self::Source(SourceError::Environment(EnvironmentError::InvalidValue {
+                variable,
+                value,
+                ..
+            })) => hints::for_value(flags::all().find(|flag| flag.variable() == *variable)?, value),
             _ => None,
         }
     }
-}
-
-/// Adds the environment to what the arguments said, or takes the config file instead of both.
-pub(crate) fn merge_sources(
-    mut values: Values,
-    environment: &Environment,
-) -> Result<Values, Failure> {
-    let path = match values.text("config-file") {
-        "" => environment::config_file(environment),
-        path => Some(path),
-    };
-    if let Some(path) = path {
-        let from_file = config_file::load(path).map_err(Failure::ConfigFile)?;
-        // Other flags are only ignored, as in etcd. But a cluster version that has risen stays.
-        let holds = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
-        if holds(&values) && !holds(&from_file) {
-            return Err(Failure::IgnoredHold);
-        }
-        info!(
-            path,
-            "loaded server configuration, other configuration command line flags and \
-             environment variables will be ignored if provided"
-        );
-        environment::warn_of_unused_gates(environment);
-        return Ok(from_file);
-    }
-    environment::apply(environment, &mut values).map_err(Failure::Environment)?;
-    Ok(values)
 }
 
 fn translate_old_settings(mut values: Values) -> Result<Values, Failure> {

@@ -5,7 +5,7 @@ use std::fmt::Write;
 /// The version of etcd whose place this server takes.
 pub use etched_server::ETCD_VERSION;
 
-use crate::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
+use etched_config::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
 
 /// How the command is called; goes to stderr, also after an argument that cannot be read.
 pub const USAGE: &str = "\

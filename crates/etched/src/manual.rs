@@ -2,8 +2,8 @@
 
 use etched_cli::manual::Page;
 
-use crate::flags::{FlagSupport, GROUPS};
 use crate::help;
+use etched_config::flags::{FlagSupport, GROUPS};
 
 /// The page of the server.
 pub fn etched() -> String {
@@ -55,7 +55,7 @@ pub fn etched() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flags::{self, Group};
+    use etched_config::flags::{self, Group};
 
     #[test]
     fn each_flag_of_the_help_has_an_entry_with_its_default() {

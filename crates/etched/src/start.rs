@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use etched_server::Builder;
 use tracing::error;
 
-use crate::bootstrap::{self, find_by_dns};
-use crate::logging::AuditOptions;
-use crate::settings::Settings;
 use crate::signals;
+use etched_config::bootstrap::{self, find_by_dns};
+use etched_config::settings::Settings;
+use etched_logging::AuditOptions;
 
 /// Runs a server with these settings until it ends; what keeps it from starting or goes wrong later is one
 /// line of the log and exit code 1.
@@ -39,7 +39,8 @@ pub fn start(mut settings: Settings) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let builder = audit.into_iter().fold(Builder::new(config), Builder::audit);
-    let secret = crate::environment::join_secret(&crate::environment::from_process());
+    let secret =
+        etched_config::environment::join_secret(&etched_config::environment::from_process());
     match secret.into_iter().fold(builder, Builder::join_secret).run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
@@ -62,8 +63,8 @@ pub(crate) fn has_log(dir: &Path) -> bool {
 mod tests {
     use etched_server::{Config, Feature, TlsVersion};
 
-    use crate::settings::{self, Settings};
-    use crate::values::Values;
+    use etched_config::settings::{self, Settings};
+    use etched_config::values::Values;
 
     #[test]
     fn a_member_in_a_program_has_the_defaults_of_the_command() {

@@ -9,12 +9,12 @@ use std::path::Path;
 use serde::Serialize;
 use tracing::info;
 
-use crate::flags::{self, Group};
 use crate::help::{ETCD_VERSION, ETCHED_VERSION, GIT_SHA, GO_VERSION, platform};
-use crate::settings::Settings;
-use crate::values::{Allowed, Value, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::Url;
+use etched_config::flags::{self, Group};
+use etched_config::settings::Settings;
+use etched_config::values::{Allowed, Value, Values};
 use etched_server::{AutoCompaction, Gate};
 
 /// Flags whose value stands in a field of another name.

@@ -9,7 +9,7 @@ use std::io::{IsTerminal, Write as _, stderr, stdout};
 
 use etched_server::has_window;
 
-use crate::logging::Format;
+use etched_logging::Format;
 
 /// Whether a person at a terminal reads stderr.
 pub(crate) fn is_interactive() -> bool {

@@ -4,11 +4,11 @@
 
 use std::process::ExitCode;
 
-use crate::flags::{self, Group, Kind};
 use crate::terminal::{print_err, print_out};
 use crate::{manual, proxies};
 use etched_cli::cobra::{self, Flag};
 use etched_cli::completion::{CompletionContext, SHELLS, Tool, ValueHint};
+use etched_config::flags::{self, Group, Kind};
 
 /// The commands other than the server, for `--help`.
 pub(crate) const COMMANDS: &str = "

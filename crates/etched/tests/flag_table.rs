@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use etched::flags::{self, Flag, Group, Kind};
+use etched_config::flags::{self, Flag, Group, Kind};
 
 struct Fact {
     ignored: bool,

@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-use etched::environment::{self, Environment};
-use etched::settings::logging;
-use etched::values::Values;
-use etched::{Settings, arguments, config_file, flags};
 use etched_cli::go_values::{GoDuration, parse_signed, parse_unsigned};
 use etched_cli::urls::Url;
+use etched_config::environment::{self, Environment};
+use etched_config::settings::logging;
+use etched_config::values::Values;
+use etched_config::{Settings, arguments, config_file, flags};
 use etched_fuzz::{Target, outcome, shape};
 
 const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use etched::logging::{Format, Level, LogSubscriber, Options, Output};
+use etched_logging::{Format, Level, LogSubscriber, Options, Output};
 use serde_json::Value;
 use tracing::{debug, error, info, warn};
 
@@ -117,7 +117,7 @@ fn other_crates_are_heard_from_warnings_on() {
         debug!("debug");
         info!("info");
         warn!("warn");
-        let _ = etched::config_file::read("no-such-key: 1");
+        let _ = etched_config::config_file::read("no-such-key: 1");
     });
     assert_eq!(lines.len(), 2);
     assert_eq!(lines[0]["msg"], "warn");

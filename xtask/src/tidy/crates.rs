@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const RULES: [CrateRule; 39] = [
+const RULES: [CrateRule; 41] = [
     CrateRule { name: "etched-test-features", may_use: &["etched-proto"], must_not_reach: &[] },
     CrateRule { name: "etched-system", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -276,7 +276,25 @@ const RULES: [CrateRule; 39] = [
     },
     CrateRule {
         name: "etched",
-        may_use: &["etched-failpoints", "etched-server", "etched-proxy", "etched-cli", "etchedutl"],
+        may_use: &[
+            "etched-failpoints",
+            "etched-server",
+            "etched-proxy",
+            "etched-cli",
+            "etched-config",
+            "etched-logging",
+            "etchedutl",
+        ],
+        must_not_reach: &[],
+    },
+    CrateRule {
+        name: "etched-config",
+        may_use: &["etched-cli", "etched-logging", "etched-server"],
+        must_not_reach: &[],
+    },
+    CrateRule {
+        name: "etched-logging",
+        may_use: &["etched-cli", "etched-server"],
         must_not_reach: &[],
     },
     CrateRule {
@@ -290,6 +308,7 @@ const RULES: [CrateRule; 39] = [
             "etched-console",
             "etched-status",
             "etched-cli",
+            "etched-config",
             "etched-server",
         ],
         must_not_reach: &[],

@@ -7,6 +7,5 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     etched_server::disable_huge_pages();
-    etched_cli::settings_review::REVIEWER.get_or_init(|| etched::review::REVIEWER);
     etchedutl::main()
 }

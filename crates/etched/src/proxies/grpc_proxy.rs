@@ -9,9 +9,9 @@ use etched_server::{TlsInfo, TlsVersion, check_cipher_suites, self_signed};
 use super::{
     DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery, duration, flag, path,
 };
-use crate::logging::Level;
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_cli::go_values::quote;
+use etched_logging::Level;
 
 const SYNC: Flag = flag(
     "endpoints-auto-sync-interval",

@@ -11,11 +11,11 @@ use etched_proxy::discovery::Discovery;
 use etched_proxy::{StartError, gateway};
 use tracing::dispatcher::{self, Dispatch};
 
-use crate::logging::{Level, LogSubscriber, Options, Output};
 use crate::signals;
 use crate::terminal::{default_format, print_err, print_out};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments, format_flags};
 use etched_cli::go_values::{GoDuration, with_go_error_texts};
+use etched_logging::{Level, LogSubscriber, Options, Output};
 
 /// A command whose only subcommand is `start`.
 struct Proxy {

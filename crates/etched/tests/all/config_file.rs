@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use etched::Settings;
-use etched::config_file::{ConfigFileError, load, read};
-use etched::settings::{SettingsError, logging};
 use etched_cli::urls::join;
+use etched_config::Settings;
+use etched_config::config_file::{ConfigFileError, load, read};
+use etched_config::settings::{SettingsError, logging};
 use etched_server::AutoCompaction;
 
 fn try_settings(text: &str) -> Result<Settings, SettingsError> {
@@ -145,6 +145,6 @@ fn the_audit_log_has_keys_in_the_file() {
     let text = "audit-log-outputs: [stdout]\naudit-log-exclude-prefixes: ['/a,b', /c]\n";
     let values = read(text).unwrap();
     let audit = logging(&values).unwrap().audit.unwrap();
-    assert_eq!(audit.outputs, [etched::logging::Output::Stdout]);
+    assert_eq!(audit.outputs, [etched_logging::Output::Stdout]);
     assert_eq!(audit.excluded, ["/a,b", "/c"]);
 }

@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-use etched::Settings;
 use etched::command::{Plan, plan};
+use etched_config::Settings;
 
 /// The settings of a start; None if it is refused.
 fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Option<Settings> {

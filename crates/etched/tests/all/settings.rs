@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched::Settings;
-use etched::arguments;
-use etched::bootstrap::initial_cluster;
-use etched::flags;
-use etched::logging::{Format, Level, Output};
-use etched::settings::{SettingsError, logging};
-use etched::values::Values;
 use etched_cli::urls::join;
+use etched_config::Settings;
+use etched_config::arguments;
+use etched_config::bootstrap::initial_cluster;
+use etched_config::flags;
+use etched_config::settings::{SettingsError, logging};
+use etched_config::values::Values;
+use etched_logging::{Format, Level, Output};
 use etched_server::{AutoCompaction, ClusterState};
 
 fn try_settings(arguments: &[&str]) -> Result<Settings, SettingsError> {

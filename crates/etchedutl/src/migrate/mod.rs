@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_cli::go_values::io_reason;
-use etched_cli::settings_review::Directory;
+use etched_config::review::Directory;
 use etched_migrate::{Release, export_for};
 use etched_server::{
     EtcdDirectory, Export, Exported, Offline, Progress, check_take_over, free_beside, store_file,

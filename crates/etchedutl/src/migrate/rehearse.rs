@@ -6,7 +6,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
-use etched_cli::settings_review::{Directory, MemberSettings, Review};
+use etched_config::review::{Directory, MemberSettings, Review};
 use etched_migrate::Release;
 use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalReport, rehearse};
 use serde_json::{Value, json};

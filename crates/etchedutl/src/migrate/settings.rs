@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
-use etched_cli::settings_review::{Directory, REVIEWER, Review, Reviewer};
+use etched_config::review::{self, Directory, Review};
 
 use crate::Failure;
 
@@ -15,17 +15,13 @@ pub(super) const FILE: Flag = Flag {
     help: "With --rehearse, --check or --to: check the member's settings in this config file, file of variables, static pod, systemd unit or compose file",
 };
 
-fn reviewer() -> &'static Reviewer {
-    REVIEWER.get().expect("the program installs it before it runs a command")
-}
-
 /// What a start on `directory` makes of the file, or of the defaults without the flag.
 pub(super) fn review(
     given: &ParsedArguments,
     directory: Option<&Directory>,
 ) -> Result<Review, Failure> {
     let path = given.text(&FILE);
-    (reviewer().review)((!path.is_empty()).then(|| Path::new(path)), directory)
+    review::review((!path.is_empty()).then(|| Path::new(path)), directory)
         .map_err(|reason| Failure::Failed(format!("cannot read the settings in {path}: {reason}")))
 }
 
@@ -41,6 +37,6 @@ pub(super) fn for_way_back(given: &ParsedArguments) -> Result<(Vec<String>, Opti
         Some(Review { etched_only, member: Some(member), .. }) => {
             (etched_only, Some(member.quota_bytes.unwrap_or(u64::MAX)))
         }
-        _ => ((reviewer().etched_only_settings)(), None),
+        _ => (review::all_etched_only_settings(), None),
     })
 }

@@ -87,12 +87,12 @@ impl Values {
     }
 
     /// Notes a setting of an older etcd. If it is given twice, the last one counts.
-    pub(crate) fn add_old(&mut self, setting: OldSetting) {
+    pub fn add_old(&mut self, setting: OldSetting) {
         self.old.retain(|earlier| earlier.name != setting.name);
         self.old.push(setting);
     }
 
-    pub(crate) fn take_old(&mut self) -> Vec<OldSetting> {
+    pub fn take_old(&mut self) -> Vec<OldSetting> {
         std::mem::take(&mut self.old)
     }
 
@@ -112,70 +112,70 @@ impl Values {
         changed.map(|(flag, value, _)| (*flag, value))
     }
 
-    pub(crate) fn text(&self, name: &str) -> &str {
+    pub fn text(&self, name: &str) -> &str {
         match self.value(name) {
             Value::Text(text) => text,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn bool(&self, name: &str) -> bool {
+    pub fn bool(&self, name: &str) -> bool {
         match self.value(name) {
             Value::Bool(value) => *value,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn unsigned(&self, name: &str) -> u64 {
+    pub fn unsigned(&self, name: &str) -> u64 {
         match self.value(name) {
             Value::Unsigned(number) => *number,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn signed(&self, name: &str) -> i64 {
+    pub fn signed(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Signed(number) => *number,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn duration(&self, name: &str) -> GoDuration {
+    pub fn duration(&self, name: &str) -> GoDuration {
         match self.value(name) {
             Value::Duration(duration) => *duration,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn urls(&self, name: &str) -> &[Url] {
+    pub fn urls(&self, name: &str) -> &[Url] {
         match self.value(name) {
             Value::Urls(urls) => urls,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn origins(&self, name: &str) -> &Allowed {
+    pub fn origins(&self, name: &str) -> &Allowed {
         match self.value(name) {
             Value::Origins(origins) => origins,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn texts(&self, name: &str) -> &[String] {
+    pub fn texts(&self, name: &str) -> &[String] {
         match self.value(name) {
             Value::Texts(texts) => texts,
             other => wrong_kind(name, other),
         }
     }
 
-    pub(crate) fn gates(&self) -> FeatureGates {
+    pub fn gates(&self) -> FeatureGates {
         match self.value("feature-gates") {
             Value::Gates(gates) => *gates,
             other => wrong_kind("feature-gates", other),
         }
     }
 
-    pub(crate) fn value(&self, name: &str) -> &Value {
+    pub fn value(&self, name: &str) -> &Value {
         &self.entries[position(name)].1
     }
 }
@@ -217,7 +217,7 @@ impl Kind {
 }
 
 /// The value of a flag that nobody set.
-pub(crate) fn default_value(flag: &Flag) -> Value {
+pub fn default_value(flag: &Flag) -> Value {
     match flag.kind {
         Kind::Urls if flag.default.is_empty() => Value::Urls(Vec::new()),
         Kind::TextSet | Kind::TextList if flag.default.is_empty() => Value::Texts(Vec::new()),
@@ -225,11 +225,11 @@ pub(crate) fn default_value(flag: &Flag) -> Value {
     }
 }
 
-pub(crate) fn parse_urls(text: &str) -> Result<Vec<Url>, ValueError> {
+pub fn parse_urls(text: &str) -> Result<Vec<Url>, ValueError> {
     Url::parse_list(text).map_err(|error| ValueError(error.to_string()))
 }
 
-pub(crate) fn parse_origins(text: &str) -> Result<Allowed, ValueError> {
+pub fn parse_origins(text: &str) -> Result<Allowed, ValueError> {
     if text == "*" {
         return Ok(Allowed::Any);
     }
@@ -238,7 +238,7 @@ pub(crate) fn parse_origins(text: &str) -> Result<Allowed, ValueError> {
 }
 
 /// The different items of a comma-separated list, sorted.
-pub(crate) fn parse_set(text: &str) -> Vec<String> {
+pub fn parse_set(text: &str) -> Vec<String> {
     let items: BTreeSet<&str> = text.split(',').collect();
     items.into_iter().map(str::to_owned).collect()
 }

@@ -27,7 +27,7 @@ pub enum Output {
 
 /// A log output is invalid, or cannot be opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OutputError(pub(crate) String);
+pub struct OutputError(pub String);
 
 impl fmt::Display for OutputError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -44,7 +44,7 @@ impl Output {
     ///
     /// # Errors
     /// [`OutputError`] for "default" or the journal beside others, and schemes other than `file`.
-    pub(crate) fn parse_list(names: &[String]) -> Result<Vec<Self>, OutputError> {
+    pub fn parse_list(names: &[String]) -> Result<Vec<Self>, OutputError> {
         if names.len() > 1 && names.iter().any(|name| name == "default") {
             let words = "multi logoutput for \"default\" is not supported yet";
             return Err(OutputError(words.into()));

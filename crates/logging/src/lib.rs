@@ -15,6 +15,8 @@
 //! Events of other crates are written from warn on only. Spans are not used. Unlike etcd, errors
 //! carry no stack trace.
 
+#![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
+
 mod audit;
 mod encode;
 mod journal;

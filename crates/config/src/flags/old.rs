@@ -4,7 +4,7 @@ use super::Flag;
 
 /// What became of an old flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Successor {
+pub enum Successor {
     /// This flag takes its value.
     Flag(&'static Flag),
     /// It switches this feature gate.
@@ -47,7 +47,7 @@ const GRADUATED: [&str; 19] = [
 ];
 
 /// The successor of the old flag or config key `name`. None if there was no such setting.
-pub(crate) fn successor(name: &str) -> Option<Successor> {
+pub fn successor(name: &str) -> Option<Successor> {
     use Successor::{Debug, Gate, LogOutput, NoEffect, V2Api, V2Discovery, V2Proxy};
     let flag = |name| super::find(name).map(Successor::Flag);
     Some(match name {
@@ -77,7 +77,7 @@ pub(crate) fn successor(name: &str) -> Option<Successor> {
 }
 
 /// Whether the old flag `name` stands for true when no value follows.
-pub(crate) fn is_switch(name: &str) -> bool {
+pub fn is_switch(name: &str) -> bool {
     match successor(name) {
         Some(Successor::Flag(flag)) => flag.is_switch(),
         Some(Successor::Gate(_) | Successor::Debug) => true,
@@ -87,17 +87,17 @@ pub(crate) fn is_switch(name: &str) -> bool {
 
 /// An old setting that somebody has given.
 #[derive(Debug, Clone)]
-pub(crate) struct OldSetting {
+pub struct OldSetting {
     /// The flag with its dashes, the variable or the key.
-    pub(crate) name: String,
-    pub(crate) successor: Successor,
+    pub name: String,
+    pub successor: Successor,
     /// The value, in the form of the command line.
-    pub(crate) text: String,
+    pub text: String,
 }
 
 impl OldSetting {
     /// Whether it is on the command line. An etcd that does not know it refuses it there, and ignores it elsewhere.
-    pub(crate) fn is_flag(&self) -> bool {
+    pub fn is_flag(&self) -> bool {
         self.name.starts_with('-')
     }
 }

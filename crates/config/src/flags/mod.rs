@@ -5,7 +5,7 @@
 
 mod clustering;
 mod member;
-pub(crate) mod old;
+pub mod old;
 mod operation;
 mod security;
 
@@ -165,12 +165,12 @@ impl Flag {
     }
 
     /// Whether it stands for true when no value follows.
-    pub(crate) fn is_switch(&self) -> bool {
+    pub fn is_switch(&self) -> bool {
         matches!(self.kind, Kind::Bool | Kind::Ignored)
     }
 
     /// Whether its value must not be shown.
-    pub(crate) fn is_secret(&self) -> bool {
+    pub fn is_secret(&self) -> bool {
         matches!(self.name, "discovery-password" | "discovery-user")
     }
 }

@@ -12,10 +12,10 @@ use etched_server::{
 use tracing::{info, warn};
 
 use super::{Logging, Settings, SettingsError, Urls};
-use crate::logging::{AuditOptions, Format, Level, Output, Rotation};
 use crate::values::{Allowed, ValueOrigin, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::{Url, join};
+use etched_logging::{AuditOptions, Format, Level, Output, Rotation};
 
 const WATCH_PROGRESS_MIN: Duration = Duration::from_millis(100);
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);

@@ -6,13 +6,13 @@ use crate::flags::{self, Flag, Group, Kind};
 use etched_cli::go_values::GoDuration;
 
 /// For a flag that the server does not have.
-pub(crate) fn for_flag(wrong: &str) -> Option<String> {
+pub fn for_flag(wrong: &str) -> Option<String> {
     let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
     nearest(wrong, shown.map(|flag| flag.name)).map(|name| format!("did you mean --{name}?"))
 }
 
 /// For a value that a flag has refused.
-pub(crate) fn for_value(flag: &Flag, value: &str) -> Option<String> {
+pub fn for_value(flag: &Flag, value: &str) -> Option<String> {
     match flag.kind {
         Kind::Urls => {
             let bare = value.split(',').find(|url| !url.is_empty() && !url.contains(":/"))?;
@@ -48,7 +48,7 @@ fn parse_size(text: &str) -> Option<u64> {
 }
 
 /// For a word among the flags.
-pub(crate) fn for_positional(word: &str) -> Option<String> {
+pub fn for_positional(word: &str) -> Option<String> {
     Some(match word {
         "help" | "version" => format!("use etched --{word}"),
         "true" | "false" => format!("write the value of a switch after =, as in --pre-vote={word}"),

@@ -163,7 +163,7 @@ mod tests {
     use std::os::fd::AsRawFd as _;
 
     use super::*;
-    use crate::logging::{Output, OutputError};
+    use crate::{Output, OutputError};
 
     fn line(text: String) -> Line {
         Line { level: Level::Info, metadata: None, text }

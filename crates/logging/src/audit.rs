@@ -24,7 +24,7 @@ impl AuditOptions {
     ///
     /// # Errors
     /// [`OutputError`] when one cannot be opened.
-    pub(crate) fn open(&self) -> Result<AuditLog, OutputError> {
+    pub fn open(&self) -> Result<AuditLog, OutputError> {
         let open = |output: &Output| {
             // A pipe, a device or a link to one must not be renamed.
             let is_special = matches!(output, Output::File(path)

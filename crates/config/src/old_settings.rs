@@ -30,7 +30,7 @@ const OLD_VALUES: [(&str, &str, &str); 3] = [
 
 /// Whose data the member starts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExistingData {
+pub enum ExistingData {
     None,
     Etcd,
     Etched,
@@ -38,7 +38,7 @@ pub(crate) enum ExistingData {
 
 impl ExistingData {
     /// Looks into the data directory that the values name.
-    pub(crate) fn detect(values: &Values) -> Self {
+    pub fn detect(values: &Values) -> Self {
         let data_dir = match values.text("data-dir") {
             "" => PathBuf::from(format!("{}.etcd", values.text("name"))),
             given => Path::new(given).to_owned(),
@@ -52,13 +52,13 @@ impl ExistingData {
 }
 
 /// Tries whether the machine allows the flag of this name with these values.
-pub(crate) type SettingCheck = fn(&str, &Values) -> Result<(), String>;
+pub type SettingCheck = fn(&str, &Values) -> Result<(), String>;
 
 /// Replaces the old settings among `values` by those of today.
 ///
 /// # Errors
 /// The first refused setting, and the reason.
-pub(crate) fn translate(
+pub fn translate(
     values: &mut Values,
     data: ExistingData,
     trial: SettingCheck,
@@ -134,7 +134,7 @@ fn apply_if_it_starts(
 }
 
 /// Whether an older etcd would serve the v2 API with these values.
-pub(crate) fn enables_v2(mut values: Values) -> bool {
+pub fn enables_v2(mut values: Values) -> bool {
     let is_on =
         |old: &OldSetting| old.successor == Successor::V2Api && parse_bool(&old.text) == Ok(true);
     values.take_old().iter().any(is_on)

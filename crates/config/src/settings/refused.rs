@@ -1,8 +1,8 @@
 //! Why settings were refused, in etcd's words where etcd has any.
 
-use crate::logging::OutputError;
 use etched_cli::go_values::{GoDuration, ValueError, quote};
 use etched_cli::urls::{Url, join};
+use etched_logging::OutputError;
 
 /// A combination of settings that no server starts with.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

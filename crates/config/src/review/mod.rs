@@ -4,6 +4,7 @@
 
 mod compose;
 mod file;
+mod findings;
 mod invocation;
 #[cfg(test)]
 mod tests;
@@ -15,24 +16,29 @@ use std::fmt::{Debug, Write as _};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 
-use etched_cli::settings_review::{Directory, MemberSettings, Review, Reviewer};
 use etched_server::{Config, Gate, MoveStep, check_move};
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::flags::{self, Group};
-use crate::logging::Output;
 use crate::old_settings::{self, ExistingData};
 use crate::settings::{Logging, Settings, logging};
 use crate::values::Values;
-use crate::{arguments, command, environment, feature_gates};
+use crate::{arguments, environment, feature_gates, sources};
+use etched_logging::Output;
+pub use findings::{Directory, MemberSettings, Review};
 use invocation::Invocation;
 
-/// The functions for [`etched_cli::settings_review::REVIEWER`].
-pub const REVIEWER: Reviewer =
-    Reviewer { review, etched_only_settings: || etched_only_settings(None) };
+/// Names all settings that only etched accepts.
+pub fn all_etched_only_settings() -> Vec<String> {
+    etched_only_settings(None)
+}
 
-fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Review, String> {
+/// Reviews the settings in a file, or the defaults.
+///
+/// # Errors
+/// The file cannot be read, or does not show all settings.
+pub fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Review, String> {
     let (sender, warnings) = channel();
     let mut review = tracing::subscriber::with_default(Warnings(sender), || {
         let invocations = path.map_or_else(|| Ok(vec![Invocation::default()]), file::read);
@@ -88,7 +94,7 @@ fn check(
     }
     let has_config_file = !values.text("config-file").is_empty()
         || environment::config_file(&invocation.environment).is_some();
-    let gathered = command::merge_sources(values, &invocation.environment);
+    let gathered = sources::merge_sources(values, &invocation.environment);
     let mut values = gathered.map_err(|error| error.to_string())?;
     review.etched_only = etched_only_settings(Some(&values));
     let serves_v2 = old_settings::enables_v2(values.clone());

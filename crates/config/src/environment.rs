@@ -158,7 +158,7 @@ pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), Envir
 }
 
 /// Warns that a config file takes the place of [`BASE_GATES`].
-pub(crate) fn warn_of_unused_gates(environment: &Environment) {
+pub fn warn_of_unused_gates(environment: &Environment) {
     if environment.get(BASE_GATES).is_some_and(|list| !list.is_empty()) {
         warn!("{BASE_GATES} has no effect with a config file: use its key feature-gates");
     }

@@ -56,7 +56,7 @@ impl Default for Json {
 
 impl Rotation {
     /// The keys that [`Self::parse`] ignores.
-    pub(crate) fn unknown_keys(json: &str) -> impl Iterator<Item = String> {
+    pub fn unknown_keys(json: &str) -> impl Iterator<Item = String> {
         const KEYS: [&str; 5] = ["maxsize", "maxage", "maxbackups", "localtime", "compress"];
         let given: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
         given
@@ -69,7 +69,7 @@ impl Rotation {
     ///
     /// # Errors
     /// A sentence for what is no JSON or has wrong types.
-    pub(crate) fn parse(json: &str) -> Result<Self, String> {
+    pub fn parse(json: &str) -> Result<Self, String> {
         let given: Option<Map<String, Value>> =
             serde_json::from_str(json).map_err(|error| match error.classify() {
                 serde_json::error::Category::Data => invalid(&error),

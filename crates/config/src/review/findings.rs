@@ -1,10 +1,6 @@
-//! Lets `etchedutl migrate` ask what the server makes of a member's settings.
-//!
-//! Only the package of the server can read settings, and that package depends on the crate of the tool. So the program
-//! `etchedutl` installs the server's functions here before it runs a command.
+//! The input and the result of a review of settings.
 
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// What the server makes of a file with settings.
@@ -53,15 +49,3 @@ pub struct Directory {
     /// Whether it is a copy for a rehearsal, so that no other member is asked.
     pub is_copy: bool,
 }
-
-/// The server's functions.
-#[derive(Debug, Clone, Copy)]
-pub struct Reviewer {
-    /// Reviews the settings in a file, or the defaults. Fails if the file does not show all settings.
-    pub review: fn(Option<&Path>, Option<&Directory>) -> Result<Review, String>,
-    /// Names all settings that only etched knows.
-    pub etched_only_settings: fn() -> Vec<String>,
-}
-
-/// Set once by the program.
-pub static REVIEWER: OnceLock<Reviewer> = OnceLock::new();

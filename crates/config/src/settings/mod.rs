@@ -15,9 +15,9 @@ mod validate;
 
 use etched_server::{Config, DnsDiscovery};
 
-use crate::logging::{Format, Level, Output, Rotation};
 use crate::values::Values;
 use etched_cli::urls::Url;
+use etched_logging::{Format, Level, Output, Rotation};
 
 pub use build::logging;
 pub use refused::SettingsError;
@@ -66,7 +66,7 @@ pub struct Logging {
     /// Rotation of the one file among the outputs.
     pub rotation: Option<Rotation>,
     /// The audit log. Default none.
-    pub audit: Option<crate::logging::AuditOptions>,
+    pub audit: Option<etched_logging::AuditOptions>,
 }
 
 impl Settings {
@@ -83,7 +83,7 @@ impl Settings {
     }
 
     /// Sets the text of `initial-cluster`, and all that follows from it.
-    pub(crate) fn set_initial_cluster(&mut self, text: String) {
+    pub fn set_initial_cluster(&mut self, text: String) {
         // As in etcd, members that DNS lists with `https` have certificates for the domain, if the system's CAs sign them.
         let is_for_domain =
             text.contains("https://") && self.config.peer_tls.info.trusted_ca_file.is_none();

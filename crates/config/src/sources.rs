@@ -1,0 +1,52 @@
+//! Combines the three sources of settings: arguments, environment variables and the config file.
+
+use etched_server::Gate;
+use tracing::info;
+
+use crate::config_file::{self, ConfigFileError};
+use crate::environment::{self, Environment, EnvironmentError};
+use crate::values::Values;
+
+/// Why the sources cannot be combined.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    /// The arguments hold the cluster version, but the config file that replaces them does not.
+    #[error(
+        "--feature-gates has no effect with a config file: put HoldClusterVersion=true in its key feature-gates"
+    )]
+    IgnoredHold,
+    /// An environment variable is invalid.
+    #[error("{0}")]
+    Environment(EnvironmentError),
+    /// The config file cannot be read, or is invalid.
+    #[error("{0}")]
+    ConfigFile(ConfigFileError),
+}
+
+/// Adds the environment variables to the arguments. A config file replaces both.
+///
+/// # Errors
+/// See [`SourceError`].
+pub fn merge_sources(mut values: Values, environment: &Environment) -> Result<Values, SourceError> {
+    let path = match values.text("config-file") {
+        "" => environment::config_file(environment),
+        path => Some(path),
+    };
+    if let Some(path) = path {
+        let from_file = config_file::load(path).map_err(SourceError::ConfigFile)?;
+        // Other flags are only ignored, as in etcd. But a cluster version that has risen stays.
+        let holds = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
+        if holds(&values) && !holds(&from_file) {
+            return Err(SourceError::IgnoredHold);
+        }
+        info!(
+            path,
+            "loaded server configuration, other configuration command line flags and \
+             environment variables will be ignored if provided"
+        );
+        environment::warn_of_unused_gates(environment);
+        return Ok(from_file);
+    }
+    environment::apply(environment, &mut values).map_err(SourceError::Environment)?;
+    Ok(values)
+}
