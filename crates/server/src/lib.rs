@@ -66,25 +66,28 @@ pub use etched_tls::{TlsInfo, Version as TlsVersion};
 
 // These serve the two commands. They stay public, but a program that starts a member needs none of them.
 #[doc(hidden)]
-pub use etched_client::srv::dns::{DnsDiscovery, find_members};
-pub use etched_datadir::error::RestoreError;
-pub use etched_datadir::export::{Export, ExportError, Exported, export};
-pub use etched_datadir::import::ImportError;
-pub use etched_datadir::offline::{Offline, free_beside, store_file};
-pub use etched_datadir::progress::Progress;
-pub use etched_datadir::restore::{Restore, restore};
-pub use etched_datadir::takeover::error::{Ids, TakeOverError};
-pub use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
-pub use etched_migrate::copy;
-pub use etched_migrate::plan::{Copied, CopyError, CopyPlan};
-pub use etched_mvcc::KvHash;
-pub use etched_system::has_window;
-pub use etched_tls::{check_cipher_suites, self_signed};
-pub use preflight::{
-    MoveStep, MoveVerdict, check_move, check_older_members, refused_certificates, try_memory_lock,
+pub use {
+    etched_client::srv::dns::{DnsDiscovery, find_members},
+    etched_datadir::error::RestoreError,
+    etched_datadir::export::{Export, ExportError, Exported, export},
+    etched_datadir::import::ImportError,
+    etched_datadir::offline::{Offline, free_beside, store_file},
+    etched_datadir::progress::Progress,
+    etched_datadir::restore::{Restore, restore},
+    etched_datadir::takeover::error::{Ids, TakeOverError},
+    etched_datadir::takeover::{EtcdDirectory, check as check_take_over},
+    etched_migrate::copy,
+    etched_migrate::plan::{Copied, CopyError, CopyPlan},
+    etched_mvcc::KvHash,
+    etched_system::has_window,
+    etched_tls::{check_cipher_suites, self_signed},
+    preflight::{
+        MoveStep, MoveVerdict, check_move, check_older_members, refused_certificates,
+        try_memory_lock,
+    },
+    run::report_damage_on_panic,
+    system::disable_huge_pages,
 };
-pub use run::report_damage_on_panic;
-pub use system::disable_huge_pages;
 
 pub use builder::{AuditLog, Builder};
 pub use embed_cluster::start_cluster;

@@ -36,7 +36,7 @@ pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
 pub use read_pool::{ReadPool, ReadThreads};
 pub use services::concurrency::resume_cleanups;
 pub use services::prefetch::BLOCKING_THREADS;
-use services::{concurrency, health, kv, lease, range_stream, renewals, snapshot, watch};
+use services::{health, kv, lease, range_stream, renewals, snapshot, watch};
 
 /// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
 /// `common_name` is the one of the client's certificate, if clients must have certificates. `waits_since` is set

@@ -20,13 +20,13 @@ use tokio::sync::watch as watch_channel;
 use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
-use super::call::call_guard::CallGuard;
-use super::call::intake::{self, RequestMemory};
-use super::call::slow::{PendingRequest, SlowRequest};
 use super::read_pool::on_read_pool;
 use crate::state::{Api, ClientCounters};
+use call_guard::CallGuard;
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::{CallContext, CallerResolver};
+use intake::RequestMemory;
+use slow::{PendingRequest, SlowRequest};
 
 pub(super) mod call_guard;
 pub(crate) mod intake;
