@@ -17,8 +17,10 @@ var exceptions = []exception{
 		"A member closes its connections when it has received a snapshot (decision 0034)."},
 	{"snapshot-while-running", "failed calls", whereEtcdIsSlow,
 		"The calls that wait at the member end with its connections. Only as many may fail as are slow on etcd."},
-	{"restart-firewall|restart-wrong-certificate|all-start-apart", "old values", whereEtcdHasNone,
-		"A member that has not joined serves serializable reads through JSON, and through gRPC if it finds no quorum. Only as many may be old as fail or wait on etcd."},
+	{"restart-firewall|restart-wrong-certificate", "old values", whereEtcdHasNoneForJSON,
+		"A hidden member serves serializable reads through JSON (decision 0171). Only as many may be old as fail or wait on etcd."},
+	{"all-start-apart", "old values", whereEtcdHasNone,
+		"A member that has not joined and finds no quorum serves serializable reads. Only as many may be old as fail or wait on etcd."},
 	{"hanging-disk", "old values", whereEtcdHasNone,
 		"A serializable read does not wait for a sync. Only as many may be old as fail or wait on etcd."},
 }
@@ -33,6 +35,13 @@ func oneWithoutChoice(k kind, _ cell) int {
 func whereEtcdIsSlow(_ kind, etcd cell) int { return etcd.slow }
 
 func whereEtcdHasNone(_ kind, etcd cell) int { return etcd.badSerializable }
+
+func whereEtcdHasNoneForJSON(k kind, etcd cell) int {
+	if k != kinds[gateway] {
+		return 0
+	}
+	return whereEtcdHasNone(k, etcd)
+}
 
 func excused(r row, k kind, count string, etcd cell) int {
 	for _, e := range exceptions {

@@ -34,8 +34,9 @@ func TestACellMayExceedEtcdsOnlyByItsAllowance(t *testing.T) {
 		"a lost lease":                 {row{}, python, cell{lostLeases: 1}, cell{}, true},
 		"a closed stream":              {row{}, python, cell{closedStreams: 1}, cell{}, true},
 		"a stream at a snapshot":       {snapshot, python, cell{closedStreams: 1}, cell{}, false},
-		"old values in place of none":  {firewall, goOne, cell{old: 15}, cell{failed: 15, badSerializable: 15}, false},
-		"old values in place of fresh": {firewall, goAll, cell{old: 15}, cell{}, true},
+		"old values in place of none":  {firewall, gateway, cell{old: 15}, cell{failed: 15, badSerializable: 15}, false},
+		"gRPC at a hidden member":      {firewall, goOne, cell{old: 15}, cell{failed: 15, badSerializable: 15}, true},
+		"old values in place of fresh": {firewall, gateway, cell{old: 15}, cell{}, true},
 	} {
 		complaints := judge(one.row, outcomes{onEtched: only(one.kind, one.ours), onEtcd: only(one.kind, one.etcd)})
 		require.Equal(t, one.isWorse, len(complaints) > 0, "%s: %v", name, complaints)
