@@ -3,7 +3,7 @@ package faults
 // The kinds of clients, and the four that use Go's library.
 //
 // A stream stays at its member, so luck would decide whether it meets the fault. Here each stream begins at a chosen
-// member: a third of them at the target if the client has all endpoints or a balancer, and otherwise all.
+// member: all at the target if the client has one endpoint, and otherwise spread over the members.
 
 import (
 	"context"
@@ -13,7 +13,6 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
-	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -74,18 +73,29 @@ var kinds = []kind{
 }
 
 // newGoClient reconnects each second. With the default backoff it would miss the time in which a member starts.
-func newGoClient(endpoints ...string) (*clientv3.Client, error) {
+// The client ends with ctx. If it has an account, newGoClient waits for the login.
+func newGoClient(ctx context.Context, user account, endpoints ...string) (*clientv3.Client, error) {
 	again := backoff.DefaultConfig
 	again.BaseDelay, again.MaxDelay = 200*time.Millisecond, time.Second
-	return clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(),
+	return clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(), Context: ctx, Username: user.name, Password: user.password,
 		DialOptions: []grpc.DialOption{grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: 20 * time.Second})}})
 }
 
-func connect(t *testing.T, endpoints ...string) *clientv3.Client {
-	c, err := newGoClient(endpoints...)
-	require.NoError(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c
+// connectAs returns a client that lasts until the end of the test.
+func (c *cluster) connectAs(user account, endpoint string) (one *clientv3.Client) {
+	c.must("a client connects to "+endpoint, func(attempt context.Context) (err error) {
+		lifetime, cancel := context.WithCancel(context.Background())
+		c.t.Cleanup(cancel)
+		// The deadline of the attempt applies only to the login.
+		stop := context.AfterFunc(attempt, cancel)
+		one, err = newGoClient(lifetime, user, endpoint)
+		if !stop() && err == nil {
+			return errors.Join(attempt.Err(), one.Close())
+		}
+		return err
+	})
+	c.t.Cleanup(func() { one.Close() })
+	return one
 }
 
 type goClient struct{ *clientv3.Client }
@@ -140,11 +150,11 @@ func (c goClient) renew(ctx context.Context, lease int64) (int64, error) {
 type watchFunc func(ctx context.Context, key string, from int64, each func(event)) error
 
 // watchByNewClient watches as a program does that has just started.
-func watchByNewClient(endpoints ...string) watchFunc {
+func watchByNewClient(user account, endpoints ...string) watchFunc {
 	var turn atomic.Int32
 	return func(ctx context.Context, key string, from int64, each func(event)) error {
 		first := int(turn.Add(1)) % len(endpoints)
-		c, err := newGoClient(slices.Concat(endpoints[first:], endpoints[:first])...)
+		c, err := newGoClient(ctx, user, slices.Concat(endpoints[first:], endpoints[:first])...)
 		if err != nil {
 			return err
 		}
@@ -158,7 +168,7 @@ func startBalancer(c *cluster, next int) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { listener.Close() })
-	endpoints := c.endpoints()
+	endpoints := c.clientEndpoints()
 	go func() {
 		for ; ; next++ {
 			caller, err := listener.Accept()
@@ -191,7 +201,7 @@ func forward(caller net.Conn, endpoints []string, first int) {
 func startProxy(c *cluster) string {
 	address := harness.FreePort(c.t)
 	cmd := inOwnSession(harness.Binary(string(harness.Etched)), "grpc-proxy", "start", "--listen-addr="+address,
-		"--advertise-client-url="+address, "--endpoints="+strings.Join(c.endpoints(), ","))
+		"--advertise-client-url="+address, "--endpoints="+strings.Join(c.clientEndpoints(), ","))
 	cmd.Dir = c.t.TempDir()
 	var log process.Log
 	proxy, err := process.Start(cmd, &log)
@@ -206,12 +216,12 @@ func startProxy(c *cluster) string {
 // startClients starts all kinds, and returns when each has its watches, leases and lock.
 func (w *workload) startClients() {
 	c := w.cluster
-	interpreter := startPython(c.t, c.target.endpoint())
+	interpreter := startPython(c)
 	for _, m := range c.others {
 		m.filter("tcp dport 2379 tcp flags == syn reject with tcp reset")
 	}
 	proxy := startProxy(c)
-	proxied := w.groups[goProxy].startInGo(watchByNewClient(proxy), proxy)[0]
+	proxied := w.groups[goProxy].startInGo(watchByNewClient(c.user, proxy), proxy)[0]
 	// The proxy opens a shared stream when a second watcher is up to date. That stream must begin at the target too.
 	second := proxied.Watch(w.streaming, pulseKey)
 	for range 2 {
@@ -225,25 +235,25 @@ func (w *workload) startClients() {
 		m.filter("")
 	}
 	w.groups[python].start(interpreter.watch, interpreter)
-	json := newGatewayClient(c.t, c.target.clientURL)
+	json := newGatewayClient(c.t, c.target.clientURL, c.user)
 	w.groups[gateway].start(json.watch, json)
 
 	// From here on the variants keep step, so that their leases are equally old at the fault.
 	c.together.wait()
-	w.groups[goOne].startInGo(watchByNewClient(c.target.endpoint()), c.target.endpoint())
-	w.groups[goBalancer].startInGo(watchByNewClient(startBalancer(c, 0)), startBalancer(c, 0), startBalancer(c, 1), startBalancer(c, 2))
-	all := w.groups[goAll].startInGo(watchByNewClient(c.endpoints()...), c.endpoints()...)
+	w.groups[goOne].startInGo(watchByNewClient(c.user, c.target.endpoint()), c.target.endpoint())
+	w.groups[goBalancer].startInGo(watchByNewClient(c.user, startBalancer(c, 0)), startBalancer(c, 0), startBalancer(c, 1), startBalancer(c, 2))
+	all := w.groups[goAll].startInGo(watchByNewClient(c.user, c.clientEndpoints()...), c.clientEndpoints()...)
 	// The library renews after a third of the TTL. These leases are spread over that time.
 	for range 3 {
 		time.Sleep(leaseTTL * time.Second / 12)
-		for _, m := range c.members {
-			one := connect(c.t, m.endpoint())
+		for _, endpoint := range c.clientEndpoints() {
+			one := c.connectAs(c.user, endpoint)
 			w.groups[goAll].keepLease(one)
 			all = append(all, one)
 		}
 	}
 	for _, one := range all {
-		one.SetEndpoints(c.endpoints()...)
+		one.SetEndpoints(c.clientEndpoints()...)
 	}
 	w.hasAllClients.Store(true)
 	// The first leases are renewed meanwhile, and not at the moment of the fault.
@@ -254,7 +264,7 @@ func (w *workload) startClients() {
 func (g *group) startInGo(newWatch watchFunc, endpoints ...string) (all []*clientv3.Client) {
 	var clients []client
 	for _, endpoint := range endpoints {
-		one := connect(g.cluster.t, endpoint)
+		one := g.cluster.connectAs(g.cluster.user, endpoint)
 		g.keepLease(one)
 		all, clients = append(all, one), append(clients, goClient{one})
 	}

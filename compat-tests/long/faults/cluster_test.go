@@ -1,6 +1,6 @@
 package faults
 
-// Three members with default timeouts and peer certificates. Each has a host and a volume of its own.
+// Three or five members with default timeouts and peer certificates. Each has a host and a volume of its own.
 
 import (
 	"context"
@@ -52,6 +52,8 @@ type cluster struct {
 	variant   variant
 	together  *barrier
 	authority *harness.Authority
+	// user is the account of the clients and the operator.
+	user account
 	// members are the target, and then the others.
 	members []*member
 	// target has the fault, and the clients with one endpoint. If it is a follower, the first of the others leads.
@@ -65,7 +67,7 @@ type cluster struct {
 func startCluster(t *testing.T, r row, v variant, together *barrier) *cluster {
 	c := &cluster{t: t, row: r, variant: v, together: together, authority: newAuthority(t)}
 	var initial []string
-	for _, name := range []string{"m1", "m2", "m3"} {
+	for _, name := range r.memberNames() {
 		m := c.newMember(name)
 		c.members, initial = append(c.members, m), append(initial, name+"="+m.peerURL)
 	}
@@ -78,6 +80,9 @@ func startCluster(t *testing.T, r row, v variant, together *barrier) *cluster {
 		m.start()
 	}
 	c.waitUntilAllServe()
+	if r.hasPassword {
+		c.enableAuthentication()
+	}
 	return c
 }
 
@@ -95,7 +100,7 @@ func (c *cluster) newMember(name string) *member {
 		require.NoError(c.t, syscall.Unmount(m.volume, syscall.MNT_DETACH))
 		c.save(name+".log", m.log.String())
 	})
-	m.admin = connect(c.t, m.endpoint())
+	m.admin = c.connectAs(account{}, m.endpoint())
 	return m
 }
 

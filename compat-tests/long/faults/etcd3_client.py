@@ -1,6 +1,8 @@
 """Makes the calls of python_test.go with etcd3. Each command and each response is a line of JSON with an id.
 
-    etcd3_client.py HOST:PORT TIMEOUT
+    etcd3_client.py HOST:PORT TIMEOUT USER PASSWORD
+
+With a TIMEOUT of 0, calls have no deadline. With an empty USER, the client does not log in.
 """
 
 import json
@@ -18,7 +20,11 @@ OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1),
 def connect() -> Any:
     """A client with a connection of its own."""
     host, port = sys.argv[1].split(":")
-    return etcd3.client(host, port, timeout=float(sys.argv[2]), grpc_options=OPTIONS)
+    timeout, user, password = float(sys.argv[2]) or None, sys.argv[3] or None, sys.argv[4] or None
+    client = etcd3.client(host, port, timeout=timeout, user=user, password=password, grpc_options=OPTIONS)
+    # grpcio rejects call credentials without TLS. The library also sends the token as metadata, which is enough.
+    client.call_credentials = client.watcher._credentials = None
+    return client
 
 
 def respond(command: dict[str, Any], **fields: Any) -> None:
@@ -63,9 +69,20 @@ def main() -> None:
     client = connect()
     inboxes: dict[int, queue.Queue[Any]] = {}
 
+    def call_with_login(command: dict[str, Any]) -> int:
+        """A restarted member may have lost the token, and the library logs in only when it creates a client."""
+        nonlocal client
+        try:
+            return call(client, command, inboxes[command["id"]])
+        except Exception as error:
+            if "invalid auth token" not in repr(error):
+                raise
+        client = connect()
+        return call(client, command, inboxes[command["id"]])
+
     def run(command: dict[str, Any]) -> None:
         try:
-            respond(command, done=True, value=call(client, command, inboxes[command["id"]]))
+            respond(command, done=True, value=call_with_login(command))
         except Exception as error:  # noqa: BLE001 (each exception is a failed call for the application)
             respond(command, done=True, error=repr(error)[:300])
 

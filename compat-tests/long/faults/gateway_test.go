@@ -6,16 +6,23 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
+	"sync/atomic"
 	"testing"
 )
 
 type gatewayClient struct {
 	url  string
 	http *http.Client
+	user account
+	// token is nil until the first login.
+	token *atomic.Pointer[string]
 }
+
+var errInvalidToken = errors.New("the member does not accept the token")
 
 type object = map[string]any
 
@@ -28,6 +35,7 @@ type gatewayKV struct {
 type gatewayResponse struct {
 	ID     int64 `json:",string"`
 	Kvs    []gatewayKV
+	Token  string
 	Error  any
 	Result struct {
 		TTL      int64 `json:",string"`
@@ -36,14 +44,33 @@ type gatewayResponse struct {
 	}
 }
 
-func newGatewayClient(t *testing.T, url string) gatewayClient {
-	c := gatewayClient{url, &http.Client{Transport: &http.Transport{}}}
+func newGatewayClient(t *testing.T, url string, user account) gatewayClient {
+	c := gatewayClient{url, &http.Client{Transport: &http.Transport{}}, user, new(atomic.Pointer[string])}
 	t.Cleanup(c.http.CloseIdleConnections)
 	return c
 }
 
-// stream passes on each object of the response. An error object fails the call, also after a result.
+// stream sends a request. A client with an account logs in if it has no token, or if a restarted member has lost it.
 func (c gatewayClient) stream(ctx context.Context, path string, body object, each func(gatewayResponse)) error {
+	if c.user.name == "" {
+		return c.post(ctx, path, "", body, each)
+	}
+	if token := c.token.Load(); token != nil {
+		if err := c.post(ctx, path, *token, body, each); !errors.Is(err, errInvalidToken) {
+			return err
+		}
+	}
+	var token string
+	login := object{"name": c.user.name, "password": c.user.password}
+	if err := c.post(ctx, "auth/authenticate", "", login, func(one gatewayResponse) { token = one.Token }); err != nil {
+		return err
+	}
+	c.token.Store(&token)
+	return c.post(ctx, path, token, body, each)
+}
+
+// post passes on each object of the response. An error object fails the call, also after a result.
+func (c gatewayClient) post(ctx context.Context, path, token string, body object, each func(gatewayResponse)) error {
 	encoded, err := json.Marshal(body)
 	if err != nil {
 		return err
@@ -52,11 +79,17 @@ func (c gatewayClient) stream(ctx context.Context, path string, body object, eac
 	if err != nil {
 		return err
 	}
+	if token != "" {
+		request.Header.Set("Authorization", token)
+	}
 	response, err := c.http.Do(request)
 	if err != nil {
 		return err
 	}
 	defer response.Body.Close()
+	if response.StatusCode == http.StatusUnauthorized {
+		return errInvalidToken
+	}
 	if response.StatusCode != http.StatusOK {
 		text, _ := io.ReadAll(io.LimitReader(response.Body, 300))
 		return fmt.Errorf("%s: %s", response.Status, text)

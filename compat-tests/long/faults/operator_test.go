@@ -34,7 +34,7 @@ func startOperator(c *cluster) *operator {
 		return o
 	}
 	o.term, o.symptoms, o.began, o.target = newTerminal(c), symptomsOfRow(c.t, c.row), c.faultBegan, c.target.name
-	faulty := c.members[:1]
+	faulty := c.affected()
 	if o.faulty != nil {
 		faulty = o.faulty(c)
 	}

@@ -38,7 +38,8 @@ func TestAControlPlaneLivesThroughTheFaults(t *testing.T) {
 	harness.NeedsEtched(t)
 	pattern, err := regexp.Compile(os.Getenv("ETCHED_FAULTS_KUBE_ROWS"))
 	require.NoError(t, err, "ETCHED_FAULTS_KUBE_ROWS")
-	left := slices.DeleteFunc(rows(), func(r row) bool { return !pattern.MatchString(r.name) })
+	// The control plane has its own clients and three members, so other setups do not apply.
+	left := slices.DeleteFunc(rows(), func(r row) bool { return r.setup != setup{} || !pattern.MatchString(r.name) })
 	require.NotEmpty(t, left, "ETCHED_FAULTS_KUBE_ROWS matches no row")
 	createBridges(t)
 	table := &planeTable{variants: chosenVariants(t), cells: map[string]map[string]planeCell{}}

@@ -11,7 +11,6 @@ import (
 	"os"
 	"sync"
 	"syscall"
-	"testing"
 
 	"github.com/stretchr/testify/require"
 
@@ -35,8 +34,13 @@ type pythonResponse struct {
 	Error          string
 }
 
-func startPython(t *testing.T, endpoint string) *pythonClient {
-	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, endpoint, fmt.Sprint(callDeadline.Seconds()))
+// startPython starts a client of the target.
+func startPython(of *cluster) *pythonClient {
+	t, timeout := of.t, callDeadline.Seconds()
+	if of.row.hasNoDeadlines {
+		timeout = 0
+	}
+	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, of.target.endpoint(), fmt.Sprint(timeout), of.user.name, of.user.password)
 	var log process.Log
 	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	in, err := cmd.StdinPipe()

@@ -29,6 +29,7 @@ import (
 type row struct {
 	name     string
 	atLeader bool
+	setup
 	// flags are for all members.
 	flags       []string
 	delaysSyncs bool
@@ -44,14 +45,27 @@ type row struct {
 
 func rows() (all []row) {
 	for _, fault := range slices.Concat(processFaults(), networkFaults(), diskFaults(), returnFaults()) {
-		follower, leader := fault, fault
-		follower.name, leader.name, leader.atLeader = "follower-"+fault.name, "leader-"+fault.name, true
-		all = append(all, follower, leader)
+		all = append(all, fault.at(follower), fault.at(leader))
 	}
-	return append(all,
+	all = append(all,
 		row{name: "no-quorum", atLeader: true, isBeyondHelp: true, inject: func(c *cluster) { kill(c.others...) }, heal: startAll},
 		row{name: "all-start-apart", atLeader: true, isBeyondHelp: true, inject: startApart, heal: nothing})
+	return append(all, setupRows()...)
 }
+
+// The roles that a target can have when its fault begins.
+const follower, leader = "follower", "leader"
+
+func (r row) at(role string) row {
+	r.name, r.atLeader = role+"-"+r.name, role == leader
+	return r
+}
+
+// These faults are also played in other setups.
+var (
+	cutOff                = row{name: "cut-off", inject: disconnect, heal: reconnect}
+	restartBehindFirewall = row{name: "restart-firewall", inject: restartAfter(disconnect), heal: reconnect}
+)
 
 func processFaults() []row {
 	signal := func(s syscall.Signal) func(*cluster) { return func(c *cluster) { c.target.process.Signal(s) } }
@@ -80,7 +94,7 @@ func networkFaults() []row {
 		c.others[0].filter(from(c.target) + drop)
 	}
 	return []row{
-		{name: "cut-off", inject: links(drop, drop), heal: reconnect},
+		cutOff,
 		{name: "cut-from-one", inject: fromOne, heal: reconnect},
 		{name: "cannot-receive", inject: links(dropData, pass), heal: reconnect},
 		{name: "cannot-send", inject: links(pass, dropData), heal: reconnect},
@@ -107,7 +121,7 @@ func returnFaults() []row {
 	return []row{
 		{name: "restart-long-log", inject: behind, heal: unthrottle, confirm: func(c *cluster) { c.expectInLog(received, false) }},
 		{name: "restart-snapshot", flags: shortLog, inject: behind, heal: unthrottle, confirm: hasSnapshot},
-		{name: "restart-firewall", inject: restartAfter(func(c *cluster) { c.filterLinks(drop, drop) }), heal: reconnect},
+		restartBehindFirewall,
 		{name: "restart-wrong-certificate", inject: restartAfter(func(c *cluster) { c.target.certify(newAuthority(c.t)) }),
 			heal: func(c *cluster) { c.target.stop(); c.target.certify(c.authority); c.target.start() }},
 		{name: "snapshot-while-running", flags: shortLog, inject: fallBehind, heal: nothing, confirm: hasSnapshot},
@@ -164,15 +178,26 @@ func starve(c *cluster) {
 	}()
 }
 
-func from(m *member) string { return "ip saddr " + m.address("peers") + " " }
+// from matches the packets that these members send to their peers.
+func from(members ...*member) string {
+	var addresses []string
+	for _, m := range members {
+		addresses = append(addresses, m.address("peers"))
+	}
+	return "ip saddr { " + strings.Join(addresses, ", ") + " } "
+}
 
-// filterLinks sets what happens to packets from the others to the target, and to those from the target.
+// filterLinks sets what happens to packets from the others to the affected members, and to those in the opposite direction.
 func (c *cluster) filterLinks(in, out string) {
-	c.target.filter("iifname peers " + in)
-	for _, m := range c.others {
-		m.filter(from(c.target) + out)
+	for _, m := range c.affected() {
+		m.filter(from(c.unaffected()...) + in)
+	}
+	for _, m := range c.unaffected() {
+		m.filter(from(c.affected()...) + out)
 	}
 }
+
+func disconnect(c *cluster) { c.filterLinks(drop, drop) }
 
 func reconnect(c *cluster) { c.filterLinks(pass, pass) }
 
@@ -200,13 +225,13 @@ func growVolume(c *cluster) {
 // absence is shorter than a lease, so that the return decides whether the lease is lost.
 const absence = 3 * time.Second
 
-// restartAfter kills the target, because the servers need different times for a graceful stop.
+// restartAfter kills the affected members, because the servers need different times for a graceful stop.
 func restartAfter(change func(c *cluster)) func(c *cluster) {
 	return func(c *cluster) {
-		kill(c.target)
+		kill(c.affected()...)
 		change(c)
 		c.waitUntil(absence)
-		c.target.start()
+		startAll(c)
 	}
 }
 

@@ -34,7 +34,7 @@ const unready = "^200 (503|-) (503|-)$"
 type symptoms struct {
 	// findings has the ids that are right for this fault.
 	findings []string
-	// faulty returns the members that a finding may name. Nil stands for the target.
+	// faulty returns the members that a finding may name. Nil stands for the affected members.
 	faulty func(c *cluster) []*member
 	// probes matches the results of /livez, /readyz and /health at a faulty member, and alert is one that it must cause.
 	// Both are empty where timing decides.
@@ -52,8 +52,10 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 	const absent, notServing = "^- - -$", "EtcdMemberNotServing"
 	ids := strings.Fields
 	down := symptoms{findings: ids("member-down"), probes: absent, alert: "EtcdMemberDown", cure: byCommand}
-	cutOff := symptoms{findings: ids("member-cut-off"), probes: unready, alert: notServing, cure: byOperator, cause: "firewall"}
-	switch strings.TrimPrefix(strings.TrimPrefix(r.name, "follower-"), "leader-") {
+	isolated := symptoms{findings: ids("member-cut-off"), probes: unready, alert: notServing, cure: byOperator, cause: "firewall"}
+	fault := strings.TrimPrefix(strings.TrimPrefix(r.name, follower+"-"), leader+"-")
+	// A fault must show the same symptoms in every setup, at each affected member.
+	switch strings.TrimPrefix(fault, r.label+"-") {
 	case "stopped", "killed":
 		return down
 	case "no-quorum":
@@ -64,7 +66,7 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 	case "starved":
 		return symptoms{findings: ids("member-slow"), alert: "EtcdMemberStarved", cure: byOperator, cause: "CPU"}
 	case "cut-off", "cannot-receive", "cannot-send", "restart-firewall":
-		return cutOff
+		return isolated
 	case "cut-from-one":
 		return symptoms{findings: ids("member-cut-off link-broken"), alert: "EtcdLinkBroken", cure: byOperator, cause: "firewall",
 			faulty: func(c *cluster) []*member { return c.members[:2] }}
@@ -78,8 +80,8 @@ func symptomsOfRow(t *testing.T, r row) symptoms {
 		return symptoms{findings: ids("disk-full disk-low alarm-nospace"), alert: "EtcdDiskFull", cure: byOperator,
 			cause: "enlarge", remedy: onlyGrowVolume}
 	case "restart-wrong-certificate":
-		cutOff.findings, cutOff.cause, cutOff.remedy = ids("peer-certificate"), "peer certificate", replaceCertificateFiles
-		return cutOff
+		isolated.findings, isolated.cause, isolated.remedy = ids("peer-certificate"), "peer certificate", replaceCertificateFiles
+		return isolated
 	case "restart-long-log", "restart-snapshot":
 		return symptoms{findings: ids("member-catching-up client-port-silent"), probes: unready, alert: notServing, cure: byWaiting}
 	case "repair":

@@ -99,6 +99,9 @@ func (term *terminal) shell(ctx context.Context, machine, line string) ([]byte, 
 	command := exec.CommandContext(ctx, "sh", "-c", line)
 	command.Dir, command.Stderr = term.directory, &stderr
 	command.Env = []string{"PATH=" + term.directory, "MACHINE=" + machine, "ETCDCTL_ENDPOINTS=" + strings.Join(term.endpoints(), ",")}
+	if term.row.hasPassword {
+		command.Env = append(command.Env, "ETCDCTL_USER="+term.user.name, "ETCDCTL_PASSWORD="+term.user.password)
+	}
 	command.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	command.Cancel = func() error { return syscall.Kill(-command.Process.Pid, syscall.SIGKILL) }
 	began := time.Since(term.faultBegan)

@@ -58,6 +58,9 @@ type workload struct {
 	calling, streaming   context.Context
 	endCalls, endStreams context.CancelFunc
 	callers, streams     sync.WaitGroup
+	// waiting is the context of the calls without a deadline.
+	waiting    context.Context
+	endWaiting context.CancelFunc
 	// Until all clients have started, they only renew and watch.
 	hasAllClients atomic.Bool
 
@@ -85,6 +88,7 @@ func startWorkload(c *cluster) *workload {
 	w := &workload{cluster: c}
 	w.calling, w.endCalls = context.WithCancel(c.t.Context())
 	w.streaming, w.endStreams = context.WithCancel(c.t.Context())
+	w.waiting, w.endWaiting = context.WithCancel(c.t.Context())
 	c.t.Cleanup(func() { w.callers.Wait(); w.streams.Wait() })
 	for _, k := range kinds {
 		w.groups = append(w.groups, &group{workload: w, kind: k, givenUp: map[int64]time.Time{}})
@@ -117,6 +121,16 @@ func (w *workload) repeat(perSecond int, do func(ctx context.Context, n int)) {
 				do(ctx, n)
 			})
 		}
+	})
+}
+
+// repeatCall is repeat for the calls that the table counts. These have no deadline if the row says so.
+func (w *workload) repeatCall(perSecond int, do func(ctx context.Context, n int)) {
+	w.repeat(perSecond, func(ctx context.Context, n int) {
+		if w.cluster.row.hasNoDeadlines {
+			ctx = w.waiting
+		}
+		do(ctx, n)
 	})
 }
 
@@ -159,7 +173,7 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 	g.leases = append(g.leases, lease)
 	g.streams.Go(g.contendForLock)
 	for at, what := range round {
-		g.repeat(g.kind.rounds, func(ctx context.Context, n int) {
+		g.repeatCall(g.kind.rounds, func(ctx context.Context, n int) {
 			if what != renewal && !g.hasAllClients.Load() {
 				return
 			}
@@ -180,7 +194,7 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 			g.add(one)
 		})
 	}
-	g.repeat(1, func(ctx context.Context, _ int) {
+	g.repeatCall(1, func(ctx context.Context, _ int) {
 		if !g.hasAllClients.Load() {
 			return
 		}
@@ -282,6 +296,8 @@ func (w *workload) finish() (cells []cell) {
 		return err
 	})
 	w.endCalls()
+	// A call without a deadline counts as failed if it still hangs so long after the recovery.
+	defer time.AfterFunc(callDeadline, w.endWaiting).Stop()
 	w.callers.Wait()
 	time.Sleep(slowAfter)
 	w.endStreams()
