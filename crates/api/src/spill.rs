@@ -146,7 +146,8 @@ impl SpilledBytes for Spilled {
 
 impl Drop for Spilled {
     fn drop(&mut self) {
-        let (open, blocks) = (Arc::clone(&self.open), std::mem::take(&mut self.blocks));
+        let open = Arc::clone(&self.open);
+        let blocks = std::mem::take(&mut self.blocks);
         match tokio::runtime::Handle::try_current() {
             // A network thread must not wait for the disk.
             Ok(runtime) => {

@@ -171,7 +171,8 @@ impl Applier {
             return Err(Failure::Refused(error));
         }
         self.authorize(caller, &request)?;
-        let (store, mut leases) = (&mut self.store, LessorLeases(&self.state.lessor));
+        let store = &mut self.store;
+        let mut leases = LessorLeases(&self.state.lessor);
         Ok(match request {
             Request::Put(request) => ApplyResponse::Put(store.put(&request, &mut leases, mode)?),
             Request::DeleteRange(request) => {
@@ -271,7 +272,8 @@ impl Applier {
 
     fn alarm(&mut self, request: &pb::AlarmRequest) -> ApplyResponse {
         use pb::alarm_request::AlarmAction;
-        let (member_id, kind) = (request.member_id, request.alarm);
+        let member_id = request.member_id;
+        let kind = request.alarm;
         let one = pb::AlarmMember { member_id, alarm: kind };
         let mut cluster = self.state.cluster.write();
         let (alarms, rows, notice) = match AlarmAction::try_from(request.action) {
@@ -331,7 +333,8 @@ impl Applier {
     /// # Errors
     /// [`Fatal::Store`]: a watcher wants a previous value that cannot be read.
     pub fn finish_batch(&mut self, applied: Applied) -> Result<BatchChanges, Fatal> {
-        let (events, hub) = (self.store.take_events(), &self.state.hub);
+        let events = self.store.take_events();
+        let hub = &self.state.hub;
         let mut wakes = WakeList::default();
         if !events.is_empty() {
             wakes = hub.notify(&events, &self.state.reader).map_err(|error| Fatal::Store {

@@ -17,7 +17,8 @@ use crate::raft_request::{self, Request};
 /// If apply refuses such a request, the lease stays, and the lessor offers it again later. A grant alone does not count,
 /// because a client that repeats its refused grant would keep the expired lease forever.
 pub fn regranted_leases(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
-    let (mut revoked, mut replaced) = (BTreeSet::new(), BTreeSet::new());
+    let mut revoked = BTreeSet::new();
+    let mut replaced = BTreeSet::new();
     for data in unapplied
         .filter(|data| raft_request::is_lease_revoke(data) || raft_request::is_lease_grant(data))
     {

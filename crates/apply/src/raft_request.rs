@@ -266,7 +266,10 @@ pub fn encode_message(id: u64, field: RequestKind, message: &impl Message) -> By
 /// # Errors
 /// The entry has another form. [`decode_as_etcd`] may decode it.
 pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
-    let (mut old_id, mut request, mut unknown, mut seen) = (0, None, None, false);
+    let mut old_id = 0;
+    let mut request = None;
+    let mut unknown = None;
+    let mut seen = false;
     let mut header = pb::RequestHeader::default();
     while data.has_remaining() {
         let (tag, wire) = decode_key(&mut data)?;
@@ -277,7 +280,8 @@ pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
             // A second request, or the old id with the wrong wire type.
             (tag, WireType::LengthDelimited) if seen || tag == LEGACY_ID => return Err(malformed()),
             (V2_REQUEST, WireType::LengthDelimited) => {
-                (unknown, seen) = (Some(tag), true);
+                unknown = Some(tag);
+                seen = true;
                 // The entry is a request of the old API.
                 if take_body(&mut data)? == V2_METHOD {
                     break;
@@ -492,7 +496,8 @@ mod tests {
             let mut depth = 1;
             while let Some(op) = txn.success.pop() {
                 let Some(pb::request_op::Request::RequestTxn(inner)) = op.request else { break };
-                (txn, depth) = (inner, depth + 1);
+                txn = inner;
+                depth = depth + 1;
             }
             Ok(depth)
         };
@@ -512,7 +517,8 @@ mod tests {
 
     #[test]
     fn of_a_request_that_comes_twice_all_fields_count() {
-        let (one, two) = (put("k", ""), put("", "v"));
+        let one = put("k", "");
+        let two = put("", "v");
         let [one, two] = [one, two].map(|put| encode_message(7, RequestKind::Put, &put));
         assert_eq!(as_etcd(&[&one, &two]).request, Some(Request::Put(put("k", "v"))));
     }

@@ -77,10 +77,12 @@ fn check_batch<'k>(
     keys: impl Iterator<Item = &'k Bytes>,
     check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
 ) -> Result<Option<Bytes>, etched_auth_store::Error> {
-    let (mut count, mut last) = (0, None);
+    let mut count = 0;
+    let mut last = None;
     for key in keys.take(KEYS_PER_LOCK) {
         check(key)?;
-        (count, last) = (count + 1, Some(key));
+        count = count + 1;
+        last = Some(key);
     }
     Ok(last.filter(|_| count == KEYS_PER_LOCK).cloned())
 }
@@ -102,7 +104,8 @@ mod tests {
                 locked.attach(&format!("{lease}/{nth}").into(), lease).expect("a lease");
             }
             drop(locked);
-            let (mut seen, mut calls) = (std::collections::BTreeSet::new(), 0);
+            let mut seen = std::collections::BTreeSet::new();
+            let mut calls = 0;
             let all = each_key(&lessor, lease, &mut |key| {
                 calls += 1;
                 seen.insert(key.to_vec());

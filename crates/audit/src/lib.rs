@@ -97,7 +97,8 @@ impl Audit {
         excluded: Vec<Vec<u8>>,
         output: Box<dyn Write + Send>,
     ) -> io::Result<Self> {
-        let (member, revocations) = (member.to_owned(), Revocations::default());
+        let member = member.to_owned();
+        let revocations = Revocations::default();
         let queue = Queue::start(member.clone(), output)?;
         Ok(Self(Arc::new(Shared { member, excluded, queue, revocations })))
     }

@@ -124,7 +124,8 @@ impl Writer {
             let linger = if self.has_failed { RETRY_INTERVAL } else { LINGER };
             shared.has_work.wait_while_for(&mut state, may_wait, linger);
             std::mem::swap(&mut state.waiting, &mut batch);
-            let (unreported, is_last) = (state.counts.dropped - state.reported, state.is_closed);
+            let unreported = state.counts.dropped - state.reported;
+            let is_last = state.is_closed;
             state.is_writing = true;
             let (counts, is_reported) = MutexGuard::unlocked(&mut state, || {
                 (self.write_lines(&batch), unreported > 0 && self.report(unreported))
@@ -143,7 +144,8 @@ impl Writer {
     }
 
     fn write_lines(&mut self, lines: &str) -> Counts {
-        let (mut rest, mut counts) = (lines.as_bytes(), Counts::default());
+        let mut rest = lines.as_bytes();
+        let mut counts = Counts::default();
         while !rest.is_empty() {
             let least = rest.len().min(WRITE_BYTES) - 1;
             let end = rest[least..].iter().position(|byte| *byte == b'\n');

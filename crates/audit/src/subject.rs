@@ -112,7 +112,8 @@ impl Subject {
         request: &Bytes,
         response: Option<&Bytes>,
     ) -> Option<Self> {
-        let (call, subject) = (Call { method, request, response }, Self::default());
+        let call = Call { method, request, response };
+        let subject = Self::default();
         match method.split_once('/')?.0 {
             "etcdserverpb.KV" | "etcdserverpb.Watch" => subject.describe_kv(&call),
             "etcdserverpb.Lease" => subject.describe_lease(&call),

@@ -62,7 +62,8 @@ fn any_key_is_one_field_of_one_line() {
 fn a_prefix_is_left_out_unless_a_range_leaves_it_or_the_call_is_refused() {
     let log = start(None);
     for end in ["", "/leases/z", "/leases0", "/leases00", "/m", "\0"] {
-        let (key, range_end) = ("/leases/a".into(), end.into());
+        let key = "/leases/a".into();
+        let range_end = end.into();
         let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false }.encode_to_vec();
         log.0.on_call_end(
             &Origin::default(),
@@ -81,7 +82,8 @@ fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
     let log = start(None);
     let keys = (0..=LINE_KEYS_MAX).map(|number| number.to_string().into()).collect();
     let notice = Notice::LeaseRevoked { id: 1, user: String::new(), keys };
-    let (own, other) = (7 << 48, 8 << 48);
+    let own = 7 << 48;
+    let other = 8 << 48;
     log.0.on_expiry_proposed(own + 1);
     for request in [other + 1, own + 1, own + 2] {
         log.0.on_applied(7, request, &notice, 5);
@@ -102,7 +104,8 @@ fn an_output_that_hangs_or_fails_stops_nobody_and_each_lost_line_is_counted() {
     assert!(full > 0);
     works.send(false).expect("the output");
     drop(works);
-    let (mut seen, mut dropped) = (0, 0);
+    let mut seen = 0;
+    let mut dropped = 0;
     while seen + dropped < total as u64 {
         let part = String::from_utf8(written.recv().expect("a write")).expect("text");
         for line in part.lines().filter(|line| !line.is_empty()) {

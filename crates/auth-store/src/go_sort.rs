@@ -107,7 +107,8 @@ impl Sorting<'_> {
     /// Adds both sides of a split as new parts. Only the larger one keeps the flags of the split.
     fn open_both(&mut self, part: Part, middle: usize) {
         let Part { from, to, .. } = part;
-        let (below, above) = (middle - from, to - middle);
+        let below = middle - from;
+        let above = to - middle;
         let was_even = below.min(above) >= (to - from) / 8;
         let afresh = Part { was_even: true, was_in_order: true, ..part };
         let larger = Part { was_even, ..part };
@@ -130,7 +131,9 @@ impl Sorting<'_> {
         is_left: impl Fn(&[u8], &[u8]) -> bool,
     ) -> (usize, bool) {
         self.list.swap(from, pivot);
-        let (mut left, mut right, mut moved) = (from + 1, to, false);
+        let mut left = from + 1;
+        let mut right = to;
+        let mut moved = false;
         loop {
             let goes_left = |at: usize| is_left(&self.list[at].key, &self.list[from].key);
             while left < right && goes_left(left) {
@@ -143,13 +146,16 @@ impl Sorting<'_> {
                 return (left, moved);
             }
             self.list.swap(left, right - 1);
-            (left, right, moved) = (left + 1, right - 1, true);
+            left = left + 1;
+            right = right - 1;
+            moved = true;
         }
     }
 
     fn choose_pivot(&self, from: usize, to: usize) -> (usize, Trend) {
         let length = to - from;
-        let (quarter, mut exchanges) = (length / 4, 0);
+        let quarter = length / 4;
+        let mut exchanges = 0;
         let mut three = [1, 2, 3].map(|quarters| from + quarter * quarters);
         if length >= LONG {
             three = three.map(|at| self.median([at - 1, at, at + 1], &mut exchanges));
@@ -206,7 +212,8 @@ impl Sorting<'_> {
     fn scatter(&mut self, from: usize, to: usize) {
         let length = to - from;
         let mask = (1_u64 << (usize::BITS - length.leading_zeros())) - 1;
-        let (middle, mut random) = (from + length / 4 * 2, length as u64);
+        let middle = from + length / 4 * 2;
+        let mut random = length as u64;
         for at in middle - 1..=middle + 1 {
             random ^= random << 13;
             random ^= random >> 7;

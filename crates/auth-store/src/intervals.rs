@@ -84,7 +84,9 @@ impl IntervalTree {
     }
 
     fn insert(&mut self, span: Span) {
-        let (mut path, mut at, mut side) = (Vec::new(), self.root, LEFT);
+        let mut path = Vec::new();
+        let mut at = self.root;
+        let mut side = LEFT;
         while let Some(node) = self.nodes.get(at) {
             let ends_first = || is_later(node.span.end.as_ref(), span.end.as_ref());
             let first =
@@ -180,7 +182,8 @@ mod tests {
     /// The sum was made by etcd's own tree (`go.etcd.io/etcd/pkg/v3/adt` 3.7.1) of the same numbers.
     #[test]
     fn answers_are_those_of_etcds_tree_for_many_sets_of_permissions() {
-        let (mut state, mut sum) = (1u32, 0u64);
+        let mut state = 1u32;
+        let mut sum = 0u64;
         let mut next = |below: u32| {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             ((state >> 16) % below) as u8

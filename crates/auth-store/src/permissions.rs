@@ -28,7 +28,8 @@ pub(crate) struct Permissions {
 impl Permissions {
     /// Merges all `granted` permissions. A permission of an unknown type allows nothing.
     pub(crate) fn merge<'a>(granted: impl Iterator<Item = &'a authpb::Permission>) -> Self {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for permission in granted {
             let span = permission_span(permission);
             match Type::try_from(permission.perm_type) {

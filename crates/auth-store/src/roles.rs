@@ -146,7 +146,8 @@ impl Store {
 /// Whether the range of a permission can contain keys: it is a single key, it has no end, or its end is after its
 /// start.
 fn is_valid_range(permission: &authpb::Permission) -> bool {
-    let (key, end) = (&permission.key[..], &permission.range_end[..]);
+    let key = &permission.key[..];
+    let end = &permission.range_end[..];
     !key.is_empty() && (end.is_empty() || end == b"\0" || key < end)
 }
 

@@ -242,7 +242,8 @@ impl Asking {
 impl Random {
     /// Keys to ask for. What becomes of a range that ends before it begins no model can say: see `intervals`.
     fn keys(&mut self) -> (Bytes, Bytes) {
-        let (key, end) = (self.key(), self.end());
+        let key = self.key();
+        let end = self.end();
         if end.len() > 1 || end.first().is_some_and(|byte| *byte != 0) {
             return (key.clone(), end.max(key));
         }
@@ -324,7 +325,8 @@ impl Random {
 
 /// One change, made to both; what is refused changes neither.
 fn change(random: &mut Random, store: &mut Store, model: &mut Model) {
-    let (user, role) = (random.0.pick(&USERS), random.0.pick(&ROLES));
+    let user = random.0.pick(&USERS);
+    let role = random.0.pick(&ROLES);
     match random.0.below(12) {
         0 => {
             let request = pb::AuthUserAddRequest { name: user.to_owned(), ..Default::default() };
@@ -396,7 +398,8 @@ fn grant(random: &mut Random, role: &'static str, store: &mut Store, model: &mut
 /// Replays one seed; returns how often each verdict came.
 fn run(seed: u64) -> BTreeMap<String, u32> {
     let mut random = Random(Rng::new(seed));
-    let (mut store, mut model) = (Store::default(), Model::default());
+    let mut store = Store::default();
+    let mut model = Model::default();
     store.init_revision();
     let mut seen = BTreeMap::new();
     for number in 1..4 {
@@ -414,7 +417,8 @@ fn run(seed: u64) -> BTreeMap<String, u32> {
     for _ in 0..CHANGES {
         change(&mut random, &mut store, &mut model);
         for _ in 0..REQUESTS {
-            let (caller, asking) = (random.caller(store.revision()), random.asking());
+            let caller = random.caller(store.revision());
+            let asking = random.asking();
             let got = store.authorize(&caller, asking.asked(), &model.leases);
             let expected = model.authorize(&caller, &asking);
             assert_eq!(got, expected, "seed {seed}: {caller:?} asks for {asking:?}\n{store:#?}");

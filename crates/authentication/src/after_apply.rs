@@ -100,7 +100,8 @@ fn log(request: &AuthRequest, unchanged: bool) {
             tracing::info!("user-name" = request.name, "changed a password of a user");
         }
         AuthRequest::AuthUserGrantRole(request) => {
-            let (name, role) = (&request.user, &request.role);
+            let name = &request.user;
+            let role = &request.role;
             tracing::info!(
                 "user-name" = name,
                 "added-role-name" = role,
@@ -108,7 +109,8 @@ fn log(request: &AuthRequest, unchanged: bool) {
             );
         }
         AuthRequest::AuthUserRevokeRole(request) => {
-            let (name, role) = (&request.name, &request.role);
+            let name = &request.name;
+            let role = &request.role;
             tracing::info!(
                 "user-name" = name,
                 "revoked-role-name" = role,

@@ -117,7 +117,9 @@ impl Jwt {
             return;
         }
         key_files.value.checked_at = now;
-        let (method, options, key) = (self.method, self.options.clone(), Arc::clone(&self.key));
+        let method = self.method;
+        let options = self.options.clone();
+        let key = Arc::clone(&self.key);
         key_files.update(move |files| files.reload(method, &options, &key));
     }
 }
@@ -165,7 +167,8 @@ fn stamps(options: &JwtOptions) -> [Option<FileStamp>; 2] {
 
 fn read_key(method: &'static Method, options: &JwtOptions) -> Result<Key, String> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(read_file).transpose();
-    let (private, public) = (read(&options.private_key)?, read(&options.public_key)?);
+    let private = read(&options.private_key)?;
+    let public = read(&options.public_key)?;
     Key::new(method, private.as_deref(), public.as_deref())
 }
 
@@ -261,7 +264,8 @@ mod tests {
     fn a_token_is_good_between_its_moments_and_says_all_that_it_has_to() {
         let jwt = jwt("HS256", Some("ec.pem"), None);
         let read = |claims: Value| jwt.caller(&jwt.token(&claims).unwrap());
-        let (past, future) = (unix_seconds() - 5, unix_seconds() + 60);
+        let past = unix_seconds() - 5;
+        let future = unix_seconds() + 60;
         let root = Some(Caller { username: "root".to_owned(), revision: 3 });
         assert_eq!(read(json!({"username": "root", "revision": 3, "exp": future})), root);
         assert_eq!(read(json!({"username": "root", "revision": 3.0})), root, "no end is allowed");

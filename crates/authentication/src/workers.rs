@@ -61,7 +61,8 @@ impl WorkerPool {
                 started_jobs: AtomicUsize::new(0),
             }
         };
-        let (primary, helpers) = (group(threads, false), group(helpers, true));
+        let primary = group(threads, false);
+        let helpers = group(helpers, true);
         Self { primary, helpers, waiting: AtomicUsize::new(0) }
     }
 
@@ -145,8 +146,9 @@ impl ThreadGroup {
     fn start_threads(&self) -> Result<(), Error> {
         let mut started = self.started.lock();
         while *started < self.threads - self.permits.available_permits() {
-            let (receiver, is_low_priority, number) =
-                (Arc::clone(&self.queue), self.is_low_priority, *started);
+            let receiver = Arc::clone(&self.queue);
+            let is_low_priority = self.is_low_priority;
+            let number = *started;
             let kind = if is_low_priority { "-idle" } else { "" };
             let thread = std::thread::Builder::new().name(format!("{}{kind}-{number}", self.name));
             let work = move || {

@@ -59,7 +59,8 @@ impl Backup {
             let foreign = objects || directories.iter().any(|directory| directory != "lost+found");
             return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
         }
-        let (mut timelines, mut orphans) = (Vec::new(), Vec::new());
+        let mut timelines = Vec::new();
+        let mut orphans = Vec::new();
         for &name in &names {
             let timeline = Timeline::list(&repository, name).await?;
             for &note in &timeline.notes {

@@ -113,7 +113,8 @@ impl ChangeReader {
         revisions: std::ops::RangeInclusive<i64>,
         keys: KeyRange,
     ) -> Self {
-        let (next, last) = (Revision::start_of(*revisions.start()), *revisions.end());
+        let next = Revision::start_of(*revisions.start());
+        let last = *revisions.end();
         Self { repository, timeline, pieces: pieces.into(), next, last, keys }
     }
 
@@ -168,7 +169,8 @@ pub(crate) async fn read(
 /// # Errors
 /// The reason why the events do not fit the name of the piece.
 pub(crate) fn assign_revisions(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>, String> {
-    let (mut changes, mut next) = (Vec::new(), piece.start);
+    let mut changes = Vec::new();
+    let mut next = piece.start;
     for batch in batches {
         for event in batch.events {
             let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);

@@ -59,7 +59,8 @@ pub async fn health(backup: &Backup, depth: CheckDepth) -> Result<Health, Error>
         check_state(backup.repository(), &timeline, health.revision).await?;
     }
     if let Some(time) = auth_changed_at(backup.repository(), &timeline, health.base).await? {
-        (health.until, health.has_stale_auth) = (health.until.min(time), true);
+        health.until = health.until.min(time);
+        health.has_stale_auth = true;
     }
     Ok(health)
 }

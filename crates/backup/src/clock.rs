@@ -23,7 +23,8 @@ impl ClockStepDetector {
 
     /// How far the time of the system was set forward since the last call, if it was set.
     pub(crate) fn detect_step(&mut self) -> Option<Millis> {
-        let (before, next) = (Instant::now(), Self::new());
+        let before = Instant::now();
+        let next = Self::new();
         // The process may have been paused between the two readings.
         if before.elapsed().as_millis() > 100 {
             return None;

@@ -25,7 +25,8 @@ where
     O: Iterator<Item = Result<KeyValue, E>>,
     N: Iterator<Item = Result<KeyValue, E>>,
 {
-    let (mut old, mut new) = (old.peekable(), new.peekable());
+    let mut old = old.peekable();
+    let mut new = new.peekable();
     let mut has_failed = false;
     std::iter::from_fn(move || {
         while !has_failed {
@@ -68,7 +69,8 @@ mod tests {
 
     fn state(keys: &[(&str, &str, i64)]) -> Vec<Result<KeyValue, &'static str>> {
         let kv = |&(key, value, lease): &(&str, &str, i64)| {
-            let (key, value) = (key.to_owned().into(), value.to_owned().into());
+            let key = key.to_owned().into();
+            let value = value.to_owned().into();
             Ok(KeyValue { key, value, lease, ..KeyValue::default() })
         };
         keys.iter().map(kv).collect()

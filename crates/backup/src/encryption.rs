@@ -43,7 +43,8 @@ impl Encryption {
     /// The reason why a line is no key, or that there is none.
     #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
     pub fn for_recipients(text: &str) -> Result<Self, String> {
-        let (mut classic, mut post_quantum) = (Vec::<Recipient>::new(), Vec::<Recipient>::new());
+        let mut classic = Vec::<Recipient>::new();
+        let mut post_quantum = Vec::<Recipient>::new();
         for line in lines(text) {
             match (line.parse::<x25519::Recipient>(), line.parse::<pq::Recipient>()) {
                 (Ok(key), _) => classic.push(Arc::new(key)),

@@ -56,14 +56,16 @@ impl KeyHashes {
         let at = list.partition_point(|(other, _)| *other < id);
         if list.get(at).is_some_and(|(other, _)| *other == id) {
             let old = u128::from_be_bytes(list.remove(at).1);
-            (self.sum, self.keys) = (self.sum.wrapping_sub(old), self.keys - 1);
+            self.sum = self.sum.wrapping_sub(old);
+            self.keys = self.keys - 1;
         }
         if let Some(hash) = hash {
             if list.len() == list.capacity() {
                 list.reserve_exact(4 + list.len() / 8);
             }
             list.insert(at, (id, hash.to_be_bytes()));
-            (self.sum, self.keys) = (self.sum.wrapping_add(hash), self.keys + 1);
+            self.sum = self.sum.wrapping_add(hash);
+            self.keys = self.keys + 1;
         }
     }
 

@@ -46,11 +46,13 @@ impl Gap {
 pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Error> {
     let repository = backup.repository();
     // The lowest revision that the timeline has had, and the first base whose writer stores notes.
-    let (mut oldest, mut noted) = (i64::MAX, i64::MAX);
+    let mut oldest = i64::MAX;
+    let mut noted = i64::MAX;
     for base in &timeline.bases {
         match repository.read::<BaseContent>(&base_name(timeline.name, *base)).await {
             Ok(content) if content.oldest > 0 => {
-                (oldest, noted) = (oldest.min(content.oldest), noted.min(base.revision));
+                oldest = oldest.min(content.oldest);
+                noted = noted.min(base.revision);
             }
             Err(error) if !error.is_damage() => return Err(error),
             _ => {}
@@ -96,7 +98,8 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
 
 /// The ranges within these revisions that the pieces lack. The pieces are in ascending order.
 fn holes(pieces: &[Piece], first: i64, last: i64) -> Vec<(i64, i64)> {
-    let (mut holes, mut end) = (Vec::new(), Revision::start_of(first));
+    let mut holes = Vec::new();
+    let mut end = Revision::start_of(first);
     for piece in pieces.iter().filter(|piece| piece.start < piece.end) {
         if piece.start > end {
             holes.push((end.main, last.min(piece.start.main - i64::from(piece.start.sub == 0))));
@@ -159,7 +162,8 @@ pub async fn uncertain_auth_ranges(
         Err(error) if error.is_damage() => Ok(None),
         read => read.map(|auth| auth.map(|auth| (time, auth))),
     };
-    let (mut bases, mut states) = (Vec::new(), Vec::new());
+    let mut bases = Vec::new();
+    let mut states = Vec::new();
     for base in &timeline.bases {
         let read = repository.read::<BaseContent>(&base_name(timeline.name, *base)).await;
         bases.extend(known(base.time, read.map(|content| content.auth))?);

@@ -54,7 +54,8 @@ pub(crate) fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
     let mut found = Vec::new();
     for entry in if_present(directory, fs::read_dir(directory))?.into_iter().flatten() {
         let Some(entry) = if_present(directory, entry)? else { break };
-        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = entry.path();
         let is_temporary = name.split_once('#').is_some_and(|(_, end)| end.parse::<u64>().is_ok());
         if !is_temporary && let Some(metadata) = if_present(&path, fs::metadata(&path))? {
             found.push((name, metadata));

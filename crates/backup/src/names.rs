@@ -152,8 +152,10 @@ impl FromStr for Piece {
     fn from_str(name: &str) -> Result<Self, ()> {
         parse_canonical(name, || {
             let [start, end, since, until] = parts(name)?;
-            let (start, end) = (revision(start)?, revision(end)?);
-            let (since, until) = (since.parse().ok()?, until.parse().ok()?);
+            let start = revision(start)?;
+            let end = revision(end)?;
+            let since = since.parse().ok()?;
+            let until = until.parse().ok()?;
             (start <= end && since <= until).then_some(Self {
                 start,
                 end,
@@ -202,7 +204,8 @@ mod tests {
 
     #[test]
     fn a_name_is_read_as_it_was_written_and_other_names_are_refused() {
-        let (start, end) = (Revision { main: 7, sub: 2 }, Revision::start_of(1 << 61));
+        let start = Revision { main: 7, sub: 2 };
+        let end = Revision::start_of(1 << 61);
         let piece = Piece {
             start,
             end,

@@ -93,7 +93,9 @@ pub(crate) async fn prune_at(
     is_dry_run: bool,
     now: Millis,
 ) -> Result<Pruned, Error> {
-    let (repository, mut pruned, mut damage) = (backup.repository(), Pruned::default(), None);
+    let repository = backup.repository();
+    let mut pruned = Pruned::default();
+    let mut damage = None;
     let horizon = keep.horizon(now);
     for (at, timeline) in backup.timelines.iter().enumerate() {
         let timeline = &mut timeline.clone();
@@ -288,7 +290,8 @@ fn old_base_notes(
 fn chain_ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
     let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
     let end = |(at, (span, base)): (usize, (Span, &Base))| {
-        let (next, end) = (timeline.bases.get(at + 1), Revision::start_of(span.last + 1));
+        let next = timeline.bases.get(at + 1);
+        let end = Revision::start_of(span.last + 1);
         // The pieces after a hole count too, because the hole may be only in the listing.
         let after_hole = timeline.pieces.iter().filter(|piece| {
             piece.start > end && next.is_none_or(|next| piece.end.main <= next.revision)
@@ -387,7 +390,8 @@ mod tests {
     #[test]
     fn a_base_at_the_last_revision_before_a_gap_stays() {
         let base = |revision, time| Base { revision, floor: revision, time, id: revision as u32 };
-        let (start, end) = (Revision::start_of(3), Revision::start_of(4));
+        let start = Revision::start_of(3);
+        let end = Revision::start_of(4);
         let mut timeline = Timeline {
             name: TimelineName { cluster: 1, serial: 1 },
             bases: vec![base(2, DAY + 1), base(3, DAY + 3), base(7, DAY + 5)],

@@ -228,7 +228,8 @@ impl Contents {
         leases: &mut Leases,
         importer: &mut Import<'_, '_>,
     ) -> Result<(), Error> {
-        let (floor, remaining) = (self.compaction.unwrap_or_default(), self.remaining()?);
+        let floor = self.compaction.unwrap_or_default();
+        let remaining = self.remaining()?;
         self.view.for_each_stored(&mut |at, value| {
             if at.main <= floor && remaining.binary_search(&at).is_err() {
                 return Ok(());

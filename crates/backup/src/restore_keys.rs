@@ -93,7 +93,8 @@ pub async fn restore_keys(
     let mut next = Some(view.keys().range_start());
     while let Some(first) = next {
         let page = batch.session.page(view.keys(), first, restored.revision).await?;
-        (next, restored.revision) = (page.next, page.revision);
+        next = page.next;
+        restored.revision = page.revision;
         restored.has_keys |= !page.rows.is_empty();
         let current = page.rows.into_iter().map(Ok);
         let wanted = std::iter::from_fn(|| {
@@ -162,7 +163,8 @@ impl Batch<'_> {
         }
         let mut count = self.changes.len();
         while !self.changes.is_empty() {
-            let (made, some) = (self.made, &self.changes[..count.min(self.changes.len())]);
+            let made = self.made;
+            let some = &self.changes[..count.min(self.changes.len())];
             match self
                 .session
                 .apply_differences(some)

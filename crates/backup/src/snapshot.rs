@@ -121,7 +121,8 @@ impl BaseWriter {
         let others = self.repository.objects(&format!("{}/bases", self.timeline)).await?;
         let floors = parse_names::<Base>(&others).into_iter().map(|other| other.floor);
         self.content.oldest = floors.fold(base.floor, i64::min).max(1);
-        (self.content.bytes, self.content.auth) = (self.parts.length(), Some(held.auth));
+        self.content.bytes = self.parts.length();
+        self.content.auth = Some(held.auth);
         self.base = Some(base);
         self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
@@ -186,7 +187,8 @@ pub(crate) async fn fetch_snapshot(
 ) -> Result<Parts, Error> {
     let name = base_name(timeline, base);
     let content: BaseContent = repository.read(&name).await?;
-    let (mut parts, mut hash) = (Parts::default(), TrailingHash::new());
+    let mut parts = Parts::default();
+    let mut hash = TrailingHash::new();
     for name in part_names(timeline, base, &content) {
         let part = repository.get(&name).await?;
         out.write_all(&part)?;

@@ -41,7 +41,9 @@ impl SnapshotInfo {
             };
             Ok::<_, etched_bolt::Error>(get(false)?.is_some() || get(true)?.is_some())
         };
-        let (mut revision, mut highest, mut next) = (floor, wanted, wanted);
+        let mut revision = floor;
+        let mut highest = wanted;
+        let mut next = wanted;
         while revision < highest {
             if has(next)? {
                 revision = next

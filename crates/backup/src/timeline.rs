@@ -274,7 +274,8 @@ impl Timeline {
 
     /// The fewest pieces that have all changes from `start` on, up to the first gap.
     pub(crate) fn chain(&self, start: Revision) -> Vec<Piece> {
-        let (mut chain, mut end) = (Vec::new(), start);
+        let mut chain = Vec::new();
+        let mut end = start;
         let mut longest: Option<Piece> = None;
         for piece in &self.pieces {
             if piece.start > end {

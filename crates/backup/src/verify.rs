@@ -92,7 +92,8 @@ pub async fn verify(
     revision: Option<i64>,
     access: Option<&ClientConfig>,
 ) -> Result<Verified, VerifyError> {
-    let (mut backup, mut attempts) = (backup.clone(), 1..ATTEMPTS_MAX);
+    let mut backup = backup.clone();
+    let mut attempts = 1..ATTEMPTS_MAX;
     loop {
         let error = match verify_listed(&backup, revision, access).await {
             Err(error) if attempts.next().is_some() => error,
@@ -175,13 +176,15 @@ pub async fn verify_base(
     timeline: &Timeline,
     base: Base,
 ) -> Result<Option<i64>, VerifyError> {
-    let (mut timeline, mut attempts) = (timeline.clone(), 1..ATTEMPTS_MAX);
+    let mut timeline = timeline.clone();
+    let mut attempts = 1..ATTEMPTS_MAX;
     loop {
         let error = match restore_base(backup, &timeline, base).await {
             Err(error) if error.may_be_pruned() && attempts.next().is_some() => error,
             result => return result.map(Some),
         };
-        let (repository, name) = (backup.repository(), timeline.name);
+        let repository = backup.repository();
+        let name = timeline.name;
         if !repository.exists(&base_name(name, base)).await? {
             // `prune` removes the note before the base.
             let is_lost = repository.exists(&Note::Base(base).path(name)).await?;
@@ -236,7 +239,8 @@ async fn restored_hash(
     floor: Option<i64>,
 ) -> Result<(KvHash, Restored), VerifyError> {
     let directory = tempfile::tempdir().map_err(Error::from)?;
-    let (plan, progress) = (scratch_plan(directory.path()), Arc::default());
+    let plan = scratch_plan(directory.path());
+    let progress = Arc::default();
     let floor = floor.map(|floor| floor.max(1));
     let history = floor.map_or(HistoryRetention::Uncompacted, HistoryRetention::From);
     let restored =

@@ -126,7 +126,8 @@ impl View {
         keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
-        let (mut damages, mut damaged_after) = (Vec::new(), 0);
+        let mut damages = Vec::new();
+        let mut damaged_after = 0;
         for base in bases {
             // An older base needs all pieces that a later one needs.
             if base.revision <= damaged_after {
@@ -183,7 +184,8 @@ impl View {
             );
             return Err(Error::damaged(&base_name(timeline.name, named), reason));
         }
-        let (database, changes) = (Database::open(snapshot)?, tempfile::tempfile_in(scratch)?);
+        let database = Database::open(snapshot)?;
+        let changes = tempfile::tempfile_in(scratch)?;
         let (leases, damages) = Default::default();
         Ok(Self {
             database,

@@ -173,7 +173,10 @@ impl Writer {
 
     /// Continues with the time of a clock that was set. The collected changes must have been stored.
     pub(crate) fn set_clock(&mut self, now: Millis) {
-        (self.since, self.until, self.stored_time, self.awaited) = (now, now, now, None);
+        self.since = now;
+        self.until = now;
+        self.stored_time = now;
+        self.awaited = None;
     }
 
     pub(crate) fn floor(&self) -> i64 {
@@ -195,7 +198,8 @@ impl Writer {
 
     /// The note that names the stored revisions, if there are any.
     pub(crate) fn note(&self) -> Option<Note> {
-        let (first, last) = (self.first, self.start.main - 1);
+        let first = self.first;
+        let last = self.start.main - 1;
         (first <= last).then_some(Note::Stored { first, last })
     }
 
@@ -256,7 +260,8 @@ impl Writer {
         self.stored += stored.bytes;
         piece.checksum = stored.checksum;
         self.stored_time = self.collected_time.take().unwrap_or(self.stored_time);
-        (self.start, self.since) = (end, until);
+        self.start = end;
+        self.since = until;
         (self.content, self.leases, self.bytes) = Default::default();
         Ok(Some(piece))
     }

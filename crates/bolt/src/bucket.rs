@@ -179,7 +179,8 @@ impl<'d, S: Source> Entries<'d, S> {
             step.visited += 1;
             if step.node.is_leaf() {
                 let node = &self.path.last().expect("it was there").node;
-                let (key, value) = (node.key(at), node.value(at));
+                let key = node.key(at);
+                let value = node.value(at);
                 return Ok(Some(Entry { key, value, is_bucket: node.is_bucket(at) }));
             }
             let next = step.visited < step.node.count();

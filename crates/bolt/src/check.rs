@@ -114,7 +114,8 @@ impl<S: Source> Checker<'_, S> {
             for at in (0..take).step_by(8) {
                 self.used.mark(u64_at(&chunk, at), 1)?;
             }
-            (left, offset) = (left - take, offset + take as u64);
+            left = left - take;
+            offset = offset + take as u64;
         }
         Ok(())
     }
@@ -140,7 +141,8 @@ impl PageBitmap {
                     format!("is not among the {} there are", self.count),
                 ));
             }
-            let (word, bit) = ((page / 64) as usize, 1 << (page % 64));
+            let word = (page / 64) as usize;
+            let bit = 1 << (page % 64);
             if self.bits[word] & bit != 0 {
                 return Err(Error::damaged(page, "is used twice"));
             }

@@ -82,7 +82,8 @@ impl Revision {
         if !matches!(rest, b"" | b"t") {
             return None;
         }
-        let (main, sub) = (i64::from_be_bytes(*main), i64::from_be_bytes(*sub));
+        let main = i64::from_be_bytes(*main);
+        let sub = i64::from_be_bytes(*sub);
         Some(Self { main, sub, tombstone: !rest.is_empty() })
     }
 

@@ -76,7 +76,8 @@ impl Node {
 
     /// The last element whose key is not above `key`, or else the first.
     pub(crate) fn last_at_or_below(&self, key: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
             if self.key(middle) <= key { low = middle + 1 } else { high = middle }

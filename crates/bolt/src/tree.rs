@@ -39,7 +39,8 @@ impl<W: Write> PageWriter<W> {
     }
 
     fn write(&mut self, node: &Node) -> io::Result<u64> {
-        let (id, pages) = (self.next, node.length().div_ceil(PAGE_SIZE));
+        let id = self.next;
+        let pages = node.length().div_ceil(PAGE_SIZE);
         self.next += pages as u64;
         if self.measuring {
             return Ok(id);

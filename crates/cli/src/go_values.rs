@@ -72,7 +72,8 @@ pub fn io_reason(error: &std::io::Error) -> String {
 /// `address already in use`.
 pub fn with_go_error_texts(text: &str) -> Cow<'_, str> {
     const NUMBER: &str = " (os error ";
-    let (mut done, mut rest) = (String::new(), text);
+    let mut done = String::new();
+    let mut rest = text;
     while let Some((before, suffix)) = rest.split_once(NUMBER) {
         let reason = suffix.split_once(')').and_then(|(number, suffix)| {
             let rusts = std::io::Error::from_raw_os_error(number.parse().ok()?).to_string();
@@ -213,7 +214,8 @@ fn parse_unit<'a>(rest: &'a str, text: &str) -> Result<(i128, &'a str), ValueErr
         return Err(ValueError(words));
     }
     let Some((_, nanos)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        let (unit, text) = (quote(unit), quote(text));
+        let unit = quote(unit);
+        let text = quote(text);
         return Err(ValueError(format!("time: unknown unit {unit} in duration {text}")));
     };
     let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };

@@ -7,7 +7,8 @@ pub struct Page(String);
 impl Page {
     /// The page of a command, with its head and the section NAME.
     pub fn new(command: &str, about: &str) -> Self {
-        let (title, version) = (escaped(&command.to_uppercase()), env!("CARGO_PKG_VERSION"));
+        let title = escaped(&command.to_uppercase());
+        let version = env!("CARGO_PKG_VERSION");
         let head = format!(".TH {title} 1 \"\" \"etched {version}\" \"\"\n");
         Self(head).section("NAME").paragraph(&format!("{command} - {about}"))
     }

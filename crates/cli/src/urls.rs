@@ -229,7 +229,8 @@ fn parse_host(scheme: &str, host: &str) -> Result<String, String> {
 /// An address in brackets, which only IPv6 has.
 fn parse_ip_literal(host: &str) -> Result<String, String> {
     let end = host.rfind(']').ok_or("missing ']' in host")?;
-    let (address, port) = (&host[1..end], &host[end + 1..]);
+    let address = &host[1..end];
+    let port = &host[end + 1..];
     check_port(port)?;
     check_characters(address)?;
     let invalid = |reason: &str| {

@@ -44,7 +44,8 @@ fn compare_with_deadline(
         let resolved = urls.iter().map(|url| resolve(url, deadline)).collect::<Result<_, _>>();
         resolved.map(sorted)
     };
-    let (ours, theirs) = (resolved(ours)?, resolved(theirs)?);
+    let ours = resolved(ours)?;
+    let theirs = resolved(theirs)?;
     match ours.iter().zip(&theirs).find(|(one, other)| normalize(one) != normalize(other)) {
         Some((one, other)) => Err(format!("resolved urls: {one:?} != {other:?}")),
         None => Ok(()),
@@ -136,7 +137,8 @@ mod tests {
         ] {
             assert_eq!(compared(&[one], &[other]), Ok(()), "{one} {other}");
         }
-        let (a, b) = ("http://127.0.0.1:1", "http://127.0.0.2:1");
+        let a = "http://127.0.0.1:1";
+        let b = "http://127.0.0.2:1";
         assert_eq!(compared(&[a, b], &[b, a]), Ok(()));
     }
 

@@ -62,13 +62,16 @@ pub fn read(json: &[u8]) -> Option<V2Store> {
         match (children, &path.split('/').collect::<Vec<_>>()[..]) {
             (Some(children), _) => nodes.extend(children.into_values()),
             (None, ["", "0", "members", hex, part @ ("raftAttributes" | "attributes")]) => {
-                let (id, read) = (id(hex)?, serde_json::from_str::<Member>(&value).ok()?);
+                let id = id(hex)?;
+                let read = serde_json::from_str::<Member>(&value).ok()?;
                 let member = store.cluster.members.entry(id).or_default();
                 member.id = id;
                 if *part == "attributes" {
-                    (member.name, member.client_urls) = (read.name, read.client_urls);
+                    member.name = read.name;
+                    member.client_urls = read.client_urls;
                 } else {
-                    (member.peer_urls, member.is_learner) = (read.peer_urls, read.is_learner);
+                    member.peer_urls = read.peer_urls;
+                    member.is_learner = read.is_learner;
                 }
             }
             (None, ["", "0", "removed_members", hex]) => {

@@ -59,9 +59,11 @@ fn during_a_downgrade_only_a_cluster_of_the_next_version_can_be_joined() {
 
 #[test]
 fn a_member_is_found_by_the_text_of_its_urls_and_then_by_their_addresses() {
-    let (a, b) = (urls("http://a.invalid:1"), urls("http://b.invalid:1"));
+    let a = urls("http://a.invalid:1");
+    let b = urls("http://b.invalid:1");
     assert_eq!(position(&[&a, &b], &b), Some(1), "no name is looked up");
-    let (one, two) = (urls("http://127.0.0.1:1"), urls("http://127.0.0.2:1"));
+    let one = urls("http://127.0.0.1:1");
+    let two = urls("http://127.0.0.2:1");
     // The system resolves this short form of an address without a name server.
     assert_eq!(position(&[&two, &two, &one], &urls("http://127.1:1")), Some(2));
     assert_eq!(position(&[&one], &two), None);

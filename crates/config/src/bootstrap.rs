@@ -14,7 +14,8 @@ use crate::settings::Settings;
 /// [`BootstrapError`]: the domain does not list this member.
 pub fn find_by_dns(settings: &mut Settings) -> Result<(), BootstrapError> {
     let Some(dns) = &settings.dns else { return Ok(()) };
-    let (name, found) = (&dns.name, find_members(dns).map_err(BootstrapError::Dns)?);
+    let name = &dns.name;
+    let found = find_members(dns).map_err(BootstrapError::Dns)?;
     if !found.iter().any(|member| member.split('=').next() == Some(name)) {
         return Err(BootstrapError::NotInRecords(name.clone()));
     }

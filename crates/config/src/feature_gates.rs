@@ -45,7 +45,8 @@ impl FeatureGates {
             let (name, value) = item
                 .split_once('=')
                 .ok_or_else(|| ValueError(format!("missing bool value for {item}")))?;
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let on = parse_bool(value).map_err(|error| invalid_switch(name, value, error))?;
             match name {
                 "AllAlpha" => self.set_stage(false, on),
@@ -58,7 +59,8 @@ impl FeatureGates {
             }
         }
         for (at, on) in single {
-            (self.on[at], self.named[at]) = (on, true);
+            self.on[at] = on;
+            self.named[at] = true;
         }
         Ok(self)
     }

@@ -83,7 +83,8 @@ impl Values {
     /// Sets a flag to a value, which is of the flag's kind.
     pub fn put(&mut self, flag: &Flag, value: Value, source: ValueOrigin) {
         let entry = &mut self.entries[position(flag.name)];
-        (entry.1, entry.2) = (value, source);
+        entry.1 = value;
+        entry.2 = source;
     }
 
     /// Notes a setting of an older etcd. If it is given twice, the last one counts.

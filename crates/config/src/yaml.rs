@@ -363,8 +363,8 @@ mod tests {
 
     #[test]
     fn a_file_is_the_same_in_every_encoding_that_editors_write() {
-        let (plain, expected) =
-            ("name: a\r\ndata-dir:\tb\r\n", map([("name", text("a")), ("data-dir", text("b"))]));
+        let plain = "name: a\r\ndata-dir:\tb\r\n";
+        let expected = map([("name", text("a")), ("data-dir", text("b"))]);
         let marked = format!("\u{feff}{plain}");
         let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();

@@ -213,7 +213,9 @@ fn check_append(message: &Message) -> Result<(), InvalidMessage> {
     if message.log_term() > message.term() {
         return Err(InvalidMessage::Term(message.log_term()));
     }
-    let (mut index, mut term, mut bytes) = (message.index(), message.log_term(), 0);
+    let mut index = message.index();
+    let mut term = message.log_term();
+    let mut bytes = 0;
     for entry in &message.entries {
         let refused = |reason| Err(InvalidMessage::Entry { index: entry.index(), reason });
         if entry.index() != index + 1 {
@@ -223,7 +225,8 @@ fn check_append(message: &Message) -> Result<(), InvalidMessage> {
             return refused("its term does not follow");
         }
         check_entry(entry)?;
-        (index, term) = (entry.index(), entry.term());
+        index = entry.index();
+        term = entry.term();
         bytes += entry.data().len();
     }
     if bytes > MESSAGE_BYTES_MAX { Err(InvalidMessage::TooLong(bytes)) } else { Ok(()) }
@@ -280,7 +283,8 @@ fn check_snapshot(message: &Message, view: &NodeView) -> Result<(), InvalidMessa
     let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let Some(metadata) = metadata else { return Err(InvalidMessage::Snapshot("there is none")) };
     let SnapshotMetadata { conf_state, .. } = metadata;
-    let (index, term) = (metadata.index(), metadata.term());
+    let index = metadata.index();
+    let term = metadata.term();
     if index == 0 || index >= NUMBER_MAX || term == 0 || term > message.term() {
         return Err(InvalidMessage::Snapshot("it has no place in the log"));
     }

@@ -188,7 +188,8 @@ impl Log {
             if held.is_some_and(|held| self.first > held.above && fits(held)) {
                 return;
             }
-            let (prev_term, entry) = (self.prev_term, self.remove_first());
+            let prev_term = self.prev_term;
+            let entry = self.remove_first();
             if self.spill_above.is_some_and(|above| entry.index > above)
                 && !self.spilled.push(prev_term, entry_from_raft(&entry))
             {
@@ -280,7 +281,8 @@ impl raft::Storage for Log {
 fn up_to_size(entries: impl ExactSizeIterator<Item = Entry>, max_size: u64) -> Vec<Entry> {
     /// A follower can lack a million entries, of which few fit.
     const RESERVED_MAX: usize = 1024;
-    let (mut out, mut size) = (Vec::with_capacity(entries.len().min(RESERVED_MAX)), 0);
+    let mut out = Vec::with_capacity(entries.len().min(RESERVED_MAX));
+    let mut size = 0;
     for entry in entries {
         size += bytes(&entry) as u64 + ENTRY_OVERHEAD;
         if size > max_size && !out.is_empty() {
@@ -366,7 +368,8 @@ mod tests {
     #[test]
     fn a_snapshot_is_given_once_if_the_log_continues_it_and_it_was_not_withdrawn() {
         let given = |index, withdraw: fn(&mut Log)| {
-            let (mut log, mut snapshot) = (log(), Snapshot::default());
+            let mut log = log();
+            let mut snapshot = Snapshot::default();
             snapshot.mut_metadata().index = index;
             log.set_snapshot(2, snapshot);
             withdraw(&mut log);

@@ -40,7 +40,8 @@ impl Drain for ToTracing {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, _: &OwnedKVList) -> Result<(), Never> {
-        let (id, message) = (self.id, record.msg());
+        let id = self.id;
+        let message = record.msg();
         match record.level() {
             // raft-rs logs a line for each message, so disabled lines must cost nothing.
             Level::Debug | Level::Trace => tracing::debug!(target: "raft", "{id:x} {message}"),
@@ -109,14 +110,17 @@ fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
     }
     let fields = Fields::from_record(record);
     let own = format!("{id:x}");
-    let (term, kind) = (fields.get("term"), fields.get("msg type"));
+    let term = fields.get("term");
+    let kind = fields.get("msg type");
     let mut lines = match &*text {
         "starting a new election" => vec![format!("is starting a new election at term {term}")],
         "broadcasting vote request" => vote_request_lines(&fields),
         "received votes response" => {
             let is_for = if fields.get("vote") == "true" { "" } else { " rejection" };
-            let (from, kind) = (fields.get("from"), fields.get("type"));
-            let (votes, rejections) = (fields.get("approvals"), fields.get("rejections"));
+            let from = fields.get("from");
+            let kind = fields.get("type");
+            let votes = fields.get("approvals");
+            let rejections = fields.get("rejections");
             vec![
                 format!("received {kind}{is_for} from {from} at term {term}"),
                 format!("has received {votes} {kind} votes and {rejections} vote rejections"),
@@ -156,8 +160,10 @@ fn own_vote_lines(text: &str, own: &str, term: &str) -> Vec<String> {
 fn vote_request_lines(fields: &Fields) -> Vec<String> {
     let asked = fields.get("to");
     let ids = asked.trim_matches(['[', ']']).split(", ").filter(|id| !id.is_empty());
-    let (term, kind) = (fields.get("term"), fields.get("type"));
-    let (log_term, index) = (fields.get("log_term"), fields.get("log_index"));
+    let term = fields.get("term");
+    let kind = fields.get("type");
+    let log_term = fields.get("log_term");
+    let index = fields.get("log_index");
     ids.map(|id| {
         format!("[logterm: {log_term}, index: {index}] sent {kind} request to {id} at term {term}")
     })
@@ -166,7 +172,8 @@ fn vote_request_lines(fields: &Fields) -> Vec<String> {
 
 /// Replaces ids of members by hexadecimal ones, and names of message types by etcd's.
 fn to_etcd_wording(text: &str) -> String {
-    let (mut out, mut rest) = (String::with_capacity(text.len()), text);
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some(at) = rest.find(|character: char| character.is_ascii_digit()) {
         let (before, from) = rest.split_at(at);
         let end = from.find(|character: char| !character.is_ascii_digit()).unwrap_or(from.len());
@@ -231,7 +238,8 @@ mod tests {
     fn members_stand_in_hexadecimal_and_votes_say_for_whom() {
         let said = Arc::default();
         let log = Logger::root_typed(Collect(Arc::clone(&said)), slog::o!());
-        let (other, ids) = (0x1733_d441_949a_edd3_u64, [0x1733_d441_949a_edd3_u64, 7]);
+        let other = 0x1733_d441_949a_edd3_u64;
+        let ids = [0x1733_d441_949a_edd3_u64, 7];
         slog::info!(log, "starting a new election"; "term" => 2);
         slog::info!(log, "became pre-candidate at term {term}", term = 2;);
         slog::info!(

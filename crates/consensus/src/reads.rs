@@ -41,7 +41,8 @@ pub(crate) struct ReadContexts {
 
 impl ReadContexts {
     pub(crate) fn new(member: u64, boot: u64) -> Self {
-        let (peer_contexts, postponed) = (HashMap::new(), Vec::new());
+        let peer_contexts = HashMap::new();
+        let postponed = Vec::new();
         Self { member, boot, counter: 0, peer_contexts, postponed, term: 0 }
     }
 

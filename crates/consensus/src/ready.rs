@@ -151,7 +151,8 @@ impl Node {
                 Some(SoftState { leader: soft.leader_id, role: role(soft.raft_state) });
         }
         if let Some(state) = ready.hs() {
-            let (before, now) = (self.hard_state, hard_state_from_raft(state));
+            let before = self.hard_state;
+            let now = hard_state_from_raft(state);
             assert!(now.term >= before.term, "the term went back: {before:?}, {now:?}");
             assert!(now.commit >= before.commit, "the commit index went back: {before:?}, {now:?}");
             assert!(
@@ -199,7 +200,8 @@ impl Node {
         replaces: bool,
     ) -> Append {
         self.appends += 1;
-        let (number, hard_state) = (self.appends, self.hard_state);
+        let number = self.appends;
+        let hard_state = self.hard_state;
         self.commits.append_returned(hard_state.commit);
         self.unsynced.push_back(UnsyncedAppend {
             number,
@@ -216,7 +218,8 @@ impl Node {
     }
 
     fn take_committed(&mut self, output: &mut Output, entries: &[eraftpb::Entry]) {
-        let (last, log) = (entries.last().map_or(0, |last| last.index), &self.raw.raft.raft_log);
+        let last = entries.last().map_or(0, |last| last.index);
+        let log = &self.raw.raft.raft_log;
         assert!(last <= log.committed, "entry {last} would be applied before it is committed");
         assert!(last <= log.persisted, "entry {last} would be applied before it is on disk");
         self.commits.add(entries.iter().map(entry_from_raft), &mut output.committed);
@@ -291,7 +294,8 @@ fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
         if message.get_msg_type() != MessageType::MsgAppend {
             continue;
         }
-        let (to, index) = (message.to, message.index);
+        let to = message.to;
+        let index = message.index;
         if !message.entries.is_empty() {
             followed.push((to, index));
         } else if followed.iter().any(|later| later.0 == to && later.1 >= index) {

@@ -303,7 +303,8 @@ fn a_leader_stays_while_all_disks_are_slow() {
 #[test]
 fn a_leader_stays_while_its_appends_wait_behind_a_slow_sync() {
     // Each sync takes three seconds, and covers only the appends from before its beginning.
-    let (mut group, mut syncing) = (Group::led_by(1, &[1, 2, 3]), [None; 3]);
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    let mut syncing = [None; 3];
     for tick in 0..150 {
         for (id, syncing) in (1..).zip(&mut syncing).filter(|_| tick == 0 || tick % 30 == 1) {
             let member = group.at(id);
@@ -385,7 +386,8 @@ fn a_late_append_does_not_lower_the_answer_that_waits_for_the_disk() {
 
 #[test]
 fn a_leader_whose_disk_hangs_asks_an_active_voter_each_time() {
-    let (voters, learners) = ([1, 2, 3], [4]);
+    let voters = [1, 2, 3];
+    let learners = [4];
     let members = [1, 2, 3, 4].map(|id| (id, Member::new(id, &voters, &learners)));
     let mut group = Group { members: members.into(), ..Group::default() };
     group.at(1).node.campaign().unwrap();
@@ -411,7 +413,9 @@ fn a_leader_whose_disk_hangs_asks_an_active_voter_each_time() {
 
 /// A message to member 1.
 fn to_1(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
-    let (to, from, term) = (Some(1), Some(from), Some(term));
+    let to = Some(1);
+    let from = Some(from);
+    let term = Some(term);
     raftpb::Message { r#type: Some(kind.into()), to, from, term, ..raftpb::Message::default() }
 }
 
@@ -462,7 +466,8 @@ fn a_late_pre_vote_makes_no_sole_voter_lead_whose_entries_wait_for_the_disk() {
 #[test]
 fn members_elect_a_leader_although_each_sync_takes_longer_than_the_election_timeout() {
     for sync_ticks in ELECTION_TICKS..3 * ELECTION_TICKS {
-        let (mut group, mut waited) = (Group::new(&[1, 2, 3]), [0; 3]);
+        let mut group = Group::new(&[1, 2, 3]);
+        let mut waited = [0; 3];
         for _ in 0..20 * ELECTION_TICKS {
             for (id, waited) in (1..).zip(&mut waited) {
                 group.tick(id);
@@ -524,7 +529,8 @@ fn a_leader_stays_if_its_followers_are_silent_during_equally_slow_syncs() {
 #[test]
 fn only_slow_syncs_keep_a_leader_that_is_cut_off_and_only_for_two_more_timeouts() {
     for (sync_ticks, expected) in [(2, 0), (3, 2 * ELECTION_TICKS), (40, 2 * ELECTION_TICKS)] {
-        let (mut group, mut overdue) = (Group::led_by(1, &[1, 2, 3]), 0);
+        let mut group = Group::led_by(1, &[1, 2, 3]);
+        let mut overdue = 0;
         group.at(1).disk_works = false;
         group.cut.extend([2, 3]);
         for tick in 1..=2 * ELECTION_TICKS + expected {

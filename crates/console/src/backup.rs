@@ -99,7 +99,8 @@ impl Backup {
     ) -> Result<Self, BackupError> {
         let (backup, timeline) = list(&location, &encryption, cluster).await?;
         backup.check_identity(&timeline).await?;
-        let (pasts, changes) = (Cache::new(CACHED_REVISIONS_MAX), Cache::new(CACHED_KEYS_MAX));
+        let pasts = Cache::new(CACHED_REVISIONS_MAX);
+        let changes = Cache::new(CACHED_KEYS_MAX);
         Ok(Self {
             location,
             encryption,
@@ -182,8 +183,9 @@ impl Backup {
         &self,
         read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let (location, cluster, encryption) =
-            (self.location.clone(), self.cluster, self.encryption.clone());
+        let location = self.location.clone();
+        let cluster = self.cluster;
+        let encryption = self.encryption.clone();
         let work = move || {
             block_on(async {
                 let (backup, timeline) = list(&location, &encryption, cluster).await?;
@@ -245,7 +247,8 @@ impl RevisionTable {
             true => Ok(KeyValue { key: self.table.key(row)?.into(), ..KeyValue::default() }),
             false => decoded(&self.table, row),
         };
-        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        let mut kvs = Vec::new();
+        let mut bytes = 0;
         for row in (start..end).take(limit) {
             let kv: KeyValue = kv(row)?;
             bytes += kv.encoded_len();
@@ -254,7 +257,8 @@ impl RevisionTable {
                 break;
             }
         }
-        let (count, more) = ((end - start).cast_signed(), (kvs.len() as u64) < end - start);
+        let count = (end - start).cast_signed();
+        let more = (kvs.len() as u64) < end - start;
         Ok(pb::RangeResponse { kvs, count, more, ..Default::default() })
     }
 }

@@ -121,7 +121,8 @@ fn shorten(lines: &mut [Line]) {
         if (old.mark, new.mark) != ('-', '+') || shorter <= LONG_LINE_BYTES {
             continue;
         }
-        let (a, b) = (old.text.bytes(), new.text.bytes());
+        let a = old.text.bytes();
+        let b = new.text.bytes();
         let start = a.clone().zip(b.clone()).take_while(|(a, b)| a == b).count();
         let end = a.rev().zip(b.rev()).take(shorter - start).take_while(|(a, b)| a == b).count();
         elide(&mut old.text, start, end);
@@ -177,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_difference_far_inside_a_large_value_is_shown() {
-        let (long, short) = ("é".repeat(1 << 18), "é".repeat(CONTEXT_BYTES / 2));
+        let long = "é".repeat(1 << 18);
+        let short = "é".repeat(CONTEXT_BYTES / 2);
         let [old, new] = ["a", "bc"].map(|word| format!("{long}{word}{long}"));
         let expected = [format!("-…{short}a{short}…"), format!("+…{short}bc{short}…")];
         assert_eq!(diff_lines_of_values(old.as_bytes(), new.as_bytes()), expected);

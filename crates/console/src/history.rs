@@ -85,7 +85,9 @@ pub(crate) struct KeyHistoryPage {
 
 impl Entry {
     fn put(kv: &KeyValue, readable_at: i64, time: Option<Millis>) -> Self {
-        let (revision, version, bytes) = (kv.mod_revision, kv.version, kv.value.len());
+        let revision = kv.mod_revision;
+        let version = kv.version;
+        let bytes = kv.value.len();
         Self::Put { revision, readable_at, version, bytes, change: last_change(&kv.value), time }
     }
 }
@@ -112,7 +114,8 @@ async fn read_from_cluster(
     query: &Query,
     mut at: i64,
 ) -> Result<KeyHistoryPage, StoreError> {
-    let (key, mut history) = (&query.key.0, KeyHistoryPage::default());
+    let key = &query.key.0;
+    let mut history = KeyHistoryPage::default();
     let mut oldest = oldest_revision(store, key, at).await?;
     while at >= oldest && at > EMPTY_REVISION {
         if history.entries.len() >= REVISIONS_MAX {
@@ -136,7 +139,8 @@ async fn read_from_cluster(
             return Ok(history);
         } else {
             // The key is missing at the oldest revision. Only the backup knows whether this revision deleted it.
-            (at, oldest) = (oldest, i64::MAX);
+            at = oldest;
+            oldest = i64::MAX;
         }
     }
     if at > EMPTY_REVISION {
@@ -167,13 +171,16 @@ async fn read_from_backup(
         };
         if changes.last < at {
             history.entries.push(Entry::Gap { first: changes.last + 1, last: at });
-            (at, is_missing) = (changes.last, false);
+            at = changes.last;
+            is_missing = false;
         }
         let Some(change) = changes.at(at)? else {
-            (at, is_missing) = (changes.first - 1, true);
+            at = changes.first - 1;
+            is_missing = true;
             continue;
         };
-        let (revision, time) = (change.revision, change.time);
+        let revision = change.revision;
+        let time = change.time;
         if is_missing && change.kv.is_some() {
             history.entries.push(Entry::Deletion { revision: at + 1, time: None });
         }
@@ -181,7 +188,8 @@ async fn read_from_backup(
             Some(kv) => Entry::put(&kv, revision.max(changes.first), time),
             None => Entry::Deletion { revision, time },
         });
-        (at, is_missing) = (revision - 1, false);
+        at = revision - 1;
+        is_missing = false;
     }
     Ok(history)
 }
@@ -203,7 +211,8 @@ async fn last_deletion(
                 present = Some(*at);
                 break;
             }
-            (missing, probed) = (*at, probed + 1);
+            missing = *at;
+            probed = probed + 1;
         }
         let Some(mut present) = present else { continue };
         while missing - present > 1 {
@@ -256,7 +265,8 @@ async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, Sto
 /// Finds the oldest revision that is not compacted by binary search, because no response contains it. If `newest` is
 /// compacted too, returns the revision after it.
 async fn oldest_revision(store: &Store, key: &Bytes, newest: i64) -> Result<i64, StoreError> {
-    let (mut compacted, mut readable) = (0, newest.saturating_add(1));
+    let mut compacted = 0;
+    let mut readable = newest.saturating_add(1);
     while readable - compacted > 1 {
         let middle = i64::midpoint(compacted, readable);
         match store.range_from_cluster(probe(key, middle)).await {

@@ -146,7 +146,8 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
     }
     // All keys of this read are in a directory that is alone. So it is the first read of that directory too.
     let first = level.read(store, prefix_start(&level.prefix.0), READ_KEYS_FIRST).await?;
-    let (mut level, mut opened) = (level.clone(), Vec::new());
+    let mut level = level.clone();
+    let mut opened = Vec::new();
     loop {
         let page = page(store, &level, first.clone()).await?;
         match &page.children[..] {
@@ -165,10 +166,14 @@ async fn page(
     level: &Level,
     mut response: pb::RangeResponse,
 ) -> Result<Page, StoreError> {
-    let (prefix, began) = (&level.prefix.0, Instant::now());
-    let (mut page, mut start, mut reads) = (Page::default(), Bytes::new(), 1);
+    let prefix = &level.prefix.0;
+    let began = Instant::now();
+    let mut page = Page::default();
+    let mut start = Bytes::new();
+    let mut reads = 1;
     loop {
-        let (before, read) = (page.children.len(), response.kvs.len());
+        let before = page.children.len();
+        let read = response.kvs.len();
         for kv in response.kvs.into_iter().map(|kv| kv.key) {
             if kv < start {
                 continue; // a key of the last directory

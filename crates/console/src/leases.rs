@@ -70,7 +70,9 @@ async fn time_to_live(
         client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }).await
     };
     let response = store.read(call).await?;
-    let (id, seconds, granted_seconds) = (format!("{id:016x}"), response.ttl, response.granted_ttl);
+    let id = format!("{id:016x}");
+    let seconds = response.ttl;
+    let granted_seconds = response.granted_ttl;
     Ok((seconds >= 0).then_some((Lease { id, seconds, granted_seconds }, response.keys)))
 }
 
@@ -93,7 +95,8 @@ async fn ids(store: &Store) -> Result<Vec<i64>, StoreError> {
 /// [`StoreError`].
 pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
     require_leader(store).await?;
-    let (ids, began) = (ids(store).await?, Instant::now());
+    let ids = ids(store).await?;
+    let began = Instant::now();
     let mut leases = Leases { count: ids.len(), asked: 0, soonest: Vec::new() };
     for id in ids.into_iter().take(QUERIED_MAX).take_while(|_| began.elapsed() < TIME_BUDGET) {
         leases.soonest.extend(time_to_live(store, id, false).await?.map(|(lease, _)| lease));
@@ -191,8 +194,10 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
         Some(Key(name)) => ([[PYTHON_PREFIX, &name].concat().into(), name].into(), false),
         None => lock_names(store).await?,
     };
-    let (mut locks, began) = (Vec::new(), Instant::now());
-    let (mut denied, reads) = (0, 2 * names.len());
+    let mut locks = Vec::new();
+    let began = Instant::now();
+    let mut denied = 0;
+    let reads = 2 * names.len();
     for name in names {
         if locks.len() >= LOCKS_MAX || began.elapsed() > 2 * TIME_BUDGET {
             is_cut = true;
@@ -214,8 +219,10 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
 
 /// The names of the locks, and whether some leases were not looked at.
 async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
-    let (ids, began) = (ids(store).await?, Instant::now());
-    let (mut names, mut asked) = (BTreeSet::new(), 0);
+    let ids = ids(store).await?;
+    let began = Instant::now();
+    let mut names = BTreeSet::new();
+    let mut asked = 0;
     for id in ids.iter().take(QUERIED_MAX).take_while(|_| began.elapsed() < TIME_BUDGET) {
         let keys = match time_to_live(store, *id, true).await {
             Err(StoreError::Denied | StoreError::TooLarge) => continue,
@@ -255,7 +262,8 @@ async fn queued_lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreEr
     if count > SORTED_MAX {
         return Ok(Some(Lock { name: Key(name), count, queue: Vec::new() }));
     }
-    let (sort_target, sort_order) = (SortTarget::Create.into(), SortOrder::Ascend.into());
+    let sort_target = SortTarget::Create.into();
+    let sort_order = SortOrder::Ascend.into();
     let oldest = pb::RangeRequest { limit: QUEUE_MAX, sort_target, sort_order, ..all };
     let response = store.range_with_limit(oldest, RESPONSE_BYTES_MAX).await?;
     let is_of_client = |kv: &KeyValue| lock_name(&kv.key, kv.lease).is_some();

@@ -131,7 +131,9 @@ async fn serve(
         .map_err(|error| ConsoleError::Begin(io::Error::other(error.to_string())))?;
     let announce = move |secret: &str| announce(&format!("http://{address}/#{secret}"));
     announce(&access.one_time_secret());
-    let (access, store, announce) = (Arc::new(access), Arc::new(store), Arc::new(announce));
+    let access = Arc::new(access);
+    let store = Arc::new(store);
+    let announce = Arc::new(announce);
     let shared = AppState { access, store, may_write: *may_write, announce };
     // Without this, the end of a response can wait 40 ms for an acknowledgement.
     let listener = listener.tap_io(|socket| _ = socket.set_nodelay(true));

@@ -15,12 +15,14 @@ pub fn readable(value: &[u8]) -> String {
 /// The lines in which two values differ, with some lines around them. Each one begins with `+`, `-`, a space, or with `@`
 /// for lines that were left out.
 pub fn differing_lines(old: &[u8], new: &[u8]) -> Vec<String> {
-    let (mut old_view, mut new_view) = (shown(old, None), shown(new, None));
+    let mut old_view = shown(old, None);
+    let mut new_view = shown(new, None);
     if old_view.format != new_view.format {
         let both = [Format::Text, Format::Hex]
             .into_iter()
             .find(|format| old_view.formats.contains(format) && new_view.formats.contains(format));
-        (old_view, new_view) = (shown(old, both), shown(new, both));
+        old_view = shown(old, both);
+        new_view = shown(new, both);
     }
     let lines = difference(&old_view.text, &new_view.text).lines.into_iter();
     let line = |mark, text| match mark {

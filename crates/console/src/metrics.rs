@@ -61,7 +61,8 @@ impl Metrics {
     }
 
     fn add(&mut self, sample: &Sample) {
-        let (name, value) = (&*sample.name, sample.value);
+        let name = &*sample.name;
+        let value = sample.value;
         let label = |name: &str| sample.label(name).to_owned();
         match name {
             "etcd_server_has_leader" => self.has_leader = Some(value > 0.0),

@@ -54,7 +54,8 @@ pub(crate) async fn search(store: &Store, search: &Search) -> Result<SearchRespo
     texts.dedup();
     let finders: Vec<_> = texts.iter().map(Finder::new).collect();
     let mut page = search.scan.page(store, search.in_values).await?;
-    let (mut matches, mut searched) = (Vec::new(), 0);
+    let mut matches = Vec::new();
+    let mut searched = 0;
     for kv in &page.kvs {
         if matches.len() == MATCHES_MAX {
             break;

@@ -77,8 +77,10 @@ pub(crate) struct AppState {
 impl AppState {
     /// What the page says about the console.
     fn about(&self) -> Value {
-        let (endpoints, user) = (self.store.endpoint_names(), self.store.user_name());
-        let (may_write, has_backup) = (self.may_write, self.store.backup.is_some());
+        let endpoints = self.store.endpoint_names();
+        let user = self.store.user_name();
+        let may_write = self.may_write;
+        let has_backup = self.store.backup.is_some();
         json!({
             "endpoints": endpoints,
             "user": user,

@@ -46,7 +46,8 @@ impl Sorter {
 
     pub(crate) fn finish(mut self) -> io::Result<Table> {
         self.write_run()?;
-        let (written, mut table) = (self.written.finish()?, TableWriter::new()?);
+        let written = self.written.finish()?;
+        let mut table = TableWriter::new()?;
         // The next row of each run. The lowest key comes first, and of equal keys the newest row.
         let mut heads = BinaryHeap::new();
         for run in self.runs.into_iter().filter(|run| !run.is_empty()) {
@@ -75,7 +76,8 @@ mod tests {
 
     #[test]
     fn the_table_has_the_last_row_of_each_key_that_is_not_deleted() {
-        let (mut sorter, mut expected) = (Sorter::new().unwrap(), BTreeMap::new());
+        let mut sorter = Sorter::new().unwrap();
+        let mut expected = BTreeMap::new();
         for step in 0..500_u32 {
             let key = (step * step % 47).to_string().into_bytes();
             let row = if step % 3 == 0 { Vec::new() } else { step.to_be_bytes().to_vec() };

@@ -55,7 +55,8 @@ pub(crate) struct Table {
 impl Table {
     /// The number of rows with a lower key. It is also the number of the first row from this key on.
     pub(crate) fn rows_below(&self, key: &[u8]) -> io::Result<u64> {
-        let (mut low, mut high) = (0, self.rows);
+        let mut low = 0;
+        let mut high = self.rows;
         while low < high {
             let middle = low.midpoint(high);
             if *self.key(middle)? < *key { low = middle + 1 } else { high = middle }

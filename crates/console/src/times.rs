@@ -79,7 +79,8 @@ pub(crate) async fn times(
     revisions.retain(|revision| *revision > 0);
     revisions.sort_unstable();
     let find = async move |backup: &etched_backup::Backup, timeline: &etched_backup::Timeline| {
-        let (mut times, newest) = (BTreeMap::new(), revisions.last().copied().unwrap_or(0));
+        let mut times = BTreeMap::new();
+        let newest = revisions.last().copied().unwrap_or(0);
         for &first in &revisions {
             if times.contains_key(&first) {
                 continue;

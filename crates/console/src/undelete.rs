@@ -73,7 +73,8 @@ pub(crate) async fn undelete(
     let page = scan.page(store, true).await?;
     let present = existing_keys(store, &page.kvs, shown).await?;
     let mut done = Undeleted { shown, left: page.left, next: page.next, ..Undeleted::default() };
-    let (mut missing, mut leases) = (Vec::new(), BTreeMap::from([(0, true)]));
+    let mut missing = Vec::new();
+    let mut leases = BTreeMap::from([(0, true)]);
     for kv in page.kvs {
         if present.contains(&kv.key) {
             done.existing += 1;
@@ -100,7 +101,8 @@ async fn existing_keys(
     kvs: &[KeyValue],
     revision: i64,
 ) -> Result<BTreeSet<Bytes>, StoreError> {
-    let (mut found, mut rest) = (BTreeSet::new(), kvs);
+    let mut found = BTreeSet::new();
+    let mut rest = kvs;
     while let (Some(first), Some(last)) = (rest.first(), rest.last()) {
         let request = pb::RangeRequest {
             key: first.key.clone(),

@@ -142,7 +142,8 @@ pub(crate) fn gunzip(value: &[u8]) -> Option<Vec<u8>> {
 /// Shows a value. `format` is used if the value has it.
 pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> View {
     let inner = gunzip(stored);
-    let (mut value, is_gzip) = (inner.as_deref().unwrap_or(stored), inner.is_some());
+    let mut value = inner.as_deref().unwrap_or(stored);
+    let is_gzip = inner.is_some();
     let mut content = Content::detect(value);
     let is_secret = content.is_secret(value, extent.has_secret_key);
     let is_masked = is_secret && extent.masked;
@@ -152,7 +153,8 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
             ("Kubernetes object", vec![Format::Yaml, Format::Json])
         }
         other if is_masked => {
-            (*other, value) = (Content::Text, secret::MASK.as_bytes());
+            *other = Content::Text;
+            value = secret::MASK.as_bytes();
             ("Secret that cannot be decoded", vec![Format::Text])
         }
         Content::Tree { is_text: true, .. } if value.starts_with(RESOURCE) => {

@@ -107,7 +107,8 @@ impl Exchange {
             name.contains(".wal") || name.starts_with("lost-entries") || name == "0.tmp"
         })?;
         move_files(&self.snap, &snap, |name| name.starts_with("db.") || name.contains(".snap"))?;
-        let (store, kept) = (&self.own.store, snap.join("db"));
+        let store = &self.own.store;
+        let kept = snap.join("db");
         if kept.try_exists().map_err(io_error("stat", &kept))? {
             RealDisk.remove(&kept).map_err(io_error("remove", &kept))?;
         }

@@ -299,7 +299,8 @@ fn check_empty(dir: &Path) -> Result<(), ExportError> {
 
 /// Gives the complete directory its final name.
 fn publish(unfinished: &Paths, out_dir: &Path) -> Result<(), ExportError> {
-    let (from, to) = (&unfinished.member, Paths::below(out_dir, None).member);
+    let from = &unfinished.member;
+    let to = Paths::below(out_dir, None).member;
     RealDisk.sync_dir(from).map_err(io_error("sync", from))?;
     RealDisk.rename(from, &to).map_err(io_error("rename", from))?;
     RealDisk.sync_dir(out_dir).map_err(|error| {
@@ -360,7 +361,8 @@ impl SourceDirectory {
         let mut is_lower = self.release.is_below(&self.cluster.version);
         for entry in &mut self.log.entries {
             if let Some(data) = self.release.lower_entry(entry) {
-                (entry.data, is_lower) = (data, true);
+                entry.data = data;
+                is_lower = true;
             } else if V2Request::from_entry(entry).is_some_and(|old| old.is_client_write()) {
                 // This member has no v2 data, and etcd 3.6 would panic.
                 entry.data = request_without_effect();
@@ -442,7 +444,8 @@ impl SourceDirectory {
     fn write_database(&self, path: &Path, progress: &Progress) -> Result<(), ExportError> {
         let file = RealDisk.open(path, OpenMode::CreateNew).map_err(io_error("create", path))?;
         let mut written = Ok(());
-        let (result, file) = (&mut written, &file);
+        let result = &mut written;
+        let file = &file;
         let made = snapshot::database_for(self.release, &self.view, &|| true, |size| {
             progress.set(0, size);
             let mut offset = 0;
@@ -466,7 +469,8 @@ impl SourceDirectory {
     /// Writes a log that begins at the store's index, with all later entries.
     fn write_log(&self, dir: &Path) -> Result<(), ExportError> {
         let Self { found, log, .. } = self;
-        let (index, term) = (found.applied.index, found.applied.term);
+        let index = found.applied.index;
+        let term = found.applied.term;
         let options = etched_wal::Options::default();
         let mut wal = Wal::create(RealDisk, dir, &log.metadata, &options)?;
         // Without a checkpoint, the log has all entries and needs no mark.

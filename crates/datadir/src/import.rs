@@ -293,7 +293,8 @@ impl Import<'_, '_> {
         let record = Record { tombstone: false, bytes: Bytes::new() };
         let pushed = self.push(etched_mvcc::Revision::start_of(main), record);
         pushed.map_err(|_| wrong)?;
-        let (mut buffer, tombstone) = ([0; Revision::BYTES_MAX], false);
+        let mut buffer = [0; Revision::BYTES_MAX];
+        let tombstone = false;
         let compacted = Revision { main, sub: 0, tombstone }.encode(&mut buffer).to_vec();
         self.row(Table::Meta, etcd::meta::SCHEDULED_COMPACT_REV.as_bytes(), compacted.into())
     }

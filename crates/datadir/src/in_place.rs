@@ -61,8 +61,10 @@ pub fn convert(
     if exchange.is_unfinished() {
         return finish_exchange(None);
     }
-    let (own, new) = (Paths::below(data_dir, None), data_dir.join(Restore::UNFINISHED));
-    let (leaving, kept) = (data_dir.join(LEAVING), data_dir.join(KEPT));
+    let own = Paths::below(data_dir, None);
+    let new = data_dir.join(Restore::UNFINISHED);
+    let leaving = data_dir.join(LEAVING);
+    let kept = data_dir.join(KEPT);
     etched_storage::undo_interrupted_replacement(&own.store)
         .map_err(io_error("open", &own.store))?;
     let is_etched = exists(&own.store)?

@@ -105,8 +105,9 @@ impl LoadedStore {
         let unswept = compact.scheduled.filter(|floor| Some(*floor) != compact.finished);
         let (store, attachments) = open(compact)?;
         let cluster = Cluster::restore(rows)?;
-        let (auth, names, roles) =
-            (rows(Table::Auth)?, rows(Table::AuthUsers)?, rows(Table::AuthRoles)?);
+        let auth = rows(Table::Auth)?;
+        let names = rows(Table::AuthUsers)?;
+        let roles = rows(Table::AuthRoles)?;
         let users = etched_auth_store::Store::restore(auth, names, roles)?;
         let version = check_version(&cluster)?;
         let lessor = Lessor::restore(leases, rows(Table::Lease)?)?;
@@ -127,7 +128,8 @@ impl LoadedStore {
             // The lease may not exist any more. Then the key belongs to none.
             let _ = self.lessor.attach(&attachment.key, attachment.lease);
         }
-        let (first_rows, users) = (self.users.init_revision(), Users::new(self.users));
+        let first_rows = self.users.init_revision();
+        let users = Users::new(self.users);
         let state = ReplicatedState::offline(self.store.reader(), self.lessor, users, self.cluster);
         // A lower number than that of the old server would leave out learners.
         let options = applier::Options { persists_checkpoints: false, max_learners: usize::MAX };

@@ -43,7 +43,8 @@ impl Offline {
         // Read-only, because it may be a copy that must not change, next to a file named like an unfinished one.
         let (storage, found) = self.open(file, Storage::open_read_only)?;
         progress.set(0, 2 * found.counts.records);
-        let (storage, progress) = (Arc::new(storage), Arc::clone(progress));
+        let storage = Arc::new(storage);
+        let progress = Arc::clone(progress);
         let compact = compact_state(&storage)?;
         let (store, _) = Store::open(Arc::new(StorageWithProgress { storage, progress }), compact)?;
         Ok(store.reader().hash_kv(revision)?.0)

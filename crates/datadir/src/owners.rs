@@ -52,7 +52,8 @@ impl Ownership {
         let old = if now.is_dir() { &self.directory } else { &self.file };
         let _ = file
             .set_permissions(std::fs::Permissions::from_mode(now.mode() | (old.mode() & 0o2070)));
-        let (user, group) = (self.owner.uid(), self.owner.gid());
+        let user = self.owner.uid();
+        let group = self.owner.gid();
         if now.uid() == 0 && user != 0 {
             fchown(file, Some(user), Some(group))?;
         } else {

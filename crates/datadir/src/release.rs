@@ -103,8 +103,8 @@ impl<S: Sink> Sink for VersionLoweringSink<'_, S> {
         if release == Release::OWN || !matches!(self.bucket, etcd::CLUSTER | etcd::META) {
             return self.sink.pair(key, value);
         }
-        let (own, is_newer) =
-            (release.0.to_string(), release.is_below(&String::from_utf8_lossy(value)));
+        let own = release.0.to_string();
+        let is_newer = release.is_below(&String::from_utf8_lossy(value));
         match &*String::from_utf8_lossy(key) {
             // Before 3.6 there are no downgrades, and no version of the schema.
             "downgrade" | etcd::meta::STORAGE_VERSION if !has_storage_version(&own) => Ok(()),

@@ -239,7 +239,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
     /// Creates the directory for the unfinished restore, and removes that of a restore that was killed.
     pub fn begin(&self, plan: &Restore, unfinished: &Paths) -> Result<(), RestoreError> {
         let Self { disk, open_store, .. } = self;
-        let (member, dir) = (plan.paths().member, &unfinished.member);
+        let member = plan.paths().member;
+        let dir = &unfinished.member;
         disk.create_dir(&plan.data_dir).map_err(io("mkdir", &plan.data_dir))?;
         if dir_exists(disk, &member).map_err(io("open", &member))? {
             return Err(io("mkdir", &member)(io::ErrorKind::AlreadyExists.into()));
@@ -269,10 +270,12 @@ impl<D: Disk> RestoreDisk<'_, D> {
         self.disk.create_dir(snap).map_err(io("mkdir", snap))?;
         let opened = (self.open_store)(&unfinished.store, import::options());
         let (storage, _) = opened.map_err(ImportError::from)?;
-        let (storage, size) = (Arc::new(storage), contents.size());
+        let storage = Arc::new(storage);
+        let size = contents.size();
         let mut read = |bytes: u64| progress(bytes.min(size), size);
         let members = initial_members(plan);
-        let (mut indexing, mut term) = (Some(IndexLoader::default()), 0);
+        let mut indexing = Some(IndexLoader::default());
+        let mut term = 0;
         import::fill(Some(&storage), Members::Replaced, &mut indexing, &mut read, |importer| {
             // The check at the end needs this memory anyway.
             importer.limits.index_bytes = usize::MAX;
@@ -283,7 +286,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
             }
             importer.commit.rows.extend(members.values().map(Member::row));
             let (applied, conf_state) = initial_raft_state(&members);
-            (importer.commit.applied, importer.commit.conf_state) = (applied, Some(conf_state));
+            importer.commit.applied = applied;
+            importer.commit.conf_state = Some(conf_state);
             importer.commit(Durability::Checkpoint)
         })?;
         let opened = LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing)
@@ -305,7 +309,9 @@ impl<D: Disk> RestoreDisk<'_, D> {
         old_term: u64,
         last: impl FnOnce() -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
-        let (disk, from, to) = (&self.disk, &unfinished.member, plan.paths().member);
+        let disk = &self.disk;
+        let from = &unfinished.member;
+        let to = plan.paths().member;
         let log_dir = &unfinished.wal;
         // If the directory exists, it may be a volume. After an error, only the log in it may be removed.
         let has_log_dir = dir_exists(disk, log_dir).map_err(io("open", log_dir))?;
@@ -344,7 +350,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
 pub fn initial_members(plan: &Restore) -> BTreeMap<u64, Member> {
     let members = plan.members.iter().map(|(name, peer_urls)| {
         let id = id::member_id(peer_urls, &plan.token);
-        let (name, peer_urls) = (name.clone(), peer_urls.clone());
+        let name = name.clone();
+        let peer_urls = peer_urls.clone();
         (id, Member { id, name, peer_urls, ..Member::default() })
     });
     members.collect()
@@ -364,7 +371,8 @@ fn write_log<D: Disk>(
     old_term: u64,
 ) -> Result<(), RestoreError> {
     let entries = members.values().zip(1..).map(|(member, index)| {
-        let (kind, node_id) = (ConfChangeKind::AddNode, member.id);
+        let kind = ConfChangeKind::AddNode;
+        let node_id = member.id;
         let change = ConfChange { id: 0, kind, node_id, context: member.json() };
         Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode() }
     });

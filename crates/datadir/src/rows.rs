@@ -105,7 +105,8 @@ pub fn read(
             let bytes = head[at..][..4].try_into().expect("four bytes");
             u32::from_le_bytes(bytes) as usize
         };
-        let (key, value) = (length(0), length(4));
+        let key = length(0);
+        let value = length(4);
         if key > KEY_BYTES_MAX || value > VALUE_BYTES_MAX {
             return Err(invalid_data("a row has a length that none has"));
         }

@@ -69,7 +69,9 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
     }
     let mark =
         &SnapshotMark { index: at.index, term: at.term, conf_state: view.conf_state().cloned() };
-    let (index, term, conf_state) = (Some(mark.index), Some(mark.term), mark.conf_state.clone());
+    let index = Some(mark.index);
+    let term = Some(mark.term);
+    let conf_state = mark.conf_state.clone();
     let metadata = Some(raftpb::SnapshotMetadata { conf_state, index, term });
     let data = raftpb::Snapshot { data: Some(v2store::encode(cluster)), metadata }.encode_to_vec();
     let whole = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };

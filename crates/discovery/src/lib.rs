@@ -142,7 +142,8 @@ impl Members {
     /// Adds new members. Logs and ignores invalid ones.
     fn add(&mut self, pairs: Vec<KeyValue>) {
         for KeyValue { key, value, create_revision } in pairs {
-            let (key, contents) = (key.trim().to_owned(), value.trim().to_owned());
+            let key = key.trim().to_owned();
+            let contents = value.trim().to_owned();
             if self.0.iter().any(|found| found.key == key) {
                 continue;
             }
@@ -290,7 +291,8 @@ mod tests {
 
         fn put(&mut self, key: &str, value: &str) {
             let create_revision = self.pairs.len() as i64 + 1;
-            let (key, value) = (key.to_owned(), value.to_owned());
+            let key = key.to_owned();
+            let value = value.to_owned();
             match self.pairs.iter_mut().find(|pair| pair.key == key) {
                 Some(pair) => pair.value = value,
                 None => self.pairs.push(KeyValue { key, value, create_revision }),
@@ -380,7 +382,8 @@ mod tests {
     #[test]
     fn a_service_that_fails_is_asked_again_ever_more_rarely() {
         run(async {
-            let (shelf, began) = (Shelf::with("1"), Instant::now());
+            let shelf = Shelf::with("1");
+            let began = Instant::now();
             shelf.borrow_mut().failures = 3;
             assert!(joined(&shelf, 1).await.is_ok());
             assert_eq!(began.elapsed(), Duration::from_secs(2 + 4 + 8));

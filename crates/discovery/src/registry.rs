@@ -30,7 +30,8 @@ impl Registry {
     /// # Errors
     /// [`StartError::Tls`].
     pub fn new(config: &Discovery) -> Result<Self, StartError> {
-        let (dial, request_timeout) = (config.dial_timeout, config.request_timeout);
+        let dial = config.dial_timeout;
+        let request_timeout = config.request_timeout;
         let access = ClientConfig {
             endpoints: config.endpoints.clone(),
             tls: TlsInfo {
@@ -120,7 +121,8 @@ impl DiscoveryService for Registry {
     }
 
     async fn put(&mut self, key: &str, value: &str) -> Result<(), ServiceError> {
-        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let key = key.to_owned().into();
+        let value = value.to_owned().into();
         let request = pb::PutRequest { key, value, ..Default::default() };
         self.call_with_failover(async |channel| channel.kv().put(request.clone()).await)
             .await

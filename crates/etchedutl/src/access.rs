@@ -93,7 +93,8 @@ pub(crate) fn client_config(given: &ParsedArguments) -> Result<ClientConfig, Fai
 pub(crate) fn explicit_client_config(
     given: &ParsedArguments,
 ) -> Result<Option<ClientConfig>, Failure> {
-    let (endpoints, domain) = (value(given, &ENDPOINTS), value(given, &DOMAIN));
+    let endpoints = value(given, &ENDPOINTS);
+    let domain = value(given, &DOMAIN);
     if !given.text(&ENDPOINTS).is_empty() && !given.text(&DOMAIN).is_empty() {
         return Err(flag_error(DOMAIN.name, "it cannot be used together with --endpoints"));
     }
@@ -138,8 +139,8 @@ pub(crate) fn client_config_for(
             "it is empty; for no TLS, write http:// before each endpoint",
         ));
     }
-    let (skip_verify, defaults) =
-        (switch(given, &SKIP_VERIFY)?.unwrap_or(false), Timeouts::default());
+    let skip_verify = switch(given, &SKIP_VERIFY)?.unwrap_or(false);
+    let defaults = Timeouts::default();
     Ok(ClientConfig {
         endpoints: endpoints.into_iter().map(str::to_owned).collect(),
         tls: tls(given, skip_verify)?,
@@ -213,7 +214,8 @@ fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
 
 /// Name and password, as etcdctl takes them.
 fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
-    let (user, password) = (value(given, &USER), value(given, &PASSWORD));
+    let user = value(given, &USER);
+    let password = value(given, &PASSWORD);
     let has_flag = !given.text(&PASSWORD).is_empty();
     let (name, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(None),

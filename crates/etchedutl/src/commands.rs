@@ -196,8 +196,9 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
 
 /// The command that the first words name, the names of the commands above it, and the other arguments.
 fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>), Failure> {
-    let (mut command, mut path, mut rest): (&Command, _, _) =
-        (&ROOT, String::new(), arguments.to_vec());
+    let mut command: &Command = &ROOT;
+    let mut path: _ = String::new();
+    let mut rest: _ = arguments.to_vec();
     while !command.subcommands.is_empty() {
         let Some(index) = first_positional(&rest) else { break };
         let Some(next) = find_subcommand(command, &rest[index]) else {
@@ -248,7 +249,8 @@ fn help(words: &[String]) -> Result<String, Failure> {
 }
 
 fn version() -> String {
-    let (etcd, etched) = (etched_server::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+    let etcd = etched_server::ETCD_VERSION;
+    let etched = env!("CARGO_PKG_VERSION");
     format!("{TOOL} version: {etcd}\nAPI version: 3.7\netched version: {etched}\n")
 }
 

@@ -22,7 +22,8 @@ pub(crate) fn with_progress_bar<T>(work: impl FnOnce(&Arc<Progress>) -> T) -> T 
     }
     let (end, ended) = channel::<()>();
     std::thread::scope(|scope| {
-        let (began, seen) = (Instant::now(), &progress);
+        let began = Instant::now();
+        let seen = &progress;
         scope.spawn(move || {
             loop {
                 draw(&bar(seen.now(), began.elapsed()));
@@ -51,7 +52,8 @@ fn bar((done, total): (u64, u64), elapsed: Duration) -> String {
     }
     let part =
         |of: u64| (u128::from(done.min(total)) * u128::from(of) / u128::from(total)) as usize;
-    let (full, percent) = ("#".repeat(part(WIDTH)), part(100));
+    let full = "#".repeat(part(WIDTH));
+    let percent = part(100);
     format!("\r[{full:-<width$}] {percent:3} %, {seconds} s", width = WIDTH as usize)
 }
 

@@ -58,7 +58,8 @@ fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)
 
 /// Flags that an earlier command has too share one row, which links to that command.
 fn flag_table(flags: &[Flag], command: &str, described: &mut Vec<(String, String)>) -> String {
-    let (mut rows, mut repeated) = (String::new(), BTreeMap::<String, Vec<String>>::new());
+    let mut rows = String::new();
+    let mut repeated = BTreeMap::<String, Vec<String>>::new();
     for flag in flags {
         let name = format!("`--{}`", flag.name);
         let default =

@@ -49,7 +49,8 @@ pub(crate) const GLOBAL: [Flag; 2] = [TIMEOUT, WRITE_OUT];
 /// The flags of several lists, of which there must be `N` in all.
 pub(crate) const fn concat_flags<const N: usize>(lists: &[&[Flag]]) -> [Flag; N] {
     let mut all = [HELP_FLAG; N];
-    let (mut rest, mut at) = (all.as_mut_slice(), 0);
+    let mut rest = all.as_mut_slice();
+    let mut at = 0;
     while at < lists.len() {
         let part;
         (part, rest) = rest.split_at_mut(lists[at].len());

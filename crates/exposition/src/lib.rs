@@ -47,7 +47,8 @@ impl<'t> Family<'t> {
     }
 
     fn line(&mut self, suffix: &str, labels: &str, value: impl Display) {
-        let (head, name) = (std::mem::take(&mut self.head), &self.name);
+        let head = std::mem::take(&mut self.head);
+        let name = &self.name;
         let (open, close) = if labels.is_empty() { ("", "") } else { ("{", "}") };
         // Writing to a string cannot fail.
         let _ = writeln!(self.text, "{head}{name}{suffix}{open}{labels}{close} {value}");
@@ -81,7 +82,8 @@ mod tests {
             2,
         );
         let lines: Vec<_> = text.lines().skip(2).collect();
-        let (low, all) = ("t_bucket{to=\"a\",le=\"0.5\"} 1", "t_bucket{to=\"a\",le=\"+Inf\"} 2");
+        let low = "t_bucket{to=\"a\",le=\"0.5\"} 1";
+        let all = "t_bucket{to=\"a\",le=\"+Inf\"} 2";
         assert_eq!(lines, [low, all, "t_sum{to=\"a\"} 3", "t_count{to=\"a\"} 2"]);
     }
 }

@@ -37,7 +37,8 @@ pub(crate) fn serve(listener: &TcpListener, registry: &Registry) {
 fn serve_connection(mut connection: TcpStream, registry: &Registry) -> io::Result<()> {
     connection.set_read_timeout(Some(IDLE_TIMEOUT))?;
     connection.set_write_timeout(Some(IDLE_TIMEOUT))?;
-    let (mut bytes, mut piece) = (Vec::new(), [0; 4096]);
+    let mut bytes = Vec::new();
+    let mut piece = [0; 4096];
     let request = loop {
         if let Some(request) = parse(&bytes)? {
             break request;

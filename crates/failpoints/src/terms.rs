@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn a_term_with_a_count_is_used_up_and_the_next_one_follows() {
-        let (off, panic) = (Some(Action::Off), Some(Action::Panic));
+        let off = Some(Action::Off);
+        let panic = Some(Action::Panic);
         assert_eq!(actions("2*off->1*panic(\"why\")", 4), [off, off, panic, None]);
     }
 

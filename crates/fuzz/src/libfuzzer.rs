@@ -16,7 +16,8 @@ pub(crate) fn prepare(
     bytes_max: usize,
     time: Duration,
 ) -> io::Result<Vec<String>> {
-    let (corpus, dictionary) = (directory.join("corpus"), directory.join("words"));
+    let corpus = directory.join("corpus");
+    let dictionary = directory.join("words");
     std::fs::create_dir_all(&corpus)?;
     for (number, input) in inputs.iter().enumerate() {
         std::fs::write(corpus.join(format!("seed-{number}")), input)?;

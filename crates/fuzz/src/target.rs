@@ -110,8 +110,10 @@ impl Target {
             return libfuzzer::run(arguments.expect("a folder for libFuzzer"), &mut check);
         }
         let kept = pool.len();
-        let (mut known, mut inputs) = (HashSet::new(), pool.len());
-        let (began, time) = (Instant::now(), time());
+        let mut known = HashSet::new();
+        let mut inputs = pool.len();
+        let began = Instant::now();
+        let time = time();
         while time.map_or(inputs < kept + self.inputs, |time| began.elapsed() < time) {
             let mut input = rng.one_of(&pool).clone();
             mutate(&mut input, &pool, &self.words, self.bytes_max, &mut rng);

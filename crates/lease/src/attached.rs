@@ -84,7 +84,8 @@ impl AttachedKeys {
         }
         chain.first = number;
         chain.len += 1;
-        let (slots, hasher) = (&self.slots, &self.hasher);
+        let slots = &self.slots;
+        let hasher = &self.hasher;
         self.by_key.insert_unique(hash, number, |&other| {
             hasher.hash_one(slots[other as usize].key.as_ref())
         });
@@ -177,7 +178,8 @@ impl AttachedKeys {
     /// Frees the memory after the last key was detached.
     fn shrink_if_empty(&mut self) {
         if self.by_key.is_empty() && self.slots.len() > RETAINED_SLOTS {
-            (self.slots, self.free) = (Vec::new(), Vec::new());
+            self.slots = Vec::new();
+            self.free = Vec::new();
             self.by_key = HashTable::new();
         }
     }

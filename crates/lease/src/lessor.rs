@@ -223,7 +223,8 @@ impl Lessor {
             return Err(Error::LeaseExists);
         }
         let lease = Lease::new(ttl.max(self.options.min_ttl));
-        let (ttl, row) = (lease.ttl, lease.row(id));
+        let ttl = lease.ttl;
+        let row = lease.row(id);
         self.leases.insert(id, lease);
         if self.primary {
             let now = nanos(now);
@@ -289,7 +290,8 @@ impl Lessor {
         if remaining_ttl > 0 {
             lease.checkpointing = false;
         }
-        let (row, checkpointing) = (persist.then(|| lease.row(id)), lease.checkpointing);
+        let row = persist.then(|| lease.row(id));
+        let checkpointing = lease.checkpointing;
         if self.primary && !checkpointing {
             self.schedule_checkpoint(id, nanos(now));
         }
@@ -414,7 +416,8 @@ impl Lessor {
         self.expiry_cutoff = expiry_cutoff;
         let now = nanos(now);
         let retry_at = now.saturating_add(nanos(EXPIRED_RETRY_INTERVAL));
-        let (mut ids, mut keys) = (Vec::new(), 0);
+        let mut ids = Vec::new();
+        let mut keys = 0;
         while ids.len() < max && keys < KEYS_PER_LATE_PASS {
             let late = if keys < KEYS_PER_PASS { 0 } else { DEFERRAL_MAX };
             let Some(id) = self.expiring.pop_due(expiry_cutoff.saturating_sub(late)) else { break };

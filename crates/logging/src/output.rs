@@ -136,6 +136,7 @@ fn append_to(path: &Path) -> Result<File, OutputError> {
 }
 
 fn sink_error(path: &Path, error: &io::Error) -> OutputError {
-    let (path, reason) = (path.display().to_string(), io_reason(error));
+    let path = path.display().to_string();
+    let reason = io_reason(error);
     OutputError(format!("open sink {}: open {path}: {reason}", quote(&path)))
 }

@@ -84,7 +84,8 @@ impl Writer {
     /// Writes a line, or leaves it to the thread when that takes long.
     pub(super) fn write(&self, line: Line) {
         let mut state = self.0.lock();
-        let (bytes, level) = (line.text.len(), line.level);
+        let bytes = line.text.len();
+        let level = line.level;
         if state.bytes + bytes > QUEUED_BYTES_MAX {
             state.lost += 1;
             return;

@@ -49,8 +49,8 @@ pub fn start<D: Disk>(
     received: &ReceivedSnapshots,
 ) -> Result<MemberParts<D>, String> {
     let config = Config { cache_bytes: 1 << 20, ..config };
-    let (begins, process) =
-        (InitialCluster::for_restart(&config), Environment::new(PeerClient::default(), 1));
+    let begins = InitialCluster::for_restart(&config);
+    let process = Environment::new(PeerClient::default(), 1);
     let mut booted = open_member(disk, open, config, received, begins.as_ref(), process)?;
     booted.raft_thread.start().map_err(|error| error.to_string())?;
     Ok(booted)

@@ -585,7 +585,8 @@ impl Metrics {
 
     /// An entry was applied.
     pub fn observe_apply(&self, operation: Operation, success: bool, took: Duration) {
-        let (success, took) = (usize::from(success), took.as_secs_f64());
+        let success = usize::from(success);
+        let took = took.as_secs_f64();
         match operation {
             Operation::Common(place) => self.common_apply[place][success].observe(took),
             Operation::Named(name) => {

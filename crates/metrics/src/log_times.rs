@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_slow_disk_shows_until_it_is_fast_again_or_idle() {
-        let (times, now) = (LogTimes::default(), Instant::now());
+        let times = LogTimes::default();
+        let now = Instant::now();
         let shows = |after: Duration, line: &str| {
             let mut text = String::new();
             times.render(&mut text, now + after);

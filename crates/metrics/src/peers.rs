@@ -76,7 +76,8 @@ fn render_segments(text: &mut String, peers: &[(u64, Arc<PeerMetrics>)]) {
 pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     let peers = metrics.peers();
     let between = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
-    let (to, from) = (|id: u64| format!("To=\"{id:x}\""), |id: u64| format!("From=\"{id:x}\""));
+    let to = |id: u64| format!("To=\"{id:x}\"");
+    let from = |id: u64| format!("From=\"{id:x}\"");
     let help = "The current number of active peer connections.";
     let mut family = network_family(text, "active_peers", "gauge", help);
     for (id, peer) in &peers {

@@ -200,7 +200,8 @@ impl Copier<'_> {
     }
 
     fn check_cluster(&self, now: &ClusterStatus) -> Result<(), CopyError> {
-        let (source_is, dir) = (now.cluster_id, self.target.directory());
+        let source_is = now.cluster_id;
+        let dir = self.target.directory();
         match self.target.cluster()? {
             Some(found) if found != source_is => {
                 Err(CopyError::OtherCluster { dir, found, source_is })
@@ -217,7 +218,8 @@ impl Copier<'_> {
     ) -> Result<Session, AttemptError> {
         (self.report)("fetching a snapshot");
         let mut file = self.target.begin()?;
-        let (report, mut told) = (&mut self.report, Instant::now());
+        let report = &mut self.report;
+        let mut told = Instant::now();
         let mut progress = |received: u64, remaining: u64| {
             if told.elapsed() >= REPORT_INTERVAL {
                 told = Instant::now();

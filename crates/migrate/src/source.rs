@@ -112,7 +112,8 @@ impl Session {
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<(), AttemptError> {
         let asked = self.channel.maintenance().snapshot(pb::SnapshotRequest {}).await;
-        let (mut parts, mut bytes) = (asked?.into_inner(), 0);
+        let mut parts = asked?.into_inner();
+        let mut bytes = 0;
         while let Some(part) = parts.message().await? {
             file.write_all(&part.blob).map_err(|error| CopyError::Snapshot(error.to_string()))?;
             bytes += part.blob.len() as u64;
@@ -266,7 +267,8 @@ mod tests {
             handle.ready().await.expect("it serves");
             let mut source = source_at(&handle.addresses()[0]);
             let (session, now) = source.open().await.ok().expect("it serves");
-            let (leases, alarms) = (BTreeSet::new(), BTreeSet::new());
+            let leases = BTreeSet::new();
+            let alarms = BTreeSet::new();
             let mut copied = UnversionedState { auth: now.auth.unwrap(), leases, alarms };
             let mut look = async |copied: &UnversionedState| copied.compare(&mut source).await.ok();
             assert_eq!(look(&copied).await, Some((1, false)));
@@ -277,14 +279,16 @@ mod tests {
             copied.leases.insert(7);
             assert_eq!(look(&copied).await, Some((1, false)));
 
-            let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
+            let action = AlarmAction::Activate.into();
+            let alarm = pb::AlarmType::Nospace.into();
             let raise = pb::AlarmRequest { action, member_id: 1, alarm };
             session.channel.maintenance().alarm(raise).await.expect("an alarm");
             assert_eq!(look(&copied).await, Some((1, true)));
             copied.alarms = session.alarms().await.ok().expect("it serves");
             assert_eq!(look(&copied).await, Some((1, false)));
 
-            let (name, mut auth) = ("root".to_owned(), session.channel.auth());
+            let name = "root".to_owned();
+            let mut auth = session.channel.auth();
             let options = Some(UserAddOptions { no_password: true });
             let user = pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() };
             auth.user_add(user).await.expect("a user");

@@ -241,7 +241,8 @@ impl Target {
         }
         let due = self.checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
         if due {
-            (self.checkpointed, self.unsaved) = (Instant::now(), false);
+            self.checkpointed = Instant::now();
+            self.unsaved = false;
         } else if commit.records.is_empty() {
             return Ok(());
         }

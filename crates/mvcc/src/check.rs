@@ -141,8 +141,8 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            let (then, otherwise) =
-                (check_duplicate_keys(&nested.success)?, check_duplicate_keys(&nested.failure)?);
+            let then = check_duplicate_keys(&nested.success)?;
+            let otherwise = check_duplicate_keys(&nested.failure)?;
             // A key of both branches is put once: only one of them runs.
             let puts: BTreeSet<&[u8]> = then.puts.union(&otherwise.puts).copied().collect();
             puts.into_iter().try_for_each(|key| written.put(key))?;

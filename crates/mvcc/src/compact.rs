@@ -68,7 +68,8 @@ impl Compaction {
         shared.compact_revision = revision;
         self.state.scheduled = Some(revision);
         self.newly_scheduled = true;
-        let (core, pin) = (Arc::clone(&self.core), self.core.pins.pin(compact_revision));
+        let core = Arc::clone(&self.core);
+        let pin = self.core.pins.pin(compact_revision);
         Ok(HashJob { core, revision, compact_revision, previous_complete, _pin: pin })
     }
 

@@ -46,7 +46,8 @@ pub(crate) fn evaluate(
     if reads_records(compare) {
         return evaluate_records(core, snapshot, keys, compare, threads);
     }
-    let (mut any, mut all) = (false, true);
+    let mut any = false;
+    let mut all = true;
     snapshot.tree.visit(keys, snapshot.current, |_, entry| {
         any = true;
         all = evaluate_kv(compare, &kv_from_entry(entry));
@@ -67,7 +68,8 @@ fn evaluate_records(
     compare: &Compare,
     threads: Threads,
 ) -> Result<bool, Error> {
-    let (mut revisions, mut bytes) = (Vec::new(), 0);
+    let mut revisions = Vec::new();
+    let mut bytes = 0;
     snapshot.tree.visit(keys, snapshot.current, |key, entry| {
         bytes += key.len() + entry.tail() as usize;
         revisions.push(entry.revision());

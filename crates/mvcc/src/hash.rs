@@ -123,7 +123,8 @@ impl Core {
     ) -> Result<Option<(KvHash, i64)>, Error> {
         let (tree, current, compact_revision, _pin) = {
             let shared = self.shared.read();
-            let (current, compact_revision) = (shared.current, shared.compact_revision);
+            let current = shared.current;
+            let compact_revision = shared.compact_revision;
             if let Some(hash) = self.hashes.lock().get(revision) {
                 return Ok(Some((hash, current)));
             }
@@ -189,7 +190,8 @@ impl Core {
         known: &Sections,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<Sections>, Error> {
-        let (mut visited, mut is_cancelled) = (0, !should_continue());
+        let mut visited = 0;
+        let mut is_cancelled = !should_continue();
         let mut read = |sections: &mut Sections, from: Revision, until: Revision| {
             let first = remaining.below.partition_point(|remaining| *remaining < from);
             let mut remaining = remaining.below[first..].iter().copied().peekable();
@@ -210,8 +212,10 @@ impl Core {
             })
         };
         // The records from `unread` up to `from` are in sections that have changed.
-        let (mut unread, mut from) = (Revision::start_of(0), Revision::start_of(0));
-        let (mut sections, mut left) = (Sections::default(), &remaining.below[..]);
+        let mut unread = Revision::start_of(0);
+        let mut from = Revision::start_of(0);
+        let mut sections = Sections::default();
+        let mut left = &remaining.below[..];
         for section in known.up_to(compact_revision) {
             let records = left.partition_point(|remaining| *remaining <= section.last);
             let end = Revision { sub: section.last.sub + 1, ..section.last };
@@ -224,7 +228,8 @@ impl Core {
                 }
                 unread = end;
             }
-            (from, left) = (end, &left[records..]);
+            from = end;
+            left = &left[records..];
         }
         read(&mut sections, unread, Revision::start_of(revision.saturating_add(1)))?;
         Ok((!is_cancelled).then_some(sections))

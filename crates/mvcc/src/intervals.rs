@@ -12,7 +12,8 @@ impl Intervals {
         if until.is_some_and(|until| until <= from) {
             return;
         }
-        let (mut from, mut until) = (from.to_vec(), until.map(<[u8]>::to_vec));
+        let mut from = from.to_vec();
+        let mut until = until.map(<[u8]>::to_vec);
         if let Some((start, end)) = self.0.range(..=from.clone()).next_back()
             && end.as_ref().is_none_or(|end| *end >= from)
         {
@@ -40,7 +41,8 @@ impl Intervals {
             return;
         }
         let (start, end) = self.0.range(..=key.to_vec()).next_back().expect("it contains the key");
-        let (start, end) = (start.clone(), end.clone());
+        let start = start.clone();
+        let end = end.clone();
         self.0.remove(&start);
         if start.as_slice() < key {
             self.0.insert(start, Some(key.to_vec()));

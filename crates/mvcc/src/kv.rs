@@ -112,7 +112,8 @@ impl<'r> RawRecord<'r> {
         }
         // The version counts changes, so it is not above the number of revisions either.
         if !(1..=main).contains(&kv.create_revision) || kv.version > Revision::MAIN_MAX {
-            let (created, version) = (kv.create_revision, kv.version);
+            let created = kv.create_revision;
+            let version = kv.version;
             return wrong(&format!(
                 "says its key began at revision {created} and has version {version}"
             ));
@@ -229,7 +230,9 @@ mod tests {
         check(Kv::default());
         check(Kv { key: b"a", ..Kv::default() });
         let long = [7; 300];
-        let (create_revision, mod_revision, version) = (127, 128, i64::MAX);
+        let create_revision = 127;
+        let mod_revision = 128;
+        let version = i64::MAX;
         for lease in [0, 1, -1, i64::MIN] {
             check(Kv { key: &long, create_revision, mod_revision, version, value: b"v", lease });
         }

@@ -120,7 +120,8 @@ impl LargeRange {
             self.measure.bytes += window.blocks.iter().map(Bytes::len).sum::<usize>();
             self.advance(&window);
         }
-        (self.request.key, self.remaining_keys) = (first, self.measure.keys);
+        self.request.key = first;
+        self.remaining_keys = self.measure.keys;
         Ok(())
     }
 
@@ -211,7 +212,9 @@ impl LargeRange {
         bytes_max: usize,
         mut take: impl FnMut(&'a [u8], Entry, usize),
     ) -> (usize, Bytes) {
-        let (mut keys, mut bytes, mut last): (_, _, &[u8]) = (0, 0, &[]);
+        let mut keys: _ = 0;
+        let mut bytes: _ = 0;
+        let mut last: &[u8] = &[];
         tree.visit(range::keys(&self.request), self.revision, |key, entry| {
             if !range::matches_filters(&self.request, entry) {
                 return ControlFlow::Continue(());
@@ -233,7 +236,8 @@ impl LargeRange {
     }
 
     fn keys_only_window(&self, tree: &Tree, bytes_max: usize) -> Result<Window, Error> {
-        let (mut leased, mut bytes_max) = (Vec::new(), bytes_max);
+        let mut leased = Vec::new();
+        let mut bytes_max = bytes_max;
         if self.measure.has_leases {
             bytes_max = bytes_max.min(LEASED_WINDOW_MAX);
             self.visit(tree, bytes_max, |_, entry, _| {
@@ -241,7 +245,8 @@ impl LargeRange {
             });
         }
         let mut leases = keys_only::leases(&self.core, leased.into_iter())?.into_iter();
-        let (mut blocks, mut block) = (Vec::new(), BytesMut::new());
+        let mut blocks = Vec::new();
+        let mut block = BytesMut::new();
         let (keys, next) = self.visit(tree, bytes_max, |key, entry, _| {
             let lease = if entry.has_lease() { leases.next() } else { Some(0) };
             let lease = lease.expect("a lease for each key that has one");
@@ -311,12 +316,15 @@ impl RecordSlot {
 }
 
 fn put_at(blocks: &mut [BytesMut], at: usize, mut bytes: &[u8]) {
-    let (mut block, mut offset) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
+    let mut block = at / BLOCK_BYTES;
+    let mut offset = at % BLOCK_BYTES;
     while !bytes.is_empty() {
         let space = &mut blocks[block][offset..];
         let (now, rest) = bytes.split_at(bytes.len().min(space.len()));
         space[..now.len()].copy_from_slice(now);
-        (bytes, block, offset) = (rest, block + 1, 0);
+        bytes = rest;
+        block = block + 1;
+        offset = 0;
     }
 }
 
@@ -333,11 +341,14 @@ fn is_scattered(slots: &[RecordSlot], near: i64) -> bool {
 
 /// The tag and length that come before the content of a field `kvs`, and their number of bytes.
 pub(crate) fn field_header(len: usize) -> ([u8; 11], usize) {
-    let (mut head, mut at, mut rest) = ([0; 11], 1, len);
+    let mut head = [0; 11];
+    let mut at = 1;
+    let mut rest = len;
     head[0] = KVS_TAG;
     while rest >= 0x80 {
         head[at] = rest as u8 | 0x80;
-        (at, rest) = (at + 1, rest >> 7);
+        at = at + 1;
+        rest = rest >> 7;
     }
     head[at] = rest as u8;
     (head, at + 1)

@@ -41,7 +41,8 @@ pub(crate) struct Selection {
 
 /// Whether the request counts as not sorted in etcd. Any target without an order does.
 pub(crate) fn is_default_order(request: &RangeRequest) -> bool {
-    let (order, target) = (request.sort_order, request.sort_target);
+    let order = request.sort_order;
+    let target = request.sort_target;
     order == SortOrder::None as i32
         || (target == SortTarget::Key as i32 && order == SortOrder::Ascend as i32)
 }
@@ -141,8 +142,10 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let by_value = request.sort_target == SortTarget::Value as i32;
     let result_limit = if by_value { usize::MAX } else { result_limit(request) };
-    let (mut measure, mut passing) = (RangeSize::default(), 0);
-    let (mut all, mut largest) = (0, 0);
+    let mut measure = RangeSize::default();
+    let mut passing = 0;
+    let mut all = 0;
+    let mut largest = 0;
     tree.visit(keys(request), revision, |key, entry| {
         measure.count += 1;
         if matches_filters(request, entry) {
@@ -197,7 +200,8 @@ pub(crate) fn needed_bytes(
     new_keys: usize,
 ) -> usize {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
-    let (mut selection, mut lens) = (Selection::default(), Vec::new());
+    let mut selection = Selection::default();
+    let mut lens = Vec::new();
     tree.visit(keys(request), revision, |key, entry| {
         if matches_filters(request, entry) && !is_deleted(key) {
             selection.entries.push(entry);

@@ -74,7 +74,8 @@ impl Reader {
         bytes_max: usize,
     ) -> Result<Option<(RawRangeResponse, i64)>, Error> {
         let shared = self.core.shared.read();
-        let (revision, current) = (shared.resolve(request.revision)?, shared.current);
+        let revision = shared.resolve(request.revision)?;
+        let current = shared.current;
         range::check_target(request)?;
         if !range::is_small(&shared.tree, request, revision, current) {
             return Ok(None);
@@ -95,7 +96,8 @@ impl Reader {
     /// The index, the revision of the request, the current revision, and a pin that keeps the records.
     fn pin_revision(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, RevisionPin), Error> {
         let shared = self.core.shared.read();
-        let (revision, current) = (shared.resolve(request.revision)?, shared.current);
+        let revision = shared.resolve(request.revision)?;
+        let current = shared.current;
         range::check_target(request)?;
         Ok((shared.tree.clone(), revision, current, self.core.pins.pin(revision)))
     }

@@ -25,7 +25,8 @@ pub(crate) fn from_index(core: &Core, through: Revision, count: usize) -> Option
     let tree = core.shared.read().tree.clone();
     let mut sizes = Vec::with_capacity(count);
     tree.visit_changes(&[], Revision::default(), |key, entry| {
-        let (revision, tombstone) = (entry.revision(), !entry.is_live());
+        let revision = entry.revision();
+        let tombstone = !entry.is_live();
         // The index has no size for a tombstone, or for the empty record with which a restore raises the revision.
         let is_known = !tombstone && !key.is_empty();
         let bytes =

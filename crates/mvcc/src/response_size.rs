@@ -20,7 +20,9 @@ pub(crate) fn txn_response_bytes(
     snapshot: &Snapshot,
     request: &TxnRequest,
 ) -> Result<usize, Error> {
-    let (mut bytes, mut changed, mut puts) = (0, Intervals::default(), 0);
+    let mut bytes = 0;
+    let mut changed = Intervals::default();
+    let mut puts = 0;
     let mut fails = false;
     Branch::choose(core, snapshot, request, Threads::One)?.try_for_each(&mut |op| {
         let now = |range: &RangeRequest| {

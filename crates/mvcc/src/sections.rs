@@ -42,7 +42,8 @@ impl Sections {
             self.0.push(Section { last: revision, records: 0, bytes: 0, crc: 0 });
         }
         let section = self.0.last_mut().expect("one was pushed");
-        (section.last, section.records) = (revision, section.records + 1);
+        section.last = revision;
+        section.records = section.records + 1;
         for piece in pieces {
             section.bytes += piece.len();
             section.crc = crc32c::crc32c_append(section.crc, piece);
@@ -53,7 +54,8 @@ impl Sections {
     pub(crate) fn push(&mut self, next: Section) {
         match self.0.last_mut() {
             Some(section) if section.bytes + next.bytes <= SECTION_BYTES => {
-                let (records, bytes) = (section.records + next.records, section.bytes + next.bytes);
+                let records = section.records + next.records;
+                let bytes = section.bytes + next.bytes;
                 *section = Section {
                     last: next.last,
                     records,
@@ -74,12 +76,15 @@ impl Sections {
 /// As `crc32c_combine`, which takes a hundred times as long.
 fn combine_crc(crc: u32, section: &Section) -> u32 {
     // Each byte that follows multiplies the checksum by x to the power of 8.
-    let (mut crc, mut factor, mut bytes) = (crc, ONE >> 8, section.bytes);
+    let mut crc = crc;
+    let mut factor = ONE >> 8;
+    let mut bytes = section.bytes;
     while bytes > 0 {
         if bytes & 1 == 1 {
             crc = multiply(crc, factor);
         }
-        (factor, bytes) = (multiply(factor, factor), bytes >> 1);
+        factor = multiply(factor, factor);
+        bytes = bytes >> 1;
     }
     crc ^ section.crc
 }
@@ -101,7 +106,8 @@ mod tests {
     #[test]
     fn the_checksum_of_sections_is_that_of_their_bytes() {
         let bytes: Vec<u8> = (0..300_000_u64).map(|at| (at * at / 7) as u8).collect();
-        let (mut sections, mut start) = (Sections::default(), 0);
+        let mut sections = Sections::default();
+        let mut start = 0;
         for (main, length) in (2..).zip([0, 1, 18, 255, 3, 4096, 70_001, 9, 200_000]) {
             let mut one = Sections::default();
             one.push_record(Revision::start_of(main), [&bytes[start..start + length], &[]]);

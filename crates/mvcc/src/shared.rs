@@ -173,7 +173,8 @@ impl Core {
             return Ok(());
         }
         let stored: Vec<Revision> = missing.iter().map(|&position| revisions[position]).collect();
-        let (mut seen, mut failed) = (0, None);
+        let mut seen = 0;
+        let mut failed = None;
         self.records.visit_sorted(&stored, &mut |nth, bytes| {
             if nth != seen {
                 panic_missing_record(stored[seen]);
@@ -236,7 +237,8 @@ impl Core {
         };
         // Storage has all records before the first one in memory, and it is read after memory.
         let stored_until = first.map_or(until, |first| first.min(until));
-        let (mut broke, mut last) = (false, None);
+        let mut broke = false;
+        let mut last = None;
         if from < stored_until {
             self.records.scan(from, stored_until, &mut |revision, record| {
                 debug_assert!(

@@ -383,7 +383,8 @@ impl Store {
             return result;
         }
         let shared = &mut *self.core.shared.write();
-        let (tree, begin) = (&mut shared.tree, shared.current);
+        let tree = &mut shared.tree;
+        let begin = shared.current;
         let mut write =
             WriteTxn { tree, leases, previous: kept, base_revision: begin, changes: Vec::new() };
         let result = run(&mut write);

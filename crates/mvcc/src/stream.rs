@@ -120,19 +120,22 @@ impl RangeStream {
 
     fn read(&mut self, tree: &Tree, prefix: usize) -> Result<Chunk, Error> {
         let selection = range::select(tree, &self.request, self.request.revision, false);
-        let (visited, counted) = (selection.len(), selection.count());
+        let visited = selection.len();
+        let counted = selection.count();
         let (mut chunk, last_key) = self.records(selection, prefix)?;
         let more = visited > chunk.keys;
         self.sent += chunk.keys as i64;
         self.remaining -= chunk.keys as i64;
         if !more {
-            (chunk.count, chunk.final_revision) = (self.sent, Some(self.header_revision));
+            chunk.count = self.sent;
+            chunk.final_revision = Some(self.header_revision);
             return Ok(chunk);
         }
         self.request.key = [&*last_key, &[0]].concat().into();
         if self.remaining == 0 {
             let rest = tree.count(range::keys(&self.request), self.request.revision) as i64;
-            (chunk.more, chunk.count) = (true, self.sent + rest);
+            chunk.more = true;
+            chunk.count = self.sent + rest;
             chunk.final_revision = Some(self.header_revision);
             return Ok(chunk);
         }
@@ -148,11 +151,13 @@ impl RangeStream {
             return chunk_from_kvs(self.core.range_response(&self.request, selection)?.kvs, prefix);
         }
         let revisions = selection.revisions(&self.request);
-        let (mut keys, mut bytes) = (0, 0);
+        let mut keys = 0;
+        let mut bytes = 0;
         let mut fits = |&&len: &&u32| {
             let is_enough = bytes > 2 * self.target_bytes && keys % BATCH == 0;
             let fits = keys == 0 || !is_enough && bytes <= CHUNK_BYTES_MAX;
-            (keys, bytes) = (keys + 1, bytes + field_len(len as usize));
+            keys = keys + 1;
+            bytes = bytes + field_len(len as usize);
             fits
         };
         let keys = selection.lens().iter().take(limit).take_while(&mut fits).count();
@@ -166,7 +171,8 @@ impl RangeStream {
         lens: &[u32],
         prefix: usize,
     ) -> Result<(Chunk, Bytes), Error> {
-        let (mut end, mut last) = (0, 0);
+        let mut end = 0;
+        let mut last = 0;
         let fields = revisions.iter().zip(lens).map(|(&revision, &len)| {
             let at = end;
             last = len as usize;

@@ -177,8 +177,10 @@ fn check_revision(snapshot: &Snapshot, revision: i64) -> Result<(), Error> {
 
 /// Whether a transaction that only reads is quick in either branch, and needs at most `bytes_max` bytes of records.
 pub(crate) fn is_small(snapshot: &Snapshot, request: &TxnRequest, bytes_max: usize) -> bool {
-    let (tree, current) = (&snapshot.tree, snapshot.current);
-    let (mut keys, mut bytes) = (0, 0);
+    let tree = &snapshot.tree;
+    let current = snapshot.current;
+    let mut keys = 0;
+    let mut bytes = 0;
     let mut fits = |range: &RangeRequest| {
         let revision = range_revision(range.revision, current);
         if check_revision(snapshot, range.revision).is_err()
@@ -188,7 +190,8 @@ pub(crate) fn is_small(snapshot: &Snapshot, request: &TxnRequest, bytes_max: usi
         }
         if !range.count_only {
             let size = range::measure(tree, range, revision);
-            (keys, bytes) = (keys + size.count, bytes + size.bytes);
+            keys = keys + size.count;
+            bytes = bytes + size.bytes;
         }
         keys <= SMALL_KEYS_MAX && bytes <= bytes_max
     };

@@ -132,7 +132,8 @@ async fn profile(query: Option<&str>) -> Response<Body> {
     let length = Duration::from_secs(
         requested.filter(|s| *s > 0).unwrap_or(DEFAULT_SECONDS).min(SECONDS_MAX),
     );
-    let (started_at, before) = (SystemTime::now(), threads());
+    let started_at = SystemTime::now();
+    let before = threads();
     tokio::time::sleep(length).await;
     let profile = Profile::between(&before, &threads(), started_at, length);
     match gzip(&profile.encode_to_vec()) {
@@ -224,7 +225,8 @@ impl Profile {
         profile.period = nanos(TICK);
         profile.time_nanos = started_at.duration_since(UNIX_EPOCH).map_or(0, nanos);
         profile.duration_nanos = nanos(length);
-        let (user, system) = (profile.location_id("user"), profile.location_id("system"));
+        let user = profile.location_id("user");
+        let system = profile.location_id("system");
         for (id, thread) in after {
             let earlier = before.get(id).cloned().unwrap_or_default();
             let parts = [

@@ -77,8 +77,8 @@ pub struct TlsClient<S> {
 impl TlsAcceptor {
     /// `endpoint` is its name in the log, such as `client`.
     pub fn new(tls: etched_tls::Server, endpoint: &'static str) -> Self {
-        let (pending_connections, permits) =
-            (PendingConnections::default(), Semaphore::new(HANDSHAKES_MAX));
+        let pending_connections = PendingConnections::default();
+        let permits = Semaphore::new(HANDSHAKES_MAX);
         let state = AcceptorState {
             tls,
             pending_connections,

@@ -71,7 +71,8 @@ pub fn rewrite(message: MessageId, bytes: &[u8]) -> Result<Bytes, Malformed> {
         }
         let body = &bytes[..end];
         let (key, value) = varint(body, at)?;
-        let (number, wire) = (number(key, NUMBER_MAX)?, key & 7);
+        let number = number(key, NUMBER_MAX)?;
+        let wire = key & 7;
         let known = schema.message(message).fields.iter().find(|field| field.number == number);
         match known.map(|field| (field.kind, wire)) {
             Some((Kind::Message(inner), LENGTH_DELIMITED)) => {
@@ -140,7 +141,9 @@ fn hide(field: &mut [u8]) {
 /// The place behind a value of any type.
 fn behind(body: &[u8], at: usize, number_of_it: u64, wire: u64) -> Result<usize, Malformed> {
     let mut groups = Vec::new();
-    let (mut at, mut number_now, mut wire) = (at, number_of_it, wire);
+    let mut at = at;
+    let mut number_now = number_of_it;
+    let mut wire = wire;
     loop {
         match wire {
             GROUP_START if groups.len() == GROUPS_MAX => return Err(Malformed::Wire),
@@ -153,7 +156,8 @@ fn behind(body: &[u8], at: usize, number_of_it: u64, wire: u64) -> Result<usize,
         }
         let (key, next) = varint(body, at)?;
         number_now = u64::from(number(key, NUMBER_IN_GROUP_MAX)?);
-        (at, wire) = (next, key & 7);
+        at = next;
+        wire = key & 7;
     }
 }
 

@@ -125,7 +125,8 @@ mod tests {
     }
 
     fn put(key: &[u8], value: usize) -> pb::PutRequest {
-        let (key, value) = (key.to_vec().into(), vec![b'v'; value].into());
+        let key = key.to_vec().into();
+        let value = vec![b'v'; value].into();
         pb::PutRequest { key, value, lease: -1, ..Default::default() }
     }
 

@@ -121,7 +121,8 @@ enum Kind {
 /// The nesting depth of a transaction, counting the outermost one, as far as the bytes can be decoded. Does not
 /// recurse.
 pub fn depth(body: &[u8]) -> usize {
-    let (mut at, mut deepest) = (0, 1);
+    let mut at = 0;
+    let mut deepest = 1;
     let mut open = vec![(body.len(), Kind::Txn)];
     while let Some(&(end, kind)) = open.last() {
         if at >= end {

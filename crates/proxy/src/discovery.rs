@@ -69,7 +69,8 @@ impl Discovery {
         {
             return (BTreeSet::new(), vec![format!("open {}: {error}", path.display())]);
         }
-        let (mut valid, mut errors) = (BTreeSet::new(), Vec::new());
+        let mut valid = BTreeSet::new();
+        let mut errors = Vec::new();
         for endpoint in endpoints {
             let Some(address) = endpoint.strip_prefix("https://") else {
                 errors.push(format!("{endpoint:?} is insecure"));

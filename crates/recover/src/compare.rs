@@ -65,7 +65,8 @@ pub enum Incomparable {
 pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
     let pairs = || (1..directories.len()).flat_map(|two| (0..two).map(move |one| (one, two)));
     for (one, two) in pairs() {
-        let (first, second) = (&directories[one], &directories[two]);
+        let first = &directories[one];
+        let second = &directories[two];
         if first.cluster_id != second.cluster_id {
             return Err(Incomparable::Clusters(one, two));
         }
@@ -268,7 +269,8 @@ mod tests {
 
     #[test]
     fn a_cluster_before_and_after_a_restore_is_not_one() {
-        let (before, after) = (member(1, &[1, 2, 2, 2], 4), member(2, &[1, 1, 2], 2));
+        let before = member(1, &[1, 2, 2, 2], 4);
+        let after = member(2, &[1, 1, 2], 2);
         assert_eq!(compare(&[before.clone(), after]), Err(Incomparable::Histories(0, 1)));
         // A restore brings many revisions with few entries.
         let after = Directory { store: (3, 900), ..member(2, &[1, 2, 2], 3) };

@@ -224,7 +224,8 @@ impl OpenDirectory {
     }
 
     fn describe(self, path: &Path, has_log: bool) -> Directory {
-        let (last, software) = (self.last(), self.file.software());
+        let last = self.last();
+        let software = self.file.software();
         let Self { applied, log, replayed, .. } = self;
         let paths = Paths::below(path, None);
         let own = replayed.cluster.members.get(&log.member_id);

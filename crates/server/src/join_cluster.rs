@@ -63,9 +63,11 @@ pub(crate) async fn choose_cluster(
                     let registry = discovery::Registry::new(service)?;
                     let urls =
                         new_cluster.initial_members.iter().flat_map(|member| &member.peer_urls);
-                    let (name, peer_urls) = (config.name.clone(), urls.cloned().collect());
+                    let name = config.name.clone();
+                    let peer_urls = urls.cloned().collect();
                     let own = InitialMember { name, peer_urls };
-                    let (token, id) = (&config.initial_cluster_token, new_cluster.member_id);
+                    let token = &config.initial_cluster_token;
+                    let id = new_cluster.member_id;
                     let found = discovery::join(token, id, &own, registry).await?;
                     let discovered = check_discovered(config, &new_cluster, &found.cluster)?;
                     // A new member does not ask: the others have bound their ports, but do not answer yet, so all

@@ -248,7 +248,8 @@ pub(crate) async fn accept(
     mut stop: watch::Receiver<bool>,
     dispatch: impl Fn(Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit),
 ) -> io::Result<()> {
-    let (endpoint, slots) = (bound.endpoint, bound.permits);
+    let endpoint = bound.endpoint;
+    let slots = bound.permits;
     let accepting = async {
         match bound.socket {
             ListenSocket::Tcp(listener) => {
@@ -410,7 +411,8 @@ async fn accept_tls<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Peek + AsFd + 'static,
 {
-    let (remote, stop) = (info.remote, info.stop.clone());
+    let remote = info.remote;
+    let stop = info.stop.clone();
     let connection = |secure, common_name| Connection {
         service: endpoint.service,
         info,
@@ -525,7 +527,8 @@ where
         if limit.is_some() {
             socket.shorten_reads();
         }
-        let (buffer, handle) = (ReceiveBuffer::new(), socket.handle());
+        let buffer = ReceiveBuffer::new();
+        let handle = socket.handle();
         let before_body = move |request: &mut Request<hyper::body::Incoming>| {
             if is_peer {
                 handle.with_stream(|it| Transport::attach_socket(request, socket_of(it.stream())));
@@ -547,7 +550,8 @@ where
             () = wait_for_stop(stop.clone()) => return Ok(()),
         }
     }
-    let (api, remote) = (Arc::clone(&shared), connection.remote);
+    let api = Arc::clone(&shared);
+    let remote = connection.remote;
     let info = Rc::clone(&connection.info);
     let config = &api.member.config;
     let keepalive = config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
@@ -609,7 +613,8 @@ async fn serve_with_hyper<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let (ending, is_peers) = (Arc::clone(&shared), connection.is_peer());
+    let ending = Arc::clone(&shared);
+    let is_peers = connection.is_peer();
     let builder = builder(&shared.member.config, &connection);
     let upgraded = connection.upgraded.clone();
     let response = service_fn(move |mut request: Request<hyper::body::Incoming>| {

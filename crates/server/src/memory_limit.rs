@@ -94,19 +94,23 @@ pub(crate) async fn monitor_key_memory(
     mut stopped: watch::Receiver<bool>,
 ) {
     let Some(limit) = shared.raft.budgets.limit else { return };
-    let (mut warns_at, mut measured_keys, mut key_bytes) = (limit / 2, 0, 0);
+    let mut warns_at = limit / 2;
+    let mut measured_keys = 0;
+    let mut key_bytes = 0;
     loop {
         let keys = shared.reader.key_count();
         if keys > measured_keys + measured_keys / 4 {
             let reader = shared.reader.clone();
             let mean_length = blocking::run(IfRefused::Skip, move || {
-                let (mut count, mut bytes) = (0, 0);
+                let mut count = 0;
+                let mut bytes = 0;
                 reader
                     .visit_keys(&[0], &[0], |key| (count, bytes) = (count + 1, bytes + key.len()));
                 bytes / usize::max(count, 1)
             });
             if let Some(mean_length) = mean_length.await {
-                (measured_keys, key_bytes) = (keys, mean_length);
+                measured_keys = keys;
+                key_bytes = mean_length;
             }
         }
         let revisions = shared.reader.current_revision() - shared.reader.compact_revision();

@@ -58,7 +58,8 @@ impl ReceiveBuffer {
     }
 
     fn acquire(&self, limit: usize) -> Option<Permit> {
-        let (held, permit) = (self.permits.fetch_add(1, Ordering::Relaxed), Permit(self.permits));
+        let held = self.permits.fetch_add(1, Ordering::Relaxed);
+        let permit = Permit(self.permits);
         (held < limit / LIMIT_PER_PERMIT).then_some(permit)
     }
 }
@@ -74,7 +75,8 @@ mod tests {
         let is_fixed = |buffer: &ReceiveBuffer, bytes| {
             buffer.must_be_fixed(&Request::new(" ".repeat(bytes)), 32 << 20)
         };
-        let (small, senders) = (connect(), [connect(), connect(), connect()]);
+        let small = connect();
+        let senders = [connect(), connect(), connect()];
         for _ in 0..2 {
             assert!(!is_fixed(&small, 100));
             assert_eq!(

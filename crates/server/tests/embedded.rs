@@ -77,7 +77,8 @@ async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_remov
         wait_for(&members[0], ("POST", "/v3/cluster/member/list", ""), &member.client_urls()[0]);
     }
     let late = members.pop().expect("three members");
-    let (config, urls) = (late.config().clone(), late.client_urls().to_vec());
+    let config = late.config().clone();
+    let urls = late.client_urls().to_vec();
     drop(late);
     for value in 0..300 {
         put(&members[0], value);
@@ -138,7 +139,8 @@ fn members_of_a_cluster_need_directories_of_their_own() {
 async fn a_member_that_fails_says_why_and_can_be_started_again() {
     let directory = tempfile::tempdir().expect("a folder");
     let config = Config { log_segment_bytes: 64 << 10, ..Config::in_directory(directory.path()) };
-    let (log, away) = (config.paths().wal, directory.path().join("away"));
+    let log = config.paths().wal;
+    let away = directory.path().join("away");
     let member = start(config.clone()).unwrap_or_else(|error| panic!("{error}"));
     member.ready().await.expect("a member");
     put(&member, 1);

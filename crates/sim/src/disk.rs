@@ -278,7 +278,8 @@ impl Disk for SimDisk {
         let mut state = self.state();
         state.check_alive(state.boot)?;
         state.handles += 1;
-        let (handle, boot) = (state.handles, state.boot);
+        let handle = state.handles;
+        let boot = state.boot;
         Ok(SimFile { disk: self.clone(), id, handle, boot, is_store: false })
     }
 

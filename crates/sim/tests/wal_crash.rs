@@ -137,7 +137,8 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
         }
         return Ok(());
     }
-    let (mut state, mut entries) = (now.state, Vec::new());
+    let mut state = now.state;
+    let mut entries = Vec::new();
     let mut next = now.last_index() + 1;
     // A torn write may have kept an entry of a new term and lost the state behind it.
     state.term = state.term.max(now.entries.last().map_or(1, |entry| entry.term));
@@ -235,7 +236,8 @@ fn a_crash_at_each_step_keeps_all_that_was_durable_and_invents_nothing() {
     losses.extend((0..12).map(Loss::Torn));
     for step in 0..total {
         for loss in &losses {
-            let (disk, mut model) = (SimDisk::new(), Model::default());
+            let disk = SimDisk::new();
+            let mut model = Model::default();
             disk.crash_after(step);
             run(&mut Rng::new(script_seed), &disk, &mut model, 30);
             assert!(disk.has_crashed());
@@ -251,7 +253,8 @@ fn a_log_lives_through_many_crashes_also_while_it_opens() {
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
         let background_threads = seed % 2 == 1;
-        let (disk, mut model) = (SimDisk::new(), Model { background_threads, ..Model::default() });
+        let disk = SimDisk::new();
+        let mut model = Model { background_threads, ..Model::default() };
         for _ in 0..12 {
             // Few operations: the crash comes while the log opens or repairs itself.
             let operations = if rng.chance(40) { rng.below_u64(8) } else { rng.below_u64(80) };
@@ -266,7 +269,9 @@ fn a_log_lives_through_many_crashes_also_while_it_opens() {
 #[test]
 fn one_seed_gives_one_run() {
     let trace = || {
-        let (mut rng, disk, mut model) = (Rng::new(3), SimDisk::new(), Model::default());
+        let mut rng = Rng::new(3);
+        let disk = SimDisk::new();
+        let mut model = Model::default();
         disk.crash_after(90);
         run(&mut rng, &disk, &mut model, 40);
         disk.restart(Loss::Torn(5));
@@ -280,7 +285,8 @@ fn one_seed_gives_one_run() {
 #[test]
 fn what_was_read_of_a_log_outlives_a_power_cut_once_it_is_made_durable() {
     let found = |is_made_durable: bool| {
-        let (disk, dir) = (SimDisk::new(), Path::new(DIR));
+        let disk = SimDisk::new();
+        let dir = Path::new(DIR);
         disk.create_parent();
         let options = options(&Model::default());
         let mut wal = Wal::create(disk.clone(), dir, METADATA, &options).unwrap();

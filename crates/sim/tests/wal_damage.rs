@@ -22,7 +22,9 @@ fn no_flipped_bit_is_ever_read_as_data() {
     let whole = small_log(&disk);
     let paths = segments(&disk);
     let originals: Vec<_> = paths.iter().map(|path| disk.read(path).unwrap()).collect();
-    let (mut refused, mut repaired, mut unharmed) = (0, 0, 0);
+    let mut refused = 0;
+    let mut repaired = 0;
+    let mut unharmed = 0;
     for (path, original) in paths.iter().zip(&originals) {
         for at in 0..used(original) {
             for flip in (0..8).map(|bit| 1 << bit).chain([0xff, original[at]]) {
@@ -146,7 +148,8 @@ fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
     let disk = SimDisk::new();
     let mut wal = new_log(&disk);
     disk.set_capacity(Some(disk.reserved_bytes()));
-    let (mut index, mut failed) = (0, None);
+    let mut index = 0;
+    let mut failed = None;
     while failed.is_none() {
         index += 1;
         failed = wal.save(Some(&state(index - 1)), &[entry(index, &[5; 1000])], false).err();
@@ -167,7 +170,8 @@ fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
 #[test]
 fn a_full_disk_is_reported_while_the_largest_batch_still_fits() {
     const BATCH: usize = 3000;
-    let (at, options) = (SnapshotMark::default(), options());
+    let at = SnapshotMark::default();
+    let options = options();
     for small in 0..20 {
         let disk = SimDisk::new();
         drop(new_log(&disk));

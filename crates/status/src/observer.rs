@@ -66,7 +66,9 @@ impl Observer {
     }
 
     pub async fn observe(&self) -> Cluster {
-        let (began, mut tasks, mut probers) = (Instant::now(), JoinSet::new(), Vec::new());
+        let began = Instant::now();
+        let mut tasks = JoinSet::new();
+        let mut probers = Vec::new();
         for (endpoint, place) in self.client.endpoints().iter().zip(0_u32..) {
             probers.push(self.start(&mut tasks, Arc::clone(endpoint), Some(LOGIN_STAGGER * place)));
         }
@@ -110,7 +112,8 @@ impl Observer {
     ) -> Arc<Prober> {
         let url = printable(&endpoint.to_string());
         let probe = Mutex::new(Probe { url, is_given: login_delay.is_some(), ..Probe::default() });
-        let (client, login) = (Arc::clone(&self.client), self.login.clone());
+        let client = Arc::clone(&self.client);
+        let login = self.login.clone();
         let prober = Arc::new(Prober { client, endpoint, login, login_delay, probe });
         tasks.spawn(Arc::clone(&prober).run());
         prober

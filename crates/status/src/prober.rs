@@ -62,7 +62,8 @@ impl Prober {
                         .scrapes
                         .take()
                         .map_or_else(|| Arc::clone(&latest), |[first, _]| first);
-                    (probe.scrapes, probe.scrape_error) = (Some([first, latest]), None);
+                    probe.scrapes = Some([first, latest]);
+                    probe.scrape_error = None;
                 }
                 Err(error) => probe.scrape_error = Some(printable(&error.to_string())),
             });
@@ -71,7 +72,8 @@ impl Prober {
     }
 
     async fn keep_calling(&self) {
-        let (tls, timeouts) = (self.client.tls(), self.client.timeouts());
+        let tls = self.client.tls();
+        let timeouts = self.client.timeouts();
         loop {
             let reason = match Channel::open(Arc::clone(&self.endpoint), tls, timeouts).await {
                 Ok(channel) => Some(self.call(channel).await.to_string()),
@@ -96,7 +98,8 @@ impl Prober {
     /// Returns when the connection is lost.
     async fn call(&self, mut channel: Channel) -> Error {
         self.update(|probe| {
-            (probe.is_connected, probe.certificate) = (true, channel.certificate.clone());
+            probe.is_connected = true;
+            probe.certificate = channel.certificate.clone();
             (probe.local, probe.reads) = Default::default();
         });
         if let Err(error) = self.authenticate(&mut channel).await {
@@ -111,7 +114,8 @@ impl Prober {
     /// Returns when the member accepts the calls of the channel. A login is an entry of the log, and needs a quorum. So
     /// there is none if a certificate or an earlier token is enough.
     async fn authenticate(&self, channel: &mut Channel) -> Result<(), Error> {
-        let (mut logins, has_user) = (self.login.subscribe(), self.client.user_name().is_some());
+        let mut logins = self.login.subscribe();
+        let has_user = self.client.user_name().is_some();
         let mut delay = self.login_delay.filter(|_| has_user);
         loop {
             if let Some(login) = &*logins.borrow_and_update() {
@@ -158,7 +162,8 @@ impl Prober {
         let result = channel.maintenance().status(pb::StatusRequest {}).await.map_err(Error::from);
         let mut probe = self.probe.lock();
         if !matches!(result, Err(Error::Unavailable(_))) {
-            (probe.has_responded, probe.failure) = (true, None);
+            probe.has_responded = true;
+            probe.failure = None;
         }
         let status = result?.into_inner();
         probe.first_applied.get_or_insert(status.raft_applied_index);

@@ -79,7 +79,8 @@ impl<'c> State<'c> {
     }
 
     fn from_witnesses(cluster: &'c Cluster, member: &Member) -> Self {
-        let (id, probe) = (member.id(), &member.probe);
+        let id = member.id();
+        let probe = &member.probe;
         let faults = cluster.faults_towards(id);
         let is_heard = cluster.witnesses(id).any(|other| other.probe.hears(id));
         let has_exited = faults.contains(&LinkFault::Refused);

@@ -22,7 +22,8 @@ pub(crate) fn serving(id: u64, metrics: &str) -> Probe {
         page += &format!("etcd_network_peer_received_bytes_total{{From=\"{peer}\"}} +9\n");
     }
     let gauges: Vec<_> = page.lines().filter(|line| !line.contains('+')).collect();
-    let (mut first, latest) = (Scrape::parse(&gauges.join("\n")), Scrape::parse(&page));
+    let mut first = Scrape::parse(&gauges.join("\n"));
+    let latest = Scrape::parse(&page);
     first.at = latest.at - SPAN;
     let header = Some(pb::ResponseHeader { member_id: id, revision: 1000, ..Default::default() });
     Probe {

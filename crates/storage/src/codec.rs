@@ -239,7 +239,8 @@ impl FileState {
             Some(u64::from_le_bytes(*head))
         };
         let applied = Applied { index: take()?, term: take()? };
-        let (record_bytes, row_bytes) = (take()?, take()?);
+        let record_bytes = take()?;
+        let row_bytes = take()?;
         let mut counts = Counts { records: take()?, ..Counts::default() };
         for count in &mut counts.rows {
             *count = take()?;
@@ -279,7 +280,8 @@ mod tests {
 
     #[test]
     fn a_record_is_bound_to_its_revision_and_its_flags() {
-        let (here, there) = (Revision { main: 7, sub: 0 }, Revision { main: 7, sub: 1 });
+        let here = Revision { main: 7, sub: 0 };
+        let there = Revision { main: 7, sub: 1 };
         let mut stored = Vec::new();
         encode_record(&mut stored, here, true, b"abc");
         let buffer = &mut Vec::new();
@@ -292,7 +294,8 @@ mod tests {
 
     #[test]
     fn a_large_record_that_repeats_is_stored_packed() {
-        let (at, text) = (Revision { main: 7, sub: 0 }, b"value ".repeat(1000));
+        let at = Revision { main: 7, sub: 0 };
+        let text = b"value ".repeat(1000);
         for tombstone in [false, true] {
             let mut stored = Vec::new();
             encode_record(&mut stored, at, tombstone, &text);

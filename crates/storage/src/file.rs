@@ -392,7 +392,9 @@ pub(crate) fn append_records<'a>(
         state.record_bytes += (codec::REVISION_BYTES + row.len()) as u64;
         end.insert_before(revision, row)
     };
-    let (mut records, mut stored, mut part_bytes) = (records.peekable(), Vec::new(), 0);
+    let mut records = records.peekable();
+    let mut stored = Vec::new();
+    let mut part_bytes = 0;
     // Most commits need no parts, and do not open their table.
     let is_small = |(_, record): &(_, NewRecord<'_>)| record.len() <= parts::ROW_BYTES_MAX / 2;
     while let Some((revision, record)) = records.next_if(is_small) {

@@ -11,7 +11,9 @@ use crate::types::Applied;
 #[test]
 fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
     let at = Revision { main: 7, sub: 1 };
-    let (mut put, mut tombstone, mut packed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut put = Vec::new();
+    let mut tombstone = Vec::new();
+    let mut packed = Vec::new();
     encode_record(&mut put, at, false, b"abc");
     encode_record(&mut tombstone, at, true, b"abc");
     encode_record(&mut packed, at, false, &b"abc".repeat(300));
@@ -40,7 +42,8 @@ fn record(at: Revision, stored: &[u8]) -> u64 {
         Ok((tombstone, bytes)) => {
             // A record can have several packed forms, and another version of etched may have packed it when this one
             // does not.
-            let (mut again, mut space) = (Vec::new(), Vec::new());
+            let mut again = Vec::new();
+            let mut space = Vec::new();
             encode_record(&mut again, at, tombstone, bytes);
             assert_eq!(decode_record(at, &again, &mut space), Ok((tombstone, bytes)));
             shape(&[2, usize::from(tombstone), bytes.len()])

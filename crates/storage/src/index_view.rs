@@ -66,7 +66,8 @@ impl SavedIndex for IndexView {
         let end = self.view.index_state().rows[RowKind::Removals as usize].end;
         for number in self.index.first_removals..end {
             let row = self.row(RowKind::Removals, number)?;
-            let (mut left, mut main) = (&row[..], 0_i64);
+            let mut left = &row[..];
+            let mut main = 0_i64;
             while !left.is_empty() {
                 let (Ok(step), Ok(sub)) = (decode_varint(&mut left), decode_varint(&mut left))
                 else {

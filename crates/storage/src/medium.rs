@@ -231,7 +231,8 @@ impl Medium for FileMedium {
         let Some(file) = file else { return Ok(None) };
         self.sync_directory()?;
         let opened = Some(file_id(&file.metadata()?));
-        (*lock(&self.opened), *lock(&self.current)) = (opened, opened);
+        *lock(&self.opened) = opened;
+        *lock(&self.current) = opened;
         self.device.backend(file).map(Some)
     }
 

@@ -60,7 +60,8 @@ pub(crate) fn split(
     stored: &mut Vec<u8>,
     mut append: impl FnMut(&[u8; KEY_BYTES], &[u8]) -> Result<(), redb::Error>,
 ) -> Result<u64, redb::Error> {
-    let (mut count, mut end) = (0_u16, 0);
+    let mut count = 0_u16;
+    let mut end = 0;
     for length in lengths(stored.len()) {
         append(&key(revision, count), &stored[end..end + length])?;
         count = count.checked_add(1).expect("a record has less than 2 GiB");

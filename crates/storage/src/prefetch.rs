@@ -35,7 +35,8 @@ mod tests {
 
     #[test]
     fn cached_records_need_no_helper() {
-        let (caller, count) = (thread::current().id(), AtomicUsize::new(0));
+        let caller = thread::current().id();
+        let count = AtomicUsize::new(0);
         read_all(&[0; 1000], |_| {
             count.fetch_add(usize::from(thread::current().id() == caller), Ordering::Relaxed);
             false

@@ -202,7 +202,8 @@ impl StorageBackend for Overlay {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.read_file(written.visible_bytes, offset, out)?;
-        let (first, end) = (offset / BLOCK, (offset + out.len() as u64).div_ceil(BLOCK));
+        let first = offset / BLOCK;
+        let end = (offset + out.len() as u64).div_ceil(BLOCK);
         if written.blocks.range(first..end).next().is_some() {
             for (block, block_offset, piece) in split_by_block(offset, out.len()) {
                 if let Some(bytes) = written.blocks.get(&block) {

@@ -43,7 +43,8 @@ pub(crate) fn remove_records(
     let mut table = write_txn.open_table(RECORDS)?;
     let mean_bytes = state.record_bytes / state.counts.records.max(1);
     let gap_max = GAP_BYTES as u64 / mean_bytes.max(1);
-    let (mut run, mut parts_table) = (Run::default(), None);
+    let mut run = Run::default();
+    let mut parts_table = None;
     while !revisions.is_empty() {
         let count = run.read(&table, revisions, gap_max)?;
         revisions = &revisions[count..];
@@ -92,14 +93,20 @@ impl Run {
         self.removed.clear();
         self.kept.clear();
         self.values.clear();
-        let (mut count, mut gap_bytes, mut kept) = (0, 0, 0);
+        let mut count = 0;
+        let mut gap_bytes = 0;
+        let mut kept = 0;
         for row in table.range(revisions[0]..)? {
             let (key, value) = row?;
-            let (revision, value, wanted) = (key.value(), value.value(), revisions[count]);
+            let revision = key.value();
+            let value = value.value();
+            let wanted = revisions[count];
             if revision == wanted {
                 let parts = codec::decode_split_row(revision, value).map(|(count, _)| count);
                 self.removed.push(Removed { revision, row_bytes: value.len(), parts });
-                (count, gap_bytes, kept) = (count + 1, 0, self.kept.len());
+                count = count + 1;
+                gap_bytes = 0;
+                kept = self.kept.len();
                 if revisions.get(count).is_none_or(|next| next.main.abs_diff(wanted.main) > gap_max)
                 {
                     break;
@@ -120,10 +127,12 @@ impl Run {
 
     /// The leaves that the kept rows fill.
     fn pages(&self) -> usize {
-        let (mut pages, mut free) = (0, 0);
+        let mut pages = 0;
+        let mut free = 0;
         for bytes in self.kept.iter().map(|(_, length)| ROW_HEAD_BYTES + length) {
             if bytes > free {
-                (pages, free) = (pages + 1, BLOCK - LEAF_HEAD_BYTES);
+                pages = pages + 1;
+                free = BLOCK - LEAF_HEAD_BYTES;
             }
             free -= bytes;
         }

@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn a_replaced_file_that_somebody_linked_keeps_its_bytes() {
         let directory = tempfile::tempdir().expect("a folder");
-        let (name, link) = (directory.path().join("db"), directory.path().join("kept"));
+        let name = directory.path().join("db");
+        let link = directory.path().join("kept");
         let (storage, _) = Storage::open(&name, Options::default()).unwrap();
         std::fs::hard_link(&name, &link).unwrap();
         let before = std::fs::metadata(&link).unwrap().len();

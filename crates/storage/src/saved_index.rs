@@ -49,7 +49,8 @@ impl IndexState {
     ) -> Result<(), redb::Error> {
         let Some(newest) = self.saving.as_ref().or(self.saved.as_ref()) else { return Ok(()) };
         self.changed += bytes + RECORD_COST * (added + removed.len()) as u64;
-        let (mut row, mut last) = (Vec::new(), 0);
+        let mut row = Vec::new();
+        let mut last = 0;
         for Revision { main, sub } in removed.iter().filter(|removed| **removed <= newest.through) {
             encode_varint(main.wrapping_sub(last).cast_unsigned(), &mut row);
             encode_varint(sub.cast_unsigned(), &mut row);

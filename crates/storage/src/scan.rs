@@ -66,7 +66,8 @@ impl WorkRanges {
             return Some(ranges[thread]);
         }
         let largest = (0..ranges.len()).max_by_key(|&other| ranges[other].left())?;
-        let (left, until) = (ranges[largest].left(), ranges[largest].until);
+        let left = ranges[largest].left();
+        let until = ranges[largest].until;
         if left < 2 * CLAIM_REVISIONS {
             return None;
         }
@@ -134,7 +135,8 @@ impl View {
             read.extend(others.into_iter().map(|it| it.join().expect("reading does not panic")));
             read
         });
-        let (mut count, mut whole) = (0, true);
+        let mut count = 0;
+        let mut whole = true;
         for read in read {
             let (records, ended) = read?;
             count += records;
@@ -151,9 +153,11 @@ impl View {
         thread: usize,
         part: &mut VisitPart<'_>,
     ) -> Result<(u64, bool)> {
-        let (mut count, mut wanted) = (0, true);
+        let mut count = 0;
+        let mut wanted = true;
         while let Some(Range { claimed: from, until }) = plan.next(thread) {
-            let (from, until) = (Revision::start_of(from).max(start), Revision::start_of(until));
+            let from = Revision::start_of(from).max(start);
+            let until = Revision::start_of(until);
             let mut claimed = from.main;
             let read = self.scan_with(GapCheck::ByCount, from, until, &mut |revision,
                                                                             record: RawRecord<

@@ -106,7 +106,9 @@ pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bo
 
 /// Counts the pages of our tables at the last checkpoint.
 pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<PageUsage> {
-    let (mut pages, mut leaves, mut before) = (PageUsage::default(), 0_u64, None);
+    let mut pages = PageUsage::default();
+    let mut leaves = 0_u64;
+    let mut before = None;
     let mut sampled_at = 0;
     walk_file(file, WalkScope::UserTables, &|| false, &mut |page| {
         pages.bytes += page.bytes;
@@ -130,8 +132,11 @@ fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Optio
         file.read(page.offset, &mut bytes).ok()?;
         page.sum?.matches(&bytes).then_some(bytes)
     };
-    let (widths, leaf, next) = (leaf.sum?.widths, read(leaf)?, read(next)?);
-    let (gap, head) = (leaf.len() - used_bytes(&leaf, widths)?, 4 + widths.key?);
+    let widths = leaf.sum?.widths;
+    let leaf = read(leaf)?;
+    let next = read(next)?;
+    let gap = leaf.len() - used_bytes(&leaf, widths)?;
+    let head = 4 + widths.key?;
     let first_row = head + read_le::<4>(&next, 4)?.checked_sub(4 + head * key_count(&next))?;
     // A row of several pages is from an older format. A copy splits it into parts.
     Some(if leaf.len() > BLOCK { gap.saturating_sub(BLOCK / 2) } else { gap - gap % first_row })
@@ -163,7 +168,8 @@ fn walk_file(
     is_cold: &dyn Fn() -> bool,
     found: &mut dyn FnMut(Page),
 ) -> io::Result<bool> {
-    let (mut header, length) = ([0; BLOCK], file.len()?);
+    let mut header = [0; BLOCK];
+    let length = file.len()?;
     if length >= BLOCK as u64 {
         file.read(0, &mut header)?;
     }
@@ -172,14 +178,16 @@ fn walk_file(
         return Ok(false);
     }
     let count = |at| read_le::<4>(&header, at).expect("it is in the header") as u64;
-    let (head_pages, data_pages) = (count(REGION_HEAD_PAGES), count(REGION_DATA_PAGES));
+    let head_pages = count(REGION_HEAD_PAGES);
+    let data_pages = count(REGION_DATA_PAGES);
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
     let is_known = header[FLAGS] & !(SECOND_COMMIT | NEEDS_RECOVERY) == TWO_PHASES
         && (commit[0], count(PAGE_BYTES), head_pages) == (FILE_FORMAT, BLOCK as u64, 0);
     if extent == WalkScope::Everything && !is_known {
         return Ok(false);
     }
-    let (found, is_known) = (RefCell::new(found), Cell::new(is_known));
+    let found = RefCell::new(found);
+    let is_known = Cell::new(is_known);
     let trees =
         TreeWalker { file, length, head_pages, data_pages, extent, is_cold, found, is_known };
     trees.tables(root(commit, USER_TABLES), Leaves::First(None))?;
@@ -240,7 +248,8 @@ impl PageChecksum {
     /// The same as one number, whose highest bit is set.
     pub(crate) fn pack(self) -> u64 {
         let byte = |width: Option<usize>| width.map_or(Self::VARIES, |width| width as u8);
-        let (key, value) = (byte(self.widths.key), byte(self.widths.value));
+        let key = byte(self.widths.key);
+        let value = byte(self.widths.value);
         let head = u32::from_be_bytes([0x80, self.order, key, value]);
         u64::from(head) << 32 | u64::from(self.checksum)
     }
@@ -330,7 +339,8 @@ impl TreeWalker<'_> {
     ) -> io::Result<()> {
         let (offset, bytes) = self.locate(child)?;
         let is_skipped = matches!(*leaves, Leaves::First(Some(known)) if known == depth);
-        let (sum, has_records) = (PageChecksum::new(child, widths), is_skipped && table == RECORDS);
+        let sum = PageChecksum::new(child, widths);
+        let has_records = is_skipped && table == RECORDS;
         self.found.borrow_mut()(Page { offset, bytes, sum, has_records });
         if is_skipped {
             return Ok(());
@@ -365,10 +375,12 @@ impl TreeWalker<'_> {
     /// The offset and the length of a page.
     fn locate(&self, child: Child) -> io::Result<(u64, u64)> {
         const MASK: u64 = (1 << 20) - 1;
-        let (order, region) = (child.order(), child.page >> 20 & MASK);
+        let order = child.order();
+        let region = child.page >> 20 & MASK;
         let first = region * (self.head_pages + self.data_pages) + self.head_pages;
         let block = 1 + first + ((child.page & MASK >> order) << order);
-        let (offset, bytes) = (block.saturating_mul(BLOCK as u64), (BLOCK as u64) << order);
+        let offset = block.saturating_mul(BLOCK as u64);
+        let bytes = (BLOCK as u64) << order;
         if offset.saturating_add(bytes) > self.length {
             Err(damaged(offset))
         } else {

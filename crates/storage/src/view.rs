@@ -224,10 +224,13 @@ impl View {
         &self,
         visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<()> {
-        let (mut count, mut flow) = (0, ControlFlow::Continue(()));
-        let (from, until) = (Revision::start_of(0), Revision::start_of(i64::MAX));
+        let mut count = 0;
+        let mut flow = ControlFlow::Continue(());
+        let from = Revision::start_of(0);
+        let until = Revision::start_of(i64::MAX);
         self.scan_with(GapCheck::ByCount, from, until, &mut |revision, record| {
-            (count, flow) = (count + 1, visit(revision, record));
+            count = count + 1;
+            flow = visit(revision, record);
             flow
         })?;
         if flow.is_break() { Ok(()) } else { self.check_records(count) }
@@ -253,10 +256,12 @@ impl View {
             let failed = |error| guard.redb("read", error);
             let mut last = self.last_before(Excluded(from))?;
             let start = last.map_or(Unbounded, Excluded);
-            let (mut last_end, mut buffers) = (None, Buffers::default());
+            let mut last_end = None;
+            let mut buffers = Buffers::default();
             for row in self.records.range::<Revision>((start, Unbounded)).map_err(failed)? {
                 let (key, stored) = row.map_err(failed)?;
-                let (revision, stored) = (key.value(), stored.value());
+                let revision = key.value();
+                let stored = stored.value();
                 // A damaged tree may lead to right records in a wrong place.
                 if revision < from || last >= Some(revision) {
                     let Revision { main, sub } = revision;
@@ -316,16 +321,18 @@ impl View {
         if is_preloading || !self.is_cold() {
             return self.visit_runs(revisions, visit);
         }
-        let (mut first, mut has_missed) = (0, false);
+        let mut first = 0;
+        let mut has_missed = false;
         while first < revisions.len() {
             let end = revisions.len().min(first + COLD_BATCHES[usize::from(first > 0)]);
-            let (batch, before) = (&revisions[first..end], self.misses());
+            let batch = &revisions[first..end];
+            let before = self.misses();
             if has_missed {
                 self.prefetch(batch);
             }
             self.visit_runs(batch, &mut |place, record| visit(first + place, record))?;
-            (first, has_missed) =
-                (end, (self.misses() - before) as usize * RECORDS_PER_MISS >= batch.len());
+            first = end;
+            has_missed = (self.misses() - before) as usize * RECORDS_PER_MISS >= batch.len();
         }
         Ok(())
     }
@@ -337,7 +344,8 @@ impl View {
     ) -> Result<()> {
         let guard = &self.file.guard;
         guard.run(|| {
-            let (mut first, mut buffers) = (0, Buffers::default());
+            let mut first = 0;
+            let mut buffers = Buffers::default();
             while first < revisions.len() {
                 let run = run_length(&revisions[first..], self.scan_gap_max);
                 let visit = &mut |place, record: RawRecord<'_>| visit(first + place, record);
@@ -364,7 +372,8 @@ impl View {
             let stored = self.records.get(revisions[0]).map_err(failed)?;
             return stored.map_or(Ok(()), |stored| found(0, stored.value()));
         };
-        let (mut place, mut passed) = (0, 0);
+        let mut place = 0;
+        let mut passed = 0;
         let mut rows = self.records.range(*first..=*last).map_err(failed)?;
         while let Some(row) = rows.next() {
             let (key, stored) = row.map_err(failed)?;
@@ -375,7 +384,8 @@ impl View {
             }
             while revisions.get(place) == Some(&revision) {
                 found(place, stored.value())?;
-                (place, passed) = (place + 1, 0);
+                place = place + 1;
+                passed = 0;
             }
             // One revision may have any number of records.
             if let (true, Some(next)) = (passed > self.scan_gap_max, revisions.get(place)) {

@@ -136,15 +136,18 @@ fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
     let mut copy = storage.begin_defragment().expect("there is room");
     for round in 0..4 {
         copy.step(3000).expect("there is room");
-        let (from, durable) = (medium.steps(), round == 1);
+        let from = medium.steps();
+        let durable = round == 1;
         let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
         storage.commit(&workload.commit(4), durability).expect("there is room");
-        let (until, after) = (medium.steps(), workload.model.clone());
+        let until = medium.steps();
+        let after = workload.model.clone();
         written.push(Written { from, until, durable, after });
     }
     let from = medium.steps();
     let mut old = copy.finish(|| true).expect("there is room");
-    let (until, after) = (medium.steps(), workload.model.clone());
+    let until = medium.steps();
+    let after = workload.model.clone();
     written.push(Written { from, until, durable: true, after });
     assert!(!old.has_readers());
     while old.shrink(30_000) {}
@@ -154,13 +157,15 @@ fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
 
 /// Saves an index whose blocks list the revisions, with commits between its steps.
 fn save_index(medium: &MemMedium, storage: &Storage, workload: &mut Workload) -> Vec<Written> {
-    let (mut written, mut writer) = (Vec::new(), storage.index_writer());
+    let mut written = Vec::new();
+    let mut writer = storage.index_writer();
     writer.begin();
     let revisions: Vec<Revision> = workload.model.records.keys().copied().collect();
     for (round, revisions) in revisions.chunks(revisions.len().div_ceil(2)).enumerate() {
         let block = revisions.iter().flat_map(|at| [at.main as u8, at.sub as u8]).collect();
         writer.add(&[block]).expect("there is room");
-        let (from, durable) = (medium.steps(), round == 0);
+        let from = medium.steps();
+        let durable = round == 0;
         let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
         storage.commit(&workload.commit(2), durability).expect("there is room");
         written.push(Written {
@@ -200,7 +205,8 @@ fn revisions_of(index: &dyn SavedIndex) -> Vec<Revision> {
 
 #[test]
 fn a_new_index_replaces_the_rows_of_the_old_one_and_a_discarded_one_leaves_none() {
-    let (medium, mut workload) = (MemMedium::default(), Workload::new(1));
+    let medium = MemMedium::default();
+    let mut workload = Workload::new(1);
     let (storage, _) = medium.open().unwrap();
     workload.fill(&storage, 3, 10);
     for _ in 0..10 {

@@ -108,7 +108,8 @@ fn right_or_error(storage: &Storage, model: &Model) -> bool {
 #[test]
 fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
     let (medium, workload) = filled();
-    let (bytes, model) = (medium.main_bytes(), workload.model.clone());
+    let bytes = medium.main_bytes();
+    let model = workload.model.clone();
     // And in the head of each page, the number of its entries.
     let heads = (4096..bytes.len()).step_by(4096).filter(|page| bytes[*page] != 0);
     let tried = places(&bytes, 2503).into_iter().chain(heads.map(|page| page + 2)).collect();
@@ -136,8 +137,10 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
     let (medium, workload) = filled();
     // Without the free pages, in which a flip changes nothing.
     medium.open().unwrap().0.defragment().unwrap();
-    let (bytes, model) = (medium.main_bytes(), workload.model);
-    let (mut detected, mut tried) = (0, places(&bytes, 4001));
+    let bytes = medium.main_bytes();
+    let model = workload.model;
+    let mut detected = 0;
+    let mut tried = places(&bytes, 4001);
     // A debug build of redb pads its pages, and its checksums leave that out.
     tried.retain(|place| bytes[*place..*place + 4] != [0xff; 4]);
     let count = tried.len();
@@ -151,7 +154,8 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
         let mut right = right_or_error(&storage, &model);
         let keys: Vec<_> = model.records.keys().copied().collect();
         for ends in keys.chunks(40) {
-            let (from, last) = (ends[0], ends[ends.len() - 1]);
+            let from = ends[0];
+            let last = ends[ends.len() - 1];
             let until = Revision { main: last.main, sub: last.sub + 1 };
             match scan(&storage, from, until) {
                 Ok(found) => {
@@ -184,7 +188,8 @@ fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
     storage.defragment().unwrap();
     model.expect(&storage);
     check(&storage).unwrap();
-    let (bytes, main) = (medium.main_bytes(), medium.disk().main.unwrap());
+    let bytes = medium.main_bytes();
+    let main = medium.disk().main.unwrap();
     let pages: Vec<_> =
         pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..], &model)).collect();
     assert!(pages.len() > 10);
@@ -239,7 +244,8 @@ fn the_check_finds_nothing_while_commits_use_the_pages_of_the_open_again() {
 #[test]
 fn writing_to_a_damaged_file_never_turns_into_wrong_data() {
     let (medium, workload) = filled();
-    let (bytes, model) = (medium.main_bytes(), workload.model);
+    let bytes = medium.main_bytes();
+    let model = workload.model;
     for_each_place(places(&bytes, 9001), move |place| {
         let mut bytes = bytes.clone();
         bytes[place] ^= 0x04;
@@ -353,7 +359,8 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
     let is_small = |page: &usize| bytes[page + 2] > 1 && has_records(&bytes[*page..], &model);
     let leaves: Vec<usize> = pages_of(&bytes, 1).filter(is_small).collect();
     let keys: Vec<Revision> = model.records.keys().copied().collect();
-    let (mut failed, directory) = (0, tempfile::tempdir().unwrap());
+    let mut failed = 0;
+    let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     for (nth, page) in leaves.iter().enumerate().step_by(leaves.len() / 12) {
         let mut bytes = bytes.clone();
@@ -363,7 +370,8 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
         std::fs::write(&path, bytes).unwrap();
         let Ok((storage, _)) = Storage::open_read_only(&path, Default::default()) else { continue };
         for part in keys.chunks(7) {
-            let (from, until) = (part[0], part[part.len() - 1]);
+            let from = part[0];
+            let until = part[part.len() - 1];
             match scan(&storage, from, until) {
                 Ok(found) => {
                     let expected = model.records.range(from..until);

@@ -85,7 +85,8 @@ fn a_scan_gives_exactly_its_range_and_stops_when_told() {
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(8);
     workload.fill(&storage, 2, 50);
-    let (from, until) = (Revision { main: 10, sub: 1 }, Revision { main: 60, sub: 1 });
+    let from = Revision { main: 10, sub: 1 };
+    let until = Revision { main: 60, sub: 1 };
     let expected = workload.model.records.range(from..until);
     let expected: Vec<_> = expected.map(|(at, record)| (*at, record.clone())).collect();
     assert_eq!(scan(&storage, from, until).unwrap(), expected);
@@ -191,10 +192,12 @@ fn a_view_stays_what_it_was_while_commits_go_on() {
 fn many_readers_see_whole_commits_while_one_writes() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
-    let (storage, done) = (Arc::new(storage), Arc::new(AtomicBool::new(false)));
+    let storage = Arc::new(storage);
+    let done = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (storage, done) = (Arc::clone(&storage), Arc::clone(&done));
+            let storage = Arc::clone(&storage);
+            let done = Arc::clone(&done);
             thread::spawn(move || {
                 while !done.load(Ordering::Acquire) {
                     let view = storage.view();
@@ -320,7 +323,8 @@ fn a_removal_writes_at_most_a_page_for_each_record() {
 fn any_list_of_removals_leaves_exactly_the_other_records() {
     let mut random = Rng::for_test("any_list_of_removals_leaves_exactly_the_other_records");
     for _ in 0..30 {
-        let (usual, subs) = (random.pick(&[30, 600, 1500]), random.pick(&[1, 3, 500]));
+        let usual = random.pick(&[30, 600, 1500]);
+        let subs = random.pick(&[1, 3, 500]);
         let length = |_| match random.below(30) {
             0 => 4050 + random.below(30),
             1 => random.below(20_000),
@@ -365,7 +369,8 @@ fn a_second_open_is_refused_until_the_first_is_gone() {
 #[test]
 fn a_copy_another_process_is_making_is_left_alone_and_a_stale_one_goes() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, copy) = (directory.path().join("db"), directory.path().join("db.new"));
+    let path = directory.path().join("db");
+    let copy = directory.path().join("db.new");
     std::fs::write(&copy, "half").unwrap();
     let held = std::fs::File::open(&copy).unwrap();
     held.try_lock().unwrap();
@@ -477,7 +482,8 @@ fn records_that_are_larger_than_a_page_take_little_more_than_their_bytes() {
     for length in [4150, 5000, 10_300, 33_000, 100_000, 262_200, 1 << 20] {
         let (storage, _) = MemMedium::default().open().unwrap();
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
-        let (bytes, revisions) = (records.len() * length, records.iter().map(|(at, _)| *at));
+        let bytes = records.len() * length;
+        let revisions = records.iter().map(|(at, _)| *at);
         let revisions: Vec<Revision> = revisions.collect();
         storage.commit(&Commit { records, ..at(1) }, Durability::Checkpoint).unwrap();
         let pages = storage.count_pages().unwrap().expect("a checkpoint") as usize;
@@ -567,7 +573,8 @@ fn defragmentation_shrinks_the_file_and_keeps_everything_also_for_readers_of_the
     let (gone, kept) = revisions.split_at(revisions.len() * 9 / 10);
     storage.remove_records(gone).unwrap();
     workload.model.records.retain(|revision, _| kept.contains(revision));
-    let (before, view) = (storage.sizes().unwrap(), storage.view());
+    let before = storage.sizes().unwrap();
+    let view = storage.view();
     storage.defragment().unwrap();
     let after = storage.sizes().unwrap();
     assert!(after.file_bytes < before.file_bytes / 2, "{before:?} {after:?}");
@@ -741,7 +748,8 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
     let commit = workload.commit(30);
     let full = |medium: &MemMedium| {
         let mut disk = medium.disk();
-        (disk.available, disk.space_lies) = (Some(0), true);
+        disk.available = Some(0);
+        disk.space_lies = true;
     };
     full(&medium);
     let error = storage.commit(&commit, Durability::Checkpoint).unwrap_err();

@@ -55,7 +55,8 @@ fn gets_reserve(directory: &Path) -> bool {
 }
 
 fn ext4_options(mounts: &str, device: u64) -> Option<&str> {
-    let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00));
+    let major = (device >> 8) & 0xfff;
+    let minor = (device & 0xff) | ((device >> 12) & 0xf_ff00);
     let name = format!("{major}:{minor}");
     let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(name.as_str()))?;
     let mut fields = mount.split_once(" - ")?.1.split(' ');

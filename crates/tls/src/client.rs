@@ -84,7 +84,8 @@ impl Client {
         let trusted = info.trusted_ca_file.as_deref().filter(|_| !skip_verify);
         let system = (trusted.is_none() && !skip_verify).then(system_roots::search_paths);
         let credentials = Credentials::new(info, own, trusted, Purpose::Client, &provider)?;
-        let (allowed, versions) = (AllowedNames::new(info), suites::versions(info));
+        let allowed = AllowedNames::new(info);
+        let versions = suites::versions(info);
         // Versions and cipher suites that do not fit together are refused now, and not at the first connection.
         ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)?;
@@ -122,7 +123,8 @@ impl Client {
     /// # Errors
     /// The files have changed, and no valid configuration can be built from them.
     pub fn config(&self) -> Result<Arc<ClientConfig>, Error> {
-        let (mut thread, places) = (locked(&self.current), self.system.clone());
+        let mut thread = locked(&self.current);
+        let places = self.system.clone();
         let current = thread.update(move |loaded| loaded.refresh(places.as_deref()));
         // The first reading has no former value to fall back on, so it has no time limit.
         if let (Some(places), None) = (&self.system, &current.system) {

@@ -65,7 +65,8 @@ impl Credentials {
             let roots = Reloadable::new(&[path], || Roots::load(path).map(Arc::new));
             roots.map(|roots| (path.to_owned(), roots))
         });
-        let (allowed, provider) = (AllowedNames::new(info), Arc::clone(provider));
+        let allowed = AllowedNames::new(info);
+        let provider = Arc::clone(provider);
         let rules = RenewalPolicy { expected: Expected::default(), purpose, allowed, provider };
         Ok(Self { rules, pair: pair.transpose()?, roots: roots.transpose()? })
     }
@@ -96,7 +97,8 @@ impl Credentials {
 
     /// Reads the files that have changed. Returns whether something else is in use now.
     pub(crate) fn refresh(&mut self) -> bool {
-        let (rules, mut changed) = (&self.rules, false);
+        let rules = &self.rules;
+        let mut changed = false;
         let unfit = |path: &Path, reason| Error::Unfit { path: path.to_owned(), reason };
         // The CAs come first, because a new certificate is judged by them.
         if let Some((path, roots)) = &mut self.roots {
@@ -203,8 +205,8 @@ impl RenewalPolicy {
         roots: Option<&Roots>,
     ) -> Option<String> {
         let chain = &new.certified.cert;
-        let ((old_issuer, was_sent), (issuer, is_sent)) =
-            (issuer(&old.certified.cert)?, issuer(chain)?);
+        let (old_issuer, was_sent) = issuer(&old.certified.cert)?;
+        let (issuer, is_sent) = issuer(chain)?;
         let is_lost = issuer == old_issuer
             && was_sent
             && !is_sent
@@ -215,7 +217,8 @@ impl RenewalPolicy {
     /// The result of each check, in a fixed order.
     fn faults(&self, pair: &KeyPair, roots: Option<&Roots>) -> [Option<String>; 6] {
         let Expected { hosts, is_mutual } = &self.expected;
-        let (chain, leaf) = (&pair.certified.cert, &pair.certified.cert[0]);
+        let chain = &pair.certified.cert;
+        let leaf = &pair.certified.cert[0];
         let has_usage = Certificate::parse(leaf).is_ok_and(|leaf| self.purpose.is_allowed(&leaf));
         let has_host = Identity::from_der(leaf)
             .is_ok_and(|names| hosts.iter().any(|host| names.matches_host(host)));

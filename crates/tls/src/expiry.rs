@@ -93,7 +93,8 @@ impl Expiry {
 
 /// The expiries for a report: the earliest ones, and one for each name.
 pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry> {
-    let (mut all, mut chosen) = (all.collect::<Vec<_>>(), Vec::<Expiry>::new());
+    let mut all = all.collect::<Vec<_>>();
+    let mut chosen = Vec::<Expiry>::new();
     all.sort();
     for expiry in all {
         if chosen.len() < REPORTED_MAX && chosen.iter().all(|other| other.name != expiry.name) {

@@ -46,7 +46,8 @@ impl<T: Clone + Send + 'static> FileThread<T> {
             let _ = sender.send(copy);
         }));
         if let Some(value) = (0..WAITS_MAX).find_map(|_| result.recv_timeout(WAIT).ok()) {
-            (self.value, self.late) = (value, None);
+            self.value = value;
+            self.late = None;
         } else if self.late.replace(result).is_none() {
             tracing::warn!(
                 reader = self.name,

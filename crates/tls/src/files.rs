@@ -56,7 +56,8 @@ pub(crate) fn parse_pem_certificates(text: &[u8]) -> (Vec<CertificateDer<'static
     };
     let boundaries: Vec<usize> = (0..text.len()).filter(begins).chain([text.len()]).collect();
     let is_hidden = text.strip_prefix(BYTE_ORDER_MARK).is_some_and(|rest| rest.starts_with(BEGIN));
-    let (mut certificates, mut broken) = (Vec::new(), usize::from(is_hidden));
+    let mut certificates = Vec::new();
+    let mut broken = usize::from(is_hidden);
     for block in boundaries.windows(2) {
         match CertificateDer::pem_slice_iter(&text[block[0]..block[1]]).next() {
             Some(Ok(certificate)) => certificates.push(certificate),

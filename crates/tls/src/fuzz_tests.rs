@@ -41,7 +41,8 @@ fn chain() -> Chain {
     };
     let keys = [(); 3].map(|()| KeyPair::generate().unwrap());
     let [root_key, intermediate_key, key] = keys;
-    let (root_params, intermediate_params) = (params("root", true), params("between", true));
+    let root_params = params("root", true);
+    let intermediate_params = params("between", true);
     let root = root_params.self_signed(&root_key).unwrap();
     let issuer = Issuer::from_params(&root_params, &root_key);
     let intermediate = intermediate_params.signed_by(&intermediate_key, &issuer).unwrap();
@@ -71,14 +72,17 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
     let seed = |leaf: &[u8], between: &[u8]| {
         [&(leaf.len() as u16).to_be_bytes()[..], leaf, between].concat()
     };
-    let (leaf, between, root) = (made.leaf.der(), made.intermediate.der(), made.root.der());
+    let leaf = made.leaf.der();
+    let between = made.intermediate.der();
+    let root = made.root.der();
     let seeds = [seed(leaf, between), seed(root, between), seed(between, root)];
     let mut taken = 0;
     Target::new(DIRECTORY, "chains").seeds(seeds).memory(256 << 10, 64).run(|input| {
         let Some((length, rest)) = input.split_first_chunk::<2>() else { return 0 };
         let length = usize::from(u16::from_be_bytes(*length)).min(rest.len());
         let (sent, next) = rest.split_at(length);
-        let (sent, next) = (CertificateDer::from(sent), CertificateDer::from(next));
+        let sent = CertificateDer::from(sent);
+        let next = CertificateDer::from(next);
         let identity = Identity::from_der(&sent);
         match verifier.verify_client_cert(&sent, std::slice::from_ref(&next), UnixTime::now()) {
             Ok(_) => {
@@ -134,7 +138,8 @@ fn fuzzed_first_messages_are_shown_without_a_name_or_not_at_all() {
 fn fuzzed_files_are_read_or_refused() {
     let made = chain();
     let directory = tempfile::tempdir().unwrap();
-    let (path, cert) = (directory.path().join("file"), directory.path().join("cert.pem"));
+    let path = directory.path().join("file");
+    let cert = directory.path().join("cert.pem");
     std::fs::write(&cert, made.leaf.pem()).unwrap();
     let provider = aws_lc_rs::default_provider();
     let seeds = [

@@ -208,7 +208,8 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
             "x509: certificate specifies an incompatible key usage".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let (wanted, names) = (expected.to_str(), format_names(presented));
+            let wanted = expected.to_str();
+            let names = format_names(presented);
             match names.is_empty() {
                 true => format!(
                     "x509: certificate is not valid for any names, but wanted to match {wanted}"
@@ -240,7 +241,9 @@ fn format_names(presented: &[String]) -> String {
 pub(crate) fn format_rfc3339(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return seconds.to_string() };
-    let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
+    let year = at.year();
+    let month = u8::from(at.month());
+    let day = at.day();
     let (hour, minute, second) = at.to_hms();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }

@@ -83,7 +83,8 @@ impl Hello {
 
 /// Reassembles the ClientHello from its records. None unless they hold exactly that message.
 fn reassemble_client_hello(connection: &[u8]) -> Option<Vec<u8>> {
-    let (mut message, mut rest) = (Vec::new(), connection);
+    let mut message = Vec::new();
+    let mut rest = connection;
     while let [HANDSHAKE_RECORD, _, _, high, low, more @ ..] = rest {
         let (payload, tail) = more.split_at_checked(parse_big_endian(&[*high, *low]))?;
         message.extend_from_slice(payload);

@@ -60,7 +60,8 @@ fn matches(pattern: &str, host: &str) -> bool {
     if pattern.is_empty() || host.is_empty() {
         return false;
     }
-    let (mut pattern, mut host) = (pattern.split('.'), host.split('.'));
+    let mut pattern = pattern.split('.');
+    let mut host = host.split('.');
     let mut first = true;
     loop {
         match (pattern.next(), host.next()) {

@@ -80,7 +80,8 @@ impl TlsInfo {
 
 impl fmt::Display for TlsInfo {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (cert, key) = (display_path(&self.cert_file), display_path(&self.key_file));
+        let cert = display_path(&self.cert_file);
+        let key = display_path(&self.key_file);
         write!(
             out,
             "cert = {cert}, key = {key}, client-cert={}, ",

@@ -145,7 +145,9 @@ impl<T: PartialEq> Reloadable<T> {
         // Taken before the files are read, so that the next check notices a change during the reading.
         let seen = self.stat_files();
         if seen != self.seen {
-            (self.seen, self.since, self.reread) = (seen, now.monotonic, Reread::Immediately);
+            self.seen = seen;
+            self.since = now.monotonic;
+            self.reread = Reread::Immediately;
         }
         match self.reread {
             Reread::Immediately => {}
@@ -257,7 +259,8 @@ mod tests {
 
     /// This long after now, by both clocks.
     fn later(seconds: u64) -> Moment {
-        let (now, monotonic) = (Moment::now(), Duration::from_secs(seconds));
+        let now = Moment::now();
+        let monotonic = Duration::from_secs(seconds);
         Moment { wall_clock: now.wall_clock + monotonic, monotonic: now.monotonic + monotonic }
     }
 
@@ -344,7 +347,8 @@ mod tests {
             let source = std::io::Error::from(std::io::ErrorKind::PermissionDenied);
             Err(Error::File { path: path.clone(), source })
         };
-        let (first, soon) = (later(10), later(10));
+        let first = later(10);
+        let soon = later(10);
         assert!(!watched.refresh_at(refused, first));
         assert!(!watched.refresh_at(never, Moment { monotonic: first.monotonic, ..soon }));
         assert!(watched.refresh_at(|| text(&path), later(12)));

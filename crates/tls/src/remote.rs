@@ -51,7 +51,8 @@ pub fn check_remote(
     }
     let why = failure.map(|error| format!(" ({error})")).unwrap_or_default();
     let names = identity.dns_names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>();
-    let (remote, names) = (remote.to_string(), names.join(" "));
+    let remote = remote.to_string();
+    let names = names.join(" ");
     Err(Error::Remote(format!("tls: {remote:?} does not match any of DNSNames [{names}]{why}")))
 }
 

@@ -38,7 +38,8 @@ pub fn self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<Tls
         .map_err(|source| Error::File { path: directory.to_owned(), source })?;
     let directory = std::path::absolute(directory)
         .map_err(|source| Error::File { path: directory.to_owned(), source })?;
-    let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
+    let cert = directory.join("cert.pem");
+    let key = directory.join("key.pem");
     let expiry = expiry(&cert)?.filter(|_| key.exists());
     if expiry.as_ref().is_none_or(Expiry::is_near) {
         match generate(&cert, &key, hosts, years.min(YEARS_MAX)) {
@@ -109,7 +110,8 @@ fn parameters(
     // The serial number must be positive and have no leading zero byte.
     serial[0] = serial[0] & 0x7f | 0x40;
     parameters.serial_number = Some(SerialNumber::from_slice(&serial));
-    (parameters.not_before, parameters.not_after) = (now, end);
+    parameters.not_before = now;
+    parameters.not_after = end;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.key_usages = vec![
         KeyUsagePurpose::DigitalSignature,

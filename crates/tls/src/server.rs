@@ -66,7 +66,8 @@ impl Server {
             files::load_key_pair(cert, key, &provider)?;
         }
         if !info.allowed_cn.is_empty() && !info.allowed_hostname.is_empty() {
-            let (cns, hostnames) = (info.allowed_cn.clone(), info.allowed_hostname.clone());
+            let cns = info.allowed_cn.clone();
+            let hostnames = info.allowed_hostname.clone();
             return Err(Error::AllowedTwice { cns, hostnames });
         }
         if info.client_cert_auth && info.trusted_ca_file.is_none() {
@@ -95,7 +96,8 @@ impl Server {
     /// Returns the configuration for a new handshake. Checks the metadata of the files, and rebuilds the configuration
     /// if a file has changed.
     pub fn config(&self) -> Arc<ServerConfig> {
-        let (mut thread, crl_file) = (locked(&self.current), self.info.crl_file.clone());
+        let mut thread = locked(&self.current);
+        let crl_file = self.info.crl_file.clone();
         let current = thread.update(move |loaded| loaded.refresh(crl_file.as_deref()));
         if std::mem::take(&mut current.is_outdated) {
             let parts = (&current.credentials, current.revoked.as_ref());

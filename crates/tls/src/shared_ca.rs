@@ -13,7 +13,8 @@ pub fn shared_ca(client: &TlsInfo, peer: &TlsInfo) -> Option<String> {
         return None;
     }
     let read = |info: &TlsInfo| files::load_certificates(info.trusted_ca_file.as_ref()?).ok();
-    let (client_cas, peer_cas) = (read(client)?, read(peer)?);
+    let client_cas = read(client)?;
+    let peer_cas = read(peer)?;
     let peer_cas: Vec<_> = peer_cas.iter().filter_map(|der| parse(der)).collect();
     let mut parsed = client_cas.iter().filter_map(|der| parse(der));
     let shared = parsed.find(|ca| peer_cas.iter().any(|peer_ca| covers(peer_ca, ca)))?;

@@ -99,7 +99,8 @@ impl Member {
         let term = message.term.unwrap_or_default();
         self.peer = message.from.unwrap_or_default();
         if term > self.term && kind != Ok(MessageType::MsgPreVote) {
-            (self.term, self.leads) = (term, false);
+            self.term = term;
+            self.leads = false;
         }
         match kind {
             Ok(MessageType::MsgPreVote) => vec![self.granted(MessageType::MsgPreVoteResp, term)],
@@ -193,7 +194,8 @@ impl Member {
 
     fn propose(&mut self, entries: Vec<Entry>) -> Vec<Message> {
         for entry in entries {
-            let (term, index) = (Some(self.term), Some(self.last() + 1));
+            let term = Some(self.term);
+            let index = Some(self.last() + 1);
             self.log.push(Entry { term, index, ..entry });
         }
         vec![self.news()]

@@ -187,7 +187,8 @@ impl std::fmt::Debug for Dialer {
 
 /// Runs `work`, which uses the connection. The connection ends with it, and dropping the future ends both.
 pub(crate) async fn drive<T>(connection: Connection, work: impl Future<Output = T>) -> T {
-    let (mut connection, mut work) = (pin!(connection), pin!(work));
+    let mut connection = pin!(connection);
+    let mut work = pin!(work);
     tokio::select! {
         biased;
         done = work.as_mut() => return done,

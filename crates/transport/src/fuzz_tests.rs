@@ -30,7 +30,8 @@ fn messages() -> Vec<Message> {
 }
 
 fn seed(kind: StreamType) -> Vec<u8> {
-    let (mut encoder, mut bytes) = (Encoder::new(kind), BytesMut::new());
+    let mut encoder = Encoder::new(kind);
+    let mut bytes = BytesMut::new();
     messages().iter().for_each(|message| encoder.encode(message, &mut bytes));
     bytes.to_vec()
 }
@@ -50,9 +51,10 @@ struct Decoded {
 
 /// Decodes a stream that comes in pieces of `piece` bytes. No message is kept.
 fn decode(kind: StreamType, input: &[u8], piece: usize) -> Decoded {
-    let (mut decoder, mut encoder) = (Decoder::new(kind, 2, 1), Encoder::new(kind));
-    let (mut decoded, mut digest) =
-        (Decoded { plain: true, ..Decoded::default() }, DefaultHasher::new());
+    let mut decoder = Decoder::new(kind, 2, 1);
+    let mut encoder = Encoder::new(kind);
+    let mut decoded = Decoded { plain: true, ..Decoded::default() };
+    let mut digest = DefaultHasher::new();
     'pieces: for bytes in input.chunks(piece) {
         decoder.extend(bytes);
         loop {

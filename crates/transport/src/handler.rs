@@ -195,8 +195,8 @@ impl Transport {
 
     /// Reads a complete body, and returns it with its share of [`POSTED_BYTES_MAX`].
     async fn read_body(&self, mut body: Incoming) -> Option<(Bytes, BodyPermit<'_>)> {
-        let (mut whole, mut share) =
-            (BytesMut::new(), BodyPermit { total: &self.posted_bytes, bytes: 0 });
+        let mut whole = BytesMut::new();
+        let mut share = BodyPermit { total: &self.posted_bytes, bytes: 0 };
         while let Some(bytes) =
             snapshot::next_chunk(&mut body, self.local.config.read_timeout).await.ok()?
         {

@@ -57,7 +57,8 @@ impl Recipient {
         response: &Response<B>,
         known: Option<Proof>,
     ) -> Result<Option<Proof>, Error> {
-        let (headers, own) = (response.headers(), header_value(self.cluster_id, self.member_id));
+        let headers = response.headers();
+        let own = header_value(self.cluster_id, self.member_id);
         if parse_id(header_str(headers, &CLUSTER_ID)).is_some_and(|id| id != self.cluster_id) {
             return Err(Error::ClusterIdMismatch);
         }

@@ -48,8 +48,10 @@ impl Link {
     pub(crate) fn new(local: &Arc<LocalMember>, id: u64, urls: Vec<PeerUrl>) -> Arc<Self> {
         let metrics = local.metrics.peer(id);
         let status = Status::new(id, Arc::clone(&metrics));
-        let (local, picker) = (Arc::clone(local), Picker::new(urls));
-        let (sends_snapshot, takes_rows) = (AtomicBool::new(false), AtomicBool::new(false));
+        let local = Arc::clone(local);
+        let picker = Picker::new(urls);
+        let sends_snapshot = AtomicBool::new(false);
+        let takes_rows = AtomicBool::new(false);
         let streams = AtomicUsize::new(0);
         Arc::new(Self {
             id,

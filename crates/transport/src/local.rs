@@ -84,7 +84,8 @@ impl LocalMember {
 
     /// The checks that etcd makes before raft gets a message.
     pub(crate) fn check(&self, message: &Message) -> Result<(), MessageRefused> {
-        let (from, to) = (message.from.unwrap_or_default(), message.to.unwrap_or_default());
+        let from = message.from.unwrap_or_default();
+        let to = message.to.unwrap_or_default();
         if self.raft.is_id_removed(from) {
             tracing::warn!(
                 "local-member-id" = %Hex(self.config.id),

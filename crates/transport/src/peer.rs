@@ -30,7 +30,8 @@ impl Peer {
     pub(crate) fn start(local: &Arc<LocalMember>, id: u64, urls: Vec<PeerUrl>) -> Self {
         let link = Link::new(local, id, urls);
         let (pipeline, queue) = mpsc::channel(PIPELINE_QUEUE_MAX);
-        let (mut tasks, runtime) = (JoinSet::new(), &local.config.runtime);
+        let mut tasks = JoinSet::new();
+        let runtime = &local.config.runtime;
         tasks.spawn_on(pipeline::run(Arc::clone(&link), queue), runtime);
         tasks.spawn_on(stream_reader::run(Arc::clone(&link), StreamType::MsgApp), runtime);
         tasks.spawn_on(stream_reader::run(Arc::clone(&link), StreamType::Message), runtime);

@@ -35,7 +35,8 @@ const NAME: &str = "pipeline";
 
 /// Sends messages until the other end of the queue is dropped.
 pub(crate) async fn run(link: Arc<Link>, mut queue: mpsc::Receiver<Message>) {
-    let (mut posts, idle) = (JoinSet::new(), Arc::<IdleConnections>::default());
+    let mut posts = JoinSet::new();
+    let idle = Arc::<IdleConnections>::default();
     loop {
         tokio::select! {
             Some(_) = posts.join_next() => {}

@@ -61,7 +61,8 @@ pub(crate) async fn run(link: Arc<Link>) {
         ticks.tick().await;
         let target = target(&link, "", true);
         if let Err(error) = probe(&link.local.config.dialer, &target, timeout, &mut results).await {
-            (results.healthy, results.error) = (false, Some(error));
+            results.healthy = false;
+            results.error = Some(error);
         }
         report(&link, &results, &mut report_at);
     }
@@ -99,10 +100,12 @@ async fn probe_once(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Re
 
 /// Sends a large probe, and reports how long the response took, or None after an error. A timeout is not reported.
 pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
-    let (dialer, began) = (&link.local.config.dialer, Instant::now());
+    let dialer = &link.local.config.dialer;
+    let began = Instant::now();
     // Uses its own pool, because a dropped large packet blocks its connection forever. Such loss also breaks the
     // streams, so no proof of identity is required.
-    let (target, timeout) = (target(&link, "large", false), 2 * dialer.timeout);
+    let target = target(&link, "large", false);
+    let timeout = 2 * dialer.timeout;
     let probing = async {
         let mut channel = reuse_or_connect(dialer, &target, timeout).await?;
         let mut request = request();
@@ -122,7 +125,8 @@ pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Dura
 }
 
 fn target(link: &Link, pool: &'static str, needs_proof: bool) -> Target {
-    let (cluster_id, history) = (link.local.config.cluster_id, link.local.raft.history());
+    let cluster_id = link.local.config.cluster_id;
+    let history = link.local.raft.history();
     let recipient = Recipient { cluster_id, member_id: link.id, history, needs_proof };
     Target { url: link.picker.pick(), recipient: Some(recipient), pool }
 }

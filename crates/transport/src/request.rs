@@ -98,7 +98,8 @@ impl Dialer {
         mut request: Request<Bytes>,
         timeout: Duration,
     ) -> Result<Response<Bytes>, Error> {
-        let (target, deadline) = (Target::new(url, &mut request)?, Instant::now() + timeout);
+        let target = Target::new(url, &mut request)?;
+        let deadline = Instant::now() + timeout;
         // `timeout` ends before the idle time of the connection does.
         let mut channel = with_deadline(deadline, self.open(&target, timeout + IO_TIMEOUT)).await?;
         collect_body(with_deadline(deadline, channel.send(request)).await?, deadline).await
@@ -115,7 +116,8 @@ impl Dialer {
         mut request: Request<Bytes>,
         timeout: Duration,
     ) -> Result<Response<Bytes>, Error> {
-        let (target, deadline) = (Target::new(url, &mut request)?, Instant::now() + timeout);
+        let target = Target::new(url, &mut request)?;
+        let deadline = Instant::now() + timeout;
         let asking = async {
             if let Some(mut channel) = self.reuse(&target) {
                 // Waits no longer than connecting may take, because the host of this connection may be gone.
@@ -148,7 +150,8 @@ impl Dialer {
             && let Ok((sender, connection, _)) = self.dial_at(&route.url, route.address, idle).await
         {
             tokio::spawn(connection);
-            let (host, proof) = (route.url.authority.clone(), Some(Proof::Stream(route.number)));
+            let host = route.url.authority.clone();
+            let proof = Some(Proof::Stream(route.number));
             return Ok(Channel { target, sender, host, proof, is_new: true });
         }
         let (sender, connection) = self.dial(&target.url, idle).await?;
@@ -200,7 +203,8 @@ async fn collect_body(
     begun: Response<Incoming>,
     mut deadline: Instant,
 ) -> Result<Response<Bytes>, Error> {
-    let ((head, mut body), mut all) = (begun.into_parts(), BytesMut::new());
+    let (head, mut body) = begun.into_parts();
+    let mut all = BytesMut::new();
     while let Some(frame) =
         with_deadline(deadline, async { Ok(body.frame().await.transpose()?) }).await?
     {

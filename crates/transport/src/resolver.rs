@@ -143,7 +143,8 @@ impl Resolver {
             return Ok((name.addresses.clone(), looking.clone()));
         }
         let (sender, response) = watch::channel(None);
-        let (resolver, host) = (Arc::clone(self), host.to_owned());
+        let resolver = Arc::clone(self);
+        let host = host.to_owned();
         let look = move || {
             let found = (resolver.look_up)(&host);
             resolver.finish_lookup(&host, &found);

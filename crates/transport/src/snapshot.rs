@@ -81,9 +81,11 @@ impl Drop for ReportGuard {
 }
 
 async fn send_now(link: &Link, message: &Message, source: SnapshotSource) -> bool {
-    let (url, began) = (link.picker.pick(), Instant::now());
+    let url = link.picker.pick();
+    let began = Instant::now();
     let total = source.size.map(|size| size.saturating_add(message.encoded_len() as u64));
-    let (index, peer) = (snapshot_index(message), Hex(link.id));
+    let index = snapshot_index(message);
+    let peer = Hex(link.id);
     tracing::info!(
         "snapshot-index" = index,
         "remote-peer-id" = %peer,
@@ -132,7 +134,8 @@ async fn post(
     let mut head = BytesMut::new();
     put_message(message, &mut head);
     let SnapshotSource { size, chunks } = source;
-    let (head, sent) = (Some(head.freeze()), Arc::clone(sent));
+    let head = Some(head.freeze());
+    let sent = Arc::clone(sent);
     let body = RequestBody::Snapshot(SnapshotRequest { head, chunks, left: size, sent });
     let path = if size.is_some() { PATH } else { ROWS_PATH };
     let request = wire::post(local, url, path, "application/octet-stream", body);

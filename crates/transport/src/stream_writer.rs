@@ -118,7 +118,8 @@ impl StreamWriter {
         let replaced = self.slot.lock().replace(Queue { sender: to, bytes: Arc::clone(&bytes) });
         let _open = StreamGuard::new(link);
         link.status.activate();
-        let (local, peer) = (link.local.config.id, link.id);
+        let local = link.local.config.id;
+        let peer = link.id;
         if replaced.is_some_and(|queue| !queue.sender.is_closed()) {
             tracing::warn!(
                 "stream-writer-type" = self.kind.name(),
@@ -136,7 +137,8 @@ impl StreamWriter {
         let period = link.local.config.read_timeout / 3;
         let mut heartbeat = tokio::time::interval_at(Instant::now() + period, period);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (kind, link) = (self.kind, Arc::clone(link));
+        let kind = self.kind;
+        let link = Arc::clone(link);
         if kind == StreamType::Message {
             link.local.raft.report_connected(link.id);
         }
@@ -175,7 +177,8 @@ impl Stream {
         if self.queue.is_closed() {
             return Poll::Ready(None);
         }
-        let (mut chunk, mut sent) = (BytesMut::new(), 0);
+        let mut chunk = BytesMut::new();
+        let mut sent = 0;
         while chunk.len() < CHUNK_BYTES {
             match self.queue.poll_recv(cx) {
                 Poll::Ready(Some(SizedMessage { message, bytes })) => {

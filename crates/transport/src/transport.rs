@@ -153,7 +153,8 @@ impl Transport {
             members.forget_remote(id);
             members.peers.remove(&id)
         };
-        let (local, removed_id) = (Hex(self.local.config.id), Hex(id));
+        let local = Hex(self.local.config.id);
+        let removed_id = Hex(id);
         let Some(peer) = removed else {
             tracing::warn!(
                 "local-member-id" = %local,

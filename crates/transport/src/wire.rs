@@ -76,7 +76,8 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
         );
         return Err(MISMATCH);
     }
-    let (sender, history) = (parse_id(from).unwrap_or_default(), header_str(headers, &HISTORY));
+    let sender = parse_id(from).unwrap_or_default();
+    let history = header_str(headers, &HISTORY);
     if !local.raft.accepts_history(sender, history, header_str(headers, &PEER_URLS)) {
         return Err("the sender has another history than this member");
     }

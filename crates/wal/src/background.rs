@@ -76,7 +76,8 @@ impl<F: Send + 'static> NextSegment<F> {
             let _ = self.reserve(disk, path, options);
             return;
         }
-        let (disk, options) = (disk.clone(), *options);
+        let disk = disk.clone();
+        let options = *options;
         if let Some(work) =
             BackgroundTask::spawn("log-reserve", move || reserve_or_remove(&disk, path, &options))
         {
@@ -171,7 +172,8 @@ impl SegmentRemover {
         if !options.background_threads {
             return remove(disk, dir, segments, options);
         }
-        let (disk, options) = (disk.clone(), *options);
+        let disk = disk.clone();
+        let options = *options;
         // Without a thread they stay until the log is opened again. That costs only space.
         self.0 =
             BackgroundTask::spawn("log-remove", move || remove(&disk, dir, segments, &options));

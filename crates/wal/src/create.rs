@@ -42,7 +42,8 @@ pub(crate) fn first_segment<D: Disk>(
     let dir_existed =
         !matches!(disk.list(dir), Err(error) if error.kind() == io::ErrorKind::NotFound);
     disk.create_dir(dir).map_err(|error| Error::io("create", dir, error))?;
-    let (temp_path, path) = (dir.join(TEMP_NAME), FIRST_SEGMENT.path(dir));
+    let temp_path = dir.join(TEMP_NAME);
+    let path = FIRST_SEGMENT.path(dir);
     let file = create_locked(disk, dir, &temp_path)?;
     let mut space = 0;
     let clean =

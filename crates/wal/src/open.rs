@@ -140,7 +140,9 @@ fn read_segments<D: Disk>(
     segments: Vec<Segment<D::File>>,
     mut replay: Replay<'_>,
 ) -> Result<OpenedLog<D::File>, Error> {
-    let (mut end, mut bytes, mut damage) = (None, 0, None);
+    let mut end = None;
+    let mut bytes = 0;
+    let mut damage = None;
     let last = segments.len() - 1;
     for (position, segment) in segments.iter().enumerate() {
         let Some(file) = &segment.file else { continue };
@@ -214,8 +216,11 @@ pub fn valid_snapshots_until_damage<D: Disk>(
     // Segments in front of a hole are left over from a removal that a crash interrupted.
     let first = (1..names.len()).rev().find(|&i| names[i].seq != names[i - 1].seq + 1);
     let names = &names[first.unwrap_or(0)..];
-    let (mut marks, mut state, mut crc) = (Vec::new(), HardState::default(), None);
-    let (mut terms, mut damaged) = (TermHistory::default(), None);
+    let mut marks = Vec::new();
+    let mut state = HardState::default();
+    let mut crc = None;
+    let mut terms = TermHistory::default();
+    let mut damaged = None;
     'segments: for (position, name) in names.iter().enumerate() {
         let path = name.path(dir);
         let failed = |error| Error::io("read", &path, error);
@@ -378,7 +383,11 @@ struct Replay<'a> {
 impl<'a> Replay<'a> {
     fn new(at: &'a SnapshotMark, torn_end: TornTailPolicy, known: (u64, usize)) -> Self {
         let contents = Contents { prev_entry: (at.index, at.term), ..Contents::default() };
-        let (stripped, known_bytes, matched, term_at_mark, last_index) = (0, 0, false, None, 0);
+        let stripped = 0;
+        let known_bytes = 0;
+        let matched = false;
+        let term_at_mark = None;
+        let last_index = 0;
         Self {
             at,
             torn_end,
@@ -489,10 +498,12 @@ impl<'a> Replay<'a> {
         let entries = &mut self.contents.entries;
         // The term is not compared with the mark's yet, because a later record may still overwrite this entry.
         if let Some(before) = entries.last().filter(|before| before.term > entry.term) {
-            let (index, before) = (entry.index, before.term);
+            let index = entry.index;
+            let before = before.term;
             return Err(Damage::TermBack { index, found: entry.term, before });
         }
-        let (index, bytes) = (entry.index, entry.data.len());
+        let index = entry.index;
+        let bytes = entry.data.len();
         entries.push(entry);
         if index <= self.known.0 {
             self.known_bytes += bytes;
@@ -542,7 +553,9 @@ impl<'a> Replay<'a> {
         if let Some(first) = self.contents.entries.first()
             && first.term < self.at.term
         {
-            let (index, found, before) = (first.index, first.term, self.at.term);
+            let index = first.index;
+            let found = first.term;
+            let before = self.at.term;
             return Err(Damage::TermBack { index, found, before });
         }
         Ok((self.contents, self.last_index))

@@ -179,7 +179,8 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
             return Err(torn(Damage::Frame { header: frame.header }));
         }
         let envelope = record::parse_envelope(frame, bytes).map_err(torn)?;
-        let (stored, kind) = (envelope.crc, envelope.kind);
+        let stored = envelope.crc;
+        let kind = envelope.kind;
         if self.records == 0 {
             return match self.crc {
                 _ if kind != record::CRC || !envelope.data.is_empty() => {

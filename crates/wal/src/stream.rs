@@ -22,13 +22,15 @@ pub fn stream<D: Disk>(
     range: RangeInclusive<u64>,
     visit: &mut dyn FnMut(Entry) -> ControlFlow<()>,
 ) -> Result<u64, Error> {
-    let (names, mut next) = (list_nonempty(disk, dir)?, *range.start());
+    let names = list_nonempty(disk, dir)?;
+    let mut next = *range.start();
     let Some(first) = names.iter().rposition(|name| name.index <= next) else { return Ok(next) };
     let names = &names[first..];
     if range.is_empty() || names.windows(2).any(|pair| pair[0].seq + 1 != pair[1].seq) {
         return Ok(next);
     }
-    let (mut terms, mut marks) = (TermHistory::default(), Vec::new());
+    let mut terms = TermHistory::default();
+    let mut marks = Vec::new();
     let mut overwrites = Overwrites::default();
     for_each_record(disk, dir, names, |record| {
         match record {

@@ -346,12 +346,14 @@ impl<D: Disk> Wal<D> {
 
     fn append_entries(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        let (commit, last) = (self.state.commit, self.last_index);
+        let commit = self.state.commit;
+        let last = self.last_index;
         assert!(first.index > commit, "entry {} replaces a committed one ({commit})", first.index);
         assert!(first.index <= last + 1, "entry {} does not follow the log ({last})", first.index);
         self.last_index = first.index - 1;
         for entry in entries {
-            let (index, last) = (entry.index, self.last_index);
+            let index = entry.index;
+            let last = self.last_index;
             assert!(index == last + 1 && entry.term > 0, "entry {index} of {entry:?} after {last}");
             assert!(
                 entry.kind == EntryKind::Normal || !entry.data.is_empty(),
@@ -463,12 +465,14 @@ impl<D: Disk> Wal<D> {
         assert!(self.is_synced(), "a segment is durable before the next one begins");
         let tail = self.segments.back().expect("a log has a segment");
         let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };
-        let (from, path) = (self.dir.join(NEXT_NAME), name.path(&self.dir));
+        let from = self.dir.join(NEXT_NAME);
+        let path = name.path(&self.dir);
         self.encoder.segment_head(&self.metadata);
         if !self.state.is_empty() {
             self.encoder.state(&self.state);
         }
-        let (head, times) = (&self.encoder.buf, &mut self.times);
+        let head = &self.encoder.buf;
+        let times = &mut self.times;
         let written = IoTimes::measure(&mut times.writes, || next.write_at(0, head));
         written.map_err(|error| Error::io("write", &from, error))?;
         if self.options.sync {
@@ -482,7 +486,8 @@ impl<D: Disk> Wal<D> {
             synced.map_err(|error| Error::io("sync", &self.dir, error))?;
         }
         self.end = head.len() as u64;
-        (self.space, self.retry_reserve_at) = (space, 0);
+        self.space = space;
+        self.retry_reserve_at = 0;
         self.synced = self.end;
         self.appended_bytes += self.end;
         self.encoder.buf.clear();

@@ -110,7 +110,8 @@ impl Recipients {
         wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         let Some(revision) = events.first().map(|event| event.revision.main) else { return Ok(()) };
-        let (mut last_events, mut read) = (None::<LastEvents>, 0);
+        let mut last_events = None::<LastEvents>;
+        let mut read = 0;
         for recipient in &self.recipients {
             let watcher = watchers.get_mut(recipient.watcher).expect("a concerned watcher exists");
             let prev_kv = watcher.options.prev_kv;
@@ -138,7 +139,8 @@ impl Recipients {
                 });
             }
             let list = last_events.as_ref().expect("made above").events.clone();
-            let (watch_id, fragment) = (watcher.watch_id, watcher.options.fragment);
+            let watch_id = watcher.watch_id;
+            let fragment = watcher.options.fragment;
             let item = Item::Events { watch_id, revision, fragment, events: list };
             if watcher.outbox.offer(item, wakes) {
                 watcher.skips_progress = true;

@@ -71,7 +71,8 @@ impl<'a> Event<'a> {
     }
 
     fn without_prev(&mut self) -> Bytes {
-        let (revision, record) = (self.revision, self.record);
+        let revision = self.revision;
+        let record = self.record;
         self.without_prev.get_or_insert_with(|| encode(revision, record, None)).clone()
     }
 }

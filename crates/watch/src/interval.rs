@@ -254,7 +254,8 @@ mod tests {
 
     fn check_shape(tree: &IntervalTree<u32>, at: u32) -> u32 {
         let Some(node) = tree.nodes.get(at as usize) else { return 0 };
-        let (left, right) = (check_shape(tree, node.left), check_shape(tree, node.right));
+        let left = check_shape(tree, node.left);
+        let right = check_shape(tree, node.right);
         assert!(left.abs_diff(right) <= 1, "balanced");
         assert_eq!(node.height, 1 + left.max(right));
         node.height

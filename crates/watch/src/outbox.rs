@@ -178,7 +178,8 @@ impl Outbox {
     pub(super) fn offer(&self, item: Item, wakes: &mut WakeList) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
-            (state.capacity_wanted, state.has_overflowed) = (true, true);
+            state.capacity_wanted = true;
+            state.has_overflowed = true;
             return false;
         }
         self.put(&mut state, item, wakes);
@@ -517,7 +518,8 @@ fn make_spillable(
 ) -> impl Iterator<Item = Item> {
     /// The header is not known yet. The fields before the events have at most this many bytes.
     const HEAD_BYTES_MAX: usize = 64;
-    let (handle, mut end) = (spill_buffer.insert(events), 0);
+    let handle = spill_buffer.insert(events);
+    let mut end = 0;
     fragments(events, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(events, fragment)| {
         let range = end..end + events.iter().map(field_len).sum::<usize>();
         end = range.end;

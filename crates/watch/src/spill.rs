@@ -121,7 +121,8 @@ impl SpillBuffer {
         let address = |event: &Bytes| event.as_ptr_range();
         let mut hasher = FxHasher::default();
         events.iter().for_each(|event| address(event).hash(&mut hasher));
-        let (addresses, mut entries) = (hasher.finish(), self.entries.lock());
+        let addresses = hasher.finish();
+        let mut entries = self.entries.lock();
         if let Some(same) = entries.by_addresses.get(&addresses).and_then(|at| entries.all.get(at))
             && same.events.iter().map(address).eq(events.iter().map(address))
             && let Some(handle) = same.handle.upgrade()
@@ -129,7 +130,8 @@ impl SpillBuffer {
             return handle;
         }
         entries.last_number += 1;
-        let (number, spilled) = (entries.last_number, OnceLock::new());
+        let number = entries.last_number;
+        let spilled = OnceLock::new();
         let handle = Arc::new(Handle { entries: Arc::clone(&self.entries), number, spilled });
         let entry = Entry::new(events, addresses, Arc::downgrade(&handle));
         entries.bytes += entry.memory();
@@ -177,7 +179,8 @@ impl Entries {
 
 impl Entry {
     fn new(events: &[Bytes], addresses: u64, handle: Weak<Handle>) -> Self {
-        let (mut starts, mut length) = (Vec::with_capacity(events.len()), 0);
+        let mut starts = Vec::with_capacity(events.len());
+        let mut length = 0;
         for event in events {
             starts.push(length);
             length += field_len(event);
@@ -193,7 +196,8 @@ impl Entry {
     fn copy(&self, range: Range<usize>) -> Bytes {
         let first = self.starts.partition_point(|start| *start <= range.start) - 1;
         let mut skip = range.start - self.starts[first];
-        let (mut out, mut head) = (Vec::with_capacity(range.len()), Vec::new());
+        let mut out = Vec::with_capacity(range.len());
+        let mut head = Vec::new();
         for event in &self.events[first..] {
             head.clear();
             put_field_header(event, &mut head);

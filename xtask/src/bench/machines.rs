@@ -11,7 +11,8 @@ pub(super) const BENCHMARKS: [&str; 2] = ["cloud", "largest"];
 pub(super) fn run(programs: &Programs, benchmark: &str, flags: &[String]) -> Result<(), String> {
     let program = programs.load.with_file_name("machines");
     tools::run(tools::go_build("./bench/machines", &program))?;
-    let ([etched, etcd], mut command) = (&programs.servers, Command::new(program));
+    let [etched, etcd] = &programs.servers;
+    let mut command = Command::new(program);
     command.arg(benchmark).arg("--directory").arg(tools::target());
     command.arg("--etched").arg(etched).arg("--etcd").arg(etcd);
     command.args(flags.iter().map(|flag| if flag == WITHOUT_ETCD { "--etcd=" } else { flag }));

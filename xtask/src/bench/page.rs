@@ -351,7 +351,8 @@ fn readable(number: f64) -> String {
 }
 
 fn grouped(number: u64) -> String {
-    let (rest, last) = (number / 1000, number % 1000);
+    let rest = number / 1000;
+    let last = number % 1000;
     if rest == 0 { last.to_string() } else { format!("{},{last:03}", grouped(rest)) }
 }
 

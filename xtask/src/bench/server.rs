@@ -51,7 +51,8 @@ impl Place {
     ) -> Result<Vec<Self>, String> {
         let place = |number| {
             let name = format!("bench{number}");
-            let (client, peer) = (free_port()?, free_port()?);
+            let client = free_port()?;
+            let peer = free_port()?;
             let data_dir = if members == 1 { data_dir.to_owned() } else { data_dir.join(&name) };
             let [client, peer] = [client, peer].map(|port| format!("127.0.0.1:{port}"));
             let health = match certificates {
@@ -121,7 +122,8 @@ impl Server {
     ) -> Result<Self, String> {
         let places = Place::all(members, data_dir, certificates)?;
         let endpoints: Vec<&str> = places.iter().map(|place| place.client.as_str()).collect();
-        let (endpoint, binary) = (endpoints.join(","), binary.to_owned());
+        let endpoint = endpoints.join(",");
+        let binary = binary.to_owned();
         let mut server =
             Self { members: Vec::new(), places, binary, endpoint, ready_after: Duration::ZERO };
         let began = Instant::now();
@@ -182,9 +184,11 @@ impl Server {
         let peer = place.url(&place.peer);
         announce(&peer)?;
         let wrapper = ["env", "ETCD_INITIAL_CLUSTER_STATE=existing", "ETCD_QUOTA_BACKEND_BYTES=-1"];
-        let (cluster, began) = (format!("{},new={peer}", self.cluster()), Instant::now());
+        let cluster = format!("{},new={peer}", self.cluster());
+        let began = Instant::now();
         let members = vec![place.start(&wrapper.map(str::to_owned), &self.binary, &cluster)?];
-        let (endpoint, binary) = (place.client.clone(), self.binary.clone());
+        let endpoint = place.client.clone();
+        let binary = self.binary.clone();
         Ok((
             Self { members, places: vec![place], binary, endpoint, ready_after: Duration::ZERO },
             began,
@@ -333,7 +337,8 @@ pub(super) fn bytes_on_disk(directory: &Path) -> Result<f64, String> {
 
 /// All files in a directory and in those below it.
 fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
-    let (mut open, mut files) = (vec![directory.to_owned()], Vec::new());
+    let mut open = vec![directory.to_owned()];
+    let mut files = Vec::new();
     while let Some(directory) = open.pop() {
         let entries = std::fs::read_dir(&directory).map_err(|error| error.to_string())?;
         for entry in entries.map_while(Result::ok) {

@@ -83,7 +83,8 @@ fn items(file: &TextFile) -> Vec<Item<'_>> {
         _ => return Vec::new(),
     };
     let mut found: Vec<Item<'_>> = Vec::new();
-    let (mut open, mut marked): (Option<(usize, usize)>, bool) = (None, false);
+    let mut open: Option<(usize, usize)> = None;
+    let mut marked: bool = false;
     let mut at = 0;
     for line in file.text.split_inclusive('\n') {
         let depth = line.len() - line.trim_start().len();

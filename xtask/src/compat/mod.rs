@@ -80,7 +80,8 @@ fn render(document: &str, tables: &[Table]) -> Result<String, String> {
 
 /// A document with other text between the marks of one table.
 pub(crate) fn replaced(document: &str, name: &str, table: &str) -> Result<String, String> {
-    let (begin, end) = (format!("<!-- table {name} -->\n"), "<!-- end of table -->");
+    let begin = format!("<!-- table {name} -->\n");
+    let end = "<!-- end of table -->";
     let (before, rest) =
         document.split_once(&begin).ok_or_else(|| format!("there is no mark {begin:?}"))?;
     let (_, after) =

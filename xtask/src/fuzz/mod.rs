@@ -53,7 +53,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if targets.is_empty() {
         return Err("the programs that were built have none of these targets".to_owned());
     }
-    let (waiting, failures) = (Mutex::new(targets), Mutex::new(Vec::new()));
+    let waiting = Mutex::new(targets);
+    let failures = Mutex::new(Vec::new());
     let next = || waiting.lock().expect("no panic").pop();
     std::thread::scope(|threads| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {

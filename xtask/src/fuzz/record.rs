@@ -27,7 +27,8 @@ fn with(before: &str, row: &Row) -> String {
     let mut rows: BTreeMap<&str, &str> =
         before.lines().skip(1).filter_map(|line| line.split_once('\t')).collect();
     let earlier = rows.get(&*row.name).and_then(|cells| cells.split('\t').next()?.parse().ok());
-    let (inputs, Coverage { regions, reached }) = (row.inputs + earlier.unwrap_or(0), row.coverage);
+    let inputs = row.inputs + earlier.unwrap_or(0);
+    let Coverage { regions, reached } = row.coverage;
     let cells = format!("{inputs}\t{regions}\t{}", 100 * reached / regions.max(1));
     rows.insert(&row.name, &cells);
     rows.iter().fold(HEAD.to_owned(), |text, (name, cells)| text + name + "\t" + cells + "\n")

@@ -25,7 +25,8 @@ impl Failures {
         let continued = self.since_report.filter(|_| !is_progress(line)).map(|lines| lines + 1);
         self.since_report = if is_report(line) { Some(0) } else { continued };
         let is_within = |most| self.since_report.is_some_and(|lines| lines < most);
-        let (is_kept, is_shown) = (is_within(LINES_EACH), is_within(SHOWN_EACH));
+        let is_kept = is_within(LINES_EACH);
+        let is_shown = is_within(SHOWN_EACH);
         if is_kept {
             self.keep(line);
         }

@@ -62,7 +62,8 @@ impl Outcome {
     /// Runs a command, and counts what it says. A command that fails without counting a failure is one failure. So is
     /// each skipped test that is not allowed.
     fn count(&mut self, command: Command, allowed: Allowed) {
-        let (shown, began) = (shown(&command), Instant::now());
+        let shown = shown(&command);
+        let began = Instant::now();
         output::line(self.name, &format!("-- {shown}"), true);
         let (mut child, pipe) = match start(command) {
             Ok(started) => started,
@@ -87,7 +88,9 @@ impl Outcome {
 
     /// Reads all output of a command, and returns the command's own totals.
     fn read(&mut self, pipe: PipeReader, allowed: Allowed) -> Totals {
-        let (mut tally, mut skips, mut named) = (Tally::default(), Skips::default(), 0);
+        let mut tally = Tally::default();
+        let mut skips = Skips::default();
+        let mut named = 0;
         for line in BufReader::new(pipe).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&line);
             let text = text.trim_end();

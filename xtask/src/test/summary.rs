@@ -26,7 +26,8 @@ pub(super) fn print(outcomes: &[Outcome], spent: Duration) -> Totals {
 
 fn print_row(name: &str, totals: Totals, spent: Duration, processor: Duration) {
     let Totals { passed, failed, skipped } = totals;
-    let (spent, processor) = (spent.as_secs(), processor.as_secs());
+    let spent = spent.as_secs();
+    let processor = processor.as_secs();
     println!("{name:11} {passed:>8} {failed:>8} {skipped:>8} {spent:>6} s {processor:>13} s");
 }
 

@@ -120,7 +120,8 @@ fn tests(path: &str, text: &str) -> Vec<String> {
 
 /// All modules that one imports, itself or by others.
 fn reach(path: &str, modules: &Modules<'_>) -> BTreeSet<String> {
-    let (mut reached, mut next) = (BTreeSet::new(), vec![path.to_owned()]);
+    let mut reached = BTreeSet::new();
+    let mut next = vec![path.to_owned()];
     while let Some(module) = next.pop() {
         for import in imports(&module, modules) {
             if reached.insert(import.clone()) {
@@ -162,7 +163,8 @@ fn target(path: &str, module: &str, modules: &Modules<'_>) -> Option<String> {
 
 /// All paths in a source; those in braces as if each were written out.
 fn paths(code: &str) -> Vec<String> {
-    let (mut found, mut rest) = (Vec::new(), code);
+    let mut found = Vec::new();
+    let mut rest = code;
     while let Some(at) = rest.find("::") {
         let begin = rest[..at].trim_end_matches(is_of_word).len();
         rest = write_out(&rest[begin..at], &rest[at + 2..], &mut found);

@@ -35,7 +35,8 @@ mod tests {
 
     #[test]
     fn every_corpus_is_some_targets() {
-        let (files, paths) = (crate::tidy::tracked_files(), crate::tidy::tracked_paths());
+        let files = crate::tidy::tracked_files();
+        let paths = crate::tidy::tracked_paths();
         crate::tidy::nothing_in(&check(&files.unwrap(), &paths.unwrap()));
     }
 

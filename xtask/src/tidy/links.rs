@@ -49,7 +49,8 @@ fn dead_links(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<Stri
 
 /// The names that links give to the headings of a document, as GitHub makes them, and its explicit anchors.
 fn anchors(text: &str) -> HashSet<String> {
-    let (mut found, mut in_code) = (HashSet::new(), false);
+    let mut found = HashSet::new();
+    let mut in_code = false;
     for line in text.lines() {
         in_code ^= line.starts_with("```");
         let title = line.trim_start_matches('#');

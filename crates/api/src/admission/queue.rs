@@ -170,7 +170,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
             return None;
         };
         caller.requests.pop_front();
-        (caller.admitted, caller.running) = (caller.admitted - 1, caller.running + 1);
+        caller.admitted = caller.admitted - 1;
+        caller.running = caller.running + 1;
         caller.wake_first();
         Some(admission)
     }
@@ -180,7 +181,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         let (caller, at) = self.find(id, number);
         let request = caller.requests.remove(at).expect("it was found");
         if let Some(admission) = request.admission {
-            (caller.admitted, caller.running) = (caller.admitted - 1, caller.running + 1);
+            caller.admitted = caller.admitted - 1;
+            caller.running = caller.running + 1;
             caller.wake_first();
             return self.release(id, admission.size);
         }
@@ -232,7 +234,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
             }
             caller.admitted += 1;
             caller.used += size;
-            (caller.virtual_finish, caller.position) = (caller.virtual_finish.max(tag), None);
+            caller.virtual_finish = caller.virtual_finish.max(tag);
+            caller.position = None;
             self.used += size;
             self.waiting -= 1;
             self.virtual_time += (cost as u64).div_ceil(callers);
@@ -362,7 +365,8 @@ mod tests {
 
     #[test]
     fn requests_of_a_caller_begin_in_order_however_their_tasks_wake_up() {
-        let (mut queue, id) = (FairQueue::new(AtOnce(0)), CallerId::User(1));
+        let mut queue = FairQueue::new(AtOnce(0));
+        let id = CallerId::User(1);
         let [first, second, third] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
         queue.policy.0 = 10;
         queue.admit();
@@ -375,7 +379,8 @@ mod tests {
 
     #[test]
     fn nothing_stays_of_requests_that_were_cancelled() {
-        let (mut queue, id) = (FairQueue::new(AtOnce(1)), CallerId::User(1));
+        let mut queue = FairQueue::new(AtOnce(1));
+        let id = CallerId::User(1);
         let [admitted, next, last] = [1; 3].map(|size| queue.push(id, Demand::from_bytes(size)));
         for number in [next, admitted, last] {
             queue.cancel(id, number);

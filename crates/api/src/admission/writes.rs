@@ -91,7 +91,8 @@ impl Window {
 
     /// Called for each write that has an outcome. `was_first` says that it found the window empty.
     fn record_outcome(&mut self, cost: usize, was_first: bool, began: Instant) {
-        (self.last_outcome, self.busy_since) = (Instant::now(), None);
+        self.last_outcome = Instant::now();
+        self.busy_since = None;
         let took = self.last_outcome - began;
         // The first write of a full window has the others in its batch.
         if was_first && (!self.was_full || self.is_measurement_due()) {
@@ -163,8 +164,8 @@ impl ProposalQueue {
             // Boxed, because the future of a write should be small.
             None => Box::pin(self.wait(&mut origin, claim)).await?,
         };
-        let (mut proposed, began) =
-            (ProposalGuard { member: &self.member, permit: Some(permit) }, Instant::now());
+        let mut proposed = ProposalGuard { member: &self.member, permit: Some(permit) };
+        let began = Instant::now();
         let outcome = if origin.waits_since.is_none() {
             self.member.propose(credentials, field, body).await
         } else {
@@ -296,10 +297,8 @@ mod tests {
 
     #[test]
     fn one_long_write_is_under_way_at_a_time_and_small_ones_pass() {
-        let (turns, long) = (
-            FairSemaphore::new(Window::new(Budgets::default(), || false)),
-            Demand::from_bytes(40 << 20),
-        );
+        let turns = FairSemaphore::new(Window::new(Budgets::default(), || false));
+        let long = Demand::from_bytes(40 << 20);
         let first = turns.try_acquire(BUSY, long).expect("the window is empty");
         assert!(turns.try_acquire(QUIET, long).is_none());
         assert!(turns.try_acquire(QUIET, SMALL).is_some());
@@ -323,15 +322,17 @@ mod tests {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
         LocalSet::new().block_on(&runtime, async {
-            let (turns, start) =
-                (FairSemaphore::new(Window::new(Budgets::default(), || false)), Instant::now());
+            let turns = FairSemaphore::new(Window::new(Budgets::default(), || false));
+            let start = Instant::now();
             let state = Rc::new(Cell::new((0, Duration::ZERO, start)));
             for _ in 0..2000 {
-                let (turns, state) = (turns.clone(), Rc::clone(&state));
+                let turns = turns.clone();
+                let state = Rc::clone(&state);
                 tokio::task::spawn_local(async move {
                     loop {
                         let permit = turns.acquire(BUSY, SMALL).await;
-                        let (began, (count, mut longest, free_at)) = (Instant::now(), state.get());
+                        let began = Instant::now();
+                        let (count, mut longest, free_at) = state.get();
                         let done_at = free_at.max(began) + Duration::from_micros(200);
                         if began - start > Duration::from_secs(10) {
                             longest = longest.max(done_at - began);

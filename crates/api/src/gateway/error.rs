@@ -35,7 +35,8 @@ fn unary_error(status: &Status) -> Vec<u8> {
 
 /// The object for the status that ends a stream.
 pub(super) fn stream_error(status: &Status) -> Vec<u8> {
-    let (grpc, http) = (status.code() as i32, http_code(status.code()));
+    let grpc = status.code() as i32;
+    let http = http_code(status.code());
     let (http, reason) =
         (http.as_u16(), http.canonical_reason().unwrap_or("Client Closed Request"));
     let older = format!(r#","grpc_code":{grpc},"http_code":{http},"http_status":"{reason}"}}"#);

@@ -215,7 +215,8 @@ impl JsonSplitter {
 
     /// A large value of unknown length is expected to be as long as the largest message.
     fn arrival(&self) -> ReceiveProgress {
-        let (received, limit) = (self.buffer.len(), self.shared.member.config.message_limit());
+        let received = self.buffer.len();
+        let limit = self.shared.member.config.message_limit();
         let expected = match self.body.size_hint().exact() {
             Some(rest) => received + rest.min(limit as u64) as usize,
             None if received <= SMALL_BYTES => received + 1,

@@ -46,7 +46,8 @@ impl HalfCloseState {
     pub fn begin(&self) -> PendingResponse {
         let mut state = self.0.lock();
         state.number += 1;
-        (state.is_responding, state.is_request_complete) = (true, false);
+        state.is_responding = true;
+        state.is_request_complete = false;
         state.half_close_timeout = Duration::MAX;
         PendingResponse { half_close: self.clone(), number: state.number }
     }

@@ -76,7 +76,8 @@ pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>)
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
     let excluded = |name: &str| one.is_none() && query_values(query, "exclude").any(|e| e == name);
-    let (mut lines, mut failed) = (String::new(), false);
+    let mut lines = String::new();
+    let mut failed = false;
     let wanted = checks.iter().filter(|name| one.is_none_or(|one| one == **name));
     for &name in wanted.filter(|name| !excluded(name)) {
         let outcome = run(shared, name).await;

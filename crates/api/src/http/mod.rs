@@ -343,8 +343,10 @@ async fn route(
 
 fn render_metrics(shared: &Api) -> Vec<u8> {
     let member = &shared.member;
-    let ((mut values, totals), process) = (member.observe(), Process::observe());
-    (values.fd_used, values.fd_limit) = (process.open_fds, process.max_fds);
+    let (mut values, totals) = member.observe();
+    let process = Process::observe();
+    values.fd_used = process.open_fds;
+    values.fd_limit = process.max_fds;
     let mut out = member.metrics.render(&values, &totals);
     let mut text = String::new();
     process.render(&mut text);

@@ -63,7 +63,8 @@ pub(super) fn render(text: &mut String, shared: &Api) {
 }
 
 fn certificates(text: &mut String, shared: &Api) {
-    let (mut expiries, mut refusals) = (Vec::new(), Vec::new());
+    let mut expiries = Vec::new();
+    let mut refusals = Vec::new();
     for side in shared.certificate_expiries() {
         let port = format!("port=\"{}\"", side.port);
         expiries.extend(side.own.map(|time| (port.clone(), time)));

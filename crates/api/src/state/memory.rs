@@ -168,7 +168,8 @@ impl MemoryPool {
         caller: CallerId,
         bytes: usize,
     ) -> impl Future<Output = MemoryPermit> + Send + use<> {
-        let (turns, most) = (self.semaphore.clone(), self.permit_bytes_max());
+        let turns = self.semaphore.clone();
+        let most = self.permit_bytes_max();
         async move {
             let queued = turns.acquire(caller, Demand::from_bytes(bytes.min(most)));
             MemoryPermit::new(queued.await, bytes, most)

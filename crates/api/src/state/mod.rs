@@ -77,8 +77,8 @@ type CertificateExpiries = dyn Fn() -> Vec<Certificates> + Send + Sync;
 impl Api {
     /// Makes the services of a new member.
     pub fn new(member: Arc<MemberState>) -> Self {
-        let (memory, spill) =
-            (Memory::new(member.raft.budgets), SpillFile::new(Arc::downgrade(&member)));
+        let memory = Memory::new(member.raft.budgets);
+        let spill = SpillFile::new(Arc::downgrade(&member));
         member.hub.set_reserve(memory.watch_reserve());
         if let Some(limits) = memory.spill_limits() {
             member.hub.enable_spill(limits, spill.clone());

@@ -68,8 +68,10 @@ pub fn serve(
     let sender = || (credentials(), connection.remote);
     let ending =
         CallGuard::new(&shared, method, head.requires_leader, &connection.requests, sender);
-    let (response_type, credentials) = (head.response_content_type(), credentials());
-    let (client, wants_leader) = (Client::new(&head, method, &request), head.requires_leader);
+    let response_type = head.response_content_type();
+    let credentials = credentials();
+    let client = Client::new(&head, method, &request);
+    let wants_leader = head.requires_leader;
     let response = move || match begun {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;

@@ -43,7 +43,8 @@ pub(super) fn s3(
     add_settings(env, &profile);
     add_credentials(env, &name, &profile)?;
     check_credentials(env)?;
-    let (mut options, mut hint) = (ClientOptions::new(), "");
+    let mut options = ClientOptions::new();
+    let mut hint = "";
     if let Some(path) = env.get("AWS_CA_BUNDLE") {
         let wrong = |reason: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {path}: {reason}");
         let text = std::fs::read(path).map_err(|error| wrong(&error))?;

@@ -56,7 +56,8 @@ pub(crate) fn open(
         std::env::vars_os().filter_map(text).filter(|(_, value)| !value.is_empty()).collect();
     env.extend(std::env::home_dir().and_then(|home| text(("HOME".into(), home.into()))));
     let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-    let (url, failed) = (location.as_str(), |error: object_store::Error| error.to_string());
+    let url = location.as_str();
+    let failed = |error: object_store::Error| error.to_string();
     let signer = Signer::default();
     let bundle = env.get("SSL_CERT_FILE").map(PathBuf::from);
     let mut connector = Connector { bundle, signer: signer.clone() };

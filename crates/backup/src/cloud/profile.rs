@@ -27,7 +27,8 @@ pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), Strin
         file("AWS_CONFIG_FILE", "~/.aws/config"),
         file("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
     ];
-    let (mut profile, mut others) = (None::<Variables>, Sections::new());
+    let mut profile = None::<Variables>;
+    let mut others = Sections::new();
     for path in &files {
         if path.contains('$') && !Path::new(path).exists() {
             return Err(format!(
@@ -75,11 +76,13 @@ pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
 
 /// The error is the number of a line.
 fn parse_sections(text: &str) -> Result<Sections, usize> {
-    let (mut all, mut title) = (Sections::new(), None);
+    let mut all = Sections::new();
+    let mut title = None;
     // The last setting without a value, and its indent.
     let mut parent: Option<(String, usize)> = None;
     for (number, whole) in (1usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        let (line, indent) = (whole.trim(), whole.len() - whole.trim_start().len());
+        let line = whole.trim();
+        let indent = whole.len() - whole.trim_start().len();
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
@@ -87,12 +90,14 @@ fn parse_sections(text: &str) -> Result<Sections, usize> {
             let words = rest.split_once(']').ok_or(number)?.0.replace(['"', '\''], "");
             let name = words.split_whitespace().collect::<Vec<_>>().join(" ");
             all.entry(name.clone()).or_default();
-            (title, parent) = (Some(name), None);
+            title = Some(name);
+            parent = None;
             continue;
         }
         let section = title.as_ref().and_then(|title| all.get_mut(title)).ok_or(number)?;
         let (key, value) = line.split_once(['=', ':']).ok_or(number)?;
-        let (key, value) = (key.trim().to_lowercase(), value.trim().to_owned());
+        let key = key.trim().to_lowercase();
+        let value = value.trim().to_owned();
         if key.contains(char::is_whitespace) {
             return Err(number);
         }

@@ -58,7 +58,8 @@ fn a_profile_gives_what_the_environment_lacks() {
         "config",
         "[profile b]\nregion = eu-1\nservices = own\n[services own]\ns3 =\n  endpoint_url = http://s3\nsts =\n  endpoint_url = http://sts\n[profile c]\nsso_session = x\n",
     );
-    let (home, b) = (("HOME", directory.path().to_str().unwrap()), ("AWS_PROFILE", "b"));
+    let home = ("HOME", directory.path().to_str().unwrap());
+    let b = ("AWS_PROFILE", "b");
     for (pairs, key, value) in [
         (&[home][..], "access_key_id", "usual"),
         (&[home, b], "access_key_id", "of-b"),
@@ -144,7 +145,8 @@ fn the_host_of_sts_in_china_has_that_domain() {
 
 #[test]
 fn a_broken_default_profile_is_ignored_only_if_variables_name_the_store_and_the_login() {
-    let (key, url) = (("AWS_ACCESS_KEY_ID", "a"), ("AWS_ENDPOINT_URL", "http://127.0.0.1:9000"));
+    let key = ("AWS_ACCESS_KEY_ID", "a");
+    let url = ("AWS_ENDPOINT_URL", "http://127.0.0.1:9000");
     assert_eq!(with_file("broken", &[key, url], "endpoint").unwrap(), url.1);
     for pairs in [&[key][..], &[url], &[key, url, ("AWS_PROFILE", "default")]] {
         assert!(with_file("broken", pairs, "endpoint").unwrap_err().contains("line 1"));

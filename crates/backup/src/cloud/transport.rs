@@ -69,8 +69,8 @@ impl Transport {
             // The repository reports such an object as damaged, and does not read it.
             return Ok(Response::from_parts(head, body));
         }
-        let (mut chunks, mut bytes) =
-            (body.bytes_stream(), Vec::with_capacity(length.min(CONTENT_BYTES_MAX)));
+        let mut chunks = body.bytes_stream();
+        let mut bytes = Vec::with_capacity(length.min(CONTENT_BYTES_MAX));
         while let Some(chunk) = chunks.try_next().await? {
             if bytes.len() + chunk.len() > CONTENT_BYTES_MAX {
                 return Err(HttpError::new_boxed(

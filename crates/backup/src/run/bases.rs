@@ -122,7 +122,8 @@ impl BaseScheduler {
         let Some((began, changed, reasons)) = self.running.take() else { return };
         let pause = match stored {
             Some(stored) => {
-                (self.last, self.handled) = (Some(stored), reasons);
+                self.last = Some(stored);
+                self.handled = reasons;
                 self.changed_bytes -= changed;
                 self.failures = 0;
                 let pause = PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);

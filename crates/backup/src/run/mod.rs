@@ -204,7 +204,8 @@ impl<'t> BackupRunner<'t> {
     }
 
     async fn run(&mut self) -> Result<(), RunError> {
-        let (mut backoff, mut tls_failures) = (BACKOFF_MIN, 0);
+        let mut backoff = BACKOFF_MIN;
+        let mut tls_failures = 0;
         loop {
             let began = Instant::now();
             let followed = self.follow().await;
@@ -290,8 +291,8 @@ impl<'t> BackupRunner<'t> {
         let stored = async {
             writing.add_state(session.state(&writing.state).await?).await?;
             if writing.bases.has_stale_auth() {
-                let (change, fingerprint) =
-                    (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
+                let change = writing.writer.last_change.clone();
+                let fingerprint = writing.writer.fingerprint.clone();
                 let base = store_base(
                     &self.cluster,
                     self.repository.clone(),
@@ -393,7 +394,8 @@ impl<'t> BackupRunner<'t> {
         let (session, began) = self.cluster.connect().await?;
         let was_away = seen.is_none_or(|seen| seen.elapsed() > DISCONNECTED_MAX);
         self.select_timeline(&session, &began, was_away).await?;
-        (self.session, self.last_contact) = (Some(session.clone()), Some(Instant::now()));
+        self.session = Some(session.clone());
+        self.last_contact = Some(Instant::now());
         let writing = self.writing.as_mut().expect("it has begun");
         if std::mem::take(&mut writing.has_clock_step) {
             writing.writer.set_clock(began.time);
@@ -457,7 +459,8 @@ impl<'t> BackupRunner<'t> {
         let writing = open::open(&self.repository, session, now, &mut report).await?;
         self.metrics.losses.add(report.damages);
         let end = writing.writer.end().main - 1;
-        let (cluster, timeline) = (now.cluster_id, writing.timeline);
+        let cluster = now.cluster_id;
+        let timeline = writing.timeline;
         (self.log)(&format!(
             "backing up cluster {cluster:x} after revision {end}, in timeline {timeline}"
         ));
@@ -479,8 +482,8 @@ impl<'t> BackupRunner<'t> {
     /// Whether the clock was set since the last call.
     fn check_clock_step(&mut self) -> bool {
         let Some(step) = self.clock.detect_step() else { return false };
-        let (seconds, direction) =
-            ((step.abs() + 500) / 1000, if step > 0 { "forward" } else { "back" });
+        let seconds = (step.abs() + 500) / 1000;
+        let direction = if step > 0 { "forward" } else { "back" };
         (self.log)(&format!(
             "the clock was set {direction} by {seconds} s; the times before or after this are wrong"
         ));
@@ -494,7 +497,8 @@ impl<'t> BackupRunner<'t> {
     /// Notes that the cluster has no changes before `oldest`.
     fn on_gap(&mut self, oldest: i64) {
         let Some(writing) = &mut self.writing else { return };
-        let (first, last) = (writing.writer.end().main, oldest - 1);
+        let first = writing.writer.end().main;
+        let last = oldest - 1;
         writing.has_gap = true;
         self.metrics.gaps.add(1);
         if first > last {
@@ -536,8 +540,9 @@ impl WatchSession {
     /// Sends the requests that are due.
     fn send_due_requests(&mut self, writing: &ActiveTimeline) {
         if self.positions.is_empty() {
-            let (session, floor, end) =
-                (self.session.clone(), writing.writer.floor(), writing.end());
+            let session = self.session.clone();
+            let floor = writing.writer.floor();
+            let end = writing.end();
             self.positions.spawn(async move {
                 let position = session.position(floor).await?;
                 // A proxy may keep its connections while the cluster behind it is replaced.
@@ -553,7 +558,8 @@ impl WatchSession {
             && self.state_requested_at.is_none_or(|asked| asked.elapsed() >= STATE_INTERVAL)
         {
             self.state_requested_at = Some(Instant::now());
-            let (session, last) = (self.session.clone(), writing.state.clone());
+            let session = self.session.clone();
+            let last = writing.state.clone();
             self.states.spawn(async move { session.state(&last).await });
         }
     }

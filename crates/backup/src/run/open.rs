@@ -223,8 +223,9 @@ async fn try_resume(
         let ahead = (until - now.time) / 1000;
         (report.log)(&format!("the backup ends {ahead} s in the future: a clock was or is wrong"));
     }
-    (writing.state, writing.key_hashes, writing.has_clock_step) =
-        (state.unwrap_or_default(), sample, has_stepped);
+    writing.state = state.unwrap_or_default();
+    writing.key_hashes = sample;
+    writing.has_clock_step = has_stepped;
     Ok(Some(writing))
 }
 

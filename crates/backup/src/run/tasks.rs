@@ -73,7 +73,8 @@ impl Tasks {
 
     /// Ends the tasks of a timeline.
     pub(super) fn abort(&mut self) {
-        (self.running, self.next_check) = (JoinSet::new(), Some(Instant::now()));
+        self.running = JoinSet::new();
+        self.next_check = Some(Instant::now());
     }
 
     /// Waits for the end of a task; None if there is none. Cancel safe.
@@ -83,7 +84,8 @@ impl Tasks {
 
     /// Starts what is due.
     pub(super) fn start(&mut self, writing: &mut ActiveTimeline) {
-        let (timeline, instant) = (writing.timeline, Instant::now());
+        let timeline = writing.timeline;
+        let instant = Instant::now();
         if self.next_check.is_some_and(|next| next <= instant) {
             self.next_check = Some(instant + CHECK_INTERVAL);
             if let Some(written) = writing.written() {
@@ -93,7 +95,8 @@ impl Tasks {
                 } else {
                     CheckDepth::Contents
                 };
-                let (repository, state) = (self.repository.clone(), writing.state.time);
+                let repository = self.repository.clone();
+                let state = writing.state.time;
                 self.next_check = None;
                 self.running.spawn(async move {
                     TaskResult::Checked(
@@ -103,9 +106,10 @@ impl Tasks {
             }
         }
         if writing.bases.try_start(now()) {
-            let (cluster, repository) = (Arc::clone(&self.cluster), self.repository.clone());
-            let (change, fingerprint) =
-                (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
+            let cluster = Arc::clone(&self.cluster);
+            let repository = self.repository.clone();
+            let change = writing.writer.last_change.clone();
+            let fingerprint = writing.writer.fingerprint.clone();
             self.running.spawn(async move {
                 TaskResult::Base(
                     store_base(&cluster, repository, timeline, change, fingerprint).await,
@@ -131,8 +135,9 @@ impl Tasks {
         self.next_prune = Instant::now() + PRUNE_PAUSE;
         writing.state = State::default();
         writing.bases.request(false);
-        let (repository, timeline, revision) =
-            (self.repository.clone(), writing.timeline, writing.writer.end().main - 1);
+        let repository = self.repository.clone();
+        let timeline = writing.timeline;
+        let revision = writing.writer.end().main - 1;
         let removed = async move { remove_future(&repository, timeline, revision).await };
         self.running
             .spawn(async move { TaskResult::Pruned(removed.await.map(|()| Pruned::default())) });
@@ -208,7 +213,8 @@ impl Tasks {
     ) -> Result<(), RunError> {
         let (error, leftover) = match stored {
             Ok(stored) => {
-                let (revision, bytes) = (stored.base.revision, stored.bytes);
+                let revision = stored.base.revision;
+                let bytes = stored.bytes;
                 // Only the parts of this base are checked from now on.
                 let own = parts_directory(writing.timeline, stored.base.id);
                 self.repository

@@ -156,7 +156,8 @@ impl ActiveTimeline {
         // Whether there was a pause is known when the revision of the cluster has arrived.
         let first = self.writer.begin_watch(self.writer.until()).await?;
         self.writer.await_revision(at.revision, at.time);
-        (self.lagging, self.saved_at) = ((at.revision, 0), None);
+        self.lagging = (at.revision, 0);
+        self.saved_at = None;
         Ok(first)
     }
 
@@ -164,7 +165,8 @@ impl ActiveTimeline {
     pub(super) fn add(&mut self, response: WatchBatch) -> Result<(), Error> {
         let WatchBatch { events, earlier, is_complete, revision } = response;
         if earlier.is_some() && earlier != self.writer.last_change {
-            (self.writer.last_change, self.saved_at) = (earlier, None);
+            self.writer.last_change = earlier;
+            self.saved_at = None;
         }
         if events.is_empty() {
             self.lagging.1 += u32::from(revision < self.lagging.0);
@@ -231,7 +233,8 @@ impl ActiveTimeline {
     /// Stores the collected changes. Later pieces get the TTLs that are not known yet.
     pub(super) async fn store(&mut self) -> Result<(), Error> {
         self.leases.pending.extend(self.writer.unknown_leases());
-        let (has_changes, before) = (self.writer.has_changes(), self.writer.stored_bytes());
+        let has_changes = self.writer.has_changes();
+        let before = self.writer.stored_bytes();
         let began = Instant::now();
         if let Some(piece) = self.writer.save().await? {
             self.small.add(piece);

@@ -12,7 +12,8 @@ use crate::{CheckDepth, Encryption, Error, KeyRange, Writer, health};
 #[test]
 #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
 fn a_writer_with_only_a_public_key_merges_its_pieces_and_leaves_a_fingerprint() {
-    let (usual, post_quantum) = (age::x25519::Identity::generate(), age::pq::Identity::generate());
+    let usual = age::x25519::Identity::generate();
+    let post_quantum = age::pq::Identity::generate();
     let pairs = [
         (usual.to_public().to_string(), usual.to_string()),
         (post_quantum.to_public().to_string(), post_quantum.to_string()),

@@ -18,7 +18,8 @@ fn target(name: &'static str) -> Target {
 }
 
 fn piece(start: i64, end: i64) -> Piece {
-    let (since, until) = (start * 10, end * 10);
+    let since = start * 10;
+    let until = end * 10;
     Piece {
         start: Revision::start_of(start),
         end: Revision::start_of(end),
@@ -52,7 +53,8 @@ fn fuzzed_objects_have_the_length_that_they_name_or_are_refused() {
 
 #[test]
 fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
-    let (cluster, name) = (Cluster::new(12), piece(7, 10));
+    let cluster = Cluster::new(12);
+    let name = piece(7, 10);
     let batches = (7..10).map(|main| Batch { time: main, events: cluster.events(main) }).collect();
     let leases = vec![Lease { id: 7, ttl: 60, ..Lease::default() }];
     let seeds = [

@@ -47,7 +47,8 @@ fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
             "within {revision}"
         );
         followed.apply_events(&events[1..], true);
-        let (mut keys, fingerprint) = (cluster.keys(revision), followed.fingerprint());
+        let mut keys = cluster.keys(revision);
+        let fingerprint = followed.fingerprint();
         assert_eq!(fingerprint.revision, revision);
         assert!(read(&keys, revision).matches(&fingerprint), "at {revision}");
         let partial = Fingerprint { is_whole: false, ..read(&keys[..1], revision).fingerprint() };

@@ -96,7 +96,8 @@ fn at(revision: i64) -> Millis {
 
 /// Two timelines, with the revisions 10 to 19 and 20 to 29. Each has two bases, and a piece for each revision.
 async fn ten_days() -> (TempDir, Repository) {
-    let ((directory, repository), cluster) = (directory(), Cluster::new(30));
+    let (directory, repository) = directory();
+    let cluster = Cluster::new(30);
     for (name, first) in [(NAME, 10), (NEXT, 20)] {
         if name == NEXT {
             open(&repository).await.0.record_timeline_start(name, at(first)).await.unwrap();

@@ -46,7 +46,8 @@ async fn prune(repository: &Repository, keep: Retention) {
 
 #[test]
 fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
-    let ((directory, repository), cluster) = (directory(), Cluster::new(50));
+    let (directory, repository) = directory();
+    let cluster = Cluster::new(50);
     run(async {
         write_noted(&repository, &cluster).await;
         assert_eq!(found(&repository).await, []);
@@ -69,7 +70,8 @@ fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
 
 #[test]
 fn lost_times_are_a_loss_until_prune_has_passed_them() {
-    let ((directory, repository), cluster) = (directory(), Cluster::new(50));
+    let (directory, repository) = directory();
+    let cluster = Cluster::new(50);
     run(async {
         write_noted(&repository, &cluster).await;
         write_base(&repository, &cluster, 25, 10).await.unwrap();
@@ -88,7 +90,8 @@ fn lost_times_are_a_loss_until_prune_has_passed_them() {
 
 #[test]
 fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
-    let ((_directory, repository), cluster) = (directory(), Cluster::new(50));
+    let (_directory, repository) = directory();
+    let cluster = Cluster::new(50);
     run(async {
         let mut killed = write_noted(&repository, &cluster).await;
         killed.add(cluster.events(26), true, time(26)).unwrap();
@@ -106,7 +109,8 @@ fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
 
 #[test]
 fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
-    let ((_directory, repository), cluster) = (directory(), Cluster::new(50));
+    let (_directory, repository) = directory();
+    let cluster = Cluster::new(50);
     run(async {
         let mut writer = write_noted(&repository, &cluster).await;
         write_base(&repository, &cluster, 30, 10).await.unwrap();
@@ -148,7 +152,8 @@ async fn write_two_timelines(repository: &Repository, next: TimelineName) {
 
 #[test]
 fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
-    let (same, other) = (TimelineName { serial: 2, ..NAME }, TimelineName { cluster: 1, ..NAME });
+    let same = TimelineName { serial: 2, ..NAME };
+    let other = TimelineName { cluster: 1, ..NAME };
     for (next, part) in [(same, ""), (same, "bases"), (other, "")] {
         let (directory, repository) = directory();
         run(async {
@@ -184,7 +189,8 @@ fn a_lost_base_among_skipped_or_pruned_revisions_is_a_loss_until_it_is_too_old()
     for (note, kind) in
         [(Note::Skipped { first: 11, last: 40 }, Skipped), (Note::Pruned(40), Pruned)]
     {
-        let ((directory, repository), cluster) = (directory(), Cluster::new(50));
+        let (directory, repository) = directory();
+        let cluster = Cluster::new(50);
         run(async {
             for revision in [10, 25, 40] {
                 write_base(&repository, &cluster, revision, revision - 1).await.unwrap();

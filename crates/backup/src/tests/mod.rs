@@ -137,7 +137,8 @@ fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
         write_changes(&mut writer, &cluster, 140, 6).await.unwrap();
         write_base(&repository, &cluster, 130, 129).await.unwrap();
         let (backup, timeline) = open(&repository).await;
-        let (key, scratch) = (b"/registry/pods/07", std::env::temp_dir());
+        let key = b"/registry/pods/07";
+        let scratch = std::env::temp_dir();
         let keys = KeyRange::single(key);
         let view =
             View::with_oldest_history(&backup, &timeline, 140, keys, &scratch).await.unwrap();

@@ -123,7 +123,8 @@ fn of_two_clusters_that_were_backed_up_at_the_same_time_none_is_chosen() {
 fn an_old_timeline_stays_until_the_next_one_has_a_base() {
     let (_directory, repository) = directory();
     let next = TimelineName { serial: 2, ..NAME };
-    let (keep, now) = (Retention { hours: 1, days: 1 }, time(1_000_000));
+    let keep = Retention { hours: 1, days: 1 };
+    let now = time(1_000_000);
     run(async {
         write_timeline(&repository, NAME, 20, 30).await;
         let mut writer = Writer::new(repository.clone(), next, Revision::start_of(2), now - 1);

@@ -37,7 +37,8 @@ fn plan(directory: &Path) -> Restore {
 fn contents(data_dir: &Path) -> (Vec<KeyValue>, BTreeMap<i64, i64>) {
     let file = File::open(data_dir.join("member/snap/db")).unwrap();
     let database = Database::open(file).unwrap();
-    let (mut keys, mut leases) = (BTreeMap::new(), BTreeMap::new());
+    let mut keys = BTreeMap::new();
+    let mut leases = BTreeMap::new();
     let bucket = |name: &str| database.root().bucket(name.as_bytes()).unwrap().unwrap();
     let mut records = bucket(etcd::KEY).entries().unwrap();
     while let Some(record) = records.next().unwrap() {

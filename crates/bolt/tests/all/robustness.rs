@@ -42,7 +42,8 @@ impl<'f> Counted<'f> {
     /// three times, for its header, for its elements and for what it runs over into.
     fn check(&self, walks: usize, what: &str) {
         // Where a page begins is not known while meta pages are looked for.
-        let (length, most) = (self.bytes.len(), walks * 3 * self.bytes.len() + 4096);
+        let length = self.bytes.len();
+        let most = walks * 3 * self.bytes.len() + 4096;
         assert!(self.read.get() <= most, "{what}: {} bytes of {length} were read", self.read.get());
         assert!(self.largest.get() <= length.max(4096), "{what}: {} at once", self.largest.get());
     }
@@ -110,8 +111,8 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
         let strange =
             |rng: &mut Rng| [0, 1, 2, pages as u64 - 1, pages as u64, u64::MAX][rng.below(6)];
         let page = 2 + rng.below(pages - 2);
-        let (start, count) =
-            (page * page_size, u16::from_le_bytes([file[page * page_size + 10], 0]));
+        let start = page * page_size;
+        let count = u16::from_le_bytes([file[page * page_size + 10], 0]);
         let element = start + 16 + 16 * rng.below(usize::from(count) + 1);
         match rng.below(8) {
             0 => {
@@ -173,7 +174,8 @@ fn files_damaged_with_knowledge_of_the_format_are_survived() {
     ];
     let pairs = (0..3000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; (n % 900) as usize]));
     files.push((file_of(&Contents::from([(b"key".to_vec(), pairs.collect())])), 4096));
-    let (mut seen, mut tried) = (Seen::default(), 0);
+    let mut seen = Seen::default();
+    let mut tried = 0;
     let seeds = given.map_or(0..etched_fuzz::gate_or_all(1000, 3000), |seed| seed..seed + 1);
     for seed in seeds {
         // Captured unless the test fails; then the last line is the one.
@@ -203,7 +205,8 @@ fn pages_that_run_over_into_each_other_are_not_each_read_with_all_the_others() {
     for page in leaves.iter().map(|page| page * 4096) {
         let count = usize::from(u16::from_le_bytes([file[page + 10], file[page + 11]]));
         let last = page + 16 * count;
-        let (position, key) = (number(&file, last + 4) as u32, number(&file, last + 8) as u32);
+        let position = number(&file, last + 4) as u32;
+        let key = number(&file, last + 8) as u32;
         let length = file.len() - last - position as usize - key as usize;
         put(&mut file, last + 12, &(length as u32).to_le_bytes());
         let over = (file.len() - page) / 4096 - 1;

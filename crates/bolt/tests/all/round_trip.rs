@@ -11,7 +11,8 @@ use crate::common::{Contents, contents, contents_of, file_of};
 fn every_contents_come_back_as_they_were() {
     let mut rng = Rng::for_test("every_contents_come_back_as_they_were");
     for _ in 0..12 {
-        let (buckets, pairs) = (rng.below(12), [5, 60, 2000][rng.below(3)]);
+        let buckets = rng.below(12);
+        let pairs = [5, 60, 2000][rng.below(3)];
         let written = contents(&mut rng, buckets, pairs);
         let database = Database::open(file_of(&written)).unwrap();
         database.check().unwrap();

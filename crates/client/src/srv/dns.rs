@@ -94,7 +94,9 @@ impl<'a> SrvLookup<'a> {
     }
 
     fn members(&self) -> Result<Vec<String>, String> {
-        let (mut members, mut errors, mut number) = (Vec::new(), Vec::new(), 0);
+        let mut members = Vec::new();
+        let mut errors = Vec::new();
+        let mut number = 0;
         for ((scheme, service), records) in SERVICES.into_iter().zip(&self.records) {
             let found = records
                 .clone()
@@ -135,7 +137,8 @@ impl<'a> SrvLookup<'a> {
         records: &[(String, u16)],
         number: &mut u32,
     ) -> Result<Vec<String>, String> {
-        let (mut members, mut last_error) = (Vec::new(), None);
+        let mut members = Vec::new();
+        let mut last_error = None;
         for (host, port) in records {
             if let Some(Err(error)) = self.addresses.get(host)
                 && self.wanted.joins
@@ -167,7 +170,8 @@ impl<'a> SrvLookup<'a> {
         self.wanted.peer_urls.iter().find(|url| {
             let Some((_, own, own_port)) = split_url(url) else { return false };
             let is_same = || {
-                let (theirs, ours) = (addresses(host)?, addresses(own)?);
+                let theirs = addresses(host)?;
+                let ours = addresses(own)?;
                 Some(theirs.iter().any(|address| ours.contains(address)))
             };
             own_port == port && (own.eq_ignore_ascii_case(host) || is_same().unwrap_or(false))
@@ -243,7 +247,9 @@ impl NameServers {
                 // The ids of members depend on the spelling of their URLs, so the case stays.
                 let target = srv.target.to_ascii();
                 let host = target.strip_suffix('.').unwrap_or(&target).to_owned();
-                let (priority, port, weight) = (srv.priority, srv.port, srv.weight);
+                let priority = srv.priority;
+                let port = srv.port;
+                let weight = srv.weight;
                 records.push(SrvRecord { priority, host, port, weight });
             }
         }

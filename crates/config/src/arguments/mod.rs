@@ -48,7 +48,8 @@ impl fmt::Display for ArgumentError {
             Self::NeedsArgument(name) => write!(formatter, "flag needs an argument: -{name}"),
             Self::InvalidValue { flag, value, reason } => {
                 let hint = hints::for_value(flag, value);
-                let (value, name) = (quote(value), flag.name);
+                let value = quote(value);
+                let name = flag.name;
                 match flag.kind {
                     Kind::Bool => {
                         write!(formatter, "invalid boolean value {value} for -{name}: {reason}")

@@ -34,7 +34,8 @@ pub(super) fn join_lines(text: &str, separator: &str) -> String {
 pub(super) fn parse(text: &str) -> Option<Environment> {
     let variable = |line: &str| {
         let (name, value) = line.trim_start_matches("export ").split_once('=')?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         let inside = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
         let value = inside('"').or_else(|| inside('\'')).unwrap_or(value);
         words::is_name(name).then(|| (name.to_owned(), value.to_owned()))

@@ -5,7 +5,9 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// Splits at white space outside of quotes, and removes quotes and escapes.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
         match character {

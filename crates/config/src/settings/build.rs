@@ -55,7 +55,8 @@ fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>
         });
         Vec::from_iter(items.filter(|text| !text.is_empty()).map(str::to_owned))
     };
-    let (mut names, excluded) = (given("audit-log-outputs"), given("audit-log-exclude-prefixes"));
+    let mut names = given("audit-log-outputs");
+    let excluded = given("audit-log-exclude-prefixes");
     if names.is_empty() {
         let other = values.changed().find(|(flag, _)| {
             flag.group == crate::flags::Group::Audit && flag.name != "audit-log-outputs"
@@ -121,7 +122,9 @@ pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> S
 
 /// Everything except the initial cluster and the password of root.
 fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
-    let (default, name, discovery) = (Config::default(), values.text("name"), discovery(values));
+    let default = Config::default();
+    let name = values.text("name");
+    let discovery = discovery(values);
     let duration_or = |flag, default| match values.duration(flag).0 {
         0 => default,
         _ => duration(values, flag),
@@ -225,8 +228,8 @@ fn auth(values: &Values, token: TokenKind) -> AuthConfig {
 
 fn urls(values: &Values) -> Urls {
     let flag_urls = |flag| values.urls(flag).to_vec();
-    let (listen_peer, listen_client) =
-        (flag_urls("listen-peer-urls"), flag_urls("listen-client-urls"));
+    let listen_peer = flag_urls("listen-peer-urls");
+    let listen_client = flag_urls("listen-client-urls");
     let mut clients = flag_urls("advertise-client-urls");
     // On the command line, own client URLs need own advertised ones; a file keeps the default.
     let given = values.source("listen-client-urls") == ValueOrigin::Given;
@@ -252,7 +255,8 @@ fn urls(values: &Values) -> Urls {
 
 /// The service that knows the other members, if there is one.
 fn discovery(values: &Values) -> Option<Discovery> {
-    let (user, password) = (values.text("discovery-user"), values.text("discovery-password"));
+    let user = values.text("discovery-user");
+    let password = values.text("discovery-password");
     let endpoints = values.texts("discovery-endpoints");
     (!endpoints.is_empty()).then(|| Discovery {
         endpoints: endpoints.to_vec(),

@@ -150,7 +150,8 @@ fn check_tls(values: &Values) -> Result<(), SettingsError> {
     let max = tls_version(values, "tls-max-version")?;
     if (min, max) == (Some(TlsVersion::Tls13), Some(TlsVersion::Tls12)) {
         let text = |flag| values.text(flag).to_owned();
-        let (min, max) = (text("tls-min-version"), text("tls-max-version"));
+        let min = text("tls-min-version");
+        let max = text("tls-max-version");
         return Err(SettingsError::TlsVersions { min, max });
     }
     if min == Some(TlsVersion::Tls13) && !values.texts("cipher-suites").is_empty() {
@@ -161,7 +162,8 @@ fn check_tls(values: &Values) -> Result<(), SettingsError> {
 
 /// Checks that each TLS listener has a certificate. Warns if a plain listener ignores TLS settings.
 fn check_certificates(settings: &Settings) -> Result<(), SettingsError> {
-    let (client, peer) = (&settings.config.client_tls, &settings.config.peer_tls);
+    let client = &settings.config.client_tls;
+    let peer = &settings.config.peer_tls;
     let has_files = |tls: &Tls| tls.info.cert_file.is_some() || tls.info.key_file.is_some();
     let has = |tls: &Tls| tls.auto_years.is_some() || has_files(tls);
     // As in etcd, a generated certificate overrides the other TLS settings.

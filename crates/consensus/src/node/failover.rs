@@ -87,7 +87,8 @@ impl Node {
     }
 
     pub(super) fn tick_failover(&mut self) {
-        let (failover, now) = (&mut self.failover, self.now);
+        let failover = &mut self.failover;
+        let now = self.now;
         failover.down.retain(|_, reported| now < *reported + DOWN_REPORT_TTL);
         let ticks = failover.ticks.map(|ticks| ticks + 1);
         failover.ticks = ticks.filter(|ticks| *ticks < self.config.election_ticks);
@@ -109,9 +110,10 @@ impl Node {
         if self.ignores_rival(search, message.from) {
             return false;
         }
-        let (log, state) = (&self.raw.raft.raft_log, self.raw.raft.state);
-        let (own, theirs) =
-            ((log.last_term(), log.last_index()), (message.log_term, message.index));
+        let log = &self.raw.raft.raft_log;
+        let state = self.raw.raft.state;
+        let own = (log.last_term(), log.last_index());
+        let theirs = (message.log_term, message.index);
         let is_better = match self.may_campaign_early() || state != StateRole::Follower {
             true => (own, Reverse(self.config.id)) > (theirs, Reverse(message.from)),
             false => own > theirs,
@@ -137,7 +139,8 @@ impl Node {
     /// A candidate that has lost cannot tell a split vote from the victory of another one. If the voters of the winner
     /// supported it, it would depose the new leader. So they wait a moment for the first message of that leader.
     fn ignores_rival(&mut self, search: LeaderSearch, rival: u64) -> bool {
-        let (raft, ticks) = (&self.raw.raft, self.failover.ticks.unwrap_or_default());
+        let raft = &self.raw.raft;
+        let ticks = self.failover.ticks.unwrap_or_default();
         let has_chosen = raft.term > search.term
             && ![raft::INVALID_ID, raft.id, rival].contains(&raft.vote)
             && !self.failover.down.contains_key(&raft.vote);
@@ -218,7 +221,8 @@ impl Node {
         }
         let mut request = Message { from: raft.id, to, term: raft.term + 1, ..Message::default() };
         request.set_msg_type(MessageType::MsgRequestPreVote);
-        (request.log_term, request.index) = (raft.raft_log.last_term(), raft.raft_log.last_index());
+        request.log_term = raft.raft_log.last_term();
+        request.index = raft.raft_log.last_index();
         (request.commit, request.commit_term) = raft.raft_log.commit_info();
         raft.msgs.push(request);
     }

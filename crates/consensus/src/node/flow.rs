@@ -99,7 +99,8 @@ impl Flow {
     /// Closes the windows of followers that have reached a limit, and opens the others. Returns the followers whose
     /// window has opened.
     pub(crate) fn adjust(&mut self, last_index: u64, progress: &mut ProgressTracker) -> Vec<u64> {
-        let (limits, mut opened) = (self.limits, Vec::new());
+        let limits = self.limits;
+        let mut opened = Vec::new();
         self.followers.retain(|id, in_flight| match progress.get_mut(*id) {
             Some(follower) if follower.state == ProgressState::Replicate => {
                 in_flight.acknowledge(follower.matched);
@@ -203,7 +204,8 @@ impl Node {
     /// Steps a response to a heartbeat. raft-rs repeats an unanswered probe, with its entries, at each of them. Each round
     /// of linearizable reads causes one, so only one repetition is sent between two ticks.
     pub(crate) fn step_heartbeat_response(&mut self, response: Message) -> raft::Result<()> {
-        let (peer, queued) = (response.from, self.raw.raft.msgs.len());
+        let peer = response.from;
+        let queued = self.raw.raft.msgs.len();
         let progress = self.raw.raft.prs().get(peer);
         let is_probed = progress.is_some_and(|of| of.state == ProgressState::Probe && of.paused);
         let stepped = self.raw.step(response);
@@ -232,8 +234,12 @@ impl Node {
         if let Some(log_term) = self.term_of(index) {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgAppend);
-            (message.from, message.to, message.term) = (self.config.id, peer, self.term());
-            (message.index, message.log_term, message.commit) = (index, log_term, self.commit());
+            message.from = self.config.id;
+            message.to = peer;
+            message.term = self.term();
+            message.index = index;
+            message.log_term = log_term;
+            message.commit = self.commit();
             self.raw.raft.msgs.push(message);
         } else if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer) {
             // The log does not have this entry any more. A probe of raft-rs finds out what the follower needs.

@@ -89,7 +89,8 @@ impl Node {
         &mut self,
         batch: impl IntoIterator<Item = Bytes>,
     ) -> Result<Proposed, crate::Error> {
-        let (term, number) = (self.term(), self.forwarded.last.1 + 1);
+        let term = self.term();
+        let number = self.forwarded.last.1 + 1;
         if !self.is_leader() && self.accepts_proposals() && self.forwarded.last.0 == term {
             self.forwarded.last.1 = number;
             self.forward(Binding { term, number }, batch);
@@ -110,10 +111,12 @@ impl Node {
         if term != self.term() || self.is_leader() || !self.accepts_proposals() {
             return;
         }
-        let (from, to) = (self.config.id, self.leader());
+        let from = self.config.id;
+        let to = self.leader();
         let mut message = Message { from, to, term, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
-        (message.index, message.commit) = (number, self.config.boot % NUMBER_MAX);
+        message.index = number;
+        message.commit = self.config.boot % NUMBER_MAX;
         message.entries =
             batch.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
         self.raw.raft.msgs.push(message);

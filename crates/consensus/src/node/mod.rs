@@ -258,7 +258,8 @@ impl Node {
         }
         self.read_fitness_fields(&message);
         self.read_replicated_index(&message);
-        let (from, is_marked) = (message.from, message::is_marked(&message));
+        let from = message.from;
+        let is_marked = message::is_marked(&message);
         match kind {
             Type::MsgProp if message.term != 0 && !self.unbind(&mut message) => return Ok(()),
             Type::MsgHeartbeat if is_marked => self.enable_binding(message.term),
@@ -278,7 +279,8 @@ impl Node {
             }
             _ => {}
         }
-        let (led, binds) = (self.is_leader(), self.config.fast_failover);
+        let led = self.is_leader();
+        let binds = self.config.fast_failover;
         let only_commits = kind == Type::MsgApp
             && message.entries.is_empty()
             && message.commit > self.raw.raft.raft_log.committed;
@@ -452,7 +454,8 @@ impl Node {
 
     /// Tells a transferee again to campaign. It ignores that message until it has applied each membership change.
     fn repeat_timeout_now(&mut self) {
-        let (last, raft) = (self.last_index(), &mut self.raw.raft);
+        let last = self.last_index();
+        let raft = &mut self.raw.raft;
         if let Some(to) = raft.lead_transferee
             && raft.prs().get(to).is_some_and(|progress| progress.matched == last)
         {

@@ -76,10 +76,13 @@ impl Node {
     pub(super) fn tick_preference(&mut self) {
         let answered = std::mem::take(&mut self.preference.responded);
         if !self.config.avoids_leadership || !self.is_leader() {
-            (self.preference.ticks_as_leader, self.preference.backoff_ticks) = (0, 0);
+            self.preference.ticks_as_leader = 0;
+            self.preference.backoff_ticks = 0;
             return;
         }
-        let (ticks, commit, term) = (self.config.election_ticks, self.commit(), self.term());
+        let ticks = self.config.election_ticks;
+        let commit = self.commit();
+        let term = self.term();
         let state = &mut self.preference;
         (state.ticks_as_leader, state.backoff_ticks) =
             (state.ticks_as_leader + 1, state.backoff_ticks.saturating_sub(1));

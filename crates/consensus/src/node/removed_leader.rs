@@ -64,15 +64,20 @@ impl Node {
             removal.term != self.raw.raft.term || self.raw.raft.leader_id != raft::INVALID_ID
         };
         self.own_removal.take_if(is_over);
-        let (index, own) = (self.commit(), self.config.id);
+        let index = self.commit();
+        let own = self.config.id;
         let (Some(removal), Some(log_term)) = (&self.own_removal, self.term_of(index)) else {
             return;
         };
         for peer in &removal.peers {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgAppend);
-            (message.from, message.to, message.term) = (own, *peer, removal.term);
-            (message.index, message.log_term, message.commit) = (index, log_term, index);
+            message.from = own;
+            message.to = *peer;
+            message.term = removal.term;
+            message.index = index;
+            message.log_term = log_term;
+            message.commit = index;
             self.raw.raft.msgs.push(message);
         }
     }

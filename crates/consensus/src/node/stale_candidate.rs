@@ -23,7 +23,9 @@ impl Node {
         }
         let mut refusal = Message { reject: true, ..Message::default() };
         refusal.set_msg_type(MessageType::MsgRequestVoteResponse);
-        (refusal.from, refusal.to, refusal.term) = (raft.id, request.from, raft.term);
+        refusal.from = raft.id;
+        refusal.to = request.from;
+        refusal.term = raft.term;
         raft.msgs.push(refusal);
     }
 }

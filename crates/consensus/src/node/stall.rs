@@ -42,11 +42,13 @@ pub(crate) struct Stall {
 
 impl Stall {
     pub(crate) fn on_persisted(&mut self, now: Duration) {
-        (self.persisted_at, self.sync_ticks) = (now, 0);
+        self.persisted_at = now;
+        self.sync_ticks = 0;
     }
 
     pub(crate) fn clear(&mut self) {
-        (self.ticks, self.is_cut_off) = (None, false);
+        self.ticks = None;
+        self.is_cut_off = false;
     }
 }
 
@@ -74,7 +76,8 @@ impl Node {
     /// A follower of etcd responds to no heartbeat during its sync, and a leader of etcd does not tick during its own. So
     /// they keep their leader if all disks are slow.
     pub(super) fn delay_quorum_check(&mut self) {
-        let (is_leader, timeout) = (self.is_leader(), self.config.election_ticks);
+        let is_leader = self.is_leader();
+        let timeout = self.config.election_ticks;
         self.stall.sync_ticks += usize::from(is_leader && !self.unsynced.is_empty());
         self.stall.had_slow_sync |= self.stall.sync_ticks > timeout / 2;
         if is_leader && self.raw.raft.election_elapsed + 1 < timeout {
@@ -89,7 +92,8 @@ impl Node {
             self.stall.overdue_ticks += 1;
             self.raw.raft.election_elapsed = self.raw.raft.election_elapsed.saturating_sub(1);
         } else {
-            (self.stall.had_slow_sync, self.stall.overdue_ticks) = (false, 0);
+            self.stall.had_slow_sync = false;
+            self.stall.overdue_ticks = 0;
         }
     }
 
@@ -212,7 +216,8 @@ impl Node {
         );
         self.raw.transfer_leader(successor);
         if trouble == TransferReason::LosesLargePackets {
-            (self.stall.ticks, self.stall.is_cut_off) = (Some(0), true);
+            self.stall.ticks = Some(0);
+            self.stall.is_cut_off = true;
             // A transfer waits until the successor has all entries, which cannot happen. The votes protect the committed ones.
             self.raw.raft.send_timeout_now(successor);
         }

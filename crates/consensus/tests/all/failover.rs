@@ -73,7 +73,8 @@ fn one_election_replaces_a_dead_leader_in_whatever_order_the_others_notice() {
 #[test]
 fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
     for seed in 0..1000 {
-        let (mut group, mut rng) = (group(&[1, 2, 3, 4, 5], |config| config), Rng::new(seed));
+        let mut group = group(&[1, 2, 3, 4, 5], |config| config);
+        let mut rng = Rng::new(seed);
         let mut unaware = vec![2, 3, 4, 5];
         group.cut.insert(1);
         while !unaware.is_empty() || !group.held.is_empty() {

@@ -199,7 +199,9 @@ fn with_a_member_behind(voters: &[u64], learners: &[u64]) -> Group {
 
 /// Gives member 3 a message, and returns the term of each vote that it refuses then.
 fn refusals(group: &mut Group, kind: MessageType, from: u64, term: u64) -> Vec<u64> {
-    let (kind, from, term) = (Some(kind.into()), Some(from), Some(term));
+    let kind = Some(kind.into());
+    let from = Some(from);
+    let term = Some(term);
     let message = Message { r#type: kind, from, to: Some(3), term, ..Message::default() };
     group.at(3).node.step(message).unwrap();
     let responses = filter_by_type(&group.at(3).drain(), MessageType::MsgVoteResp);

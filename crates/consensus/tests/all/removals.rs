@@ -61,8 +61,10 @@ fn a_removed_member_of_an_older_term_says_what_is_committed() {
     assert!(group.propose(1, "only at 1"));
     group.wire.extend(group.held.drain(..));
     group.run_holding(|message| message.from() == 1);
-    let (kind, term) = (Some(MessageType::MsgTimeoutNow.into()), group.at(1).node.term());
-    let (from, to) = (Some(1), Some(2));
+    let kind = Some(MessageType::MsgTimeoutNow.into());
+    let term = group.at(1).node.term();
+    let from = Some(1);
+    let to = Some(2);
     let transfer = Message { r#type: kind, from, to, term: Some(term), ..Message::default() };
     group.at(2).node.step(transfer).unwrap();
     group.run_holding(|_| true);
@@ -88,7 +90,8 @@ fn an_old_refusal_that_commits_nothing_new_does_not_end_a_campaign() {
     member.drain();
     member.node.campaign().unwrap();
     assert_eq!(filter_by_type(&member.drain(), MessageType::MsgPreVote).len(), 1);
-    let (commit, log_term) = (Some(member.node.commit()), Some(old));
+    let commit = Some(member.node.commit());
+    let log_term = Some(old);
     let response = from_1(MessageType::MsgPreVoteResp, old);
     member.node.step(Message { reject: Some(true), commit, log_term, ..response }).unwrap();
     member.node.step(from_1(MessageType::MsgPreVoteResp, old + 2)).unwrap();

@@ -282,7 +282,8 @@ impl Spill for SpillInMemory {
 
 /// Member 3 has installed the snapshot at index 21. Most of the 40 entries after it are in the leader's spill.
 fn after_a_long_snapshot() -> (Group, Arc<Mutex<Spilled>>) {
-    let (mut group, spill) = (lagging(), SpillInMemory::default());
+    let mut group = lagging();
+    let spill = SpillInMemory::default();
     group.at(1).node.limit_memory(usize::MAX, 50);
     group.at(1).node.set_spill(Box::new(spill.clone()));
     let snapshot = offered(&mut group);

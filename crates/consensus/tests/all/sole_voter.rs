@@ -135,7 +135,8 @@ fn a_crash_at_any_operation_loses_nothing_that_was_committed_and_invents_nothing
 fn run_until_crash(crash_at: u64, loss: Loss) {
     let disk = SimDisk::new();
     disk.crash_after(crash_at);
-    let (mut proposed, mut answered) = (Vec::new(), Vec::new());
+    let mut proposed = Vec::new();
+    let mut answered = Vec::new();
     let _ = (|| -> Result<(), Error> {
         let mut node = open(&disk, &SnapshotMark::default())?;
         lead(&mut node)?;

@@ -41,7 +41,8 @@ pub(crate) fn decode(value: &[u8]) -> Option<Object<'_>> {
     let envelope = fields(value.strip_prefix(PREFIX)?)?;
     let type_meta = fields(last(&envelope, 1)?.bytes()?)?;
     let text = |number| last(&type_meta, number).and_then(WireValue::text).unwrap_or_default();
-    let (api_version, kind) = (text(1), text(2));
+    let api_version = text(1);
+    let kind = text(2);
     let raw = last(&envelope, 2)?.bytes()?;
     let known = KINDS.find(api_version, kind);
     let mut named = match known {
@@ -205,7 +206,8 @@ fn schema_or<'a>(wires: &WireFields<'a>, shape: &Shape, depth: usize) -> Option<
 /// A time in Go's format. Go's zero time is null.
 fn time<'a>(wires: &WireFields<'_>, format: &str) -> Tree<'a> {
     let part = |number| last(wires, number).and_then(WireValue::int).unwrap_or(0);
-    let (seconds, nanos) = (part(1), part(2));
+    let seconds = part(1);
+    let nanos = part(2);
     if (seconds, nanos) == (0, 0) || seconds == GO_ZERO_SECONDS {
         return Tree::null();
     }
@@ -216,7 +218,8 @@ fn time<'a>(wires: &WireFields<'_>, format: &str) -> Tree<'a> {
 /// A duration in Go's notation.
 fn duration(nanos: i64) -> String {
     const SECOND: u64 = 1_000_000_000;
-    let (sign, nanos) = (if nanos < 0 { "-" } else { "" }, nanos.unsigned_abs());
+    let sign = if nanos < 0 { "-" } else { "" };
+    let nanos = nanos.unsigned_abs();
     let in_units = |nanos: u64, unit: u64| {
         let digits = unit.ilog10() as usize;
         let text = format!("{}.{:0digits$}", nanos / unit, nanos % unit);

@@ -318,7 +318,8 @@ fn term_at(
 
 /// Fails if the log ends before its commit index, as etcd does.
 fn check_commit(mark: &SnapshotMark, log: &Contents) -> Result<(), TakeOverError> {
-    let (commit, last) = (log.hard_state.commit, mark.index + log.entries.len() as u64);
+    let commit = log.hard_state.commit;
+    let last = mark.index + log.entries.len() as u64;
     if commit > last { Err(TakeOverError::Commit { commit, last }) } else { Ok(()) }
 }
 
@@ -420,7 +421,8 @@ mod tests {
 
     #[test]
     fn without_a_v2_store_rows_that_differ_from_the_log_are_refused_only_before_3_6() {
-        let (one, more) = (Ids(vec![(1, false)]), Ids(vec![(1, false), (0x2f, true)]));
+        let one = Ids(vec![(1, false)]);
+        let more = Ids(vec![(1, false), (0x2f, true)]);
         assert!(compare_members(&state_of("3.5", &one.0), &one).is_ok());
         let error = compare_members(&state_of("3.5", &more.0), &one).expect_err("another member");
         assert!(error.to_string().contains("1, 2f (learner)"), "{error}");

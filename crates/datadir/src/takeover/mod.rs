@@ -107,7 +107,8 @@ pub fn check(
 /// The members and versions at the index of etcd's database, and whether authentication is enabled.
 /// None if there is no such database, or if it is in use.
 pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
-    let (disk, progress) = (&etched_wal::disk::RealDisk, &Progress::default());
+    let disk = &etched_wal::disk::RealDisk;
+    let progress = &Progress::default();
     let conversion =
         Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began: Instant::now() };
     let database = Database::open(conversion.lock(open_to_read).ok()??).ok()?;
@@ -123,7 +124,8 @@ pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
 /// # Errors
 /// The directory cannot be converted.
 pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined>, TakeOverError> {
-    let (disk, began) = (&etched_wal::disk::RealDisk, Instant::now());
+    let disk = &etched_wal::disk::RealDisk;
+    let began = Instant::now();
     let conversion = Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began };
     let Some(file) = conversion.lock(open_to_read)? else { return Ok(None) };
     let database = Database::open(&file)?;
@@ -247,7 +249,8 @@ impl<D: Disk> Conversion<'_, D> {
         examined: &Examined,
         open: &OpenStore<'_>,
     ) -> Result<Option<PreparedIndex>, TakeOverError> {
-        let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
+        let mut indexing = Some(IndexLoader::default());
+        let sums = BlockChecksums::default();
         let options = Options { checksums: Some(sums.clone()), ..import::options() };
         let (storage, _) = open(&self.sibling(UNFINISHED), options).map_err(ImportError::from)?;
         self.transfer(database, examined, Some(&storage), &mut indexing)?;
@@ -278,8 +281,8 @@ impl<D: Disk> Conversion<'_, D> {
             importer.limits.index_bytes = usize::MAX;
             importer.import_database(database)?;
             importer.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
-            (importer.commit.applied, importer.commit.conf_state) =
-                (found.applied(), found.conf_state.clone());
+            importer.commit.applied = found.applied();
+            importer.commit.conf_state = found.conf_state.clone();
             importer.commit(Durability::Checkpoint)
         })?;
         // Free pages were not read, so the last report is below the total.

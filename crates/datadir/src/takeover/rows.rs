@@ -18,8 +18,9 @@ where
     let wrong = |error: &dyn std::fmt::Display| TakeOverError::Rows(error.to_string());
     Cluster::restore(|table| rows(table).map_err(TakeOverError::from))?;
     compact_rows(&rows(Table::Meta)?).map_err(|error| wrong(&error))?;
-    let (auth, users, roles) =
-        (rows(Table::Auth)?, rows(Table::AuthUsers)?, rows(Table::AuthRoles)?);
+    let auth = rows(Table::Auth)?;
+    let users = rows(Table::AuthUsers)?;
+    let roles = rows(Table::AuthRoles)?;
     etched_auth_store::Store::restore(auth, users, roles).map_err(|error| wrong(&error))?;
     Lessor::restore(OFFLINE_LEASE_OPTIONS, rows(Table::Lease)?).map_err(|error| wrong(&error))?;
     Ok(())

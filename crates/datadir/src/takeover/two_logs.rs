@@ -18,7 +18,8 @@ use crate::takeover::error::TwoLogs;
 /// # Errors
 /// [`TwoLogs`].
 pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs> {
-    let (inside, given) = (paths.member.join("wal"), &paths.wal);
+    let inside = paths.member.join("wal");
+    let given = &paths.wal;
     // If a log cannot be listed, opening it later reports the error.
     let is_there = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
     if is_same(&inside, given) || !is_there(&inside) || !is_there(given) {

@@ -253,7 +253,8 @@ pub(super) fn start(given: &ParsedArguments, _: &[String]) -> Result<(), StartEr
 
 /// Refuses values that do not go together.
 fn check(given: &ParsedArguments) -> Result<(), StartError> {
-    let (prefix, ttl) = (given.text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));
+    let prefix = given.text(&RESOLVER_PREFIX);
+    let ttl = number(given, &RESOLVER_TTL);
     if !prefix.is_empty() && ttl < 1 {
         return Err(StartError::line(format!("invalid resolver-ttl {ttl}")));
     }
@@ -268,9 +269,11 @@ fn check(given: &ParsedArguments) -> Result<(), StartError> {
             "selfSignedCertValidity is invalid,it should be greater than 0",
         ));
     }
-    let (min, max) = (version(given, &TLS_MIN)?, version(given, &TLS_MAX)?);
+    let min = version(given, &TLS_MIN)?;
+    let max = version(given, &TLS_MAX)?;
     if max.is_some() && min > max {
-        let (min, max) = (given.text(&TLS_MIN), given.text(&TLS_MAX));
+        let min = given.text(&TLS_MIN);
+        let max = given.text(&TLS_MAX);
         return Err(StartError::line(format!(
             "min version ({min}) is greater than max version ({max})"
         )));
@@ -324,13 +327,15 @@ fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
     info.crl_file = path(given, &CRL_FILE);
     info.cipher_suites = given.texts(&CIPHER_SUITES);
     check_cipher_suites(&info.cipher_suites).map_err(StartError::line)?;
-    (info.min_version, info.max_version) = (version(given, &TLS_MIN)?, version(given, &TLS_MAX)?);
+    info.min_version = version(given, &TLS_MIN)?;
+    info.max_version = version(given, &TLS_MAX)?;
     Ok(Some(info))
 }
 
 /// Certificate, key and CA, if one of them is given.
 fn tls_files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
-    let (cert_file, key_file) = (path(given, cert), path(given, key));
+    let cert_file = path(given, cert);
+    let key_file = path(given, key);
     let trusted_ca_file = path(given, ca);
     let has_one = cert_file.is_some() || key_file.is_some() || trusted_ca_file.is_some();
     has_one.then(|| TlsInfo { cert_file, key_file, trusted_ca_file, ..TlsInfo::default() })
@@ -339,7 +344,8 @@ fn tls_files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<Tls
 fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
     let text = |flag: &Flag| given.text(flag).to_owned();
     let time = |flag: &Flag| duration(given, flag).to_duration();
-    let (prefix, ttl) = (text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));
+    let prefix = text(&RESOLVER_PREFIX);
+    let ttl = number(given, &RESOLVER_TTL);
     Ok(Settings {
         listen_addr: text(&LISTEN),
         metrics_addr: text(&METRICS),

@@ -151,7 +151,8 @@ impl Proxy {
 
 /// Logs to stderr, as etcd's proxies do.
 fn start_log(level: Level) {
-    let (format, outputs) = (default_format(), vec![Output::Stderr]);
+    let format = default_format();
+    let outputs = vec![Output::Stderr];
     let log = LogSubscriber::open(&Options { level, format, outputs, rotation: None });
     let log = Dispatch::new(log.expect("stderr is always open"));
     dispatcher::set_global_default(log).expect("nothing else sets the subscriber");

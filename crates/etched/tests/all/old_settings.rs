@@ -101,10 +101,8 @@ fn a_setting_of_today_wins_over_the_old_one() {
 #[test]
 fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
     let directory = tempfile::tempdir().unwrap();
-    let (dir, snap) = (
-        format!("--data-dir={}", directory.path().display()),
-        directory.path().join("member/snap"),
-    );
+    let dir = format!("--data-dir={}", directory.path().display());
+    let snap = directory.path().join("member/snap");
     let starts = || {
         let by_flag = ["--enable-v2", "--proxy=on", "--discovery=x"]
             .map(|flag| start(&[&dir, flag], &[]).is_some());
@@ -157,8 +155,8 @@ fn the_log_settings_of_etcd_3_4_count_only_as_flags() {
 
 #[test]
 fn a_new_member_ignores_v2_variables_that_no_etcd_would_use() {
-    let (members, discovery) =
-        ("--initial-cluster=default=http://localhost:2380", ("ETCD_DISCOVERY", "x"));
+    let members = "--initial-cluster=default=http://localhost:2380";
+    let discovery = ("ETCD_DISCOVERY", "x");
     for variable in [discovery, ("ETCD_PROXY", "http://localhost:3128")] {
         assert_eq!(start(&[members], &[variable]).unwrap(), start(&[members], &[]).unwrap());
     }

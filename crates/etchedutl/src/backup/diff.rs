@@ -48,7 +48,8 @@ async fn compare(
     keys: KeyRange,
     is_json: bool,
 ) -> Result<String, String> {
-    let (old, new) = (first.resolve(backup).await?, second.resolve(backup).await?);
+    let old = first.resolve(backup).await?;
+    let new = second.resolve(backup).await?;
     let view = async |found: &ResolvedRevision| {
         View::at(backup, &found.timeline, found.revision, keys.clone(), &temp_dir()).await
     };
@@ -75,7 +76,8 @@ async fn compare(
         }
         count += 1;
     }
-    let (old, new) = (old.revision, new.revision);
+    let old = old.revision;
+    let new = new.revision;
     Ok(match is_json {
         true => String::new(),
         false => format!("{} between revisions {old} and {new}\n", show::keys_differ(count)),

@@ -31,7 +31,8 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
 
 /// Prints all changes of a key. Returns whether there is one.
 async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, Error> {
-    let (mut found, mut failure) = (false, None);
+    let mut found = false;
+    let mut failure = None;
     if let Some(timeline) = backup.newest(|_| true).ok().flatten() {
         backup.check_identity(timeline).await?;
     }
@@ -67,7 +68,8 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
             show::warn_of_damage(&view);
             failure = None;
             if history.seen > 0 && !is_json && view.base().floor > history.seen + 1 {
-                let (first, last) = (history.seen + 1, view.base().floor - 1);
+                let first = history.seen + 1;
+                let last = view.base().floor - 1;
                 let _ =
                     show::print(&format!("revisions {first} to {last} are not in the backup\n"));
             }

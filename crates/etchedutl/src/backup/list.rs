@@ -63,7 +63,8 @@ fn as_text(timeline: &Timeline) -> String {
     let mut text = format!("timeline {}\n", timeline.name);
     let mut gaps = gaps(timeline).into_iter();
     for span in timeline.spans() {
-        let (since, until) = (format_time_ceil(span.since), format_time(span.until));
+        let since = format_time_ceil(span.since);
+        let until = format_time(span.until);
         let _ = write!(text, "  revisions {} to {}, ", span.first, span.last);
         let _ = match since < until {
             true => writeln!(text, "moments from {since} to {until}"),
@@ -82,7 +83,8 @@ fn as_text(timeline: &Timeline) -> String {
         let _ = writeln!(text, "  earlier pauses, which -w json shows: {hidden}");
     }
     for (since, until) in &pauses[hidden..] {
-        let (since, until) = (format_time(*since), format_time_ceil(*until));
+        let since = format_time(*since);
+        let until = format_time_ceil(*until);
         let _ = writeln!(text, "  no moments between {since} and {until}");
     }
     for range in timeline.clock_overlaps() {

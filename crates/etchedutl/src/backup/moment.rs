@@ -102,7 +102,8 @@ impl RevisionSpec {
             Self::Time(time) => at(backup, time, &mut notes).await?,
         };
         if backup.timelines.len() > 1 {
-            let (revision, name) = (found.revision, found.timeline.name);
+            let revision = found.revision;
+            let name = found.timeline.name;
             notes.push(format!(
                 "revision {revision} is that of timeline {name}; --timeline chooses another one"
             ));
@@ -139,7 +140,8 @@ async fn at(
     let PointInTime { timeline, revision, pause, clock_overlap: doubt } = moment?;
     notes.push(format!("at {given}, the cluster had revision {revision}"));
     if let Some((since, until)) = pause {
-        let (since, until) = (format_time(since), format_time_ceil(until));
+        let since = format_time(since);
+        let until = format_time_ceil(until);
         notes.push(format!(
             "the backup has no moment between {since} and {until}: this is the state at {since}, \
              and changes after revision {revision} may belong to it"

@@ -27,7 +27,8 @@ pub(super) fn retention(given: &ParsedArguments) -> Retention {
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let (keep, is_dry_run) = (retention(given), given.is_on(DRY_RUN.name));
+    let keep = retention(given);
+    let is_dry_run = given.is_on(DRY_RUN.name);
     let pruned = with_backup(given, usage, async |backup| prune(&backup, keep, is_dry_run).await)?;
     let Pruned { bases, objects: names, bytes } = pruned;
     let objects = names.len();

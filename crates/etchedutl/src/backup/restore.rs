@@ -195,7 +195,8 @@ fn restored_text(
     is_json: bool,
 ) -> String {
     let ResolvedRevision { revision, end, .. } = found;
-    let (dir, old_users) = (path.to_string_lossy(), restored.stale_auth_time.map(format_time));
+    let dir = path.to_string_lossy();
+    let old_users = restored.stale_auth_time.map(format_time);
     if is_json {
         let restored = json!({
             field: dir,
@@ -253,7 +254,8 @@ fn into_cluster(
     let mut choose = |difference: &Difference| print_and_select(difference, is_one, is_json);
     let (found, restored) = with_backup(given, usage, async |backup| {
         let found = wanted.resolve(&backup).await?;
-        let (name, id) = (found.timeline.name, cluster_id(&access).await);
+        let name = found.timeline.name;
+        let id = cluster_id(&access).await;
         let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
         if id != name.cluster && given.text(&TIMELINE).is_empty() {
             return Err(format!(
@@ -297,7 +299,8 @@ fn keys_text(
     apply: bool,
     is_one: bool,
 ) -> String {
-    let (from, KeysRestored { revision, keys, has_keys, .. }) = (found.revision, restored);
+    let from = found.revision;
+    let KeysRestored { revision, keys, has_keys, .. } = restored;
     match keys {
         0 if !has_keys && is_one => {
             format!("neither the cluster nor revision {from} has this key\n")

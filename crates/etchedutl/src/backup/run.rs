@@ -58,8 +58,9 @@ pub(super) const FLAGS: [Flag; 21] = concat_flags(&[
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let location = required(given, &TO, usage)?;
-    let (access, encryption, interval) =
-        (client_config(given)?, encryption(given)?, interval(given)?);
+    let access = client_config(given)?;
+    let encryption = encryption(given)?;
+    let interval = interval(given)?;
     let metrics = Some(given.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
     // Zeros alone keep everything.
     let prunes = [HOURLY, DAILY].iter().any(|flag| !matches!(given.text(flag), "" | "0"));

@@ -47,7 +47,8 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         eprintln!("warning: a change of users, roles or passwords is missing from the backup");
     }
     let ahead = until - now - Millis::try_from(began.elapsed().as_millis()).unwrap_or_default();
-    let (behind, until) = ((now - until).max(0), format_time(until));
+    let behind = (now - until).max(0);
+    let until = format_time(until);
     let max = GoDuration::parse(given.text(&MAX_BEHIND)).map_or(0, |max| max.0 / 1_000_000);
     let seconds = behind / 1000;
     if behind > max {

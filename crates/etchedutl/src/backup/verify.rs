@@ -87,16 +87,20 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
     let newest = backup.newest(|_| true).ok().flatten().or(backup.timelines.last());
     let newest = newest.ok_or_else(|| Error::NoBase.to_string())?;
     backup.check_identity(newest).await.map_err(|error| error.to_string())?;
-    let (mut failed, mut count, mut has_losses) = (0, 0, false);
+    let mut failed = 0;
+    let mut count = 0;
+    let mut has_losses = false;
     for timeline in &backup.timelines {
         for base in &timeline.bases {
-            let (name, at) = (timeline.name.to_string(), format_time(base.time));
+            let name = timeline.name.to_string();
+            let at = format_time(base.time);
             let Some(verified) = verify_base(backup, timeline, *base).await.transpose() else {
                 eprintln!("timeline {name}, base of {at}: it was pruned during this check");
                 continue;
             };
             let verified = verified.map_err(|error| error.to_string());
-            (failed, count) = (failed + usize::from(verified.is_err()), count + 1);
+            failed = failed + usize::from(verified.is_err());
+            count = count + 1;
             let line = match &verified {
                 _ if is_json => json!({
                     "timeline": name,
@@ -149,7 +153,9 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
 
 fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
     for &(since, until) in ranges {
-        let (name, since, until) = (timeline.name, format_time(since), format_time_ceil(until));
+        let name = timeline.name;
+        let since = format_time(since);
+        let until = format_time_ceil(until);
         eprintln!(
             "warning: timeline {name}: a change of users or roles between {since} and {until} is missing, so a restore of that time may have other ones"
         );
@@ -158,9 +164,11 @@ fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
 
 /// Says which revisions and times the result holds for.
 fn extent_text(timeline: &Timeline) -> String {
-    let (name, mut text) = (timeline.name, String::new());
+    let name = timeline.name;
+    let mut text = String::new();
     for Span { first, last, since, until } in timeline.spans() {
-        let (since, until) = (format_time(since), format_time(until));
+        let since = format_time(since);
+        let until = format_time(until);
         let _ = writeln!(
             text,
             "timeline {name} has revisions {first} to {last}, and times from {since} to {until}"
@@ -168,7 +176,8 @@ fn extent_text(timeline: &Timeline) -> String {
     }
     let pauses = shown_pauses(timeline).into_iter();
     if let Some((since, until)) = pauses.max_by_key(|(since, until)| until - since) {
-        let (since, until) = (format_time(since), format_time_ceil(until));
+        let since = format_time(since);
+        let until = format_time_ceil(until);
         let _ = writeln!(
             text,
             "timeline {name} has no moments between {since} and {until}, so --at gives the state before; \"backup list\" shows shorter pauses"
@@ -184,7 +193,8 @@ fn extent_text(timeline: &Timeline) -> String {
 /// removes the older ones first, unless they have no base.
 fn report_lost_timelines(backup: &Backup) -> bool {
     for (name, until) in &backup.lost {
-        let (until, notes) = (format_time(*until), backup.notes_about(*name).join(" and "));
+        let until = format_time(*until);
+        let notes = backup.notes_about(*name).join(" and ");
         eprintln!(
             "timeline {name} is missing, with its data until {until}; if it was removed on purpose, remove {notes} too"
         );
@@ -199,7 +209,8 @@ fn report_lost_timelines(backup: &Backup) -> bool {
     }
     let mut is_lost = !backup.lost.is_empty();
     for two in backup.timelines.windows(2).filter(|two| !two[0].bases.is_empty()) {
-        let (older, newer) = (two[0].name, two[1].name);
+        let older = two[0].name;
+        let newer = two[1].name;
         if older.cluster == newer.cluster
             && newer.serial - older.serial > 1
             && !two[1].follows(older)

@@ -104,7 +104,8 @@ pub(super) fn issue(
     hosts: Vec<String>,
     days: u16,
 ) -> Result<(), Failure> {
-    let (ca, ca_key) = (CertInfo::read(&authority.certificate)?, authority.read_key()?);
+    let ca = CertInfo::read(&authority.certificate)?;
+    let ca_key = authority.read_key()?;
     if ca.public_key != ca_key.subject_public_key_info() {
         return Err(failure(&authority.key, "this is not the key of the CA"));
     }
@@ -141,8 +142,8 @@ fn parameters(
     // The library would derive it from the key, which a renewal keeps.
     parameters.serial_number = Some(SerialNumber::from_slice(&random()?));
     let now = OffsetDateTime::now_utc();
-    (parameters.not_before, parameters.not_after) =
-        (now - BACKDATED, now + Duration::days(days.into()));
+    parameters.not_before = now - BACKDATED;
+    parameters.not_after = now + Duration::days(days.into());
     Ok(parameters)
 }
 

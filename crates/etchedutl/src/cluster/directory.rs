@@ -141,7 +141,8 @@ impl ClusterDir {
     fn save_client(&self, client: &Client, renews: bool) -> Result<(), Failure> {
         let directory = self.client_dir(&client.name);
         let directory = std::path::absolute(&directory).map_err(io_error(&directory))?;
-        let (pair, trusted) = (CertPaths::new(&directory, "client"), directory.join("ca.crt"));
+        let pair = CertPaths::new(&directory, "client");
+        let trusted = directory.join("ca.crt");
         if renews || !pair.exists() {
             // A common name would be taken for a user. Warnings of an expiry also find the name in the other place.
             let place =

@@ -25,7 +25,8 @@ pub(super) fn io_error(path: &Path) -> impl Fn(io::Error) -> Failure {
 }
 
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
-    let (file, mut text) = (File::open(path).map_err(io_error(path))?, String::new());
+    let file = File::open(path).map_err(io_error(path))?;
+    let mut text = String::new();
     match file.take(BYTES_MAX + 1).read_to_string(&mut text).map_err(io_error(path))? as u64 {
         ..=BYTES_MAX => Ok(text),
         _ => Err(failure(path, "the file is too large")),

@@ -98,7 +98,8 @@ const INSTALL_ALL: &str = "Install the files with manage.sh install, or with ins
 /// # Errors
 /// [`Failure`].
 pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, Failure> {
-    let (path, format) = (Path::new(given.text(&DIR)), Format::simple_or_json(given)?);
+    let path = Path::new(given.text(&DIR));
+    let format = Format::simple_or_json(given)?;
     if format == Format::Json && command.name() != "list" {
         return Err(Failure::Format("only cluster list has the format json".to_owned()));
     }
@@ -192,7 +193,8 @@ fn etcdctl(directory: &ClusterDir, arguments: &str) -> String {
 fn add_member(mut directory: ClusterDir, member: Member) -> Result<String, Failure> {
     directory.plan.members.push(Member { joins: true, ..member.clone() });
     directory.save(|name| name == member.name)?;
-    let (url, start) = (member.url(directory.plan.peer_port), start_command(&directory, &member));
+    let url = member.url(directory.plan.peer_port);
+    let start = start_command(&directory, &member);
     let add =
         etcdctl(&directory, &format!("member add {} --learner --peer-urls {url}", member.name));
     Ok(format!("Add the member, and start it. Promote it when it has caught up.\n  {add}\n{start}"))
@@ -203,7 +205,8 @@ fn move_member(mut directory: ClusterDir, moved: &Member) -> Result<String, Fail
     let unknown = || Failure::BadArguments(format!("there is no member {:?}", moved.name));
     member.ok_or_else(unknown)?.hosts.clone_from(&moved.hosts);
     directory.save(|name| name == moved.name)?;
-    let (url, start) = (moved.url(directory.plan.peer_port), start_command(&directory, moved));
+    let url = moved.url(directory.plan.peer_port);
+    let start = start_command(&directory, moved);
     let update = etcdctl(&directory, &format!("member update ID --peer-urls {url}"));
     Ok(format!("Stop the member, and then run:\n  {update}\n{start}"))
 }

@@ -146,7 +146,8 @@ impl Plan {
     }
 
     pub(super) fn change_ca(&mut self, step: &str) -> Result<(), Failure> {
-        let (next, signing) = (self.next_step(), self.signing_ca);
+        let next = self.next_step();
+        let signing = self.signing_ca;
         if step != next {
             let text = format!("the steps are trust, sign and finish, and the next one is {next}");
             return Err(Failure::BadArguments(text));
@@ -173,7 +174,8 @@ impl Plan {
             ));
         }
         // Some file systems ignore case.
-        let (mut names, mut hosts) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut hosts = BTreeSet::new();
         if let Some(name) = self.names().find(|name| !names.insert(name.to_ascii_lowercase())) {
             return refuse(format!("there is already a member or client {name:?}"));
         }

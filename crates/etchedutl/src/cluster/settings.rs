@@ -11,7 +11,8 @@ pub(super) const PASSWORD: &str = "root-password";
 
 /// The variables for the systemd unit.
 pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
-    let (client, peer) = (plan.client_port, plan.peer_port);
+    let client = plan.client_port;
+    let peer = plan.peer_port;
     let all = plan.members.iter().map(|one| format!("{}={}", one.name, one.url(peer)));
     let file = |name| format!("/etc/etched/{name}");
     let state = if member.joins || plan.has_started { "existing" } else { "new" };
@@ -59,8 +60,8 @@ pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
     let line = |(name, text): &(&str, String)| {
         format!("    \"$1\" {name} {}\n", shell_quote(&text.trim_end()))
     };
-    let (files, variables) =
-        (files.iter().map(line).collect::<String>(), shell_quote(&variables.trim_end()));
+    let files = files.iter().map(line).collect::<String>();
+    let variables = shell_quote(&variables.trim_end());
     let contents = format!("each_file() {{\n{files}}}\nvariables={variables}\n");
     include_str!("install.sh").replacen("# CONTENTS\n", &contents, 1)
 }
@@ -68,7 +69,8 @@ pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
 /// The scripts of the procedures and their table of members, by the names of their files.
 pub(super) fn procedures(plan: &Plan) -> [(&'static str, String); 3] {
     let row = |member: &Member| {
-        let (peer, client) = (member.url(plan.peer_port), member.url(plan.client_port));
+        let peer = member.url(plan.peer_port);
+        let client = member.url(plan.client_port);
         format!("{} {} {peer} {client}\n", member.name, member.hosts[0])
     };
     [

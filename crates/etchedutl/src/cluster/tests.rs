@@ -49,7 +49,8 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
     );
     run(path, "remove b").unwrap();
     run(path, "add-member b=b.example").unwrap();
-    let (key, now) = (path.join("members/b/peer.key"), contents(path));
+    let key = path.join("members/b/peer.key");
+    let now = contents(path);
     assert!(now[&key] != first[&key] && now.values().any(|text| *text == first[&key]));
 }
 

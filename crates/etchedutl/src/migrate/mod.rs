@@ -91,7 +91,8 @@ pub(crate) fn unsupported() -> Failure {
 /// # Errors
 /// [`Failure`].
 pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
-    let (to, checks) = (given.text(&TO), given.is_on(CHECK.name));
+    let to = given.text(&TO);
+    let checks = given.is_on(CHECK.name);
     let has = |flag| !given.text(flag).is_empty();
     let rehearses = has(&rehearse::SNAPSHOT);
     let is_in_place = given.is_on(in_place::IN_PLACE.name);
@@ -162,7 +163,8 @@ fn is_etcd_data_dir(data_dir: &str) -> bool {
 
 /// Runs `--to`: writes a data directory for etcd.
 fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
-    let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
+    let data_dir = given.text(&DATA_DIR);
+    let out_dir = given.text(&OUT_DIR);
     let format = Format::simple_or_json(given)?;
     let to = given.text(&TO);
     require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
@@ -339,8 +341,8 @@ fn text(
     let start = take_over_time(*database_bytes);
     match format {
         Format::Json => {
-            let (name, caveats) =
-                (serde_json::Value::from(version), serde_json::Value::from(caveats));
+            let name = serde_json::Value::from(version);
+            let caveats = serde_json::Value::from(caveats);
             format!(
                 "{{\"storageVersion\":{name},\"memberID\":{member_id},\"clusterID\":{cluster_id},\
                  \"index\":{index},\"term\":{term},\"entriesBehind\":{waiting},\

@@ -248,11 +248,12 @@ impl Report {
 }
 
 fn compared(done: &RehearsalReport) -> Vec<String> {
-    let ((first, last), [revisions, leases, users, roles]) = (done.indexes, done.counts);
+    let (first, last) = done.indexes;
+    let [revisions, leases, users, roles] = done.counts;
     let kinds: Vec<String> =
         done.entries.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
-    let (Differences { count: applied, .. }, Differences { count: back, .. }) =
-        (&done.applied, &done.rollback);
+    let Differences { count: applied, .. } = &done.applied;
+    let Differences { count: back, .. } = &done.rollback;
     let entries = match last - first + 1 {
         1 => format!("1 entry, at index {first}"),
         count => format!("{count} entries, from index {first} to {last}"),

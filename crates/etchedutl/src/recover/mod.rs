@@ -132,7 +132,8 @@ fn apply(
     compared: &Comparison,
 ) -> Result<NewCluster, Failure> {
     let default = if compared.may_miss_writes { BUMP_DEFAULT } else { 0 };
-    let (bump, from) = (bump.unwrap_or(default), &directories[compared.best]);
+    let bump = bump.unwrap_or(default);
+    let from = &directories[compared.best];
     let plan = restore::plan(given, &from.path, bump, given.text(&restore::CLUSTER))?;
     let made = with_progress_bar(|progress| {
         let mut on_progress = |done, total| progress.set(done, total);

@@ -287,7 +287,8 @@ impl Member {
 
 impl NewCluster {
     fn text(&self) -> String {
-        let (dir, revision) = (self.data_dir.display(), self.revision);
+        let dir = self.data_dir.display();
+        let revision = self.revision;
         let raised = match self.bump {
             0 => String::new(),
             bump => format!(", raised by {bump} because clients may remember later ones"),

@@ -123,7 +123,8 @@ fn soft_limit(name: &str) -> f64 {
 fn network_bytes() -> (u64, u64) {
     let text = read("/proc/self/net/netstat");
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt: "));
-    let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
+    let names = lines.next().unwrap_or_default();
+    let values = lines.next().unwrap_or_default();
     let value = |wanted: &str| {
         let mut both = names.split(' ').zip(values.split(' '));
         both.find(|(name, _)| *name == wanted)

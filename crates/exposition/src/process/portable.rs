@@ -47,7 +47,9 @@ mod tests {
 
     #[test]
     fn the_values_without_proc_are_those_that_linux_has_there() {
-        let (usual, values, after) = (Process::observe(), observe(), Process::observe());
+        let usual = Process::observe();
+        let values = observe();
+        let after = Process::observe();
         let [cpu_before, cpu, cpu_after] = [&usual, &values, &after].map(|of| of.cpu_seconds);
         assert_eq!(values.max_fds, usual.max_fds);
         assert_eq!(values.virtual_memory_max, usual.virtual_memory_max);

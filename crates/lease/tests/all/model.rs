@@ -94,7 +94,8 @@ impl Model {
     }
 
     fn renew(&mut self, id: i64) -> Result<i64, RenewError> {
-        let (now, primary) = (self.now, self.primary);
+        let now = self.now;
+        let primary = self.primary;
         let lease = match self.find(id) {
             _ if !primary => return Err(RenewError::NotPrimary),
             None => return Err(RenewError::LeaseNotFound),
@@ -210,7 +211,8 @@ impl Pair {
     }
 
     fn compare(&self) -> Result<(), TestCaseError> {
-        let (lessor, model) = (&self.lessor, &self.model);
+        let lessor = &self.lessor;
+        let model = &self.model;
         prop_assert_eq!(lessor.leases(), model.listed());
         for key in (0..8).map(name) {
             prop_assert_eq!(lessor.lease_of(&key), model.lease_of(&key));

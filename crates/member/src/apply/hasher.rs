@@ -85,7 +85,8 @@ impl Hasher {
         if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
             return;
         }
-        let (member_id, replaced) = (change.node_id, serde_json::from_slice(&change.context).ok());
+        let member_id = change.node_id;
+        let replaced = serde_json::from_slice(&change.context).ok();
         let peer_urls =
             shared.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
         let removal =

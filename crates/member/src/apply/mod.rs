@@ -199,7 +199,8 @@ impl Apply {
     /// Wakes watch streams, hands the changes of the batch to the flusher, and answers.
     fn finish_batch(&mut self) -> Result<(), Fatal> {
         let batch = self.applier.finish_batch(self.applied)?;
-        let (shared, status) = (&self.shared, &self.shared.raft.status);
+        let shared = &self.shared;
+        let status = &self.shared.raft.status;
         self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
         if let Some(audit) = shared.audit.as_ref() {
             self.unaudited_deletions
@@ -263,7 +264,8 @@ impl Apply {
             self.record_entry(entry, None);
             return Ok(started);
         };
-        let (operation, put_bytes) = (Operation::from_request(&request), put_bytes(&request));
+        let operation = Operation::from_request(&request);
+        let put_bytes = put_bytes(&request);
         let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
         let exceeds_quota = self.quota_exceeded && quota::adds_data(&request);
         let now = started.saturating_duration_since(self.shared.lifecycle.started);

@@ -96,7 +96,8 @@ impl ApplyThread {
     /// Starts the apply thread, unless it runs.
     pub(crate) fn start(&mut self) {
         if self.thread.is_none() {
-            let (queue, shared) = (Arc::clone(&self.queue), Arc::clone(&self.lock().apply.shared));
+            let queue = Arc::clone(&self.queue);
+            let shared = Arc::clone(&self.lock().apply.shared);
             let failed = move |error| shared.raft.fail(error);
             self.thread = Some(spawn_permanent("apply", move || queue.serve(), failed));
         }

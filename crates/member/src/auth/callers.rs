@@ -114,7 +114,8 @@ mod tests {
     fn an_anonymous_read_is_not_answered_if_authentication_was_enabled_during_it() {
         let member = start_as(&etched_sim::SimDisk::new(), config()).expect("a member");
         with_member(member, async |shared, _| {
-            let (nobody, range) = (Credentials::default(), pb::RangeRequest::default());
+            let nobody = Credentials::default();
+            let range = pb::RangeRequest::default();
             let allowed = shared.authorize(&nobody, Action::Range(&range)).expect("no users");
             let add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
             let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };

@@ -114,7 +114,8 @@ async fn propose(
             RequestKind::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",
             _ => "etcdserverpb.Auth/AuthEnable",
         };
-        let (request, response) = (request.encode_to_vec().into(), bytes::Bytes::new());
+        let request = request.encode_to_vec().into();
+        let response = bytes::Bytes::new();
         audit.on_call_end(&Origin::default(), method, Some(&request), Outcome::Done(&response));
     }
     Ok(())

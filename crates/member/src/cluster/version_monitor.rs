@@ -69,7 +69,8 @@ async fn update(proposer: Proposer<'_>, versions: Vec<(u64, Option<Version>)>) {
         Decision::Set(version) => version,
         Decision::Impossible => {
             let text = |version: Option<Version>| version.map(|version| version.to_string());
-            let (cluster, target) = (text(cluster), text(target));
+            let cluster = text(cluster);
+            let target = text(target);
             tracing::error!(
                 "cluster-version" = cluster,
                 "downgrade-target" = target,

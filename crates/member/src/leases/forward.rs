@@ -64,7 +64,8 @@ pub(super) async fn renew_at_leader(
 ) -> Result<ForwardedRenewals, Error> {
     let request = RenewLeasesRequest { id: ids[0], others: ids[1..].to_vec(), is_batch: true };
     let mut peer_request = PeerRequest::post(LEASES, request.encode_to_vec());
-    (peer_request.content_type, peer_request.idempotent) = (Some(PROTOBUF), true);
+    peer_request.content_type = Some(PROTOBUF);
+    peer_request.idempotent = true;
     forward_to_leader(shared, &peer_request, deadline, |response| {
         let response = match response.status {
             StatusCode::OK => match RenewLeasesResponse::decode(response.body) {
@@ -106,7 +107,8 @@ pub async fn handle(
         let ids: Vec<i64> = std::iter::once(id).chain(others).collect();
         let renewed = local::renew(shared, &ids).await.map_err(refusal)?;
         let mut times = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
-        (response.ttl, response.others) = (times.next().unwrap_or_default(), times.collect());
+        response.ttl = times.next().unwrap_or_default();
+        response.others = times.collect();
     }
     Ok(response.encode_to_vec())
 }

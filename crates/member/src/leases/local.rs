@@ -25,7 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
     let mut with_checkpoint = Vec::new();
     for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        let (mut lessor, now) = (lock_lessor(&shared.leases).await, shared.now());
+        let mut lessor = lock_lessor(&shared.leases).await;
+        let now = shared.now();
         for id in part {
             match lessor.renew(*id, now) {
                 Ok(renewed) if renewed.clear_checkpoint => with_checkpoint.push(*id),
@@ -101,8 +102,8 @@ pub(super) async fn lock_lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
 /// that this one answers. These renewals are uncertain until that is applied; the others of the round do not wait.
 fn clear_checkpoints(shared: &MemberState, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
-    let (id, request) =
-        (shared.raft.ids.next(), pb::LeaseCheckpointRequest { checkpoints: cleared.collect() });
+    let id = shared.raft.ids.next();
+    let request = pb::LeaseCheckpointRequest { checkpoints: cleared.collect() };
     let data = raft_request::encode_message(id, RequestKind::LeaseCheckpoint, &request);
     shared.raft.mailbox().send(Event::Propose { id, data, waiter: None });
 }

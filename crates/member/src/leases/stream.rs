@@ -119,8 +119,9 @@ impl Renewals {
 
     /// Adds renewals that have just arrived.
     pub fn add(&mut self, ids: &[i64]) {
-        let (shared, arrived, from) =
-            (Arc::clone(&self.shared), Instant::now(), self.waiting.len());
+        let shared = Arc::clone(&self.shared);
+        let arrived = Instant::now();
+        let from = self.waiting.len();
         let revision = shared.reader.current_revision();
         let is_alone = shared.raft.status.is_sole_leader.load(Ordering::Acquire);
         let mut lessor = shared.is_leader().then(|| shared.leases.lessor.lock());

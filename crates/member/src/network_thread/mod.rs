@@ -151,8 +151,10 @@ mod tests {
     fn proposals_of_tasks_that_were_ready_together_are_one_batch() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let local = LocalSet::new();
-        let (inbox, mailbox) = (Rc::new(Inbox::new()), Rc::new(Mailbox::default()));
-        let (to, from) = (Rc::clone(&inbox), Rc::clone(&mailbox));
+        let inbox = Rc::new(Inbox::new());
+        let mailbox = Rc::new(Mailbox::default());
+        let to = Rc::clone(&inbox);
+        let from = Rc::clone(&mailbox);
         local.spawn_local(async move { from.send_events(&to).await });
         for _ in 0..3 {
             let mailbox = Rc::clone(&mailbox);

@@ -262,7 +262,8 @@ pub fn connect(shared: &MemberState, remotes: &[Member]) {
 /// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
 /// `wait`.
 pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) -> bool {
-    let (from, began) = (shared.leader(), tokio::time::Instant::now());
+    let from = shared.leader();
+    let began = tokio::time::Instant::now();
     tracing::info!(
         "local-member-id" = %format!("{:x}", shared.member_id),
         "current-leader-member-id" = %format!("{from:x}"),

@@ -80,7 +80,8 @@ pub async fn receive(
 ) -> io::Result<()> {
     let (pieces, taken) = mpsc::channel(CHANNEL_CAPACITY);
     let (done, kept) = oneshot::channel();
-    let (member_state, are_rows) = (Arc::clone(shared), database.are_rows());
+    let member_state = Arc::clone(shared);
+    let are_rows = database.are_rows();
     let work = move || {
         // A leader that closes the connection sends the snapshot again. Without this check, two threads would then make
         // the same store.
@@ -89,8 +90,8 @@ pub async fn receive(
             StoreBuilder { disk: &RealDisk, open: &Storage::open, should_continue: &goes_on };
         let incoming = IncomingSnapshot { are_rows, chunks: taken };
         let began = Instant::now();
-        let (announced, directory) =
-            (&member_state.peers.received, snapshot_dir(&member_state.config));
+        let announced = &member_state.peers.received;
+        let directory = snapshot_dir(&member_state.config);
         let written =
             builder.build_with_v2_store(announced, &directory, &mark, &v2_store, incoming);
         let is_there = written.is_ok();
@@ -233,7 +234,8 @@ impl<D: Disk> StoreBuilder<'_, D> {
     ) -> Result<Option<PreparedIndex>, BoxError> {
         let began = Instant::now();
         let last = Cell::new(began);
-        let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
+        let mut indexing = Some(IndexLoader::default());
+        let sums = BlockChecksums::default();
         let options = Options { checksums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
         let kept = if members.is_some() { Members::Replaced } else { Members::Kept };

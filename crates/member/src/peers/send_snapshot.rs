@@ -76,7 +76,8 @@ impl SnapshotSender {
 
 /// The position of a view.
 pub fn mark(view: &View) -> SnapshotMark {
-    let (at, conf_state) = (view.applied(), view.conf_state().cloned());
+    let at = view.applied();
+    let conf_state = view.conf_state().cloned();
     SnapshotMark { index: at.index, term: at.term, conf_state }
 }
 
@@ -88,7 +89,8 @@ pub(crate) fn is_snapshot(message: &Message) -> bool {
 /// The position of the snapshot that a message announces.
 pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
     let at = message.snapshot.as_ref()?.metadata.as_ref()?;
-    let (index, term) = (at.index.unwrap_or_default(), at.term.unwrap_or_default());
+    let index = at.index.unwrap_or_default();
+    let term = at.term.unwrap_or_default();
     Some(SnapshotMark { index, term, conf_state: at.conf_state.clone() })
 }
 

@@ -60,7 +60,8 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fatal> {
-        let (change, node) = (conf_change::decode(entry)?, &mut self.node);
+        let change = conf_change::decode(entry)?;
+        let node = &mut self.node;
         let in_raft = || node.apply_conf_change(&change);
         let result = self.apply.lock().apply.apply_conf_change(entry, &change, in_raft)?;
         // Before a new member can acknowledge a write, reads must know that this member is not alone.
@@ -103,7 +104,8 @@ impl<D: Disk> RaftThread<D> {
         }
         let is_stored = stored != self.stored;
         self.wants_commit &= !is_stored;
-        (self.stored, self.applied) = (stored, applied);
+        self.stored = stored;
+        self.applied = applied;
         self.node.set_stored(stored);
         if is_stored {
             let worth = usize::try_from(2 * self.shared.store.live_bytes())

@@ -30,7 +30,8 @@ pub(super) struct DropLogger(Vec<(Discriminant<Reason>, Instant, u64)>);
 impl DropLogger {
     /// Counts a dropped message. Returns whether that was logged.
     pub(super) fn count(&mut self, reason: Reason) -> bool {
-        let (kind, now) = (discriminant(&reason), clock::now());
+        let kind = discriminant(&reason);
+        let now = clock::now();
         let count = match self.0.iter_mut().find(|(other, ..)| *other == kind) {
             Some((_, logged, count)) if now.duration_since(*logged) < INTERVAL => {
                 *count += 1;

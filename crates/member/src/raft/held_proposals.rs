@@ -64,8 +64,9 @@ mod tests {
 
     #[test]
     fn what_waits_is_bounded_and_old_proposals_are_nobodys() {
-        let (mut held, now, timeout) =
-            (HeldProposals::default(), Instant::now(), Duration::from_secs(7));
+        let mut held = HeldProposals::default();
+        let now = Instant::now();
+        let timeout = Duration::from_secs(7);
         let message = |context: usize| Message {
             context: Some(vec![0; context].into()),
             ..Message::default()

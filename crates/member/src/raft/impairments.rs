@@ -37,24 +37,28 @@ pub(super) struct Waits {
 
 impl Waits {
     pub(super) const fn on_applied(&mut self) {
-        (self.appended, self.committed) = (Duration::ZERO, Duration::ZERO);
+        self.appended = Duration::ZERO;
+        self.committed = Duration::ZERO;
     }
 
     pub(super) const fn on_read_index(&mut self, index: u64) {
-        (self.confirmation, self.read_index) = (Duration::ZERO, index);
+        self.confirmation = Duration::ZERO;
+        self.read_index = index;
         if self.recovers_at == u64::MAX {
             self.recovers_at = index;
         }
     }
 
     pub(super) const fn on_new_leader(&mut self) {
-        (self.leader, self.confirmation) = (Duration::ZERO, Duration::ZERO);
+        self.leader = Duration::ZERO;
+        self.confirmation = Duration::ZERO;
     }
 }
 
 impl<D: Disk> RaftThread<D> {
     pub(super) fn tick_impairments(&mut self) {
-        let (shared, waits) = (&self.shared, &mut self.waits);
+        let shared = &self.shared;
+        let waits = &mut self.waits;
         let count = |wait: &mut Duration, goes_on: bool| {
             *wait = if goes_on { *wait + shared.config.heartbeat_interval } else { Duration::ZERO };
         };
@@ -84,7 +88,8 @@ impl<D: Disk> RaftThread<D> {
         if !std::mem::take(&mut self.waits.needs_update) {
             return;
         }
-        let (config, lifecycle) = (&self.shared.config, &self.shared.lifecycle);
+        let config = &self.shared.config;
+        let lifecycle = &self.shared.lifecycle;
         let election = config.election_timeout;
         let is_electing = self.waits.leader >= 3 * election / 2;
         // A follower gives a silent leader up within two election timeouts.

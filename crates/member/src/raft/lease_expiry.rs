@@ -115,7 +115,8 @@ impl<D: Disk> RaftThread<D> {
         for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
             shared.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
-            let (id, caller) = (shared.raft.ids.next(), shared.auth.internal_caller());
+            let id = shared.raft.ids.next();
+            let caller = shared.auth.internal_caller();
             let data =
                 raft_request::encode_with_caller(id, &caller, RequestKind::LeaseRevoke, &revoke);
             shared.audit.as_ref().inspect(|audit| audit.on_expiry_proposed(id));
@@ -135,8 +136,9 @@ impl<D: Disk> RaftThread<D> {
         }
         let (before, index) = self.expiry.unstored;
         let before = if index > self.stored { before } else { 0 };
-        let (space, count, mut taken) =
-            (space.max(GUARANTEED_TOMBSTONE_BYTES), expired.len(), before);
+        let space = space.max(GUARANTEED_TOMBSTONE_BYTES);
+        let count = expired.len();
+        let mut taken = before;
         expired.retain(|id| {
             let bytes: u64 = lessor.keys_of(*id).map(|key| tombstone_bytes(key.len())).sum();
             let fits = taken + bytes <= space;
@@ -280,7 +282,8 @@ mod tests {
         testing::with_member(member(), async |shared, _| {
             grant(&shared, 7, 600).await;
             let applied = || shared.raft.status.applied.load(Ordering::Acquire);
-            let (before, mut puts) = (applied(), 0);
+            let before = applied();
+            let mut puts = 0;
             let began = Instant::now();
             while applied() <= before + puts {
                 assert!(began.elapsed() < Duration::from_secs(60), "nothing is recorded");

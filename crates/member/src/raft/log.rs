@@ -216,7 +216,8 @@ impl<D: Disk> Drop for Log<D> {
 impl<D: Disk> SharedLog<D> {
     /// Runs the log thread.
     fn serve(&self) -> Result<(), Error> {
-        let (mut jobs, mut retry_at) = (Vec::new(), None);
+        let mut jobs = Vec::new();
+        let mut retry_at = None;
         loop {
             self.jobs.wait(retry_at);
             if !self.write_waiting(&mut jobs).inspect_err(|_| self.jobs.close())? {

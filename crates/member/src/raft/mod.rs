@@ -141,7 +141,8 @@ impl<D: Disk> RaftThread<D> {
         if shared.config.has(Gate::ReplaceUselessLeader) {
             node.enable_fitness_checks(shared.config.heartbeat_interval);
         }
-        let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
+        let now = clock::now();
+        let waiters = Arc::<Waiters>::default();
         let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
         Self {
             node,
@@ -393,7 +394,8 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn report_leader(&self, before: u64, now: u64) {
-        let (own, term) = (self.shared.member_id, self.node.term());
+        let own = self.shared.member_id;
+        let term = self.node.term();
         match (before, now) {
             _ if before == now => {}
             (0, _) => {

@@ -77,7 +77,8 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn lost_entries_error(&self, commit: u64, last: u64) -> Fatal {
-        let (shared, history) = (&self.shared, self.shared.history());
+        let shared = &self.shared;
+        let history = self.shared.history();
         let finding = if history.restored.is_none() {
             let dir = shared.config.paths().wal;
             DataFault::OlderCopy(lost_entries::record(
@@ -125,7 +126,8 @@ impl<D: Disk> RaftThread<D> {
         if !self.node.is_leader() || self.node.is_sole_leader() {
             return;
         }
-        let (since, before) = (self.next_tick, self.leadership_check);
+        let since = self.next_tick;
+        let before = self.leadership_check;
         if clock::since(since) >= self.shared.config.election_timeout / 2 {
             let since = before.map_or(since, |leadership_check| leadership_check.since);
             self.leadership_check =
@@ -177,7 +179,8 @@ impl<D: Disk> RaftThread<D> {
         messages.retain(|message| !self.shared.repair.forks.is_forked(message.to()));
         network.send(messages);
         for message in snapshots {
-            let (to, view) = (message.to(), self.snapshots.take(&message));
+            let to = message.to();
+            let view = self.snapshots.take(&message);
             if !view.is_some_and(|view| network.send_snapshot(message, view)) {
                 self.node.report_snapshot(to, false);
             }

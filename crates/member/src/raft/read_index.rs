@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn a_round_covers_the_reads_before_it_and_no_later_one() {
-        let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+        let mut reads = PendingReads::new(RETRY);
+        let now = Instant::now();
         let _first = [add(&mut reads), add(&mut reads)];
         reads.begin(now, || Some(1));
         reads.begin(now, || panic!("nobody waits for a round"));
@@ -144,7 +145,8 @@ mod tests {
     #[test]
     fn a_late_answer_counts_and_so_does_the_answer_to_a_repeated_round() {
         for answered in [1, 2] {
-            let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+            let mut reads = PendingReads::new(RETRY);
+            let now = Instant::now();
             let _reader = add(&mut reads);
             reads.begin(now, || Some(1));
             assert_eq!(reads.next_attempt(), Some(now + RETRY));
@@ -157,8 +159,10 @@ mod tests {
 
     #[test]
     fn without_a_leader_reads_wait_until_they_give_up_or_one_comes() {
-        let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
-        let (gone, _waiting) = (add(&mut reads), add(&mut reads));
+        let mut reads = PendingReads::new(RETRY);
+        let now = Instant::now();
+        let gone = add(&mut reads);
+        let _waiting = add(&mut reads);
         reads.begin(now, || None);
         reads.begin(now, || panic!("too early"));
         drop(gone);
@@ -173,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_is_asked_what_the_old_one_has_not_answered() {
-        let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+        let mut reads = PendingReads::new(RETRY);
+        let now = Instant::now();
         let _reader = add(&mut reads);
         reads.begin(now, || Some(1));
         reads.leader_changed(now);

@@ -248,10 +248,13 @@ impl Chunk {
         if crc32c::crc32c(&bytes) != self.checksum {
             return Err(io::Error::other("the file is damaged"));
         }
-        let (mut bytes, mut entries) = (Bytes::from(bytes), Vec::new());
+        let mut bytes = Bytes::from(bytes);
+        let mut entries = Vec::new();
         while !bytes.is_empty() {
-            let (term, kind) = (bytes.get_u64(), KINDS[usize::from(bytes.get_u8())]);
-            let (index, length) = (self.first_index + entries.len() as u64, bytes.get_u64());
+            let term = bytes.get_u64();
+            let kind = KINDS[usize::from(bytes.get_u8())];
+            let index = self.first_index + entries.len() as u64;
+            let length = bytes.get_u64();
             entries.push(Entry { term, index, kind, data: bytes.split_to(length as usize) });
         }
         Ok(entries)

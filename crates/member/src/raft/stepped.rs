@@ -83,8 +83,8 @@ impl<D: Disk> SteppedMember<D> {
         let MemberParts { shared, raft_thread, flusher, catch_up } = booted;
         shared.lifecycle.threads.join();
         *shared.lifecycle.threads.deferred.lock() = Some(Vec::new());
-        let (flusher, _jobs) =
-            (flusher.expect("nobody took it"), DeferredJobs(Arc::clone(&shared)));
+        let flusher = flusher.expect("nobody took it");
+        let _jobs = DeferredJobs(Arc::clone(&shared));
         Self { shared, catch_up, settles_at: raft_thread.next_tick, raft_thread, flusher, _jobs }
     }
 
@@ -212,7 +212,8 @@ impl<D: Disk> SteppedMember<D> {
     /// Saves the key index in small blocks. Between its commits, a compaction and the flusher go on.
     pub fn save_index(&mut self) -> Result<(), Error> {
         const BLOCK_BYTES: usize = 40;
-        let (shared, mut others) = (Arc::clone(&self.shared), Ok(()));
+        let shared = Arc::clone(&self.shared);
+        let mut others = Ok(());
         let saved = index::run_job(
             &shared.store,
             &shared.reader,

@@ -157,7 +157,8 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
         ..testing::config()
     };
     let parts = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
-    let (mut raft_thread, now) = (parts.raft_thread, clock::now());
+    let mut raft_thread = parts.raft_thread;
+    let now = clock::now();
     let shared = Arc::clone(&raft_thread.shared);
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     propose(&mut raft_thread, RequestKind::LeaseGrant, &grant);
@@ -183,7 +184,8 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
 #[test]
 fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
     let left = leases_after_expiry(|raft_thread| {
-        let (name, options) = ("root".to_owned(), Some(UserAddOptions { no_password: true }));
+        let name = "root".to_owned();
+        let options = Some(UserAddOptions { no_password: true });
         let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
         let user = pb::AuthUserAddRequest { name, options, ..Default::default() };
         let put = pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() };
@@ -263,7 +265,8 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     let MemberParts { mut raft_thread, .. } =
         testing::start_as(&SimDisk::new(), config).expect("an empty disk");
     let mut raises_with = |field, message: &dyn Fn() -> Vec<u8>| {
-        let (id, body) = (raft_thread.shared.raft.ids.next(), message());
+        let id = raft_thread.shared.raft.ids.next();
+        let body = message();
         let data = raft_request::encode(id, field, &body);
         let mut events = vec![Event::Propose { id, data, waiter: None }];
         raft_thread.handle_events(&mut events).expect("a working disk");
@@ -301,7 +304,8 @@ fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
 fn changes_that_another_member_proposes_at_once_are_all_made() {
     let config = Config { max_learners: 3, ..testing::config() };
     let booted = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
-    let (mut raft_thread, now) = (booted.raft_thread, clock::now());
+    let mut raft_thread = booted.raft_thread;
+    let now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     for node_id in [10, 11] {
@@ -319,7 +323,8 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
 /// A leader closes its streams to a removed member, so the message with the commit index can be lost.
 #[tokio::test]
 async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
-    let (mut raft_thread, now) = (member(), clock::now());
+    let mut raft_thread = member();
+    let now = clock::now();
     let shared = Arc::clone(&raft_thread.shared);
     tokio::spawn(Arc::clone(&shared.raft.mailboxes[0]).complete_requests());
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
@@ -370,7 +375,8 @@ fn proposed_addition(from: u64, node_id: u64) -> raftpb::Message {
 
 #[test]
 fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
-    let (mut raft_thread, now) = (member(), clock::now());
+    let mut raft_thread = member();
+    let now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     raft_thread.log.run_once().expect("a working disk");
@@ -391,7 +397,8 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
     let disk = SimDisk::new();
     let config = Config { log_segment_bytes: 16 << 20, log_beside: false, ..testing::config() };
     let parts = testing::start_as(&disk, config).expect("an empty disk");
-    let (mut raft_thread, now) = (parts.raft_thread, clock::now());
+    let mut raft_thread = parts.raft_thread;
+    let now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     disk.set_capacity(Some(disk.reserved_bytes()));

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn a_read_goes_on_when_its_index_is_applied_and_not_before() {
-        let (waiters, status) = (Waiters::default(), RaftStatus::default());
+        let waiters = Waiters::default();
+        let status = RaftStatus::default();
         status.applied.store(6, Ordering::Release);
         let [mut old, mut next, mut later] = [6, 7, 8].map(|index| {
             let (sender, receiver) = oneshot::channel();

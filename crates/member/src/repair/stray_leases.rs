@@ -19,7 +19,8 @@ impl StrayLeases {
     /// Replaces all hashes by those without leases, unless the leases count. The first hash is that of this member.
     pub(super) fn exclude(&mut self, hashes: &mut [(u64, Hashed<RollingHash>)]) {
         let Some(((_, Hashed { hash: own, .. }), others)) = hashes.split_first() else { return };
-        let (mut were_equal, mut has_older_member) = (true, false);
+        let mut were_equal = true;
+        let mut has_older_member = false;
         for (id, other) in others.iter().filter(|(_, other)| other.hash.state.is_some()) {
             self.record(own, *id, other);
             were_equal &= self.equal.get(id) == Some(&other.nonce);

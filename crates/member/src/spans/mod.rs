@@ -381,7 +381,8 @@ mod tests {
     fn trace_headers_of_a_wrong_length_are_ignored() {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let later_version = format!("cc{}-more", &parent[2..]);
-        let (long, too_long) = ("a".repeat(512), "a".repeat(513));
+        let long = "a".repeat(512);
+        let too_long = "a".repeat(513);
         for (name, value, is_read) in [
             ("traceparent", parent, true),
             ("traceparent", &later_version, true),

@@ -76,7 +76,8 @@ impl Timings {
         if self.is_idle() {
             return;
         }
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         for (id, _) in proposals {
             if let Some(stages) = state.proposals.get_mut(id) {
                 stages.taken = Some(now);
@@ -145,7 +146,8 @@ mod tests {
 
     #[test]
     fn moments_are_noted_only_while_a_proposal_is_followed() {
-        let (timings, sent) = (Timings::default(), Instant::now());
+        let timings = Timings::default();
+        let sent = Instant::now();
         let millis = Duration::from_millis;
         let times = IoTimes { writes: vec![millis(1)], syncs: vec![millis(2), millis(3)] };
         let pass = || {

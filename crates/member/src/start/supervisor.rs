@@ -135,7 +135,8 @@ impl<'h, H: Host> Supervisor<'h, H> {
                 Err(error) => return Exit::NotStarted(error),
             };
             // A restart must not remove members that were added in the meantime.
-            (self.config.force_new_cluster, self.has_panicked) = (false, false);
+            self.config.force_new_cluster = false;
+            self.has_panicked = false;
             restart = match self.serve(member).await {
                 Ok(restart) => restart,
                 Err(exit) => return exit,
@@ -204,7 +205,9 @@ impl<'h, H: Host> Supervisor<'h, H> {
     }
 
     async fn start(&mut self, restart: Restart) -> Result<H::Member, StartError> {
-        let (host, config, has_run) = (self.host, &self.config, !matches!(restart, Restart::First));
+        let host = self.host;
+        let config = &self.config;
+        let has_run = !matches!(restart, Restart::First);
         let finding = match restart {
             Restart::First => None,
             Restart::After(finding) => finding,

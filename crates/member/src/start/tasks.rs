@@ -35,7 +35,8 @@ pub fn spawn<D: Disk>(
     local.spawn_local(corruption::run_periodic_checks(member(), stop.clone()));
     local.spawn_local(corruption::run_compact_hash_checks(member(), stop.clone()));
     local.spawn_local(corruption::run_dispute_checks(member(), stop.clone()));
-    let (member, mut stop) = (member(), stop.clone());
+    let member = member();
+    let mut stop = stop.clone();
     local.spawn_local(async move {
         tokio::select! {
             _ = async { tokio::join!(run_jobs(&member), full_member::run(&member, &files)) } => {}
@@ -47,7 +48,8 @@ pub fn spawn<D: Disk>(
 /// Gives each job its handles.
 async fn run_jobs(member: &Arc<MemberState>) {
     let MemberState { config, store, reader, raft, metrics, lifecycle, .. } = &**member;
-    let (proposer, threads) = (Proposer::new(member), &lifecycle.threads);
+    let proposer = Proposer::new(member);
+    let threads = &lifecycle.threads;
     let rounds = member.job_ticker();
     let rank = || member.cluster().members.range(..member.member_id).count();
     let defragment = async || defragment::run_automatic(Arc::clone(member)).await;

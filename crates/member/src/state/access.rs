@@ -74,7 +74,8 @@ impl MemberState {
 
     /// A client that accepts responses only from the member `member_id`.
     pub(crate) fn client_for(&self, member_id: u64) -> PeerClient {
-        let (cluster_id, history) = (self.cluster_id, self.history_header());
+        let cluster_id = self.cluster_id;
+        let history = self.history_header();
         self.peers.client.for_recipient(Recipient {
             cluster_id,
             member_id,

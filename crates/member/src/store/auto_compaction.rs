@@ -90,7 +90,9 @@ impl Schedule {
     pub(crate) fn mark_compacted(&mut self, now: Instant, revision: i64) {
         match self {
             Self::Periodic { last, first, compacted, .. } => {
-                (*last, *first, *compacted) = (now, false, revision);
+                *last = now;
+                *first = false;
+                *compacted = revision;
             }
             Self::Revision { compacted, .. } => *compacted = revision,
         }
@@ -136,7 +138,8 @@ mod tests {
 
     #[test]
     fn periodic_mode_keeps_a_whole_period_and_waits_for_the_first() {
-        let (start, minute) = (Instant::now(), Duration::from_secs(60));
+        let start = Instant::now();
+        let minute = Duration::from_secs(60);
         let mut schedule = periodic(10 * minute, start);
         assert_eq!(schedule.interval(), minute);
         for tick in 0..10 {

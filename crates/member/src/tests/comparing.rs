@@ -167,7 +167,8 @@ fn an_idle_member_asks_only_to_learn_of_an_upgrade() {
 #[test]
 fn only_a_published_member_notes_what_others_have_applied() {
     with_member(&[], async |member| {
-        let (repair, lifecycle) = (&member.shared.repair, &member.shared.lifecycle);
+        let repair = &member.shared.repair;
+        let lifecycle = &member.shared.lifecycle;
         lifecycle.unpublish();
         member.compare();
         pass(1000).await;

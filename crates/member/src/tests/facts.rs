@@ -25,7 +25,8 @@ fn survey(view: ClusterView) -> Survey {
 
 #[tokio::test(start_paused = true)]
 async fn a_survey_describes_each_kind_of_process() {
-    let (others, members) = (Others::default(), serde_json::to_vec(&[member(1)]).unwrap());
+    let others = Others::default();
+    let members = serde_json::to_vec(&[member(1)]).unwrap();
     others.refuse(2, STATUS, 404);
     others.respond(
         2,
@@ -136,8 +137,8 @@ fn callers_are_valid_distinct_and_few() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_is_under_repair_until_it_connects_again_or_is_silent_for_long() {
-    let (state, asked) =
-        (RepairState::new(PeersFile::default(), Vec::new(), None, Duration::ZERO), clock::now());
+    let state = RepairState::new(PeersFile::default(), Vec::new(), None, Duration::ZERO);
+    let asked = clock::now();
     (2..=4).for_each(|id| state.mark_under_repair(id));
     pass(29_000).await;
     assert_eq!(
@@ -182,7 +183,8 @@ async fn a_survey_believes_only_the_owner_of_a_url() {
     ] {
         let others = Others::default();
         others.set_response(2, STATUS, &status);
-        let (client, request) = (PeerClient::new(others), StatusRequest::default());
+        let client = PeerClient::new(others);
+        let request = StatusRequest::default();
         let survey =
             Survey::collect(&client, Some(CLUSTER), &[urls(2)], &request, Duration::from_secs(1))
                 .await;

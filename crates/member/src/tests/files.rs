@@ -15,8 +15,8 @@ use crate::repair::evidence::files::{PeersFile, RepairFiles};
 
 #[test]
 fn only_errors_that_prove_damage_cause_a_repair() {
-    let (RepairFiles { disk, paths }, empty) =
-        (Stopped::with_data(&[]).files, Stopped::empty(&[]).files.disk);
+    let RepairFiles { disk, paths } = Stopped::with_data(&[]).files;
+    let empty = Stopped::empty(&[]).files.disk;
     let log = |code: Errno| etched_wal::Error::Io {
         action: "read",
         path: PathBuf::new(),
@@ -56,7 +56,8 @@ fn only_errors_that_prove_damage_cause_a_repair() {
 #[test]
 fn the_files_of_the_last_repair_stay_while_two_stores_fit() {
     let member = Stopped::empty(&[]);
-    let (files, directory) = (&member.files, member.files.paths.store.parent().unwrap());
+    let files = &member.files;
+    let directory = member.files.paths.store.parent().unwrap();
     for number in 1..=3 {
         member.put_store();
         assert_eq!(

@@ -22,7 +22,8 @@ impl Running {
     async fn fill_disk_beside(&self, third: ClusterView) {
         self.others.run(view(2));
         self.others.run(third);
-        let (shared, files) = (Arc::clone(&self.shared), self.files.clone());
+        let shared = Arc::clone(&self.shared);
+        let files = self.files.clone();
         tokio::task::spawn_local(async move { full_member::run(&shared, &files).await });
         pass(100).await;
         self.shared.store.disk.on_commit_no_space();

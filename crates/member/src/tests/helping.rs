@@ -144,7 +144,8 @@ fn a_request_without_a_ticket_needs_an_older_release_its_address_and_a_quorum() 
 fn a_refused_joiner_changes_no_member() {
     with_member(&[AutoJoin], async |member| {
         let refusal = async |id, change: &dyn Fn(&mut JoinRequest)| {
-            let (mut request, before) = (join_request(member, id), member.shared.members());
+            let mut request = join_request(member, id);
+            let before = member.shared.members();
             change(&mut request);
             let refusal = member.json::<Joined>(JOIN, &request).await.unwrap_err();
             assert_eq!(member.shared.members(), before);
@@ -153,7 +154,8 @@ fn a_refused_joiner_changes_no_member() {
         let proof = |secret, id| JoinSecret::new(secret).prove(&urls(id));
         let mut config = member.shared.config.clone();
         config.initial_cluster_token.push('2');
-        let (token, stranger) = (join::token_hash(&config), Caller { cluster_id: 1, member_id: 2 });
+        let token = join::token_hash(&config);
+        let stranger = Caller { cluster_id: 1, member_id: 2 };
         let moved = Refusal::OtherUrls { id: 2, name: "m2".to_owned(), urls: urls(2).concat() };
         assert!(matches!(refusal(2, &|of| of.peer_urls.clear()).await, Refusal::Malformed(_)));
         assert_eq!(refusal(2, &|of| of.proof = proof(SECRET, 3)).await, Refusal::OtherSecret);
@@ -202,12 +204,14 @@ fn a_joiner_replaces_only_the_member_at_its_url() {
         // It may have voted, although it has never served.
         |member, request| {
             member.change(2, |old| old.client_urls.clear());
-            (request.has_log, request.former) = (true, Some(caller(2)));
+            request.has_log = true;
+            request.former = Some(caller(2));
         },
     ];
     for prepare in cases {
         with_member(&[AutoJoin], async |member| {
-            let (shared, mut request) = (&member.shared, join_request(member, 2));
+            let shared = &member.shared;
+            let mut request = join_request(member, 2);
             shared.repair.removals.lock().add(removal(3, Some(0)));
             prepare(member, &mut request);
             let Joined { member_id, members, .. } = member.json(JOIN, &request).await.unwrap();

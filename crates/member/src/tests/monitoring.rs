@@ -109,7 +109,8 @@ fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
     for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
         with_member(&[], async |member| {
             member.shared.repair.history.lock().origin = None;
-            let (mut same, mut later) = (member.shared.history(), history(8, 20));
+            let mut same = member.shared.history();
+            let mut later = history(8, 20);
             same.origin = origin;
             later.record(30, 3, None);
             member.others.run(member.view(2));

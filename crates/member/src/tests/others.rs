@@ -78,9 +78,10 @@ impl PeerHttp for Others {
         wait: Duration,
     ) -> ResponseFuture<'a, Bytes> {
         assert!(!repeatable || request.uri() != JOIN, "a request for an id is sent once");
-        let (id, mut script) = (url.rsplit(':').next().unwrap().parse().unwrap(), self.0.lock());
-        let (response, delay) =
-            (script.responses.get(&(id, request.uri().to_string())).cloned(), script.delay);
+        let id = url.rsplit(':').next().unwrap().parse().unwrap();
+        let mut script = self.0.lock();
+        let response = script.responses.get(&(id, request.uri().to_string())).cloned();
+        let delay = script.delay;
         script.requests.push((id, request));
         Box::pin(async move {
             tokio::time::sleep(delay.min(wait).max(Duration::from_millis(1))).await;

@@ -48,7 +48,8 @@ pub(super) fn with_member(flipped: &[Gate], test: impl AsyncFnOnce(&Running) + S
 pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Send) {
     super::lines::collect();
     let run = async move || {
-        let (disk, others) = (SimDisk::new(), Others::default());
+        let disk = SimDisk::new();
+        let others = Others::default();
         let files = RepairFiles::new(disk.clone(), &config);
         let open = |path: &Path, options| disk.open_store(path, options);
         let begins = InitialCluster {
@@ -75,7 +76,8 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         .unwrap();
         parts.raft_thread.start().unwrap();
         let mut stepped = SteppedMember::new(parts).unwrap();
-        let (shared, local) = (Arc::clone(&stepped.shared), LocalSet::new());
+        let shared = Arc::clone(&stepped.shared);
+        let local = LocalSet::new();
         shared.cluster.write().members.extend([1, 2, 3].map(|id| (id, member(id))));
         shared.lifecycle.advance(Transition::Published);
         network_thread::enter::enter(&local, &shared, 0);

@@ -229,7 +229,8 @@ async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() 
     member.others.delay(2500);
     assert_eq!(member.repair(DamageKind::Member).await, "joins as 11");
     let request: JoinRequest = serde_json::from_slice(&member.others.last_body()).unwrap();
-    let (status, digest) = (member.status(), request.ticket.unwrap().digest(&urls(3)));
+    let status = member.status();
+    let digest = request.ticket.unwrap().digest(&urls(3));
     assert_eq!((status.nonce, status.digest), (request.nonce, Some(digest)));
     assert_eq!((request.former, request.has_log), (Some(caller(1)), true));
     assert_eq!(member.others.asked(JOIN), [3]);
@@ -265,8 +266,9 @@ async fn an_empty_member_does_not_form_a_cluster_with_restored_ones() {
         (&[AutoJoin], 1, own.cluster_id, "starts"),
     ] {
         let member = Stopped::empty(gates).beside(|view| {
-            (view.cluster_id, view.members, view.history) =
-                (cluster_id, own.initial_members.clone(), Some(history(origin, 20)));
+            view.cluster_id = cluster_id;
+            view.members = own.initial_members.clone();
+            view.history = Some(history(origin, 20));
         });
         assert_has(&member.outcome().await, wanted);
         assert_eq!(member.waited().as_secs(), 0);
@@ -293,7 +295,8 @@ async fn only_a_member_without_a_log_asks_unknown_callers() {
     for (mut member, asked) in
         [(Stopped::empty(&[AutoJoin]), &[2, 3, 4][..]), (Stopped::with_data(&[AutoJoin]), &[2, 3])]
     {
-        (member.callers, member.patience) = (vec![2, 4], Duration::ZERO);
+        member.callers = vec![2, 4];
+        member.patience = Duration::ZERO;
         assert_has(&member.repair(DamageKind::Member).await, NO_HELP);
         assert_eq!(member.others.asked(STATUS), asked);
     }
@@ -304,7 +307,8 @@ async fn data_in_an_unexpected_place_are_not_taken_for_lost() {
     let mut member = Stopped::with_data(&[AutoJoin]).beside(HEALTHY);
     member.config.wal_dir = Some("/other".into());
     assert_has(&member.outcome().await, "start it with --wal-dir /data/member/wal");
-    (member.config.wal_dir, member.config.data_dir) = (None, Path::new("/").into());
+    member.config.wal_dir = None;
+    member.config.data_dir = Path::new("/").into();
     member.config.features.clear();
     assert_has(&member.outcome().await, "--data-dir=/data");
     member.config.initial_cluster_state = ClusterState::Existing;
@@ -346,7 +350,8 @@ async fn a_verdict_outlasts_a_power_cut_until_an_operator_decides() {
 async fn a_store_without_help_is_read_again_unless_it_has_caused_a_panic() {
     let mut member = Stopped::with_data(&[]);
     member.patience = Duration::from_secs(12);
-    let (RepairFiles { disk, paths }, mut start) = (&member.files, member.start(None));
+    let RepairFiles { disk, paths } = &member.files;
+    let mut start = member.start(None);
     for seconds in [5, 10] {
         start.on_failure(StartError::BadRow("a row".to_owned())).unwrap();
         assert_eq!(
@@ -370,7 +375,8 @@ async fn a_store_without_help_is_read_again_unless_it_has_caused_a_panic() {
 async fn repairs_are_limited_for_each_start_and_each_day() {
     let member = Stopped::with_data(&[]).beside(HEALTHY);
     member.offer_store(2, 9, 2);
-    let (mut start, bad_row) = (member.start(None), || StartError::BadRow("a row".to_owned()));
+    let mut start = member.start(None);
+    let bad_row = || StartError::BadRow("a row".to_owned());
     for _ in 0..2 {
         start.on_failure(bad_row()).unwrap();
         assert_eq!(member.prepare(&mut start).await, "starts");
@@ -464,7 +470,8 @@ async fn callers_are_ignored_when_64_others_are_known() {
         let mut member = Stopped::empty(&[AutoJoin]);
         let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
         member.config.initial_cluster = (1..=1 + others).map(initial).collect();
-        (member.callers, member.patience) = (vec![99], Duration::ZERO);
+        member.callers = vec![99];
+        member.patience = Duration::ZERO;
         member.outcome().await;
         assert_eq!(member.others.asked(STATUS).len(), 64);
     }
@@ -487,7 +494,8 @@ async fn a_waiting_member_says_why_every_ten_seconds_but_not_during_a_usual_firs
 async fn neither_a_garbled_marker_nor_a_closed_gate_lets_different_data_be_served() {
     for marker in ["outvoted", "damage"] {
         let mut member = Stopped::with_data(&[]);
-        let (disk, path) = (member.files.disk.clone(), member.files.paths.member.join(marker));
+        let disk = member.files.disk.clone();
+        let path = member.files.paths.member.join(marker);
         disk.put(&path, b"\0garbled").unwrap();
         assert_has(&member.outcome().await, "cannot be read");
         member.config = Stopped::empty(&[SelfRepair]).config;

@@ -108,7 +108,8 @@ impl Stopped {
 
     /// Lets another member send a store at this position.
     pub(super) fn offer_store(&self, id: u64, index: u64, term: u64) {
-        let (store, mut rows) = (Self::empty(&[]).create_store(index, term), Vec::new());
+        let store = Self::empty(&[]).create_store(index, term);
+        let mut rows = Vec::new();
         let send = |part| {
             rows.extend(part);
             Ok(())

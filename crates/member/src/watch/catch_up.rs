@@ -65,7 +65,8 @@ impl WriteActivity {
     fn are_recent(&mut self, status: &RaftStatus) -> bool {
         let applied = status.applied.load(Ordering::Acquire);
         if applied != self.applied {
-            (self.applied, self.seen) = (applied, Some(Instant::now()));
+            self.applied = applied;
+            self.seen = Some(Instant::now());
         }
         self.seen.is_some_and(|seen| seen.elapsed() < QUIET_AFTER)
     }

@@ -125,7 +125,8 @@ mod tests {
         let seen = Rc::new(Cell::new(0));
         for _ in 0..10 {
             let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 1 << 20, group: 0 };
-            let (stream, seen) = (hub.open_stream(limits), Rc::clone(&seen));
+            let stream = hub.open_stream(limits);
+            let seen = Rc::clone(&seen);
             stream
                 .create(&WatchCreateRequest { start_revision: 1, ..Default::default() })
                 .expect("created");

@@ -111,12 +111,16 @@ impl Part {
 
 impl BuiltIndex {
     fn from_parts(parts: [Part; 2]) -> Self {
-        let (mut leaves, mut leases, mut changes, mut last) = (Vec::new(), Vec::new(), 0, 0);
+        let mut leaves = Vec::new();
+        let mut leases = Vec::new();
+        let mut changes = 0;
+        let mut last = 0;
         for mut part in parts {
             part.close_leaf();
             leaves.append(&mut part.leaves);
             leases.append(&mut part.leases);
-            (changes, last) = (changes + part.changes, last.max(part.last));
+            changes = changes + part.changes;
+            last = last.max(part.last);
         }
         Self { tree: Tree { root: build_inner_nodes(leaves) }, leases, changes, last }
     }
@@ -141,7 +145,8 @@ impl Builder {
             prefix.truncate(common_prefix_len(prefix, key));
         }
         if self.chunks.last().is_none_or(Chunk::is_full) {
-            let (ends, changes) = (Vec::with_capacity(CHUNK), Vec::with_capacity(CHUNK));
+            let ends = Vec::with_capacity(CHUNK);
+            let changes = Vec::with_capacity(CHUNK);
             self.chunks.push(Chunk { ends, changes, ..Chunk::default() });
         }
         let chunk = self.chunks.last_mut().expect("one was pushed");
@@ -160,7 +165,8 @@ impl Builder {
         let (items, middle) = all.sorted();
         let (low, high) = items.split_at(middle);
         BuiltIndex::from_parts(map_halves(middle > 0, [low, high], |items| {
-            let (mut part, mut changes) = (Part::default(), Vec::new());
+            let mut part = Part::default();
+            let mut changes = Vec::new();
             all.groups(items).for_each(|group| all.add(&mut part, group, &mut changes));
             part
         }))
@@ -171,7 +177,8 @@ impl Builder {
         builders: impl IntoIterator<Item = Self>,
         saved: &dyn SavedIndex,
     ) -> Result<BuiltIndex, RecordsError> {
-        let (all, blocks) = (Self::merge(builders), BlockReader::new(saved)?);
+        let all = Self::merge(builders);
+        let blocks = BlockReader::new(saved)?;
         let (items, _) = all.sorted();
         let (middle, pivot) = blocks.middle()?;
         let (low, high) =
@@ -179,7 +186,8 @@ impl Builder {
         // The changes of the pivot may begin before the middle block, so it belongs to the lower half.
         let [low, high] =
             map_halves(true, [(low, 0, false), (high, middle, true)], |(items, first, is_high)| {
-                let (mut part, mut newer) = (Part::default(), Vec::new());
+                let mut part = Part::default();
+                let mut newer = Vec::new();
                 let mut groups = all.groups(items).peekable();
                 blocks.visit(first, &mut |key, changes, lease| {
                     match (key > &*pivot, is_high) {
@@ -354,7 +362,8 @@ fn build_inner_nodes(mut level: Vec<Child>) -> Child {
             let inside = separators[inside].iter().map(Vec::as_slice);
             upper.push(Child::new(Node::Inner(Inner::from_children(group, inside))));
         }
-        (level, separators) = (upper, upper_separators);
+        level = upper;
+        separators = upper_separators;
     }
     level.pop().unwrap_or_else(|| Child::new(Node::Leaf(Leaf::default())))
 }
@@ -381,7 +390,8 @@ mod tests {
     #[test]
     fn a_chunk_ends_by_the_number_of_its_keys_or_by_their_bytes() {
         let chunks = |key_bytes: usize| {
-            let (mut builder, key) = (Builder::default(), vec![0; key_bytes]);
+            let mut builder = Builder::default();
+            let key = vec![0; key_bytes];
             for main in 2..2 + CHUNK as i64 {
                 builder.push(&key, Entry::tombstone(Revision::start_of(main)), 0);
             }

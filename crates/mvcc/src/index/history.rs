@@ -189,7 +189,8 @@ impl OlderChanges {
     /// Drops the recent changes of each slot that are below its cut.
     pub(super) fn prune_recent(&mut self, cutoffs: &[Revision], dropped: &mut Vec<Revision>) {
         self.recent.retain(|recent| {
-            let (cutoff, revision) = (cutoffs[recent.slot()], { recent.entry }.revision());
+            let cutoff = cutoffs[recent.slot()];
+            let revision = { recent.entry }.revision();
             if revision < cutoff {
                 dropped.push(revision);
             }

@@ -22,7 +22,8 @@ impl KeyList {
 
     /// Number of keys for which `before` is true. These must be the first keys of the list.
     pub(super) fn partition_point(&self, before: impl Fn(&[u8]) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = (low + high) / 2;
             if before(self.get(middle)) { low = middle + 1 } else { high = middle }
@@ -50,7 +51,8 @@ impl KeyList {
     }
 
     pub(super) fn insert(&mut self, slot: usize, key: &[u8]) {
-        let (start, added) = (self.start(slot), narrow_offset(key.len()));
+        let start = self.start(slot);
+        let added = narrow_offset(key.len());
         grow(&mut self.bytes, key.len());
         grow(&mut self.ends, 1);
         let old_len = self.bytes.len();
@@ -62,7 +64,8 @@ impl KeyList {
     }
 
     pub(super) fn remove(&mut self, slot: usize) {
-        let (start, stop) = (self.start(slot), self.ends[slot] as usize);
+        let start = self.start(slot);
+        let stop = self.ends[slot] as usize;
         self.bytes.drain(start..stop);
         self.ends.remove(slot);
         let removed = narrow_offset(stop - start);

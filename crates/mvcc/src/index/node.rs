@@ -322,7 +322,8 @@ impl Inner {
                 return false;
             }
             let (left, right) = self.children.split_at_mut(child_index);
-            let (left, right) = (&mut left[child_index - 1], &right[0]);
+            let left = &mut left[child_index - 1];
+            let right = &right[0];
             if !left.node.can_merge_with(&right.node) {
                 return false;
             }

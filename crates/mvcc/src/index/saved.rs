@@ -120,7 +120,9 @@ impl<'s> BlockReader<'s> {
     /// Calls `visit` for each key from the block `first` on, until it breaks. The first key may have more changes in
     /// earlier blocks.
     pub(super) fn visit(&self, first: u64, visit: &mut VisitKey<'_>) -> Result<(), RecordsError> {
-        let (mut key, mut changes, mut lease) = (Vec::new(), Vec::<Entry>::new(), 0);
+        let mut key = Vec::new();
+        let mut changes = Vec::<Entry>::new();
+        let mut lease = 0;
         for number in first..self.saved.blocks() {
             let block = self.saved.block(number)?;
             let mut left = &block[..];

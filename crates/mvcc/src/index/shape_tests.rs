@@ -41,7 +41,8 @@ struct Shape {
 
 impl Shape {
     fn from_tree(tree: &Tree) -> Self {
-        let (mut shape, mut left) = (Self::default(), vec![&tree.root]);
+        let mut shape = Self::default();
+        let mut left = vec![&tree.root];
         while let Some(child) = left.pop() {
             match &*child.node {
                 Node::Leaf(leaf) => shape.leaves.push(leaf.len()),
@@ -82,7 +83,8 @@ fn two_leaves_are_merged_if_they_fill_at_most_half_of_one() {
 #[test]
 fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_separators() {
     for (bytes, most) in [(1, 6), (16 << 10, 5), (20_000, 4), (40_000, 3)] {
-        let (mut tree, mut seen) = (Tree::default(), Vec::new());
+        let mut tree = Tree::default();
+        let mut seen = Vec::new();
         for nth in 0..60 {
             tree.write(&key(nth, bytes), at(nth), Some(1));
             seen.extend(Shape::from_tree(&tree).inner);
@@ -120,7 +122,8 @@ fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
 
 #[test]
 fn the_root_knows_how_many_keys_have_something_to_prune() {
-    let (mut tree, mut main) = (built(20, 1), 20);
+    let mut tree = built(20, 1);
+    let mut main = 20;
     assert_eq!(tree.root.sums.dirty, 0);
     // Each key has a change before its latest one from the first round on. The last round seals them.
     for round in 0..4 {
@@ -138,13 +141,15 @@ fn the_root_knows_how_many_keys_have_something_to_prune() {
 
 #[test]
 fn a_step_of_a_sweep_drops_at_most_one_chunk_of_a_key_with_many_changes() {
-    let (mut written, mut builder) = (Tree::default(), Builder::default());
+    let mut written = Tree::default();
+    let mut builder = Builder::default();
     for nth in 0..100 {
         written.write(b"key", at(nth), Some(1));
         builder.push(b"key", put(nth), 0);
     }
     for mut tree in [written, Builder::finish([builder]).tree] {
-        let (mut from, mut steps) = (Some(Vec::new()), Vec::new());
+        let mut from = Some(Vec::new());
+        let mut steps = Vec::new();
         while let Some(key) = from {
             let mut dropped = Vec::new();
             from = tree.sweep(&key, 999, 1, &mut dropped);

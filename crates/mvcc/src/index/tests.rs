@@ -64,7 +64,8 @@ fn check(tree: &Tree, model: &Model, main: i64) {
     };
     assert_eq!(found(tree, KeyRange::ALL, main), expected(&[], None));
     for (nth, until) in [(0, 40), (30, 31), (77, 3), (5, 149), (101, 101)] {
-        let (from, until) = (key(nth), key(until));
+        let from = key(nth);
+        let until = key(until);
         let keys = KeyRange::Range { from: &from, until: Some(&until) };
         let expected = if from < until { expected(&from, Some(&until)) } else { Vec::new() };
         assert_eq!(tree.count(keys, main), expected.len());
@@ -145,8 +146,11 @@ proptest! {
 
     #[test]
     fn tree_finds_and_counts_as_a_map_of_all_changes(steps in prop::collection::vec(step(), 1..600)) {
-        let (mut tree, mut model) = (Tree::default(), Model::new());
-        let (mut main, mut sub, mut compact_revision) = (1, 0, -1);
+        let mut tree = Tree::default();
+        let mut model = Model::new();
+        let mut main = 1;
+        let mut sub = 0;
+        let mut compact_revision = -1;
         let mut sweeping = Sweeping::default();
         let mut snapshots: Vec<(Tree, Model, i64)> = Vec::new();
         for step in steps {
@@ -247,7 +251,8 @@ fn counts_at_an_old_revision_stay_true_when_nodes_merge() {
         let from = |nth| tree.count(KeyRange::Range { from: &name(nth), until: None }, old);
         (0..1000).step_by(37).map(from).collect()
     };
-    let (before, nodes_before) = (counts(&tree), nodes(&tree.root));
+    let before = counts(&tree);
+    let nodes_before = nodes(&tree.root);
     assert_eq!(before[0], 80);
     tree.sweep(&[], old, usize::MAX, &mut Vec::new());
     assert!(nodes(&tree.root) < nodes_before / 4);

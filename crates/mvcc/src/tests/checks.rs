@@ -25,7 +25,8 @@ fn keep(key: &'static str, ignore_value: bool) -> RequestOp {
 }
 
 fn delete(key: &'static str, range_end: &'static str) -> RequestOp {
-    let (key, range_end) = (key.into(), range_end.into());
+    let key = key.into();
+    let range_end = range_end.into();
     op(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
 }
 

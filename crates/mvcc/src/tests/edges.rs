@@ -37,7 +37,8 @@ fn a_deleted_key_that_is_put_again_has_a_value_to_keep() {
     let mut rig = Rig::new();
     rig.put("a", "old");
     let keep = Request::RequestPut(PutRequest { ignore_value: true, ..put("a", "") });
-    let (deleted, put) = (delete("a"), Request::RequestPut(put("a", "new")));
+    let deleted = delete("a");
+    let put = Request::RequestPut(put("a", "new"));
     let refused = apply(&mut rig, &txn(vec![deleted.clone(), keep.clone()]));
     assert_eq!(refused, Err(Error::KeptKeyDeleted));
     assert_eq!(apply(&mut rig, &txn(vec![deleted, put, keep])), Ok(()));
@@ -81,7 +82,8 @@ fn a_reader_counts_and_lists_the_keys_of_a_range() {
     let mut rig = Rig::new();
     ["a", "b", "c", "d", "e"].into_iter().for_each(|key| rig.put(key, ""));
     rig.delete("c");
-    let (reader, mut keys) = (rig.store.reader(), Vec::new());
+    let reader = rig.store.reader();
+    let mut keys = Vec::new();
     reader.visit_keys(b"b", b"e", |key| keys.extend_from_slice(key));
     assert_eq!((reader.count(b"b", b"e"), &keys[..]), (2, &b"bd"[..]));
 }
@@ -100,10 +102,12 @@ fn the_memory_of_records_and_of_an_index_is_estimated_from_their_bytes() {
         assert_eq!((IndexLoader::default().records(), loader.records()), (0, 1));
         (in_table, loader.bytes())
     };
-    let (short, long) = (memory("k"), memory("0123456789k"));
+    let short = memory("k");
+    let long = memory("0123456789k");
     assert_eq!((long.0 - short.0, long.1 - short.1), (10, 10));
     assert_eq!(short.1, 1 + size_of::<crate::index::Entry>() + 4, "key, change and end of the key");
-    let (record, place) = (9, size_of::<(Revision, Record)>());
+    let record = 9;
+    let place = size_of::<(Revision, Record)>();
     assert_eq!(short.0, record + place + 32, "an allocation needs about 32 more bytes");
 }
 

@@ -165,8 +165,10 @@ impl Rig {
         let (store, attached) =
             Store::open(Arc::clone(&records) as _, CompactState::default()).unwrap();
         assert_eq!(attached, []);
-        let (compact, leases) = (CompactState::default(), FakeLeases::default());
-        let (written, removals) = (Vec::new(), VecDeque::new());
+        let compact = CompactState::default();
+        let leases = FakeLeases::default();
+        let written = Vec::new();
+        let removals = VecDeque::new();
         Self {
             store,
             leases,

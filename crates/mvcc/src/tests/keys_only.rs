@@ -14,7 +14,8 @@ fn only_returned_keys_with_a_lease_are_read_and_they_count_whole() {
     rig.txn(vec![Request::RequestPut(PutRequest { lease: -7, ..put("b", vec![0; 1000]) })])
         .unwrap();
     rig.flush(8);
-    let (reader, all) = (rig.store.reader(), RangeRequest { keys_only: true, ..everything() });
+    let reader = rig.store.reader();
+    let all = RangeRequest { keys_only: true, ..everything() };
     assert_eq!(range(&reader, &all).iter().map(|kv| kv.lease).collect::<Vec<_>>(), [0, -7]);
 
     *rig.records.broken.lock() = true;

@@ -79,7 +79,8 @@ impl Model {
         self.check_put(request)?;
         let mut run = self.run();
         let reply = run.put(request)?;
-        let (state, made) = (run.state, run.made);
+        let state = run.state;
+        let made = run.made;
         self.commit(state, made);
         Ok(PutResponse { header: None, ..reply })
     }
@@ -87,7 +88,8 @@ impl Model {
     pub(super) fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let mut run = self.run();
         let reply = run.delete_range(request);
-        let (state, made) = (run.state, run.made);
+        let state = run.state;
+        let made = run.made;
         self.commit(state, made);
         DeleteRangeResponse { header: None, ..reply }
     }
@@ -99,7 +101,8 @@ impl Model {
         for key in keys {
             run.delete_range(&DeleteRangeRequest { key, ..DeleteRangeRequest::default() });
         }
-        let (state, made) = (run.state, run.made);
+        let state = run.state;
+        let made = run.made;
         self.commit(state, made);
         self.granted.remove(&lease);
     }
@@ -109,7 +112,8 @@ impl Model {
         self.check_panics(request)?;
         let mut run = self.run();
         let reply = run.txn(request)?;
-        let (state, made) = (run.state, run.made);
+        let state = run.state;
+        let made = run.made;
         self.commit(state, made);
         Ok(TxnResponse { header: None, ..reply })
     }
@@ -273,7 +277,8 @@ impl Run<'_> {
 
     fn make(&mut self, kv: &KeyValue, tombstone: bool) {
         let revision = Revision { main: self.model.current() + 1, sub: self.made.len() as i64 };
-        let (key, bytes) = (kv.key.to_vec(), kv.encode_to_vec());
+        let key = kv.key.to_vec();
+        let bytes = kv.encode_to_vec();
         self.made.push(Made { revision, key, tombstone, bytes });
     }
 

@@ -80,7 +80,9 @@ fn a_window_has_as_many_records_as_fit_and_at_least_one() {
     for (bytes_max, expected) in
         [(0, &[1; 5][..]), (2 * one, &[2, 2, 1]), (3 * one - 1, &[2, 2, 1]), (99 * one, &[5])]
     {
-        let (mut large, mut keys, mut all) = (large(&reader, &first(5)), Vec::new(), Vec::new());
+        let mut large = large(&reader, &first(5));
+        let mut keys = Vec::new();
+        let mut all = Vec::new();
         for _ in expected {
             let window = large.window(bytes_max, true).unwrap().expect("it may be scattered");
             let kvs = RangeResponse::decode(&*window.blocks.concat()).unwrap().kvs;
@@ -197,7 +199,8 @@ impl Leases for Reading {
     #[allow(clippy::disallowed_methods, reason = "a read on this thread could wait for ever")]
     fn lease_of(&self, _: &[u8]) -> i64 {
         if self.1.get().is_none() {
-            let (reader, (tell, told)) = (self.0.clone(), mpsc::channel());
+            let reader = self.0.clone();
+            let (tell, told) = mpsc::channel();
             std::thread::spawn(move || tell.send(reader.key_count()));
             self.1.set(Some(told.recv_timeout(Duration::from_secs(10)).expect("a reader waits")));
         }

@@ -28,7 +28,8 @@ pub(super) const PREFIX: usize = 7;
 pub(super) fn reply_of(chunk: &Chunk) -> RangeResponse {
     let mut reply = RangeResponse::decode(&chunk.kvs[PREFIX..]).expect("fields of a message");
     assert_eq!(reply.kvs.len(), chunk.keys);
-    (reply.more, reply.count) = (chunk.more, chunk.count);
+    reply.more = chunk.more;
+    reply.count = chunk.count;
     reply
 }
 
@@ -50,7 +51,8 @@ impl Replay {
             Step::Txn(txn) => settle_txn(txn, self.model.current()),
             _ => {}
         }
-        let (rig, model) = (&mut self.rig, &mut self.model);
+        let rig = &mut self.rig;
+        let model = &mut self.model;
         match &step {
             Step::Put(put) => {
                 let reply = rig.store.put(put, &mut rig.leases, ResponseMode::Full);
@@ -157,7 +159,9 @@ impl Replay {
             assert!(chunk.final_revision.is_some() || (reply.count == 0 && !reply.more));
             assert!(chunk.final_revision.is_some() || !reply.kvs.is_empty(), "progress");
             sent.kvs.extend(reply.kvs);
-            (sent.count, sent.more, ended) = (reply.count, reply.more, chunk.final_revision);
+            sent.count = reply.count;
+            sent.more = reply.more;
+            ended = chunk.final_revision;
         }
         assert_eq!(ended, Some(self.model.current()));
         assert_eq!(sent, expected.expect("the stream began"));
@@ -191,7 +195,8 @@ impl Replay {
     }
 
     fn check_invariants(&self) {
-        let (store, model) = (&self.rig.store, &self.model);
+        let store = &self.rig.store;
+        let model = &self.model;
         let reader = store.reader();
         assert_eq!(store.current_revision(), model.current());
         assert_eq!(reader.compact_revision(), model.compact_revision);

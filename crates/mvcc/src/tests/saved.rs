@@ -84,7 +84,8 @@ fn an_index_that_lacks_records_of_storage_is_not_used() {
 fn a_block_with_any_wrong_byte_causes_no_panic() {
     let rig = filled();
     let mut saved = save(&rig, 20);
-    let (whole, mut refused) = (saved.blocks.clone(), 0);
+    let whole = saved.blocks.clone();
+    let mut refused = 0;
     for (block, bytes) in whole.iter().enumerate() {
         for (place, byte) in
             (0..bytes.len()).flat_map(|place| [0, 1, 3, 0x7f, 0xff].map(|byte| (place, byte)))

@@ -23,7 +23,8 @@ pub(super) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest 
 }
 
 pub(super) fn everything() -> RangeRequest {
-    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let key = Bytes::from_static(&[0]);
+    let range_end = Bytes::from_static(&[0]);
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
@@ -69,7 +70,8 @@ impl Rig {
 #[test]
 fn readers_see_whole_transactions_while_the_writer_goes_on() {
     let mut rig = Rig::new();
-    let (reader, done) = (rig.store.reader(), AtomicBool::new(false));
+    let reader = rig.store.reader();
+    let done = AtomicBool::new(false);
     let keys: Vec<String> = (0..20).map(|nth| format!("{nth:02}")).collect();
     std::thread::scope(|scope| {
         let readers: Vec<_> = (0..2)
@@ -459,7 +461,8 @@ fn a_large_answer_keeps_its_revision_readable_until_it_is_unpinned() {
 
 #[test]
 fn large_answers_release_compactions_on_at_most_two_frozen_copies() {
-    let (mut rig, mut paused) = (Rig::new(), Vec::new());
+    let mut rig = Rig::new();
+    let mut paused = Vec::new();
     rig.put("stored", "old");
     for releases in [true, true, false] {
         rig.flush(8);

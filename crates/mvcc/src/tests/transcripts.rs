@@ -126,7 +126,8 @@ impl Player {
         while let Some(chunk) = stream.next_chunk(PREFIX)? {
             let reply = reply_of(&chunk);
             joined.kvs.extend(reply.kvs);
-            (joined.more, joined.count) = (reply.more, reply.count);
+            joined.more = reply.more;
+            joined.count = reply.count;
             let header = |revision| ResponseHeader { revision, ..ResponseHeader::default() };
             joined.header = chunk.final_revision.map(header);
         }
@@ -178,7 +179,10 @@ fn check_transcript(transcript: &str) {
     for (number, line) in transcript.lines().enumerate() {
         let mut words = line.splitn(4, ' ');
         let mut word = || words.next().expect("four words");
-        let (method, asked, outcome, expected) = (word(), bytes(word()), word(), word());
+        let method = word();
+        let asked = bytes(word());
+        let outcome = word();
+        let expected = word();
         let response = player.respond(method, &asked).map_err(|error| error.to_string());
         let expected = match outcome {
             "ok" => Ok(bytes(expected)),

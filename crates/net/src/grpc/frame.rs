@@ -279,8 +279,8 @@ impl MessageReader {
                 return Poll::Ready(Ok(Some(plain.unwrap_or(message))));
             }
             let ratio = if flag == 0 { 1 } else { GZIP_RATIO_MAX };
-            let (expected, received) =
-                (length.saturating_mul(ratio).min(self.limit), waiting.len());
+            let expected = length.saturating_mul(ratio).min(self.limit);
+            let received = waiting.len();
             ready!(poll_capacity(ReceiveProgress { expected, received: received - PREFIX_LEN }))?;
             // The buffer grows with the received bytes. An announced length alone allocates nothing.
             if !self.buffer.is_empty() && received >= length / 4 {

@@ -46,7 +46,8 @@ impl<'a> GrpcHeaders<'a> {
             through_gateway: false,
             requires_leader: false,
         };
-        let (mut has_content_type, mut leader) = (false, false);
+        let mut has_content_type = false;
+        let mut leader = false;
         for (name, value) in request.headers() {
             match name.as_str() {
                 "content-type" if !std::mem::replace(&mut has_content_type, true) => {

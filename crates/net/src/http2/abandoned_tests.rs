@@ -58,8 +58,8 @@ fn updates_after_reset(messages: usize) -> Vec<(u32, u32)> {
         let (own, mut client) = tokio::io::duplex(10_000);
         let settings = Settings { max_streams: u32::MAX, keepalive: None, memory_limit: None };
         spawn_local(Connection::new(own, None, settings, respond));
-        let (headers, renewal) =
-            (frame(HEADERS, END_HEADERS, 1, &call("a:1")), frame(DATA, 0, 1, &RENEWAL));
+        let headers = frame(HEADERS, END_HEADERS, 1, &call("a:1"));
+        let renewal = frame(DATA, 0, 1, &RENEWAL);
         client
             .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &headers, &renewal].concat())
             .await

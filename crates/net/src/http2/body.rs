@@ -171,7 +171,8 @@ impl RecvBuffer {
                 }
                 Poll::Ready(Some(Ok(data))) => self.rest.extend_from_slice(&data),
                 Poll::Ready(Some(Err(error))) => {
-                    (self.stream, self.error) = (None, Some(error));
+                    self.stream = None;
+                    self.error = Some(error);
                 }
                 Poll::Ready(None) => return,
             }
@@ -226,7 +227,8 @@ impl Drop for BodyReader {
                 recv_buf.opener.abandoned().insert(id);
             }
         }
-        (recv_buf.first, recv_buf.rest) = (Bytes::new(), BytesMut::new());
+        recv_buf.first = Bytes::new();
+        recv_buf.rest = BytesMut::new();
         recv_buf.report_unread();
         recv_buf.opener.wide().on_request(recv_buf.read);
     }

@@ -208,7 +208,8 @@ impl MessagePosition {
             data = &data[count..];
             if self.prefix_len == PREFIX_LEN {
                 let [_, length @ ..] = self.prefix;
-                (self.prefix_len, self.remaining) = (0, u32::from_be_bytes(length) as usize);
+                self.prefix_len = 0;
+                self.remaining = u32::from_be_bytes(length) as usize;
                 messages += 1;
             }
         }

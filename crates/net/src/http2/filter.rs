@@ -163,7 +163,8 @@ impl Filter {
 
     /// Reads the frames. Frames before the first change are only counted, unless everything has to be copied.
     fn filter_frames(&mut self, bytes: &[u8], copies: bool, out: &mut Vec<u8>) -> usize {
-        let (mut at, mut changed) = (0, copies.then_some(0));
+        let mut at = 0;
+        let mut changed = copies.then_some(0);
         while at < bytes.len() {
             let rest = &bytes[at..];
             let count = if self.is_bypassed { rest.len() } else { self.pass_bytes.min(rest.len()) };
@@ -227,7 +228,8 @@ impl Filter {
     }
 
     fn on_data(&self, head: FrameHeader, bytes: &[u8]) -> FrameAction {
-        let (mut abandoned, length) = (self.opener.abandoned(), FRAME_HEADER_LEN + head.length);
+        let mut abandoned = self.opener.abandoned();
+        let length = FRAME_HEADER_LEN + head.length;
         if !abandoned.should_discard(u32::from_be_bytes(head.stream), head.length) {
             return FrameAction::Pass(length);
         }
@@ -273,8 +275,11 @@ impl Filter {
     }
 
     fn on_headers(&mut self, first: FrameHeader, bytes: &[u8], out: &mut Vec<u8>) -> FrameAction {
-        let (mut last, mut end, mut continuations) = (first, 0, 0);
-        let (mut payload_of_first, mut further) = (0..0, Vec::new());
+        let mut last = first;
+        let mut end = 0;
+        let mut continuations = 0;
+        let mut payload_of_first = 0..0;
+        let mut further = Vec::new();
         loop {
             let is_flood = continuations > CONTINUATIONS_MAX && !last.has_flag(END_HEADERS);
             if last.length > FRAME_BYTES_MAX || is_flood {
@@ -343,7 +348,9 @@ fn header_block(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
 
 /// Writes the fields of the last block in a form that the library accepts, and without references to the table.
 fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
-    let (mut out, mut host, mut has_host) = (Vec::new(), None, false);
+    let mut out = Vec::new();
+    let mut host = None;
+    let mut has_host = false;
     if has_misplaced_pseudo_header(table, block) {
         // With the authority as the field `host`, the order might no longer be wrong.
         return STREAM_ERROR_BLOCK.to_vec();
@@ -374,9 +381,12 @@ fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
 
 /// Whether a pseudo-header follows a regular field, or an authority follows another one. etcd refuses such a request.
 fn has_misplaced_pseudo_header(table: &mut DynamicTable, block: &[u8]) -> bool {
-    let (mut has_regular, mut has_authority, mut is_misplaced) = (false, false, false);
+    let mut has_regular = false;
+    let mut has_authority = false;
+    let mut is_misplaced = false;
     table.replay_block(block, |name, _, _| {
-        let (is_pseudo, is_authority) = (name.starts_with(b":"), name == b":authority");
+        let is_pseudo = name.starts_with(b":");
+        let is_authority = name == b":authority";
         is_misplaced |= (is_pseudo && has_regular) || (is_authority && has_authority);
         has_regular |= !is_pseudo;
         has_authority |= is_authority;
@@ -406,8 +416,8 @@ fn write_length(length: usize, out: &mut Vec<u8>) {
 /// Appends the frames of a request whose first one was `first`.
 fn write_headers(first: FrameHeader, priority: &[u8], mut fields: &[u8], out: &mut Vec<u8>) {
     let priority = if first.has_flag(PRIORITY) { &priority[..PRIORITY_BYTES] } else { &[] };
-    let (mut head, mut before) =
-        (FrameHeader { flags: first.flags & (END_STREAM | PRIORITY), ..first }, priority);
+    let mut head = FrameHeader { flags: first.flags & (END_STREAM | PRIORITY), ..first };
+    let mut before = priority;
     loop {
         let (part, rest) = fields.split_at(fields.len().min(FRAME_BYTES_MAX - before.len()));
         head.length = before.len() + part.len();
@@ -418,7 +428,8 @@ fn write_headers(first: FrameHeader, priority: &[u8], mut fields: &[u8], out: &m
         if rest.is_empty() {
             return;
         }
-        (fields, before) = (rest, &[]);
+        fields = rest;
+        before = &[];
         head = FrameHeader { kind: CONTINUATION, flags: 0, ..head };
     }
 }

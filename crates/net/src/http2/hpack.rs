@@ -197,7 +197,8 @@ impl DynamicTable {
         mut block: &[u8],
         mut visit: impl FnMut(&[u8], &[u8], FieldValidity),
     ) -> Result<(), Malformed> {
-        let (mut may_resize, mut bytes) = (true, 0);
+        let mut may_resize = true;
+        let mut bytes = 0;
         let mut visit = |name: &[u8], value: &[u8], validity| {
             visit(name, value, validity);
             bytes += name.len() + value.len() + ENTRY_OVERHEAD;
@@ -349,7 +350,8 @@ fn classify_field(name: &[u8], value: &[u8]) -> FieldValidity {
 
 fn is_plain_host(value: &[u8]) -> bool {
     let mut parts = value.splitn(2, |byte| *byte == b':');
-    let (host, port) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let host = parts.next().unwrap_or_default();
+    let port = parts.next().unwrap_or_default();
     !host.is_empty() && host.iter().all(is_plain) && port.iter().all(u8::is_ascii_digit)
 }
 

@@ -47,7 +47,9 @@ const CODE_BITS_MAX: u32 = 30;
 const ENDS: [u32; LENGTHS.len()] = ends();
 
 const fn ends() -> [u32; LENGTHS.len()] {
-    let (mut ends, mut next, mut at) = ([0; LENGTHS.len()], 0_u32, 0);
+    let mut ends = [0; LENGTHS.len()];
+    let mut next = 0_u32;
+    let mut at = 0;
     while at < LENGTHS.len() {
         let (bits, bytes) = LENGTHS[at];
         next += (bytes.len() as u32) << (32 - bits);
@@ -60,7 +62,8 @@ const fn ends() -> [u32; LENGTHS.len()] {
 /// Decodes `code` and appends the text to `out`. Returns false if the code is not valid.
 pub(super) fn decode(code: &[u8], out: &mut Vec<u8>) -> bool {
     // Bits that are not decoded yet, in the upper end.
-    let (mut bits, mut count) = (0_u64, 0_u32);
+    let mut bits = 0_u64;
+    let mut count = 0_u32;
     for byte in code {
         bits |= u64::from(*byte) << (56 - count);
         count += 8;

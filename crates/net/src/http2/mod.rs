@@ -111,8 +111,8 @@ where
 {
     /// Serves the client of `socket`, from which nothing has been read yet. `handler` is called for each request.
     pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, handler: A) -> Self {
-        let (first, opener) =
-            (windows::initial_window(settings.memory_limit), WindowOpener::default());
+        let first = windows::initial_window(settings.memory_limit);
+        let opener = WindowOpener::default();
         *opener.wide() = WideWindows::new(first, settings.memory_limit);
         let window = opener.wide().connection_window();
         let mut builder = Builder::new();

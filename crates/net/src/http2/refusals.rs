@@ -149,7 +149,8 @@ mod tests {
         ]
         .concat();
         for at in 0..written.len() {
-            let (mut refusals, mut told) = (ErrorFrameScanner::default(), Vec::new());
+            let mut refusals = ErrorFrameScanner::default();
+            let mut told = Vec::new();
             for part in [&written[..at], &written[at..]] {
                 refusals.scan(part, |stream, code, debug_data| {
                     told.push((stream, code, debug_data.to_vec()))

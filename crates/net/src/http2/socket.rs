@@ -33,8 +33,8 @@ impl<S> FilteredSocket<S> {
         last_received: LastReceived,
         windows: Windows,
     ) -> Self {
-        let (refusals, filter) =
-            (ErrorFrameScanner::default(), Filter::new(windows.opener.clone()));
+        let refusals = ErrorFrameScanner::default();
+        let filter = Filter::new(windows.opener.clone());
         Self {
             socket,
             remote,
@@ -63,7 +63,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FilteredSocket<S> {
                 this.consumed += count;
                 return Poll::Ready(Ok(()));
             }
-            (this.ready, this.consumed) = (Vec::new(), 0);
+            this.ready = Vec::new();
+            this.consumed = 0;
             let before = buffer.filled().len();
             let held = this.filter.take_partial_frame(buffer.remaining()).unwrap_or_default();
             buffer.put_slice(&held);

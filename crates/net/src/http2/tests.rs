@@ -84,7 +84,8 @@ fn pass_into(capacity: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let windows = Windows::new(0, WindowOpener::default());
     let mut socket =
         pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard, windows));
-    let (cx, mut all) = (&mut Context::from_waker(Waker::noop()), Vec::new());
+    let cx = &mut Context::from_waker(Waker::noop());
+    let mut all = Vec::new();
     let mut part = vec![0; capacity];
     loop {
         let mut part = ReadBuf::new(&mut part);
@@ -109,7 +110,8 @@ fn accepted(bytes: &[u8]) -> Vec<(u32, Request<()>)> {
     let socket = join(Sent { bytes, size: usize::MAX }, sink());
     let mut handshake = pin!(builder.handshake::<_, Bytes>(socket));
     let Poll::Ready(Ok(mut connection)) = handshake.as_mut().poll(cx) else { return Vec::new() };
-    let (mut requests, mut open) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut open = Vec::new();
     while let Poll::Ready(Some(Ok((request, respond)))) = connection.poll_accept(cx) {
         let (head, body) = request.into_parts();
         requests.push((u32::from(respond.stream_id()), Request::from_parts(head, ())));
@@ -143,7 +145,9 @@ fn an_odd_authority_becomes_the_host_also_where_the_table_has_it() {
 
 #[test]
 fn a_wrong_order_with_an_odd_authority_is_refused_and_the_connection_goes_on() {
-    let (odd, path, host) = (&b"\x01\x03a,b"[..], &b"\x84"[..], &b"\0\x04host\x01x"[..]);
+    let odd = &b"\x01\x03a,b"[..];
+    let path = &b"\x84"[..];
+    let host = &b"\0\x04host\x01x"[..];
     for fields in [[path, host, odd], [path, b"\x01\x03a:1", odd], [odd, host, path]] {
         // POST and http come first.
         let block = [&b"\x83\x86"[..], &fields.concat()].concat();
@@ -197,7 +201,8 @@ fn what_needs_no_change_passes_as_it_came() {
 
 #[test]
 fn empty_frames_of_data_are_left_out_but_the_last() {
-    let (empty, last) = (frame(0, 0, 1, b""), frame(0, END_STREAM, 1, b""));
+    let empty = frame(0, 0, 1, b"");
+    let last = frame(0, END_STREAM, 1, b"");
     let bytes = [&empty[..], &frame(0, 0, 1, b"ab"), &empty, &empty, &last].concat();
     let expected = [PREFACE, &frame(0, 0, 1, b"ab"), &last].concat();
     for size in 1..bytes.len() {
@@ -224,7 +229,8 @@ fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
 /// Whether a request that is not among `alone` gets headers again, or data after its end. The library ignores that if
 /// it has refused the request. If the filter has repaired the request, the library ends the connection.
 fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
-    let (mut refused, mut ended) = (Vec::new(), Vec::new());
+    let mut refused = Vec::new();
+    let mut ended = Vec::new();
     while let Some(head) = FrameHeader::parse(bytes) {
         let stream = u32::from_be_bytes(head.stream) & (u32::MAX >> 1);
         match head.kind {
@@ -266,7 +272,8 @@ fn fuzzed_frames_pass_as_the_library_takes_them() {
             let parts = pass_into(capacity, input, size);
             assert_eq!(parts, behind, "in parts of {size} bytes into {capacity}");
         }
-        let (alone, behind) = (accepted(&[PREFACE, input].concat()), accepted(&behind));
+        let alone = accepted(&[PREFACE, input].concat());
+        let behind = accepted(&behind);
         let may_have_ended = behind.is_empty() && continues_refused(input, &alone);
         for (stream, request) in alone.iter().filter(|_| !may_have_ended) {
             let same = behind.iter().find(|(other, _)| other == stream);

@@ -47,7 +47,8 @@ struct Permit;
 
 impl Permit {
     fn try_acquire(most: usize) -> Option<Self> {
-        let (held, permit) = (PERMITS.fetch_add(1, Ordering::Relaxed), Self);
+        let held = PERMITS.fetch_add(1, Ordering::Relaxed);
+        let permit = Self;
         (held < most).then_some(permit)
     }
 }
@@ -131,7 +132,8 @@ impl WideWindows {
         let has_changed = !self.is_concurrent
             && self.open_requests > self.credit / EXTRA_WINDOW as usize + LONG_STREAMS;
         if has_changed {
-            (self.is_concurrent, self.wide_until) = (true, None);
+            self.is_concurrent = true;
+            self.wide_until = None;
         }
         has_changed
     }

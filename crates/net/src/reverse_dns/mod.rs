@@ -111,7 +111,8 @@ impl AddressVerifier {
     ) -> Result<Confirmation, String> {
         let confirmed = Arc::clone(&self.confirmed);
         let search = move || {
-            let (caller, started_at) = ((remote, identity.dns_names.clone()), Instant::now());
+            let caller = (remote, identity.dns_names.clone());
+            let started_at = Instant::now();
             let known = || confirmed.get(&caller, Instant::now());
             let is_wanted = &|| known().is_none() && started_at.elapsed() < SEARCH_TIMEOUT;
             let mut failure = String::new();
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn a_confirmation_is_for_one_caller_and_expires_with_its_last_connection() {
-        let (confirmed, now) = (ConfirmationCache::default(), Instant::now());
+        let confirmed = ConfirmationCache::default();
+        let now = Instant::now();
         drop(confirmed.insert(caller(1, "a"), now));
         assert!(confirmed.get(&caller(2, "a"), now).is_none());
         assert!(confirmed.get(&caller(1, "b"), now).is_none());

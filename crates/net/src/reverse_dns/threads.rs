@@ -132,7 +132,8 @@ mod tests {
             };
             for address in addresses {
                 let (gate, opened) = mpsc::channel::<()>();
-                let (lookups, begun) = (Arc::clone(&all.lookups), Arc::clone(&all.begun));
+                let lookups = Arc::clone(&all.lookups);
+                let begun = Arc::clone(&all.begun);
                 all.gates.push(gate);
                 all.tasks.spawn(async move {
                     let hang = move || {
@@ -178,7 +179,8 @@ mod tests {
         assert_eq!(other, Ok(7));
         let lookups = Arc::clone(&hanging.lookups);
         assert_eq!(hanging.end().await, 20);
-        let (mut done, mut tries) = (false, 0);
+        let mut done = false;
+        let mut tries = 0;
         while !done && tries < 1_000_000 {
             // The last thread may not have ended yet.
             std::thread::yield_now();

@@ -299,7 +299,8 @@ fn messages_of_the_other_packages_are_known() {
 /// A message in JSON, of which `depth` levels may follow.
 fn message_text(chance: &mut Rng, id: MessageId, depth: usize) -> String {
     let message = Schema::get().message(id);
-    let (mut members, mut oneofs) = (Vec::new(), 0_u64);
+    let mut members = Vec::new();
+    let mut oneofs = 0_u64;
     for field in &message.fields {
         let taken = field.oneof.is_some_and(|oneof| oneofs & 1 << oneof != 0);
         let nested = matches!(field.kind, Kind::Message(_));

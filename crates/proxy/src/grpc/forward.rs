@@ -131,7 +131,8 @@ impl MessageBoundaries {
             data = &data[count..];
             if self.prefix_len == PREFIX_LEN {
                 let [_, length @ ..] = self.prefix;
-                (self.prefix_len, self.remaining) = (0, u32::from_be_bytes(length) as usize);
+                self.prefix_len = 0;
+                self.remaining = u32::from_be_bytes(length) as usize;
                 messages += 1;
                 if self.remaining > self.limit {
                     return Err(too_large(self.remaining, self.limit));

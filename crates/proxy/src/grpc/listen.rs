@@ -109,12 +109,14 @@ impl Listener {
     /// Serves connections until the process ends.
     pub(super) async fn serve(self, proxy: Rc<Proxy>) {
         let secure = self.tls_acceptor.is_some();
-        let (http2, only_metrics) = (self.http2, self.only_metrics);
+        let http2 = self.http2;
+        let only_metrics = self.only_metrics;
         let shared = Shared { proxy, http2, secure, only_metrics };
         loop {
             match self.tcp.accept().await {
                 Ok((stream, remote)) => {
-                    let (shared, tls_acceptor) = (shared.clone(), self.tls_acceptor.clone());
+                    let shared = shared.clone();
+                    let tls_acceptor = self.tls_acceptor.clone();
                     tokio::task::spawn_local(async move {
                         if let Err(error) =
                             handshake_and_serve(shared, tls_acceptor, stream, remote).await

@@ -157,7 +157,8 @@ async fn client_urls(proxy: &Proxy) -> Result<Vec<String>, Status> {
 
 /// Registers this proxy, and renews its lease until that is gone.
 async fn register_once(proxy: &Proxy, resolver: &Resolver) -> Result<(), Status> {
-    let (url, headers) = (&proxy.settings.advertise_url, default_headers());
+    let url = &proxy.settings.advertise_url;
+    let headers = default_headers();
     let grant = LeaseGrantRequest { ttl: resolver.ttl, ..Default::default() }.encode_to_vec();
     let lease = proxy.unary(Method::LeaseGrant, &headers, &grant.into()).await?;
     let lease = decode::<LeaseGrantResponse>(&lease)?;

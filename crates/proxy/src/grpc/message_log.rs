@@ -74,7 +74,8 @@ impl MessageLog {
 }
 
 fn to_json(id: MessageId, parts: &[&[u8]]) -> Result<Vec<u8>, Malformed> {
-    let (mut encoder, mut json) = (Encoder::new(id, Escape::Html).in_camel_case(), Vec::new());
+    let mut encoder = Encoder::new(id, Escape::Html).in_camel_case();
+    let mut json = Vec::new();
     for part in parts {
         encoder.push(part, &mut json)?;
     }

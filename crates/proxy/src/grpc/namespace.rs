@@ -299,7 +299,8 @@ mod tests {
             ("n/", "a", "\0", ("n/a", "n0")),
             ("n/", "\0", "\0", ("n/\0", "n0")),
         ] {
-            let (mut key, mut end) = (Bytes::from(key), Bytes::from(end));
+            let mut key = Bytes::from(key);
+            let mut end = Bytes::from(end);
             Namespace::new(prefix).prefix_interval(&mut key, &mut end);
             assert_eq!((&key[..], &end[..]), (expected.0.as_bytes(), expected.1.as_bytes()));
         }

@@ -95,7 +95,8 @@ impl Proxy {
         headers: &HeaderMap,
         message: &Bytes,
     ) -> Result<Bytes, Status> {
-        let (path, limit) = (format!("/{}", method.path()), self.settings.max_recv_bytes);
+        let path = format!("/{}", method.path());
+        let limit = self.settings.max_recv_bytes;
         let ordering = self.ordering.as_ref().filter(|_| RevisionOrdering::applies_to(method));
         let newest = ordering.map(RevisionOrdering::newest).unwrap_or_default();
         let is_first = ordering.is_some() && newest.is_unknown() && method == Method::Range;

@@ -81,8 +81,10 @@ impl Renewals {
         let stream = streams.entry(key.clone()).or_insert_with(|| {
             let (requests, request_rx) = mpsc::unbounded_channel();
             let stream = Rc::new(RenewalStream { waiting: RefCell::default(), requests });
-            let (upstream, streams) = (Rc::clone(&self.upstream), Rc::clone(&self.streams));
-            let (renewing, headers) = (Rc::clone(&stream), rights.headers());
+            let upstream = Rc::clone(&self.upstream);
+            let streams = Rc::clone(&self.streams);
+            let renewing = Rc::clone(&stream);
+            let headers = rights.headers();
             tokio::task::spawn_local(async move {
                 renewing.run(upstream, request_rx, headers).await;
                 streams.borrow_mut().remove(&key);
@@ -253,7 +255,9 @@ async fn read(
             Ok(request) => request.id,
             Err(status) => break status,
         };
-        let (leases, outlet, rights) = (Rc::clone(leases), outlet.clone(), Rc::clone(&rights));
+        let leases = Rc::clone(leases);
+        let outlet = outlet.clone();
+        let rights = Rc::clone(&rights);
         renewals.spawn_local(async move {
             match leases.renew(id, &rights).await {
                 Ok(response) => outlet.push(&[], &response),

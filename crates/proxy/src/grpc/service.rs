@@ -138,7 +138,8 @@ impl Proxy {
     }
 
     fn check_length(&self, message: &Bytes) -> Result<(), Status> {
-        let (length, limit) = (message.len(), self.settings.max_send_bytes);
+        let length = message.len();
+        let limit = self.settings.max_send_bytes;
         if length <= limit {
             return Ok(());
         }

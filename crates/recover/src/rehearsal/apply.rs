@@ -41,9 +41,11 @@ pub(super) fn run(
     (first, last): (u64, u64),
     progress: &Progress,
 ) -> Result<BTreeMap<&'static str, u64>, Inconclusive> {
-    let (mut kinds, mut result) = (BTreeMap::new(), Ok(()));
+    let mut kinds = BTreeMap::new();
+    let mut result = Ok(());
     let mut one = |entry: Entry| {
-        let (Entry { index, term, .. }, before) = (&entry, applier.revision());
+        let Entry { index, term, .. } = &entry;
+        let before = applier.revision();
         let kind = apply(&mut applier, &entry, log.is_3_4).map_err(context(CANNOT_APPLY))?;
         *kinds.entry(kind).or_default() += 1;
         if *index > log.database_index && applier.revision() != before {

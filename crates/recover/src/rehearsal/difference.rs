@@ -114,7 +114,8 @@ fn records(
 ) -> Result<Differences, Box<dyn Error>> {
     let bucket =
         theirs.0.root().bucket(etcd::KEY.as_bytes())?.ok_or("the copy has no bucket of keys")?;
-    let (mut entries, mut failure) = (bucket.entries()?, None);
+    let mut entries = bucket.entries()?;
+    let mut failure = None;
     let mut next = || -> Result<_, Box<dyn Error>> {
         let Some(entry) = entries.next()? else { return Ok(None) };
         let etcd::Revision { main, sub, tombstone } =

@@ -107,7 +107,8 @@ pub fn rehearse(
     let ours = StateFile::Etched(Arc::clone(&storage));
     let timing = plan.timing.unwrap_or((HEARTBEAT, ELECTION_TIMEOUT));
     let (applier, _) = applier(&ours, timing).map_err(context(BAD_SNAPSHOT))?;
-    let (conversion, memory_bytes) = (began.elapsed(), peak_memory());
+    let conversion = began.elapsed();
+    let memory_bytes = peak_memory();
 
     step("applying the log");
     let entries = apply::run(applier, &storage, &inputs.log(), indexes, progress)?;

@@ -81,7 +81,9 @@ fn fuzzed_calls_are_answered_by_a_member_that_goes_on() {
     let methods = methods();
     let target = Target::new(DIRECTORY, "calls").inputs(100).seeds(seeds(&methods)).bytes_max(2048);
     target.memory(256 << 20, 1024).run(|input| {
-        let (mut live, mut outcome, mut rest) = (Live::start(), 0_u64, input);
+        let mut live = Live::start();
+        let mut outcome = 0_u64;
+        let mut rest = input;
         for _ in 0..CALLS_MAX {
             let Some((method, is_framed, body, behind)) = split(rest) else { break };
             rest = behind;

@@ -118,7 +118,9 @@ fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
         [&lengths.concat(), key, value].concat()
     };
     let key = etched_bolt::etcd::Revision { main: 2, sub: 0, tombstone: false };
-    let (create_revision, mod_revision, version) = (2, 2, 1);
+    let create_revision = 2;
+    let mod_revision = 2;
+    let version = 1;
     let pair =
         KeyValue { key: "k".into(), create_revision, mod_revision, version, ..Default::default() };
     let rows = [
@@ -171,7 +173,8 @@ fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
     Target::new(DIRECTORY, "cluster-rows").seeds(seeds).run(|input| {
         let Some(([which, length], rest)) = input.split_first_chunk::<2>() else { return 0 };
         let (key, value) = rest.split_at(rest.len().min(usize::from(*length)));
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(value);
         let here = TABLES[usize::from(which % 4)];
         let rows = |table| {
             let mine = (table == here).then(|| (key.clone(), value.clone()));
@@ -266,7 +269,8 @@ fn fuzzed_heads_are_judged() {
         let mut request = http::Request::post("http://localhost/etcdserverpb.KV/Range");
         for line in input.split(|byte| *byte == b'\n') {
             let Some(at) = line.iter().position(|byte| *byte == b':') else { continue };
-            let (name, value) = (&line[..at], line[at + 1..].trim_ascii());
+            let name = &line[..at];
+            let value = line[at + 1..].trim_ascii();
             let name = http::HeaderName::from_bytes(name);
             let value = http::HeaderValue::from_bytes(value);
             if let (Ok(name), Ok(value)) = (name, value) {

@@ -116,8 +116,8 @@ pub fn run(config: Config) -> Result<(), String> {
 }
 
 pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String> {
-    let (exit_by_signal, runtime) =
-        (config.exit_by_signal, runtime().map_err(|error| error.to_string())?);
+    let exit_by_signal = config.exit_by_signal;
+    let runtime = runtime().map_err(|error| error.to_string())?;
     let signals = runtime.block_on(async { Signals::new() });
     let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
     let (stop, stopped) = watch::channel(false);
@@ -128,7 +128,8 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
     });
     let mut process = process.map_err(|error| error.to_string())?;
     process.enable_reexec();
-    let (config, live) = (process.config.clone(), move || process.run());
+    let config = process.config.clone();
+    let live = move || process.run();
     let mut stopped_by = None;
     let interrupt = async {
         let signal = *stopped_by.insert(signals.next().await);
@@ -409,7 +410,8 @@ impl RunningMember {
     /// Most locks are held briefly, and clients do not repeat a failed Lock. An election is held for long, so Campaign delays
     /// no stop. This member takes no new calls, so an Unlock can come only through another leader.
     fn wait_for_locks(&self) {
-        let (shared, deadline) = (&self.shared, Instant::now() + LOCKS_TIMEOUT);
+        let shared = &self.shared;
+        let deadline = Instant::now() + LOCKS_TIMEOUT;
         while !self.locking.is_closed()
             && shared.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
             && ![0, shared.member_id].contains(&shared.leader())
@@ -556,7 +558,8 @@ fn spawn_peers(
     }
     let api = Arc::clone(api);
     spawn("peers", move || {
-        let (local, shared) = (LocalSet::new(), &api.member);
+        let local = LocalSet::new();
+        let shared = &api.member;
         let blocking = Pool::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, shared, number);
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
@@ -577,16 +580,20 @@ fn spawn_network<D: Disk>(
     stopped: &watch::Receiver<bool>,
     (disk, is_restart): (D, bool),
 ) -> JoinHandle<()> {
-    let (api, stopped) = (Arc::clone(api), stopped.clone());
+    let api = Arc::clone(api);
+    let stopped = stopped.clone();
     let read_threads = ReadThreads::new(api.member.raft.budgets.limit);
     spawn("network-0", move || {
-        let (local, shared, reads) = (LocalSet::new(), &api.member, read_threads.pool());
+        let local = LocalSet::new();
+        let shared = &api.member;
+        let reads = read_threads.pool();
         let blocking = Pool::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, shared, 0);
         reads.enter();
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), 0));
         let (sender, accepted) = mpsc::unbounded_channel();
-        let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
+        let published = Arc::clone(shared);
+        let stopped_too = stopped.clone();
         local.spawn_local(async move {
             accept_clients(&published, bound, &[sender], stopped_too, is_restart).await;
         });
@@ -617,12 +624,15 @@ fn spawn_further_network(
     number: usize,
     stopped: &watch::Receiver<bool>,
 ) -> std::io::Result<(NetworkThread<AcceptedConnection>, JoinHandle<()>)> {
-    let (api, reads, stopped) = (Arc::clone(api), reads.clone(), stopped.clone());
+    let api = Arc::clone(api);
+    let reads = reads.clone();
+    let stopped = stopped.clone();
     // The thread gets its runtime when both exist, because a task must not drop a runtime.
     let (start, started) = std::sync::mpsc::channel::<(Runtime, _)>();
     let handle = thread_builder(&format!("network-{number}")).spawn(move || {
         let Ok((runtime, receiver)) = started.recv() else { return };
-        let (local, shared) = (LocalSet::new(), &api.member);
+        let local = LocalSet::new();
+        let shared = &api.member;
         let blocking = Pool::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, shared, number);
         reads.enter();
@@ -663,11 +673,12 @@ async fn accept_clients(
 ) {
     let served: Vec<_> = bound.iter().map(|of| (address(of), Arc::clone(&of.endpoint))).collect();
     let is_metrics = |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Metrics);
-    let ((metrics, clients), local) = (bound.into_iter().partition(is_metrics), LocalSet::new());
+    let (metrics, clients) = bound.into_iter().partition(is_metrics);
+    let local = LocalSet::new();
     spawn_accept(&local, metrics, senders, &stopped);
     let open = async {
-        let (lifecycle, may_serve_alone) =
-            (&shared.lifecycle, is_restart && publish::may_serve_without_quorum(shared));
+        let lifecycle = &shared.lifecycle;
+        let may_serve_alone = is_restart && publish::may_serve_without_quorum(shared);
         lifecycle.wait_while_joining(QUORUM_WAIT).await;
         if may_serve_alone {
             lifecycle.advance(Transition::Set(Impairment::Unpublished, true));
@@ -698,7 +709,9 @@ fn spawn_accept(
 ) {
     let next = std::rc::Rc::new(std::cell::Cell::new(0));
     for bound in bound {
-        let (senders, stopped, next) = (senders.to_vec(), stopped.clone(), next.clone());
+        let senders = senders.to_vec();
+        let stopped = stopped.clone();
+        let next = next.clone();
         local.spawn_local(async move {
             let hand_over = |endpoint, stream, slot| {
                 let number = next.replace(next.get() + 1) % senders.len();
@@ -717,13 +730,16 @@ async fn serve_connections<Permit: 'static>(
     mut connections: mpsc::UnboundedReceiver<AcceptedConnection<Permit>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (open, drain_timeout) = (ConnectionCounter::default(), api.member.config.request_timeout());
+    let open = ConnectionCounter::default();
+    let drain_timeout = api.member.config.request_timeout();
     loop {
         let (endpoint, stream, slot) = tokio::select! {
             Some(handed) = connections.recv() => handed,
             _ = stopped.wait_for(|stop| *stop) => break,
         };
-        let (api, stopped, guard) = (Arc::clone(&api), stopped.clone(), open.clone());
+        let api = Arc::clone(&api);
+        let stopped = stopped.clone();
+        let guard = open.clone();
         tokio::task::spawn_local(async move {
             listen::serve(api, endpoint, stream, stopped).await;
             drop((guard, slot));

@@ -60,7 +60,8 @@ impl<C> NetworkThread<C> {
     }
 
     fn take_sample(&mut self) {
-        let (now, worked) = (Instant::now(), self.metrics.worker_total_busy_duration(0));
+        let now = Instant::now();
+        let worked = self.metrics.worker_total_busy_duration(0);
         let (then, before) = std::mem::replace(&mut self.sample, (now, worked));
         self.is_busy = worked.saturating_sub(before) > (now - then).mul_f64(BUSY_PART);
     }
@@ -94,8 +95,9 @@ pub(super) async fn distribute<C>(
     mut accepted: mpsc::UnboundedReceiver<C>,
     mut stopped: watch::Receiver<bool>,
 ) -> Vec<JoinHandle<()>> {
-    let (mut threads, mut started, mut round) =
-        (vec![first], Vec::new(), api.member.job_ticker().next_tick());
+    let mut threads = vec![first];
+    let mut started = Vec::new();
+    let mut round = api.member.job_ticker().next_tick();
     loop {
         let connection = tokio::select! {
             Some(connection) = accepted.recv() => connection,

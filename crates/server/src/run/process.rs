@@ -68,7 +68,9 @@ impl<F: Fn(Progress<'_>)> Process<F> {
         stopped: watch::Receiver<bool>,
         notify: F,
     ) -> std::io::Result<Self> {
-        let (runtime, ports, deadline) = (super::runtime()?, Ports::default(), Cell::new(None));
+        let runtime = super::runtime()?;
+        let ports = Ports::default();
+        let deadline = Cell::new(None);
         let config = {
             let _inside = runtime.enter();
             chosen_ports::assign_ports(config, &ports)
@@ -94,7 +96,8 @@ impl<F: Fn(Progress<'_>)> Process<F> {
 
     /// Blocks until the member exits.
     pub(super) fn run(self) -> Exit<RunningMember> {
-        let (config, secret) = (self.config.clone(), self.extras.join_secret.clone());
+        let config = self.config.clone();
+        let secret = self.extras.join_secret.clone();
         let run = Supervisor::new(&self, RealDisk, config, secret, self.has_panicked).run();
         let Poll::Ready(exit) =
             Box::pin(run).as_mut().poll(&mut Context::from_waker(Waker::noop()))
@@ -130,7 +133,8 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         received: &ReceivedSnapshots,
         briefing: StartContext,
     ) -> Result<RunningMember, StartError> {
-        let (extras, kept) = (self.extras.clone(), self.kept.take());
+        let extras = self.extras.clone();
+        let kept = self.kept.take();
         start_on(config.clone(), RealDisk, &self.ports, received, briefing, extras, kept)
     }
 
@@ -242,7 +246,8 @@ pub fn report_damage_on_panic() {
 /// Returns only if there is no repair, with the line for the operator.
 fn reexec_for_repair(config: &Config, damage: &Damage) -> String {
     let files = RepairFiles::new(RealDisk, config);
-    let (mut arguments, program) = (std::env::args_os(), std::env::current_exe());
+    let mut arguments = std::env::args_os();
+    let program = std::env::current_exe();
     if standby::can_enter_standby(config, &files, &DataFault::Damage(damage.clone()))
         && let (Some(name), Ok(program)) = (arguments.next(), program)
         && files.set_damage(damage).is_ok()

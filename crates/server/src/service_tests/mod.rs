@@ -30,7 +30,8 @@ fn no_password_is_hashed_for_those_who_may_not_change_users() {
     with_member(async |member, client| {
         member.add_root();
         member.load(RequestKind::AuthEnable, [pb::AuthEnableRequest {}]);
-        let (name, password) = ("root".to_owned(), "secret".to_owned());
+        let name = "root".to_owned();
+        let password = "secret".to_owned();
         let add = pb::AuthUserAddRequest {
             name: name.clone(),
             password: password.clone(),

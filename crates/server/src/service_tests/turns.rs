@@ -15,7 +15,8 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 fn put(key: impl ToString, bytes: usize) -> pb::PutRequest {
-    let (key, value) = (key.to_string().into(), vec![b'v'; bytes].into());
+    let key = key.to_string().into();
+    let value = vec![b'v'; bytes].into();
     pb::PutRequest { key, value, ..Default::default() }
 }
 
@@ -45,7 +46,8 @@ async fn send(
     count: usize,
 ) -> Vec<Call> {
     let received = || member.shared.metrics.received_bytes.get();
-    let (all, mut calls) = (received() + (count * request.encoded_len()) as u64, Vec::new());
+    let all = received() + (count * request.encoded_len()) as u64;
+    let mut calls = Vec::new();
     for _ in 0..count {
         calls.push(client.ask(path, request).await);
     }
@@ -82,7 +84,8 @@ fn a_write_passes_the_queue_of_another_connection_which_keeps_its_order() {
         let small = send(member, &mut quiet, PUT, &put("small", 10), 1).await.remove(0);
         let large = send(member, &mut quiet, PUT, &put("large", 200_000), 1).await.remove(0);
         serving(member, async {
-            let (small, large) = (revision_of(small).await, revision_of(large).await);
+            let small = revision_of(small).await;
+            let large = revision_of(large).await;
             assert!(small < 300 && large < 350, "they came at {small} and {large}");
             let mut last = 0;
             for call in flood {
@@ -100,8 +103,8 @@ fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
     for gives_up in [false, true] {
         with_member(async |member, busy| {
             load_values(member);
-            let (before, mut quiet) =
-                (member.shared.reader.current_revision(), member.connect().await);
+            let before = member.shared.reader.current_revision();
+            let mut quiet = member.connect().await;
             let mut flood = send(member, busy, TXN, &long_txn(), 20).await;
             while gives_up && !flood.is_empty() {
                 drop(flood.remove(0));

@@ -64,7 +64,8 @@ impl TlsSettings {
     /// # Errors
     /// [`StartError::Tls`].
     pub(crate) fn new(config: &Config) -> Result<Self, StartError> {
-        let (peer, client) = (PortTls::for_peers(config)?, PortTls::for_clients(config)?);
+        let peer = PortTls::for_peers(config)?;
+        let client = PortTls::for_clients(config)?;
         warn_unsupported_suites(
             &[&config.client_tls, &config.peer_tls].map(|tls| &tls.info.cipher_suites[..]).concat(),
         );

@@ -73,7 +73,8 @@ impl Monitor {
                 _ => "a certificate has expired",
             };
             self.warned.entry((message, kind, expiry.clone())).or_insert_with(|| {
-                let (port, name) = (self.side.port, &expiry.name);
+                let port = self.side.port;
+                let name = &expiry.name;
                 tracing::warn!(port, kind, name, "not-after" = expiry.date(), "{message}");
                 Instant::now()
             });

@@ -77,7 +77,8 @@ impl Live {
     /// # Panics
     /// If the server has closed the connection, or if one of its tasks has panicked.
     pub(crate) fn call(&mut self, path: &str, body: Bytes) -> Option<i32> {
-        let (client, member) = (&mut self.client, &self.member);
+        let client = &mut self.client;
+        let member = &self.member;
         let status = self.local.block_on(&self.runtime, async {
             let call = client.send(path, body).await;
             let response = tokio::task::spawn_local(call.status());

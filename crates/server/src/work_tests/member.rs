@@ -86,7 +86,8 @@ impl Member {
 
     /// Waits until that many proposals wait for the raft thread, and takes them instead of it.
     pub(crate) async fn proposed(&mut self, proposals: usize) -> Vec<Event> {
-        let (mut events, mut taken) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut taken = Vec::new();
         while events.len() < proposals {
             self.shared.internals().inbox.take(&mut taken);
             events.append(&mut taken);
@@ -127,7 +128,8 @@ impl Member {
     /// Opens a further connection.
     pub(crate) async fn connect(&self) -> Client {
         let (own, other) = tokio::net::UnixStream::pair().expect("two sockets");
-        let (api, (stop, stopped)) = (Arc::clone(&self.api), watch::channel(false));
+        let api = Arc::clone(&self.api);
+        let (stop, stopped) = watch::channel(false);
         let own = AcceptedStream::Unix(own.into_std().expect("a socket"));
         tokio::task::spawn_local(async move {
             listen::serve(api, endpoint(), own, stopped).await;

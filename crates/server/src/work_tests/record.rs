@@ -34,7 +34,8 @@ impl Work {
         let counts = |(network, raft, log): Counts| {
             [network.calls, network.bytes, raft.calls, raft.bytes, log.bytes, log.syncs]
         };
-        let (before, after) = (counts(before), counts(after));
+        let before = counts(before);
+        let after = counts(after);
         Self(std::array::from_fn(|i| (after[i] - before[i]) as f64 / operations as f64))
     }
 }
@@ -92,7 +93,8 @@ fn parse(text: &str) -> BTreeMap<String, Work> {
 /// The table of both, if they differ by more than the tolerance.
 fn compare(recorded: &Work, measured: &Work) -> Result<(), String> {
     let mut report = format!("{:>15}{:>15}{:>15}\n", "", "recorded", "measured");
-    let (mut more, mut less) = (false, false);
+    let mut more = false;
+    let mut less = false;
     for ((column, recorded), measured) in COLUMNS.iter().zip(recorded.0).zip(measured.0) {
         let tolerance = (recorded * TOLERANCE).max(TOLERANCE_MIN);
         let verdict = if measured > recorded + tolerance {

@@ -16,8 +16,8 @@ async fn each_member_of_a_process_has_its_own_memory_limit()
 -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let builder = |name| Builder::new(Config::in_directory(dir.path().join(name)));
-    let (small, other) =
-        (builder("small").memory_limit(1 << 20).start()?, builder("other").start()?);
+    let small = builder("small").memory_limit(1 << 20).start()?;
+    let other = builder("other").start()?;
     for (member, expected) in [(&small, "memory limit of 1048576 bytes"), (&other, "200 OK")] {
         member.ready().await?;
         post(member, "put", &format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(600_000)))?;
@@ -54,7 +54,8 @@ fn refusal(builder: Builder) -> etched_server::Error {
 #[tokio::test(flavor = "current_thread")]
 async fn the_directory_and_the_addresses_of_a_member_are_refused_until_its_shutdown()
 -> Result<(), Box<dyn std::error::Error>> {
-    let (dir, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let dir = tempfile::tempdir()?;
+    let other = tempfile::tempdir()?;
     let member = Builder::new(Config::in_directory(dir.path())).start()?;
     member.ready().await?;
     let config = member.config().clone();

@@ -165,7 +165,8 @@ fn a_program_that_was_written_against_an_earlier_release_compiles_and_runs() {
     let Copied { revision, hash, source_revision, users_changed } = copied;
     assert_eq!((revision, source_revision, users_changed), (1, Some(1), false));
 
-    let (file, offline) = (store_file(&at("copy")), Offline { lock_timeout: None });
+    let file = store_file(&at("copy"));
+    let offline = Offline { lock_timeout: None };
     let how_far = Arc::new(HowFar::default());
     let found: KvHash = offline.hash_kv(&file, 0, &how_far).expect("a store");
     assert_eq!((found.hash, found.revision), (hash.hash, 1));

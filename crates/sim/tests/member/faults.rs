@@ -42,7 +42,8 @@ impl Fault {
 
 /// Clears the alarm that a full disk has raised.
 async fn there_is_space(shared: &MemberState) {
-    let (action, alarm) = (pb::alarm_request::AlarmAction::Deactivate, pb::AlarmType::Nospace);
+    let action = pb::alarm_request::AlarmAction::Deactivate;
+    let alarm = pb::AlarmType::Nospace;
     let request = pb::AlarmRequest {
         action: action as i32,
         member_id: shared.member_id,
@@ -57,7 +58,8 @@ fn fault_case(seed: u64) {
     let disk = SimDisk::new();
     let mut done = Acknowledged::default();
     for round in 0..4 {
-        let (fault, loss) = (Fault::draw(&mut rng), any_loss(&mut rng));
+        let fault = Fault::draw(&mut rng);
+        let loss = any_loss(&mut rng);
         let case = format!("seed {seed}, round {round}, {fault:?}, {loss:?}");
         fault.begin(&disk);
         if let Ok(booted) = start(&disk) {

@@ -158,7 +158,8 @@ async fn change_member(shared: &MemberState, kind: ConfChangeKind, node_id: u64)
 
 /// Everything acknowledged is there, under its revision, unless compacted.
 fn check(shared: &MemberState, done: &Acknowledged, case: &str) {
-    let (floor, current) = (shared.reader.compact_revision(), shared.reader.current_revision());
+    let floor = shared.reader.compact_revision();
+    let current = shared.reader.current_revision();
     assert!(
         done.compacted == 0 || floor >= done.compacted,
         "{case}: an acknowledged compaction is gone"
@@ -253,7 +254,8 @@ fn a_file_whose_defragmentation_was_killed_before_its_name_was_durable_is_not_lo
     let disk = SimDisk::new();
     let puts = async |shared: Arc<MemberState>, _| {
         for number in 0..200 {
-            let (key, value) = (format!("key{number}").into(), vec![b'v'; 200].into());
+            let key = format!("key{number}").into();
+            let value = vec![b'v'; 200].into();
             let put = pb::PutRequest { key, value, ..Default::default() };
             propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
         }
@@ -324,7 +326,8 @@ fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
     disk.restart(Loss::Unsynced);
     let storage = disk.open_store(Path::new(MAIN), Default::default());
     let (_, store) = storage.expect("a whole file");
-    let (dir, mark) = (Path::new("/data/member/wal"), Default::default());
+    let dir = Path::new("/data/member/wal");
+    let mark = Default::default();
     let options = etched_wal::Options::default();
     let (_, log) = etched_wal::Wal::open(disk, dir, &mark, &options).expect("a whole log");
     assert!(store.applied.index > 0, "the copy took the put along");
@@ -402,7 +405,8 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
     etched_member::network_thread::enter::enter(&local, &shared, 0);
     local.block_on(&runtime.expect("a runtime without network"), async {
         let put = |length: usize| {
-            let (key, value) = ("k".into(), vec![b'v'; length].into());
+            let key = "k".into();
+            let value = vec![b'v'; length].into();
             pb::PutRequest { key, value, ..Default::default() }.encode_to_vec()
         };
         let large = put(1 << 20);
@@ -448,7 +452,8 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
         disk.set_capacity(Some(disk.reserved_bytes()));
         let put =
             pb::PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() };
-        let (mut puts, body) = (0, put.encode_to_vec());
+        let mut puts = 0;
+        let body = put.encode_to_vec();
         while shared.check_quota(1).is_ok() {
             // The alarm may come between the question and the put.
             shared

@@ -57,7 +57,8 @@ fn state(shared: &MemberState) -> State {
 }
 
 async fn put(shared: &MemberState, number: u32) {
-    let (key, value) = (format!("key{}", number % 17).into(), vec![b'v'; 150].into());
+    let key = format!("key{}", number % 17).into();
+    let value = vec![b'v'; 150].into();
     let put = pb::PutRequest { key, value, ..Default::default() };
     propose(shared, RequestKind::Put, &put).await.expect("a working disk");
 }
@@ -119,7 +120,8 @@ async fn snapshot(shared: &MemberState) -> (SnapshotMark, [Body; 2]) {
 
 /// The snapshot of a store.
 pub(crate) fn sent(view: &View) -> (SnapshotMark, [Body; 2]) {
-    let (mut bytes, at) = (Vec::new(), view.applied());
+    let mut bytes = Vec::new();
+    let at = view.applied();
     let written = etched_datadir::snapshot::write(view, |part| {
         bytes.extend_from_slice(&part.bytes);
         Ok(())
@@ -178,7 +180,8 @@ fn receive(disk: &SimDisk, sent: &Sent) -> Result<ReceivedSnapshots, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let announced = ReceivedSnapshots::default();
     take(disk, &announced, &sent.mark, &sent.body).map_err(|error| text(&error))?;
-    let (dir, options) = (Path::new(LOG), etched_wal::Options::default());
+    let dir = Path::new(LOG);
+    let options = etched_wal::Options::default();
     let marks = etched_wal::valid_snapshots(disk, dir).map_err(|error| text(&error))?;
     let newest = marks.into_iter().max_by_key(|mark| mark.index).expect("the log has one");
     let opened = Wal::open(disk.clone(), dir, &newest, &options);
@@ -390,7 +393,8 @@ fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_o
 
 #[test]
 fn a_received_database_stays_while_one_message_for_it_may_be_taken() {
-    let (disk, directory) = (SimDisk::new(), Path::new(DIRECTORY));
+    let disk = SimDisk::new();
+    let directory = Path::new(DIRECTORY);
     disk.create_dir(directory).expect("a working disk");
     let announced = ReceivedSnapshots::default();
     let (_, (_, [database, _])) = live(&SimDisk::new(), 0..1, snapshot);

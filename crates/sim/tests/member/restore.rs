@@ -96,7 +96,8 @@ fn crash_case(wal_dir: Option<&str>, crash_at: u64, loss: Loss) -> bool {
 #[test]
 fn a_crash_at_any_step_of_a_restore_leaves_all_of_it_or_what_the_next_one_replaces() {
     let outside = Some("/logs/wal");
-    let (unsynced, torn) = (Loss::Unsynced, Loss::Torn(1));
+    let unsynced = Loss::Unsynced;
+    let torn = Loss::Torn(1);
     for (wal_dir, loss) in
         [(None, unsynced), (None, torn), (outside, unsynced), (outside, Loss::Process)]
     {
@@ -143,7 +144,8 @@ fn a_restore_onto_a_full_disk_says_so_leaves_nothing_and_the_next_one_works() {
             disk.create_dir(Path::new("/logs")).expect("a working disk");
             disk.set_capacity(Some(capacity));
             let error = restore_on(&disk, &plan(wal_dir), SNAPSHOT).expect_err("it is full");
-            let (error, case) = (error.to_string(), format!("log {wal_dir:?}, {capacity} bytes"));
+            let error = error.to_string();
+            let case = format!("log {wal_dir:?}, {capacity} bytes");
             assert!(error.to_lowercase().contains("no space left on"), "{case}: {error}");
             assert!(!error.contains("restart"), "{case}: {error}");
             assert_eq!(error.lines().count(), 1, "{case}: {error}");
@@ -171,7 +173,8 @@ fn snapshots_of_older_releases_are_served_with_the_hash_that_etcd_said() {
 /// Whoever restores without the flag for the log's place and starts with it, as always.
 #[test]
 fn an_old_log_in_another_place_is_not_applied_to_a_restored_store() {
-    let (disk, old) = (SimDisk::new(), Path::new("/logs/wal"));
+    let disk = SimDisk::new();
+    let old = Path::new("/logs/wal");
     let used = start_with_log(&disk, Some("/logs/wal")).expect("a fresh member");
     with_member(used, async |_, _| ());
     disk.restart(Loss::Process);
@@ -222,7 +225,8 @@ fn revision(main: i64, sub: i64) -> Vec<u8> {
 }
 
 fn put(main: i64, version: i64) -> Vec<u8> {
-    let (key, value) = ("k".into(), "v".into());
+    let key = "k".into();
+    let value = "v".into();
     KeyValue { key, create_revision: 1, mod_revision: main, version, value, lease: 0 }
         .encode_to_vec()
 }
@@ -301,7 +305,8 @@ fn revisions_that_no_store_reaches_are_refused() {
     let main = (1 << 61) + 1;
     let error = refusal(&[(etcd::KEY, &revision(main, 0), &put(main, 1))], None);
     assert_eq!(error, format!("the snapshot stands at revision {main}, which no store reaches"));
-    let (disk, highest) = (SimDisk::new(), Some((1 << 61) - 5));
+    let disk = SimDisk::new();
+    let highest = Some((1 << 61) - 5);
     let plan = Restore { bump_revision: highest, ..plan(None) };
     restore_on(&disk, &plan, &database(&record)).expect("it is just low enough");
     assert_eq!(served(&disk, None).map(|(_, revision, _)| revision), Ok(1 << 61));

@@ -44,7 +44,8 @@ fn state(shared: &MemberState) -> State {
 }
 
 async fn put(shared: &MemberState, number: u32) {
-    let (key, value) = (format!("key{}", number % 17).into(), vec![b'v'; 150].into());
+    let key = format!("key{}", number % 17).into();
+    let value = vec![b'v'; 150].into();
     let put = pb::PutRequest { key, value, ..Default::default() };
     propose(shared, RequestKind::Put, &put).await.expect("a working disk");
 }
@@ -222,7 +223,8 @@ fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
                 panic!("{case}: there is no store");
             }
             let store = disk.read(Path::new(MAIN)).expect("there");
-            let (error, is_ours) = (error.unwrap_or_default(), store.starts_with(b"redb"));
+            let error = error.unwrap_or_default();
+            let is_ours = store.starts_with(b"redb");
             // Of a rename that a crash ends, nobody hears whether it was done.
             let is_sure = loss == Loss::Process && !error.contains("cannot rename");
             if is_sure && error.contains("take over the etcd") {

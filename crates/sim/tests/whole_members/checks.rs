@@ -152,7 +152,8 @@ impl Checks {
     pub(crate) fn applied(&mut self, id: u64, journal: Journal, now: Duration) {
         for (entry, error, revision) in journal.entries {
             let mut sum = Sum::new(&[entry.term, revision as u64]);
-            let (sum, known) = (sum.add(&entry.data).text(&error).value(), self.effects.len());
+            let sum = sum.add(&entry.data).text(&error).value();
+            let known = self.effects.len();
             let first = *self.effects.entry(entry.index).or_insert(sum);
             assert_eq!(first, sum, "members differ: member {id}, index {}", entry.index);
             if self.effects.len() > known {
@@ -162,8 +163,8 @@ impl Checks {
             }
         }
         for records in journal.records.chunk_by(|one, other| one.0.main == other.0.main) {
-            let (revision, events) =
-                (records[0].0.main, records.iter().map(event).collect::<Vec<_>>());
+            let revision = records[0].0.main;
+            let events = records.iter().map(event).collect::<Vec<_>>();
             let first = self.history.entry(revision).or_insert_with(|| events.clone());
             assert!(*first == events, "records differ: member {id}, revision {revision}");
         }
@@ -195,7 +196,8 @@ impl Checks {
         }
         if let Some(revoke) = request.lease_revoke {
             let has_expired = request.header.is_some_and(|header| header.id >= OWN_IDS);
-            let (id, lease) = (revoke.id, self.leases.entry(revoke.id).or_default());
+            let id = revoke.id;
+            let lease = self.leases.entry(revoke.id).or_default();
             let until = lease.until.expect("only a lease that exists is revoked");
             assert!(
                 !has_expired || now >= until,
@@ -217,7 +219,8 @@ impl Checks {
 
     /// The client gets this TTL as the response.
     pub(crate) fn renewed(&mut self, sent: SentRenewal, ttl: i64) {
-        let (id, until) = (sent.id, sent.at + Duration::from_secs(ttl as u64));
+        let id = sent.id;
+        let until = sent.at + Duration::from_secs(ttl as u64);
         let lease = self.leases.entry(id).or_default();
         if lease.changes == sent.changes {
             assert_eq!(ttl > 0, lease.until.is_some(), "a renewal is stale: lease {id}, TTL {ttl}");

@@ -24,7 +24,8 @@ impl Running {
     }
 
     fn send_event(&self, event: impl FnOnce(Waiter) -> Event, world: &World) {
-        let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
+        let shared = Arc::clone(&self.member.shared);
+        let observer = world.observer.clone();
         let (sender, outcome) = oneshot::channel::<Outcome>();
         shared.raft.mailbox().send(event(Waiter { thread: 0, sender }));
         self.tasks.spawn_local(async move {
@@ -38,7 +39,8 @@ impl Running {
 
     /// A linearizable read.
     pub(crate) fn read(&self, world: &World) {
-        let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
+        let shared = Arc::clone(&self.member.shared);
+        let observer = world.observer.clone();
         let must_see = world.checks().seen;
         self.tasks.spawn_local(async move {
             if shared.wait_for_linearizable_read().await.is_ok() {
@@ -50,12 +52,14 @@ impl Running {
 
     /// Renews all leases in one stream.
     pub(crate) fn renew(&self, world: &World) {
-        let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
+        let shared = Arc::clone(&self.member.shared);
+        let observer = world.observer.clone();
         let ids: Vec<i64> = (1..=LEASES).collect();
         let sent: Vec<_> =
             ids.iter().map(|id| world.checks().send_renewal(*id, world.now())).collect();
         self.tasks.spawn_local(async move {
-            let (mut renewals, mut responses) = (Renewals::new(shared), Vec::new());
+            let mut renewals = Renewals::new(shared);
+            let mut responses = Vec::new();
             renewals.add(&ids);
             while !renewals.is_empty() && renewals.next(&mut responses).await.is_ok() {
                 for response in responses.drain(..) {

@@ -110,7 +110,8 @@ impl<'r> Cluster<'r> {
     }
 
     fn respond_to_probes(&mut self) {
-        let (step, hosts) = (self.world.step, &self.hosts);
+        let step = self.world.step;
+        let hosts = &self.hosts;
         let awake = |id: u64| hosts.get(id as usize - 1)?.awake(step);
         for (due, from, to) in std::mem::take(&mut self.world.probes) {
             let world = &mut self.world;
@@ -141,9 +142,11 @@ impl<'r> Cluster<'r> {
 
     /// Delivers what arrives up to step `upto`. Returns whether there was anything.
     fn deliver(&mut self, upto: u64) -> bool {
-        let (step, mut any) = (self.world.step, false);
+        let step = self.world.step;
+        let mut any = false;
         for packet in self.world.network.arrived(upto) {
-            let (to, from) = (packet.message.to(), packet.message.from());
+            let to = packet.message.to();
+            let from = packet.message.from();
             let Some(host) = self.hosts.iter_mut().find(|host| host.id == to) else { continue };
             if host.up.is_some() && host.sleeps_until > step {
                 self.world.network.defer(packet, host.sleeps_until);
@@ -212,8 +215,10 @@ impl<'r> Cluster<'r> {
 
     pub(crate) fn act(&mut self, action: &Action) {
         let mut rng = Rng::new(action.seed);
-        let (at, step) = (rng.below(self.hosts.len()), self.world.step);
-        let (host, world) = (&mut self.hosts[at], &mut self.world);
+        let at = rng.below(self.hosts.len());
+        let step = self.world.step;
+        let host = &mut self.hosts[at];
+        let world = &mut self.world;
         match action.kind {
             Kind::Crash if host.up.is_some() => host.crash(rng.next_u64(), world),
             Kind::CrashSoon => {
@@ -342,8 +347,8 @@ impl<'r> Cluster<'r> {
         // Requests that are under way, and then the leases that they grant, must have time to end.
         let last_lease =
             Duration::from_secs(3 * requests::TTL_MAX as u64) + 2 * config.request_timeout();
-        let (limit, began) =
-            (config.election_timeout * CALM_ELECTIONS + last_lease, self.world.now());
+        let limit = config.election_timeout * CALM_ELECTIONS + last_lease;
+        let began = self.world.now();
         self.run_until(limit, "the repaired cluster does not work", |cluster| {
             cluster.start_one();
             cluster.is_well(began)
@@ -373,7 +378,8 @@ impl<'r> Cluster<'r> {
     /// Whether all members have applied everything, and no lease is left that had ended at `repaired`.
     fn is_well(&self, repaired: Duration) -> bool {
         let Some(leader) = self.leader().map(|up| &up.member) else { return false };
-        let (index, checks) = (leader.applied(), self.world.checks());
+        let index = leader.applied();
+        let checks = self.world.checks();
         let has_all = |id: &u64| {
             let host = self.hosts.get(*id as usize - 1).filter(|host| !host.disk.has_crashed());
             host.and_then(|host| host.up.as_ref()).is_some_and(|up| {
@@ -408,7 +414,8 @@ impl<'r> Cluster<'r> {
     /// All watches get the rest of their events, and end.
     fn check_watches(&mut self) {
         let leader = &self.leader().expect("the cluster works").member.shared;
-        let (at, members) = (leader.member_id as usize - 1, leader.cluster().members.clone());
+        let at = leader.member_id as usize - 1;
+        let members = leader.cluster().members.clone();
         for watch in &mut self.watches {
             if watch.server().is_some_and(|(id, _)| !members.contains_key(&id)) {
                 watch.disconnect();

@@ -16,7 +16,8 @@ use crate::progress::{has_ended, spawn};
 
 /// Kills `kills` leaders, each as soon as it leads, while the other members have clients.
 pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
-    let (world, config) = (&cluster.world, &cluster.world.config);
+    let world = &cluster.world;
+    let config = &cluster.world.config;
     // The report, pre-vote, vote and first entry of each election, and then the request itself.
     let election = 4 * world.round_trip() + 3 * world.step_time();
     let bound = election * kills as u32 + 4 * world.round_trip() + config.heartbeat_interval;
@@ -57,7 +58,8 @@ async fn write_and_read(
             shared.propose(NoCredentials, RequestKind::Put, &put),
             shared.wait_for_linearizable_read()
         );
-        let (error, took) = (written.err().or(read.err()), began.elapsed());
+        let error = written.err().or(read.err());
+        let took = began.elapsed();
         if error.is_some() || took > bound {
             return Err(format!(
                 "a client notices the failover: {took:?} for {bound:?}, {error:?}"

@@ -23,7 +23,9 @@ fn run(members: u64, timing: Timing, seed: u64, test: impl FnOnce(&mut Cluster<'
         world.renews_singly = false;
         world.checks().compares_states = false;
         let config = &mut world.config;
-        (config.cache_bytes, config.commit_bytes, config.snapshot_catch_up_entries) = (0, 1500, 5);
+        config.cache_bytes = 0;
+        config.commit_bytes = 1500;
+        config.snapshot_catch_up_entries = 5;
         config.lease_checkpoint_interval = etched_lease::CHECKPOINT_INTERVAL;
         let mut cluster = Cluster::new(world, members, runtime);
         cluster.calm();
@@ -60,7 +62,8 @@ fn reads_are_answered_when_a_round_takes_longer_than_a_second() {
 fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
         let leader = |cluster: &Cluster<'_>| cluster.leader().map(|up| up.member.shared.member_id);
-        let (old, limit) = (leader(cluster).unwrap(), cluster.world.config.request_timeout());
+        let old = leader(cluster).unwrap();
+        let limit = cluster.world.config.request_timeout();
         let at = old as usize - 1;
         cluster.hosts[at].sleeps_until = cluster.world.step + 400;
         cluster.run_until(limit, "no election", |cluster| leader(cluster) != Some(old));
@@ -152,7 +155,8 @@ fn the_leader_stays_if_no_other_member_would_do_better() {
     for (number, trouble) in troubles.into_iter().enumerate() {
         run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
             let leader = cluster.leader().expect("the cluster works").member.shared.member_id;
-            let (before, until) = (term(cluster), cluster.world.now() + Duration::from_secs(30));
+            let before = term(cluster);
+            let until = cluster.world.now() + Duration::from_secs(30);
             trouble(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
             put_large(cluster);
             cluster.run_until(HANGS, "time stands still", |cluster| cluster.world.now() >= until);

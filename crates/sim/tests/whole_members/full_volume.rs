@@ -57,8 +57,8 @@ async fn propose(
 
 /// Puts keys of one lease until that is refused.
 async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
-    let (grant, mut rng) =
-        (pb::LeaseGrantRequest { id: LEASE, ttl: TTL.as_secs() as i64 }, Rng::new(seed));
+    let grant = pb::LeaseGrantRequest { id: LEASE, ttl: TTL.as_secs() as i64 };
+    let mut rng = Rng::new(seed);
     let mut result = propose(&shared, RequestKind::LeaseGrant, grant).await;
     while result.is_ok() {
         let mut put = || pb::PutRequest {
@@ -99,7 +99,9 @@ async fn compact(shared: Arc<MemberState>) -> Result<(), String> {
 pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.hosts.iter().for_each(|host| host.disk.set_store_volume(2 * VOLUME_BYTES));
     for lease in LEASE..LEASE + 3 {
-        let (at, fault, seed) = (rng.below(cluster.hosts.len()), rng.below(3), rng.next_u64());
+        let at = rng.below(cluster.hosts.len());
+        let fault = rng.below(3);
+        let seed = rng.next_u64();
         if fault == 0 {
             cluster.hosts[at].disk.set_hidden_usage(2 * VOLUME_BYTES);
         } else if fault == 1 && cluster.hosts.len() > 1 {
@@ -162,10 +164,12 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
         propose(&shared, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl: 3600 }).await;
     let sizes = [rng.pick(&[100, 1400, 2100, 3900]), rng.pick(&[3900, 20_000, 100_000, 1 << 20])];
     while result.is_ok() {
-        let (key_bytes, value_bytes) = (rng.pick(&[16, 16, KEY_BYTES]), rng.pick(&sizes));
+        let key_bytes = rng.pick(&[16, 16, KEY_BYTES]);
+        let value_bytes = rng.pick(&sizes);
         let put = |group: u8| {
             let key = [vec![group], rng.bytes(key_bytes)].concat().into();
-            let (value, lease) = (rng.bytes(value_bytes).into(), if group == 1 { id } else { 0 });
+            let value = rng.bytes(value_bytes).into();
+            let lease = if group == 1 { id } else { 0 };
             let put = pb::PutRequest { key, value, lease, ..Default::default() };
             pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
         };

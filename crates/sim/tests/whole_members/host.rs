@@ -122,7 +122,8 @@ impl Host {
         let disk = SimDisk::new();
         disk.create_dir(Path::new(DIRECTORY)).expect("an empty disk");
         let first = (1..=founders).filter(|_| id <= founders).map(|id| cluster_member(id, false));
-        let (first, remotes) = (first.collect(), Vec::new());
+        let first = first.collect();
+        let remotes = Vec::new();
         Self {
             id,
             disk,
@@ -172,12 +173,14 @@ impl Host {
             ..Environment::new(PeerClient::new(Link { id: self.id, outbox: outbox.clone() }), 1)
         };
         let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
-        let (config, begins) = (world.config.clone(), Some(&self.begins));
+        let config = world.config.clone();
+        let begins = Some(&self.begins);
         let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
         let shared = Arc::clone(&parts.shared);
         let mut member = SteppedMember::start(parts)?;
         world.checks().applied(self.id, member.take_journal(), world.now());
-        let (tasks, stop) = (LocalSet::new(), watch::Sender::new(false));
+        let tasks = LocalSet::new();
+        let stop = watch::Sender::new(false);
         network_thread::enter::enter(&tasks, &shared, 0);
         tasks.spawn_local(leases::pulse::run(Arc::clone(&shared), 0));
         if !shared.lifecycle.is_published() {
@@ -222,7 +225,8 @@ impl Host {
 
     /// The disks are fast again, and have space.
     pub(crate) fn repair_disks(&mut self) {
-        (self.delays, self.log_is_full) = (Delays::default(), false);
+        self.delays = Delays::default();
+        self.log_is_full = false;
         self.disk.set_log_capacity(None);
         self.disk.set_store_free_bytes(None);
     }
@@ -304,7 +308,8 @@ impl Running {
         delays: &Delays,
         world: &World,
     ) -> Result<bool, Failed> {
-        let (thread, now) = (THREADS[number], world.now());
+        let thread = THREADS[number];
+        let now = world.now();
         let before_turn: Option<Wait> = match thread {
             Thread::Log => Some(|delays| delays.log),
             Thread::Flusher => Some(|delays| delays.store_write),
@@ -321,7 +326,8 @@ impl Running {
         if !(if before_turn.is_some() { has_waited } else { self.member.has_work(thread) }) {
             return Ok(false);
         }
-        let (store, all) = (disk.store_operations(), disk.operations());
+        let store = disk.store_operations();
+        let all = disk.operations();
         let result = self.member.run_once(thread);
         if before_turn.is_none() && disk.store_operations() > store {
             self.waits[number] = Some((|delays| delays.store_read, now));
@@ -334,7 +340,8 @@ impl Running {
 
     /// Compares what the last turn has applied with the other members.
     fn check(&mut self, thread: Thread, world: &World) -> Result<(), Failed> {
-        let (id, journal) = (self.member.shared.member_id, self.member.take_journal());
+        let id = self.member.shared.member_id;
+        let journal = self.member.take_journal();
         let is_eighth =
             journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));
         let mut checks = world.checks();

@@ -119,7 +119,8 @@ impl Running {
     }
 
     fn send(&self, message: Message, world: &mut World) {
-        let (to, mut rng) = (message.to(), world.rng(message.from()));
+        let to = message.to();
+        let mut rng = world.rng(message.from());
         if world.is_narrow(message.from(), to) && message.encoded_len() > NARROW_BYTES {
             return;
         }
@@ -129,7 +130,8 @@ impl Running {
             let headers = requests.filter_map(|request| request.ok()?.header);
             world.checks().unbound.extend(headers.map(|header| header.id));
         }
-        let (packet, takes) = (Packet { message, state: None }, world.distance.saturating_sub(1));
+        let packet = Packet { message, state: None };
+        let takes = world.distance.saturating_sub(1);
         if world.network.send(packet, world.step, takes, &mut rng).is_none() {
             world.checks().outcome.lost_messages += 1;
             if rng.chance(30) {
@@ -144,7 +146,8 @@ impl Running {
         view: &View,
         world: &mut World,
     ) -> Result<(), Failed> {
-        let (to, mut rng) = (message.to(), world.rng(message.from()));
+        let to = message.to();
+        let mut rng = world.rng(message.from());
         let index = announced_mark(&message).expect("the message of a snapshot").index;
         // After a kill, an etcd leader may announce less than its database has.
         let is_ahead = world.network.faults.loss > 0 && index > 1 && rng.chance(25);
@@ -171,7 +174,8 @@ impl Running {
             let first = LeaseKeepAliveRequest::decode(body).expect("etcd can read the request");
             body = first.encode_to_vec().into();
         }
-        let (shared, outbox) = (Arc::clone(&self.member.shared), self.outbox.clone());
+        let shared = Arc::clone(&self.member.shared);
+        let outbox = self.outbox.clone();
         self.tasks.spawn_local(async move {
             let (status, body) = match forward::handle(&shared, body).await {
                 Ok(response) => (StatusCode::OK, response.into()),

@@ -55,7 +55,8 @@ fn number(name: &str) -> Option<u64> {
 
 /// The seeds from 1 to `fixed`, unless the variables of the next test choose others.
 fn seeds(fixed: u64) -> impl Iterator<Item = u64> {
-    let (began, seconds) = (Instant::now(), number("ETCHED_SIM_SECONDS"));
+    let began = Instant::now();
+    let seconds = number("ETCHED_SIM_SECONDS");
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let seeds = match (number("ETCHED_SEED"), seconds) {
         (Some(seed), _) => seed..=seed,
@@ -73,13 +74,15 @@ fn simulated_members_stay_equal_whatever_breaks() {
         return;
     }
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let (seconds, seeds) = (number("ETCHED_SIM_SECONDS"), number("ETCHED_SIM_SEEDS"));
+    let seconds = number("ETCHED_SIM_SECONDS");
+    let seeds = number("ETCHED_SIM_SEEDS");
     let (first, most) = match seconds {
         Some(_) => (now.as_nanos() as u64, u64::MAX),
         None => (1, seeds.unwrap_or(FIXED_SEEDS)),
     };
     let time = Duration::from_secs(seconds.unwrap_or_default());
-    let (began, next) = (Instant::now(), AtomicU64::new(0));
+    let began = Instant::now();
+    let next = AtomicU64::new(0);
     let work = || {
         let mut all = Outcome::default();
         while most < u64::MAX || began.elapsed() < time {

@@ -89,8 +89,10 @@ fn settle(cluster: &mut Cluster<'_>) {
 /// Each member asks to remove voters that it knows. It may not know yet that the others have left.
 fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let weather = &mut cluster.world.network.faults;
-    (weather.loss, weather.delay) = (rng.pick(&[0, 20, 40]), rng.pick(&[0, 6]));
-    let (removal_chance, crash_chance) = (rng.pick(&[0, 5, 30, 100]), rng.pick(&[0, 60, 100]));
+    weather.loss = rng.pick(&[0, 20, 40]);
+    weather.delay = rng.pick(&[0, 6]);
+    let removal_chance = rng.pick(&[0, 5, 30, 100]);
+    let crash_chance = rng.pick(&[0, 60, 100]);
     let leaving = |cluster: &Cluster<'_>| {
         cluster.hosts.iter().filter(|host| host.leaves_at < u64::MAX).count()
     };
@@ -102,7 +104,8 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
         host.delays.log = cluster.world.step_time() * rng.pick(&[0, 0, 4]);
     }
     for _ in 0..STEPS {
-        let (at, id) = (rng.below(cluster.hosts.len()), 1 + rng.below(cluster.hosts.len()) as u64);
+        let at = rng.below(cluster.hosts.len());
+        let id = 1 + rng.below(cluster.hosts.len()) as u64;
         if rng.chance(removal_chance)
             && cluster.hosts[at].up.as_ref().is_some_and(|up| is_voter(up, id))
         {
@@ -113,7 +116,8 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
             let kind = rng.pick(&[Kind::Start, Kind::Start, Kind::Read, Kind::TransferLeader]);
             cluster.act(&Action { step: 0, kind, seed: rng.next_u64() });
         }
-        let (before, aware_before) = (leaving(cluster), aware(cluster));
+        let before = leaving(cluster);
+        let aware_before = aware(cluster);
         cluster.step();
         if aware(cluster) > aware_before && rng.chance(70) {
             cluster.world.network.clear();
@@ -131,7 +135,8 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
 /// The member that is left must have the last write.
 fn force_one(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member.shared;
-    let (members, revision) = (leader.members(), leader.reader.current_revision() + 1);
+    let members = leader.members();
+    let revision = leader.reader.current_revision() + 1;
     put(cluster);
     let limit = cluster.world.config.request_timeout();
     cluster.run_until(limit, "no answer", |cluster| cluster.world.checks().seen >= revision);

@@ -84,11 +84,14 @@ impl Bounds {
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<Option<T>, String> {
         let began = self.observer.now();
-        let (result, took) = (request.await, self.observer.now() - began);
+        let result = request.await;
+        let took = self.observer.now() - began;
         if began >= self.from {
             self.observer.checks.borrow_mut().outcome.timed += 1;
             if result.is_err() || took > self.request {
-                let (fault, bound, error) = (self.fault, self.request, result.err());
+                let fault = self.fault;
+                let bound = self.request;
+                let error = result.err();
                 return Err(format!(
                     "a {what} is late: {fault:?}, {took:?} for {bound:?}, {error:?}"
                 ));
@@ -126,7 +129,8 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
 
 /// Switches authentication and all alarms off, and waits until no earlier request can change the cluster any more.
 fn prepare(cluster: &mut Cluster<'_>) {
-    let (config, began) = (cluster.world.config.clone(), cluster.world.now());
+    let config = cluster.world.config.clone();
+    let began = cluster.world.now();
     let quiet_at = began + config.request_timeout();
     cluster.run_until(10 * config.request_timeout(), "an alarm stays", |cluster| {
         let Some(shared) = cluster.leader().map(|up| Arc::clone(&up.member.shared)) else {
@@ -153,8 +157,10 @@ pub(crate) fn disarm(cluster: &mut Cluster<'_>, member_id: u64, alarm: i32) {
 /// Runs clients while one member has `fault`.
 pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member;
-    let (term, members) = (leader.node().term(), leader.shared.cluster().members.clone());
-    let (leader, all) = (leader.shared.member_id, members.into_keys().collect::<Vec<_>>());
+    let term = leader.node().term();
+    let members = leader.shared.cluster().members.clone();
+    let leader = leader.shared.member_id;
+    let all = members.into_keys().collect::<Vec<_>>();
     let follower = all.iter().copied().find(|id| *id != leader).unwrap_or(leader);
     let faulty = match fault {
         Fault::None => 0,
@@ -190,7 +196,8 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
 }
 
 fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
-    let (world, config) = (&cluster.world, &cluster.world.config);
+    let world = &cluster.world;
+    let config = &cluster.world.config;
     // Two round trips for a request at a follower. Each thread may have to wait for the next step.
     let request = 2 * world.round_trip() + config.heartbeat_interval;
     let handover = 2 * config.election_timeout + 2 * request;
@@ -213,7 +220,8 @@ fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
 
 fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
     let [leader, follower] = [leader, follower].map(|id| id as usize - 1);
-    let (slow, mut delays) = (Duration::from_secs(3), Delays::default());
+    let slow = Duration::from_secs(3);
+    let mut delays = Delays::default();
     match fault {
         Fault::None => {}
         Fault::StarvedLeader => cluster.world.starved.push(cluster.hosts[leader].id),
@@ -308,22 +316,24 @@ pub(crate) fn has_ended(client: &mut Client) -> bool {
 fn watch(up: &Running) -> Stream {
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
     let stream = up.member.shared.hub.open_stream(limits);
-    let (key, range_end) = ("load/".into(), "load0".into());
+    let key = "load/".into();
+    let range_end = "load0".into();
     let request = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
     stream.create(&request).expect("a valid request");
     stream
 }
 
 fn drop_events(stream: &Stream) {
-    let (header, context) = (pb::ResponseHeader::default(), Context::from_waker(Waker::noop()));
+    let header = pb::ResponseHeader::default();
+    let context = Context::from_waker(Waker::noop());
     let _ = stream.poll_responses(&context, &header, usize::MAX, &mut Vec::new());
 }
 
 async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     while bounds.goes_on() {
-        let (key, value) =
-            (format!("load/{}", rng.below(20)).into(), rng.bytes(VALUE_BYTES).into());
+        let key = format!("load/{}", rng.below(20)).into();
+        let value = rng.bytes(VALUE_BYTES).into();
         let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
         let write = async {
             let outcome = shared.propose(NoCredentials, RequestKind::Put, &put).await?;
@@ -344,14 +354,16 @@ async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
 
 /// Keeps leases alive as etcd's client does: after a third of the TTL, it sends a renewal until that is answered.
 async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
-    let (observer, ttl) = (&bounds.observer, Duration::from_secs(KEPT_TTL as u64));
+    let observer = &bounds.observer;
+    let ttl = Duration::from_secs(KEPT_TTL as u64);
     // The response for a lease with a checkpoint waits for the disk. In a real cluster, such a lease lasts for minutes.
     let gives_up = shared.config.lease_checkpoint_interval >= ttl;
     let began = observer.now();
     // When each lease was last renewed.
     let mut renewed: BTreeMap<i64, Duration> = KEPT.map(|id| (id, began)).collect();
     let mut expire_at = Some(began + Duration::from_secs(observer.checks.borrow().min_ttl as u64));
-    let (mut renewals, mut responses) = (Renewals::new(Arc::clone(&shared)), Vec::new());
+    let mut renewals = Renewals::new(Arc::clone(&shared));
+    let mut responses = Vec::new();
     while bounds.goes_on() {
         let now = observer.now();
         if let Some((id, at)) = renewed.iter().find(|(_, at)| gives_up && now > **at + ttl) {

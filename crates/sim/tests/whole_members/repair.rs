@@ -16,7 +16,8 @@ use crate::snapshots::{self, Body};
 /// one has acknowledged, or be far ahead. The machine may crash during the repair.
 pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng) {
     let Some(up) = &cluster.hosts[at].up else { return };
-    let (id, commit) = (up.member.shared.member_id, up.member.node().commit());
+    let id = up.member.shared.member_id;
+    let commit = up.member.node().commit();
     let views = cluster.running().filter(|other| other.member.shared.member_id != id);
     let views: Vec<_> = views.map(|other| other.member.shared.store.view()).collect();
     let has_both =
@@ -29,15 +30,18 @@ pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng)
     else {
         return;
     };
-    let (host, world) = (&mut cluster.hosts[at], &mut cluster.world);
+    let host = &mut cluster.hosts[at];
+    let world = &mut cluster.world;
     host.crash(rng.next_u64(), world);
     host.repair_disks();
-    let (disk, config) = (&host.disk, &world.config);
+    let disk = &host.disk;
+    let config = &world.config;
     let store = config.paths().store;
     let mut bytes = disk.read(&store).expect("the store's file");
     bytes.truncate(rng.below(bytes.len()));
     disk.put(&store, &bytes).expect("a working disk");
-    let (files, mark) = (RepairFiles::new(disk.clone(), config), send_snapshot::mark(view));
+    let files = RepairFiles::new(disk.clone(), config);
+    let mark = send_snapshot::mark(view);
     let damage = Damage { kind: DamageKind::Store, reason: "it is cut".to_owned() };
     let open = |path: &Path, options| snapshots::open_store(disk, path, options);
     loop {

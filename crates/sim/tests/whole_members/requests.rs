@@ -39,7 +39,8 @@ pub(crate) fn any_end(rng: &mut Rng) -> Bytes {
 }
 
 fn put_of(key: Bytes, rng: &mut Rng) -> pb::PutRequest {
-    let (letter, length) = (b'a' + rng.below(26) as u8, rng.pick(&[1, 10, 100, 300]));
+    let letter = b'a' + rng.below(26) as u8;
+    let length = rng.pick(&[1, 10, 100, 300]);
     pb::PutRequest {
         key,
         value: vec![letter; length].into(),
@@ -64,7 +65,8 @@ pub(crate) fn any(rng: &mut Rng, id: u64, state: &MemberState) -> Bytes {
             entry.put = Some(put_of(key, rng));
         }
         35..47 => {
-            let (key, end) = (any_key(rng), any_end(rng));
+            let key = any_key(rng);
+            let end = any_end(rng);
             entry.delete_range = Some(delete_of(key, end, rng));
         }
         47..62 => entry.txn = Some(txn(rng, current, 0)),
@@ -73,7 +75,8 @@ pub(crate) fn any(rng: &mut Rng, id: u64, state: &MemberState) -> Bytes {
             entry.compaction = Some(pb::CompactionRequest { revision, physical: false });
         }
         70..80 => {
-            let (id, ttl) = (any_lease(rng), rng.pick(&[1, 3, TTL_MAX, TTL_MAX]));
+            let id = any_lease(rng);
+            let ttl = rng.pick(&[1, 3, TTL_MAX, TTL_MAX]);
             entry.lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
         }
         80..84 => entry.lease_revoke = Some(pb::LeaseRevokeRequest { id: any_lease(rng) }),
@@ -86,7 +89,8 @@ pub(crate) fn any(rng: &mut Rng, id: u64, state: &MemberState) -> Bytes {
 
 /// The caller is usually one who may do it.
 fn header(rng: &mut Rng, id: u64, state: &MemberState) -> pb::RequestHeader {
-    let (users, username) = (&state.auth, rng.pick(&["root", "root", "root", "ann", "ann", ""]));
+    let users = &state.auth;
+    let username = rng.pick(&["root", "root", "root", "ann", "ann", ""]);
     if !users.is_enabled() || username.is_empty() {
         return pb::RequestHeader { id, ..Default::default() };
     }
@@ -117,7 +121,8 @@ fn txn(rng: &mut Rng, current: i64, depth: usize) -> pb::TxnRequest {
         }
         ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect()
     };
-    let (success, failure) = (branch(), branch());
+    let success = branch();
+    let failure = branch();
     pb::TxnRequest { compare, success, failure }
 }
 
@@ -151,7 +156,8 @@ fn cluster(rng: &mut Rng, entry: &mut InternalRaftRequest) {
         let ver = rng.pick(&["3.6.0", "3.7.0"]).to_owned();
         entry.cluster_version_set = Some(membershippb::ClusterVersionSetRequest { ver });
     } else {
-        let (name, url) = (format!("name{}", rng.below(9)), format!("http://c{}", rng.below(9)));
+        let name = format!("name{}", rng.below(9));
+        let url = format!("http://c{}", rng.below(9));
         let attributes = membershippb::Attributes { name, client_urls: vec![url] };
         entry.cluster_member_attr_set = Some(membershippb::ClusterMemberAttrSetRequest {
             member_id: 1 + rng.below_u64(5),
@@ -166,7 +172,8 @@ fn user(name: &str) -> pb::AuthUserAddRequest {
 }
 
 fn permission(rng: &mut Rng) -> authpb::Permission {
-    let (key, range_end) = (any_key(rng), any_end(rng));
+    let key = any_key(rng);
+    let range_end = any_end(rng);
     let perm_type = rng.below_u64(3) as i32;
     authpb::Permission { perm_type, key, range_end }
 }
@@ -200,7 +207,8 @@ fn auth(rng: &mut Rng, entry: &mut InternalRaftRequest) {
 /// Entries from `id` on that enable authentication, with a user who may write some keys.
 pub(crate) fn enable_auth(id: u64) -> Vec<Bytes> {
     let root = || "root".to_owned();
-    let (reader, ann) = ("reader".to_owned(), "ann".to_owned());
+    let reader = "reader".to_owned();
+    let ann = "ann".to_owned();
     let perm = authpb::Permission {
         perm_type: authpb::permission::Type::Readwrite as i32,
         key: key(0),

@@ -49,10 +49,13 @@ fn kind_of(message: &str) -> String {
 
 /// The fewest actions that still fail in the same way, as far as leaving some out can find them.
 pub(crate) fn shrink(seed: u64, mut actions: Vec<Action>, failure: &str) -> (Vec<Action>, String) {
-    let (kind, mut last) = (kind_of(failure), failure.to_owned());
-    let (mut part, mut runs) = (actions.len().div_ceil(2), 0);
+    let kind = kind_of(failure);
+    let mut last = failure.to_owned();
+    let mut part = actions.len().div_ceil(2);
+    let mut runs = 0;
     while part > 0 && runs < RUNS_MAX {
-        let (mut at, before) = (0, actions.len());
+        let mut at = 0;
+        let before = actions.len();
         while at < actions.len() && runs < RUNS_MAX {
             let mut fewer = actions.clone();
             fewer.drain(at..(at + part).min(actions.len()));

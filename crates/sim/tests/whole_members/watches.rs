@@ -24,7 +24,8 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn new(rng: &mut Rng, checks: &Checks) -> Self {
-        let (key, mut end) = (any_key(rng), any_end(rng));
+        let key = any_key(rng);
+        let mut end = any_end(rng);
         if end != "\0" && end <= key {
             end = Bytes::new();
         }
@@ -74,7 +75,8 @@ impl Watch {
     /// Reads answers of about this many bytes. Returns whether there were any.
     pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks) -> bool {
         let Some((_, _, stream)) = &self.at else { return false };
-        let (mut replies, context) = (Vec::new(), Context::from_waker(Waker::noop()));
+        let mut replies = Vec::new();
+        let context = Context::from_waker(Waker::noop());
         let polled =
             stream.poll_responses(&context, &ResponseHeader::default(), bytes, &mut replies);
         for reply in replies {
@@ -108,7 +110,8 @@ impl Watch {
     fn take(&mut self, head: &WatchResponse, events: &[Event], checks: &mut Checks) {
         let revision = head.header.as_ref().expect("every answer has a header").revision;
         if head.canceled {
-            let (next, compacted) = (self.next.unwrap_or(0), head.compact_revision);
+            let next = self.next.unwrap_or(0);
+            let compacted = head.compact_revision;
             assert!(
                 next < compacted && compacted <= checks.compacted,
                 "a watch at {next} is canceled for a compaction at {compacted}"

@@ -75,7 +75,8 @@ impl World {
             delay: rng.pick(&[0, 0, 6]),
             late: rng.pick(&[0, 0, 5]),
         };
-        let (timing, config) = (rng.pick(&TIMINGS), config(rng));
+        let timing = rng.pick(&TIMINGS);
+        let config = config(rng);
         let mut checks = Checks::default();
         checks.compares_states = true;
         let mut world = Self {
@@ -102,8 +103,8 @@ impl World {
     /// Only before any member runs.
     pub(crate) fn set_timing(&mut self, (heartbeat, ticks, distance): Timing) {
         let heartbeat = Duration::from_millis(heartbeat);
-        (self.config.heartbeat_interval, self.config.election_timeout) =
-            (heartbeat, heartbeat * ticks);
+        self.config.heartbeat_interval = heartbeat;
+        self.config.election_timeout = heartbeat * ticks;
         self.distance = distance;
         self.checks().min_ttl = etched_lease::min_ttl(heartbeat, heartbeat * ticks);
     }

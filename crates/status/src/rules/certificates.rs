@@ -50,7 +50,8 @@ pub(super) fn next_expiry(probe: &Probe) -> Option<i64> {
 }
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
-    let (mut findings, mut named) = (Vec::new(), BTreeSet::new());
+    let mut findings = Vec::new();
+    let mut named = BTreeSet::new();
     for member in facts.cluster.responding() {
         for failed in member.probe.positive("etched_certificate_reload_failed") {
             let predicate = format!(
@@ -82,7 +83,9 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
 
 fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> Finding {
     let Certificate { expiry, port, kind, name } = certificate;
-    let (port, name, now) = (printable(port), printable(name), facts.cluster.now);
+    let port = printable(port);
+    let name = printable(name);
+    let now = facts.cluster.now;
     let subject = match kind {
         "" => format!("The certificate for the {port} port of member {}", member.title()),
         "ca" => format!("The certificate of the CA \"{name}\""),
@@ -118,7 +121,8 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
             certificates(&it.probe).iter().find(|it| it.kind.is_empty() && it.port == port)?.expiry,
         )
     };
-    let (own, newest) = (expiry(member)?, facts.cluster.responding().filter_map(expiry).max()?);
+    let own = expiry(member)?;
+    let newest = facts.cluster.responding().filter_map(expiry).max()?;
     let gap = newest.saturating_sub(own);
     let since = newest - if gap > DAY { DAY } else { SAME_COMMAND };
     let renewed: Vec<_> =

@@ -50,7 +50,8 @@ fn no_response(facts: &Facts<'_>) -> Finding {
 }
 
 fn no_quorum(facts: &Facts<'_>) -> Finding {
-    let (voters, quorum) = (facts.cluster.voters(), facts.cluster.quorum());
+    let voters = facts.cluster.voters();
+    let quorum = facts.cluster.quorum();
     let out = facts.voters(State::is_out);
     let left = voters - out.len();
     let summary = format!(
@@ -190,7 +191,8 @@ fn foreign_endpoint(facts: &Facts<'_>, probe: &Probe) -> Option<Finding> {
 }
 
 pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
-    let (cluster, mut findings) = (facts.cluster, Vec::new());
+    let cluster = facts.cluster;
+    let mut findings = Vec::new();
     for probe in cluster.stray_endpoints().filter(|_| cluster.responding().next().is_some()) {
         let finding = Finding::new(
             "endpoint-unreachable",

@@ -58,7 +58,8 @@ fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Memb
 }
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
-    let (cluster, mut findings) = (facts.cluster, Vec::new());
+    let cluster = facts.cluster;
+    let mut findings = Vec::new();
     for member in cluster
         .responding()
         .filter(|it| it.probe.free_bytes().is_some_and(|free| free < FREE_BYTES_MIN))
@@ -91,7 +92,8 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
 fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let probe = &member.probe;
     let (revision, compacted) = revisions(probe)?;
-    let (kept, keys) = (revision - compacted, probe.value("etcd_debugging_mvcc_keys_total")?);
+    let kept = revision - compacted;
+    let keys = probe.value("etcd_debugging_mvcc_keys_total")?;
     let is_recent = |name| {
         probe.value(name).is_some_and(|time| facts.cluster.now as f64 - time < COMPACTED_RECENTLY)
     };

@@ -78,7 +78,8 @@ fn fills(probe: &Probe, time: Duration, parts: u32) -> bool {
 }
 
 fn describe(probe: &Probe, pauses: &[Duration]) -> String {
-    let (sum, all) = (pauses.iter().sum::<Duration>(), probe.age + probe.own_delay);
+    let sum = pauses.iter().sum::<Duration>();
+    let all = probe.age + probe.own_delay;
     format!(
         "paused {} times, for {:.1} of {:.1} s",
         pauses.len(),

@@ -51,7 +51,8 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
 }
 
 fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<String> {
-    let (name, probe) = (member.name(), &member.probe);
+    let name = member.name();
+    let probe = &member.probe;
     if state == State::Unseen {
         let is_heard = facts.cluster.witnesses(member.id()).any(|it| it.probe.hears(member.id()));
         let heard = if is_heard { " The other members hear it." } else { "" };

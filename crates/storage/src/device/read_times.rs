@@ -63,7 +63,8 @@ mod tests {
     #[test]
     fn only_frequent_misses_make_the_cache_cold_and_only_for_a_while() {
         for (hits, is_cold) in [(0, true), (10, true), (100, false)] {
-            let (times, now) = (ReadTimes::new(), Instant::now());
+            let times = ReadTimes::new();
+            let now = Instant::now();
             for _ in 0..20 {
                 times.note(4096, now, now + 2 * MISS);
                 (0..hits).for_each(|_| times.note(1 << 20, now, now + 2 * MISS));

@@ -86,7 +86,8 @@ impl Writeback {
 
     pub(crate) fn note_logged(&self, is_urgent: bool) {
         let mut pace = self.pace();
-        (pace.logged_at, pace.is_urgent) = (Some(Instant::now()), is_urgent);
+        pace.logged_at = Some(Instant::now());
+        pace.is_urgent = is_urgent;
     }
 
     /// Passes the ranges of bytes to `write`. The last piece is left to the sync, and so is all of a file without a log.
@@ -98,7 +99,8 @@ impl Writeback {
         if self.pace().logged_at.is_none() {
             return Ok(());
         }
-        let (mut pieces, pauses_until) = (pieces(dirty), Instant::now() + PAUSING_MAX);
+        let mut pieces = pieces(dirty);
+        let pauses_until = Instant::now() + PAUSING_MAX;
         pieces.pop();
         for piece in pieces {
             let began = Instant::now();
@@ -135,7 +137,8 @@ fn pieces(dirty: &BTreeSet<u64>) -> Vec<Piece> {
         match pieces.last_mut() {
             Some(piece) if piece.runs < PIECE_RUNS_MAX && piece.blocks < PIECE_BLOCKS_MAX => {
                 piece.runs += u32::from(piece.span.end != block);
-                (piece.span.end, piece.blocks) = (block + 1, piece.blocks + 1);
+                piece.span.end = block + 1;
+                piece.blocks = piece.blocks + 1;
             }
             _ => pieces.push(Piece { span: block..block + 1, runs: 1, blocks: 1 }),
         }
@@ -194,7 +197,8 @@ mod tests {
 
     #[test]
     fn long_pauses_need_a_throttled_disk_a_busy_log_and_a_store_that_keeps_up() {
-        let (piece, began) = (Piece { span: 0..64, runs: 32, blocks: 32 }, Instant::now());
+        let piece = Piece { span: 0..64, runs: 32, blocks: 32 };
+        let began = Instant::now();
         let now = began + THROTTLED_PIECE;
         let mut pace = Pace { logged_at: Some(began), ..Pace::default() };
         assert_eq!(pace.pause_after(&piece, began, began), 32 * FAST_BLOCK);
@@ -207,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_failed_piece_fails_the_sync_and_a_file_without_a_log_has_no_pieces() {
-        let (writeback, dirty) = (Writeback::default(), (0..1000).collect());
+        let writeback = Writeback::default();
+        let dirty = (0..1000).collect();
         let run = || writeback.run(&dirty, |_| Err(io::Error::other("a bad disk")));
         assert!(run().is_ok());
         writeback.note_logged(false);

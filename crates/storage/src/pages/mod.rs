@@ -120,8 +120,10 @@ impl ChecksummedBackend {
     }
 
     pub(crate) fn checker(&self) -> PageChecker {
-        let (sums, unchanged) = (Arc::clone(&self.sums), Arc::clone(&self.unchanged));
-        let (sync_failed, unsynced) = (Arc::clone(&self.sync_failed), Arc::clone(&self.unsynced));
+        let sums = Arc::clone(&self.sums);
+        let unchanged = Arc::clone(&self.unchanged);
+        let sync_failed = Arc::clone(&self.sync_failed);
+        let unsynced = Arc::clone(&self.unsynced);
         PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged, sync_failed, unsynced }
     }
 
@@ -212,8 +214,8 @@ impl PageChecker {
     ) -> io::Result<std::ops::Range<u64>> {
         let medium = self.medium()?;
         let (first, blocks) = self.next_known(&medium, offset)?;
-        let (start, bytes) =
-            (first * BLOCK as u64, buffer.len().min((blocks - first) as usize * BLOCK));
+        let start = first * BLOCK as u64;
+        let bytes = buffer.len().min((blocks - first) as usize * BLOCK);
         medium.read(start, &mut buffer[..bytes])?;
         Ok(start..start + bytes as u64)
     }

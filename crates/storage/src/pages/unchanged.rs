@@ -21,7 +21,8 @@ pub(crate) struct UnchangedPages(Vec<AtomicU64>);
 impl UnchangedPages {
     /// Adds the page that begins at `block`.
     pub(crate) fn add(&mut self, block: u64, sum: PageChecksum) {
-        let (first, blocks) = (block as usize, sum.bytes() / BLOCK);
+        let first = block as usize;
+        let blocks = sum.bytes() / BLOCK;
         if self.0.len() < first + blocks {
             self.0.resize_with(first + blocks, AtomicU64::default);
         }

@@ -163,7 +163,8 @@ impl VolumeFile {
 
     /// The part of the file's `taken` bytes that is known to be free, counted in runs of `run` blocks.
     pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
-        let (mut used, mut free) = (0, 0);
+        let mut used = 0;
+        let mut free = 0;
         for blocks in self.state().blocks.get(1..).unwrap_or_default().chunks(run) {
             if blocks.iter().any(|block| matches!(block, BlockState::Old | BlockState::New)) {
                 used += run;
@@ -181,7 +182,8 @@ impl VolumeFile {
         bytes: u64,
         mut punch: impl FnMut(&[Range<u64>]) -> Option<u64>,
     ) -> io::Result<()> {
-        let (mut end, mut freed) = (self.state().blocks.len(), 0);
+        let mut end = self.state().blocks.len();
+        let mut freed = 0;
         while end > 0 && freed < bytes {
             let slice =
                 ((bytes - freed) as usize / BLOCK).clamp(SLICE_BLOCKS_MIN, SLICE_BLOCKS_MAX);
@@ -248,7 +250,8 @@ impl StorageBackend for VolumeFile {
         if !self.has_backlog() {
             return self.file.read(offset, out);
         }
-        let (state, end) = (self.state(), offset + out.len() as u64);
+        let state = self.state();
+        let end = offset + out.len() as u64;
         let (present, absent) =
             out.split_at_mut((self.file.len()?.clamp(offset, end) - offset) as usize);
         if !present.is_empty() {
@@ -257,7 +260,8 @@ impl StorageBackend for VolumeFile {
         absent.fill(0);
         for operation in &state.backlog {
             let Operation::Write(start, data) = operation else { continue };
-            let (from, to) = (offset.max(*start), end.min(start + data.len() as u64));
+            let from = offset.max(*start);
+            let to = end.min(start + data.len() as u64);
             if from < to {
                 let within = |first: u64| (from - first) as usize..(to - first) as usize;
                 out[within(offset)].copy_from_slice(&data[within(*start)]);

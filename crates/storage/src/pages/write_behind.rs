@@ -84,7 +84,8 @@ impl Batch {
             self.offsets.range(offset / BLOCK as u64..end.div_ceil(BLOCK as u64))
         {
             let start = block * BLOCK as u64;
-            let (from, to) = (start.max(offset), (start + BLOCK as u64).min(end));
+            let from = start.max(offset);
+            let to = (start + BLOCK as u64).min(end);
             let within =
                 |at: u64, base: u64| usize::try_from(at - base).expect("within the buffer");
             let bytes = &self.bytes[place..][within(from, start)..within(to, start)];
@@ -131,7 +132,8 @@ impl WriteBehind {
         wait_for_in_flight(state)?;
         let spare = std::mem::take(&mut state.spare);
         let batch = Arc::new(std::mem::replace(&mut state.collected, spare));
-        let (thread_batch, file) = (Arc::clone(&batch), Arc::clone(&self.file));
+        let thread_batch = Arc::clone(&batch);
+        let file = Arc::clone(&self.file);
         let work = move || thread_batch.write_while_syncing(&*file);
         match thread::Builder::new().name("behind".to_owned()).spawn(work) {
             Ok(thread) => state.in_flight = Some((batch, thread)),

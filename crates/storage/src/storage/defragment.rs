@@ -230,7 +230,8 @@ impl Defragmentation<'_> {
         for left in (0..QUICK_SLICES).rev() {
             let is_full = slice.bytes.len() >= SLICE_BYTES;
             let from = slice.end().filter(|_| is_full && left > 0);
-            let (view, journal) = (&*view, std::mem::take(&mut journal));
+            let view = &*view;
+            let journal = std::mem::take(&mut journal);
             let next = thread::scope(|scope| {
                 let read = |from| move || RecordBatch::read(view, from, SLICE_BYTES);
                 // Without a thread, the step ends early.
@@ -266,7 +267,8 @@ impl Defragmentation<'_> {
         let mut writer = storage.writer();
         let guard = Arc::clone(&writer.file.guard);
         guard.check()?;
-        let (view, journal) = (storage.view(), writer.take_journal());
+        let view = storage.view();
+        let journal = writer.take_journal();
         if !sync_log() {
             let first = "the log has ended".to_owned();
             return Err(Error::Stopped { file: guard.file(), first });
@@ -344,7 +346,8 @@ impl Defragmentation<'_> {
         let removed = journal.removed.iter().copied().filter(|removed| *removed < from);
         let removed: Vec<Revision> = removed.collect();
         let mut state = self.state.clone();
-        (state.applied, state.conf_state) = (view.applied(), view.conf_state().cloned());
+        state.applied = view.applied();
+        state.conf_state = view.conf_state().cloned();
         let file = &self.file;
         let bytes_max = CHECKPOINT_BYTES.max(state.record_bytes / CHECKPOINT_DIVISOR);
         let is_due = file.has_paced_writeback() && self.buffered_bytes >= bytes_max;

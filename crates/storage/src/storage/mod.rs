@@ -131,11 +131,14 @@ impl Storage {
             format,
         };
         let last = view.last()?;
-        let (buffered_bytes, journal, space) = (0, None, space::SpaceState::default());
+        let buffered_bytes = 0;
+        let journal = None;
+        let space = space::SpaceState::default();
         let complete_at = if file.was_unclosed { u64::MAX } else { 0 };
         let writer =
             Writer { file, format, last, state, buffered_bytes, complete_at, journal, space };
-        let (view, writer) = (RwLock::new(Arc::new(view)), Mutex::new(writer));
+        let view = RwLock::new(Arc::new(view));
+        let writer = Mutex::new(writer);
         // The sums are those of this file. A copy gets its own.
         let options = Options { checksums: None, ..options };
         let space = Mutex::new(DiskSpace { available: u64::MAX, used: 0, total: u64::MAX });
@@ -297,7 +300,9 @@ impl Storage {
     /// bytes that it has read. An error only ends it, because the file may get shorter at any time.
     pub fn preload(&self, bytes_max: u64, goes_on: impl Fn() -> bool) -> u64 {
         let Some(device) = self.medium.device() else { return 0 };
-        let (mut offset, mut bytes, mut buffer) = (0, 0, vec![0; PRELOAD_BYTES]);
+        let mut offset = 0;
+        let mut bytes = 0;
+        let mut buffer = vec![0; PRELOAD_BYTES];
         device.reads.is_preloading.store(true, Ordering::Relaxed);
         while bytes < bytes_max && goes_on() {
             match self.view().preload(offset, &mut buffer) {
@@ -374,7 +379,8 @@ impl Storage {
     /// [`Error::Stopped`].
     pub fn sizes(&self) -> Result<Sizes> {
         self.check()?;
-        let (taken, view) = (self.space().used, self.view());
+        let taken = self.space().used;
+        let view = self.view();
         let (rows, pages) = view.rows_and_pages();
         let live_bytes = pages.in_use(rows) + EMPTY_BYTES;
         Ok(Sizes {

@@ -47,7 +47,8 @@ impl Storage {
     /// As [`Self::check_index`].
     pub fn saved_index(&self) -> Result<Option<impl SavedIndex + use<>>> {
         // No commit comes between the view and the table.
-        let (writer, view) = (self.writer(), self.view());
+        let writer = self.writer();
+        let view = self.view();
         let saved = view.index_state().saved.clone().filter(|saved| !saved.blocks.is_empty());
         let Some(index) = saved.filter(|_| writer.file.pages.has_initial_checksums()) else {
             return Ok(None);
@@ -130,7 +131,8 @@ impl IndexWriter<'_> {
     /// As [`Storage::commit`].
     pub fn discard(&mut self) -> Result<()> {
         self.commit(&mut self.storage.writer(), 0, Durability::Buffered, |_, index| {
-            (index.saved, index.saving) = (None, None);
+            index.saved = None;
+            index.saving = None;
             Ok(())
         })
     }

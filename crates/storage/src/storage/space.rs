@@ -150,7 +150,8 @@ impl SpaceManager<'_> {
     /// Does what the table of this module says. Returns whether `wanted` bytes would leave little space.
     fn make_space(&mut self, wanted: u64, margin: Margin) -> Result<bool> {
         self.writer.file.guard.check()?;
-        let (space, reserved) = (self.storage.space(), self.storage.medium.reserved());
+        let space = self.storage.space();
+        let reserved = self.storage.medium.reserved();
         let full_margin = Margin::Data.bytes(&space);
         let is_filled = self.storage.options.survives_full_disk
             && space.available < reserved + full_margin / FULL_VOLUME_DIVISOR;
@@ -162,7 +163,8 @@ impl SpaceManager<'_> {
         let wanted = wanted + COMMIT_BYTES + space.used / 4096;
         let is_short = space.available < full_margin + full_margin.max(wanted);
         if is_short {
-            let (state, known) = (&self.writer.state, self.free_pages(1)?);
+            let state = &self.writer.state;
+            let known = self.free_pages(1)?;
             let unused = space.used.saturating_sub(state.pages.in_use(state.all_row_bytes()));
             let credit =
                 if self.writer.space.has_holes { known } else { self.free_pages(RUN_PAGES)? };
@@ -184,7 +186,8 @@ impl SpaceManager<'_> {
     }
 
     fn resize_margin(&mut self, available: u64, reserved: u64, full_margin: u64) {
-        let (medium, refused) = (&self.storage.medium, &mut self.writer.space.refused_bytes);
+        let medium = &self.storage.medium;
+        let refused = &mut self.writer.space.refused_bytes;
         let wanted = if available < 2 * full_margin { full_margin / 2 } else { full_margin };
         let is_off = |bytes: u64| bytes.abs_diff(wanted) > full_margin / 16;
         if is_off(reserved) && (wanted < reserved || available >= full_margin && wanted != *refused)
@@ -203,14 +206,18 @@ impl SpaceManager<'_> {
 
     /// Writes the backlog, and frees own blocks for it. Returns whether all of it is in the file.
     pub(super) fn drain_backlog(&mut self) -> Result<bool> {
-        let (file, medium) = (self.file()?, &self.storage.medium);
-        let (mut before, mut retries, mut gained) = (usize::MAX, 0, 0);
+        let file = self.file()?;
+        let medium = &self.storage.medium;
+        let mut before = usize::MAX;
+        let mut retries = 0;
+        let mut gained = 0;
         while !file.drain_backlog().map_err(|error| self.writer.file.guard.io("write", error))? {
             let (waiting, first) = file.backlog();
             // The amount that is freed in each step grows only while no other program takes the freed space.
             (retries, gained) = if waiting < before { (0, gained) } else { (retries + 1, 0) };
             let bytes = first.max(gained / 4).next_multiple_of(PAGE_BYTES) + retries * PAGE_BYTES;
-            (before, gained) = (waiting, gained + bytes);
+            before = waiting;
+            gained = gained + bytes;
             if retries == RETRIES_MAX {
                 return Ok(false);
             }
@@ -226,7 +233,8 @@ impl SpaceManager<'_> {
 
     /// Frees blocks for the log's next file, but keeps half of the margin. Returns whether it has freed any.
     pub(super) fn release_for_log(&mut self) -> Result<bool> {
-        let (space, reserved) = (self.storage.space(), self.storage.medium.reserved());
+        let space = self.storage.space();
+        let reserved = self.storage.medium.reserved();
         let full_margin = Margin::Data.bytes(&space);
         if space.available > reserved + LOG_FILE_BYTES {
             // The log has its space, or is on another volume.
@@ -284,7 +292,8 @@ impl SpaceManager<'_> {
         if bytes == 0 || !self.writer.space.has_holes {
             return Ok(false);
         }
-        let (storage, before) = (self.storage, self.storage.space().used);
+        let storage = self.storage;
+        let before = self.storage.space().used;
         let given = self.file()?.release_free_blocks(bytes, |runs| {
             runs.iter().for_each(|run| self.writer.file.pages.invalidate(run));
             self.writer.space.has_holes = storage.medium.punch_holes(runs).is_ok();
@@ -313,7 +322,8 @@ pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
 #[must_use]
 pub fn record_bytes(length: usize) -> u64 {
     let mut bytes = length as u64 + RECORD_HEAD_BYTES;
-    let (stored, mut pages) = (length + STORED_HEAD_BYTES, 0);
+    let stored = length + STORED_HEAD_BYTES;
+    let mut pages = 0;
     if stored > parts::ROW_BYTES_MAX {
         bytes += crate::codec::SPLIT_HEAD as u64;
         for part in parts::lengths(stored) {

@@ -22,7 +22,8 @@ fn waiting() -> (File, VolumeFile) {
 
 #[test]
 fn waiting_writes_are_read_and_later_reach_the_file_in_their_order() {
-    let ((file, volume), wanted) = (waiting(), [1, 1, 2, 3, 4, 1, 0, 5, 6, 0]);
+    let (file, volume) = waiting();
+    let wanted = [1, 1, 2, 3, 4, 1, 0, 5, 6, 0];
     assert_eq!((volume.len().unwrap(), volume.backlog()), (10, (4, PAGE)));
     for (offset, wanted) in (0..).zip(wanted.windows(3)) {
         let mut read = [9; 3];
@@ -78,7 +79,8 @@ fn a_checkpoint_that_waits_is_reported_and_no_commit_follows_it() {
 #[test]
 fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_has_it() {
     let (disk, storage) = filled(80, 990);
-    let (file, volume) = (disk.file(), storage.writer().file.pages.medium().unwrap());
+    let file = disk.file();
+    let volume = storage.writer().file.pages.medium().unwrap();
     let give_back = |bytes| {
         let mut blocks = Vec::new();
         let punch = |runs: &[std::ops::Range<u64>]| {
@@ -122,7 +124,8 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
 #[test]
 fn neighbouring_blocks_go_back_in_one_call_and_no_more_than_are_wanted() {
     let file = filled(1, 1).0.file();
-    let (end, mut calls) = (file.len().unwrap() + 64 * PAGE, Vec::new());
+    let end = file.len().unwrap() + 64 * PAGE;
+    let mut calls = Vec::new();
     let volume = VolumeFile::new(Arc::new(file), true);
     volume.set_len(end).and_then(|()| volume.find_free_blocks()).unwrap();
     let given = volume.release_free_blocks(16 * PAGE, |runs| {

@@ -33,7 +33,8 @@ fn a_file_is_closed_cleanly_only_after_a_checkpoint() {
 #[test]
 fn a_commit_of_four_pieces_is_synced_less_often_than_a_smaller_one() {
     let [smaller, large] = [511, 512].map(|length| {
-        let (disk, unsynced_bytes) = (Disk::default(), 2 * BLOCK);
+        let disk = Disk::default();
+        let unsynced_bytes = 2 * BLOCK;
         let storage = disk.open_with(Options { unsynced_bytes, ..Options::default() }).unwrap();
         checkpoint(&storage, adding(0..64, length));
         disk.file().take_steps().matches('s').count()

@@ -8,7 +8,8 @@ use crate::{Commit, Error, Options, Storage, Table};
 #[test]
 fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
     let (disk, storage) = filled(10, 100);
-    let (reader, mut copy) = (storage.view(), storage.begin_defragment().unwrap());
+    let reader = storage.view();
+    let mut copy = storage.begin_defragment().unwrap();
     assert!(copy.step_during_writes(500).unwrap());
     assert_eq!(copy.records(), 5);
     let rows = vec![(Table::Lease, "id".into(), Some("lease".into()))];
@@ -61,7 +62,8 @@ fn a_copy_needs_space_only_for_what_it_still_lacks() {
     let (disk, storage) = filled(100, 15_000);
     storage.check_space_for_copy().unwrap();
     assert_eq!(storage.uncounted_bytes(), 0);
-    let (needed, margin) = (storage.bytes_for_copy().unwrap(), disk.get().reserved);
+    let needed = storage.bytes_for_copy().unwrap();
+    let margin = disk.get().reserved;
     assert!((1_700_000..2 * MIB).contains(&(needed - margin)), "{needed}");
     let mut copy = storage.begin_defragment().unwrap();
     for (lacking, fits) in [(1, false), (0, true), (500_000, false), (300_000, true)] {

@@ -66,7 +66,8 @@ impl StorageBackend for File {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let (mut contents, offset) = (self.get(), offset as usize);
+        let mut contents = self.get();
+        let offset = offset as usize;
         contents.reads += 1;
         out.copy_from_slice(
             contents.bytes.get(offset..offset + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?,
@@ -77,7 +78,8 @@ impl StorageBackend for File {
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.get().taken.retain(|block| block * PAGE < length);
         // `resize` is slow without optimisation.
-        let (bytes, mut new) = (&mut self.step('l')?.bytes, vec![0; length as usize]);
+        let bytes = &mut self.step('l')?.bytes;
+        let mut new = vec![0; length as usize];
         bytes.truncate(new.len());
         new[..bytes.len()].copy_from_slice(bytes);
         *bytes = new;
@@ -161,7 +163,8 @@ impl Medium for Disk {
     }
 
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
-        let (file, mut directory) = (File::default(), self.get());
+        let file = File::default();
+        let mut directory = self.get();
         file.get().fails =
             directory.new_files_are_full.then_some(("w", io::ErrorKind::StorageFull));
         directory.copy = Some(file.clone());
@@ -193,7 +196,8 @@ impl Medium for Disk {
     }
 
     fn reserve(&self, bytes: u64) {
-        let (file, mut directory) = (self.file(), self.get());
+        let file = self.file();
+        let mut directory = self.get();
         if let Some(left) = &mut file.get().writable {
             *left += directory.reserved.saturating_sub(bytes);
         }

@@ -36,9 +36,11 @@ fn a_file_that_cannot_be_opened_does_not_count_as_missing() {
 fn a_file_that_has_taken_the_name_of_the_store_gets_no_holes() {
     let directory = tempfile::tempdir().unwrap();
     let [path, other] = ["db", "other"].map(|name| directory.path().join(name));
-    let (mut bytes, hole) = (vec![1; 8 * BLOCK], 2 * PAGE..3 * PAGE);
+    let mut bytes = vec![1; 8 * BLOCK];
+    let hole = 2 * PAGE..3 * PAGE;
     fs::write(&path, &bytes).and_then(|()| fs::write(&other, &bytes)).unwrap();
-    let (medium, reader) = (FileMedium::new(&path), ReadOnlyMedium::new(&path));
+    let medium = FileMedium::new(&path);
+    let reader = ReadOnlyMedium::new(&path);
     let _open = (medium.open_main().unwrap(), reader.open_main().unwrap());
     match medium.punch_holes(std::slice::from_ref(&hole)) {
         Ok(()) => bytes[2 * BLOCK..3 * BLOCK].fill(0),
@@ -59,7 +61,8 @@ fn a_write_over_a_file_that_is_only_read_keeps_the_rest_of_its_block() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, [[1; BLOCK], [2; BLOCK], [3; BLOCK]].as_flattened()).unwrap();
     let medium = ReadOnlyMedium::new(file.path());
-    let (overlay, mut read) = (medium.open_main().unwrap().unwrap(), [0; 2]);
+    let overlay = medium.open_main().unwrap().unwrap();
+    let mut read = [0; 2];
     overlay.write(2 * PAGE, &[9]).and_then(|()| overlay.read(2 * PAGE, &mut read)).unwrap();
     assert_eq!(read, [9, 3]);
     assert!(medium.install_copy().is_err() && medium.name() == file.path().to_str().unwrap());
@@ -90,7 +93,8 @@ fn a_start_gets_the_margin_in_steps() {
 fn a_file_is_opened_only_after_its_name_is_synced() {
     use std::os::fd::AsRawFd;
 
-    let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), "/proc/self/fd");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let directory = "/proc/self/fd";
     let medium = FileMedium::new(format!("{directory}/{}", file.as_raw_fd()).as_ref());
     let results = [medium.open_main().map(drop), fs::File::open(directory).unwrap().sync_all()];
     let [opened, synced] = results.map(|result| result.map_err(|error| error.kind()));
@@ -112,7 +116,8 @@ fn an_open_removes_an_unfinished_copy_unless_another_process_makes_it() {
 
 #[test]
 fn a_file_that_is_only_read_gets_no_holes_and_no_margin() {
-    let (medium, hole) = (ReadOnlyMedium::new("db".as_ref()), 0..PAGE);
+    let medium = ReadOnlyMedium::new("db".as_ref());
+    let hole = 0..PAGE;
     medium.reserve(PAGE);
     assert!(
         medium.is_read_only() && medium.punch_holes(&[hole]).is_err() && medium.reserved() == 0

@@ -7,7 +7,8 @@ use crate::{Commit, Margin, Medium, Options, Storage};
 
 /// A store with a margin of 8 MiB, and a little more than this many MiB of free pages.
 pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
-    let (disk, count) = (Disk::default(), 64 * mib + 8);
+    let disk = Disk::default();
+    let count = 64 * mib + 8;
     disk.get().holes = Some(holes);
     let storage =
         disk.open_with(Options { survives_full_disk: true, ..Options::default() }).unwrap();

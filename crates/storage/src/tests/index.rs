@@ -127,7 +127,8 @@ fn assert_format_rises(before_checkpoint: fn(&Storage)) {
 #[test]
 fn a_start_gets_the_blocks_of_the_newest_whole_index_and_the_records_after_it() {
     let (disk, storage) = saved();
-    let (mut writer, blocks) = (storage.index_writer(), [vec![7], vec![8]]);
+    let mut writer = storage.index_writer();
+    let blocks = [vec![7], vec![8]];
     writer.begin();
     writer.add(&blocks).and_then(|()| writer.finish()).unwrap();
     assert_eq!([(); 2].map(|()| writer.remove_stale().unwrap()), [true, false]);

@@ -173,7 +173,8 @@ fn a_waiting_commit_gets_the_margin_in_few_pieces_and_little_more_than_it_needs(
     let (disk, storage) = emptied(0, true);
     disk.file().get().writable = Some(0);
     let pieces = pieces(&disk, &storage, adding(100..300, 4000));
-    let (released, unused) = (8 * MIB - disk.reserved(), disk.file().get().writable.unwrap());
+    let released = 8 * MIB - disk.reserved();
+    let unused = disk.file().get().writable.unwrap();
     assert!(pieces.len() < 30 && unused < released / 4, "{pieces:?}, {unused}");
     assert!(!storage.has_backlog());
     assert_eq!(mains(&disk.killed().open().unwrap().view()).unwrap().len(), 202);

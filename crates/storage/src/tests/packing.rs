@@ -11,7 +11,8 @@ const fn row(bytes: usize) -> usize {
 
 /// The pages that a removal frees.
 fn freed(storage: &Storage, removed: &[i64]) -> u64 {
-    let (before, mut kept) = (storage.count_pages().unwrap(), mains(&storage.view()).unwrap());
+    let before = storage.count_pages().unwrap();
+    let mut kept = mains(&storage.view()).unwrap();
     checkpoint(storage, removing(removed.iter().copied()));
     kept.retain(|main| !removed.contains(main));
     assert_eq!(mains(&storage.view()).unwrap(), kept);

@@ -39,7 +39,8 @@ pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> 
 fn each_page_is_verified_at_its_first_read_and_by_the_check() {
     let (disk, _storage) = store();
     let file = disk.file();
-    let (pages, all) = (checked(&file), pages_of(&file, true));
+    let pages = checked(&file);
+    let all = pages_of(&file, true);
     assert!(all.len() > 10 && all.len() > pages_of(&file, false).len());
     for (block, sum) in all {
         for is_whole in [false, true] {
@@ -75,8 +76,10 @@ fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
     let all = pages_of(&disk.file(), true);
     let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 4 * BLOCK).unwrap();
     for way in ["write", "hole", "cut"] {
-        let (file, inside) = (disk.killed().file(), (large + 2) * PAGE);
-        let (pages, length) = (checked(&file), file.len().unwrap());
+        let file = disk.killed().file();
+        let inside = (large + 2) * PAGE;
+        let pages = checked(&file);
+        let length = file.len().unwrap();
         match way {
             "write" => pages.write(inside, &[1; BLOCK]).unwrap(),
             "hole" => pages.checker().invalidate(&(inside..inside + PAGE)),
@@ -110,11 +113,13 @@ fn the_check_reads_written_blocks_once_and_finds_each_change() {
 #[test]
 fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
     let (disk, storage) = store();
-    let (reader, of_reader) = (storage.view(), pages_of(&disk.file(), false));
+    let reader = storage.view();
+    let of_reader = pages_of(&disk.file(), false);
     for first in [0, 10, 20, 31] {
         checkpoint(&storage, removing(first..first + 10));
     }
-    let (file, mut old) = (disk.file(), 0);
+    let file = disk.file();
+    let mut old = 0;
     let used = trees::used_blocks(&file).unwrap().unwrap();
     assert_eq!(used.len() as u64 * PAGE, file.len().unwrap());
     assert!(of_reader.keys().all(|block| used[*block as usize]));
@@ -137,10 +142,8 @@ fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
 
 #[test]
 fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close() {
-    let (file, options) = (
-        File::from_bytes(vec![0; 4 * BLOCK]),
-        Options { write_behind: true, unsynced_bytes: BLOCK, ..Options::default() },
-    );
+    let file = File::from_bytes(vec![0; 4 * BLOCK]);
+    let options = Options { write_behind: true, unsynced_bytes: BLOCK, ..Options::default() };
     let pages = ChecksummedBackend::new(
         Box::new(file.clone()),
         Default::default(),
@@ -163,7 +166,10 @@ fn a_page_in_a_later_region_is_found() {
     let count = pages_of(&File::from_bytes(bytes.clone()), false).len();
     let root = [72, 200][usize::from(trees::commit_slot(&bytes).unwrap())];
     let old = (1 + usize::from(u16::from_le_bytes([bytes[root], bytes[root + 1]]))) * BLOCK;
-    let (head, data, region, page) = (2_u32, 300_u32, 3, 5);
+    let head = 2_u32;
+    let data = 300_u32;
+    let region = 3;
+    let page = 5;
     bytes[16..24].copy_from_slice([head, data].map(u32::to_le_bytes).as_flattened());
     bytes[root..root + 4].copy_from_slice(&u32::to_le_bytes(region << 20 | page));
     let file = File::from_bytes(vec![0; 1000 * BLOCK]);
@@ -174,7 +180,8 @@ fn a_page_in_a_later_region_is_found() {
 
 #[test]
 fn the_checksums_take_little_more_memory_than_their_blocks_need() {
-    let (file, sums) = (File::from_bytes(vec![0; 200 * BLOCK]), crate::BlockChecksums::default());
+    let file = File::from_bytes(vec![0; 200 * BLOCK]);
+    let sums = crate::BlockChecksums::default();
     let options = Options { checksums: Some(sums.clone()), ..Options::default() };
     let pages =
         ChecksummedBackend::new(Box::new(file), Default::default(), &options, Default::default());
@@ -187,7 +194,8 @@ fn the_checksums_take_little_more_memory_than_their_blocks_need() {
 #[test]
 fn a_reader_keeps_more_pages_than_one_list_of_redb_has() {
     let (disk, storage) = filled(410, 2100);
-    let (_reader, of_reader) = (storage.view(), pages_of(&disk.file(), false));
+    let _reader = storage.view();
+    let of_reader = pages_of(&disk.file(), false);
     checkpoint(&storage, removing(0..410));
     let used = trees::used_blocks(&disk.file()).unwrap().unwrap();
     assert!(of_reader.keys().all(|block| used[*block as usize]));

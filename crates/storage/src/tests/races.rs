@@ -47,7 +47,8 @@ fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
     let (actions, waiting) = mpsc::channel::<Action>();
     let pages = Arc::new(checked_through(file, Box::new(Racing(file.clone(), waiting.into()))));
     for (byte, change) in (1..).zip(changes.chars()) {
-        let (pages, file) = (Arc::clone(&pages), file.clone());
+        let pages = Arc::clone(&pages);
+        let file = file.clone();
         let action = move || match change {
             'w' => pages.write(block * PAGE, &[byte; BLOCK]).unwrap(),
             'p' => pages.write(block * PAGE, &[byte]).unwrap(),

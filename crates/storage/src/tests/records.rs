@@ -153,7 +153,8 @@ fn many_records_come_in_the_order_of_the_question_after_the_earlier_ones() {
 
 #[test]
 fn a_scan_makes_no_look_up_for_each_record() {
-    let ((disk, storage), mut count) = (filled(100, 50), 0);
+    let (disk, storage) = filled(100, 50);
+    let mut count = 0;
     disk.file().get().reads = 0;
     let mut visit = |_, _: RawRecord<'_>| {
         count += 1;
@@ -182,7 +183,8 @@ fn a_thread_takes_over_the_records_of_a_slow_one() {
     let records = (0..64).map(|nth| (at(3000 * nth), record(1))).collect();
     checkpoint(&storage, Commit { records, ..Commit::default() });
     // The slow thread stays at its first record until the other one has read 60.
-    let (both, mut counts) = (&std::sync::Barrier::new(2), [0; 2]);
+    let both = &std::sync::Barrier::new(2);
+    let mut counts = [0; 2];
     let [of_slow, of_quick] = &mut counts;
     let [mut slow, mut quick] =
         [(of_slow, [1, 1]), (of_quick, [1, 60])].map(|(count, meetings)| {

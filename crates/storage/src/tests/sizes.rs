@@ -46,7 +46,8 @@ fn a_count_finds_the_pages_in_use_and_those_that_a_copy_would_save() {
     assert_eq!(storage.count_pages().unwrap(), None);
     checkpoint(&storage, Commit::default());
     let stats = storage.writer().file.db().begin_write().unwrap().stats().unwrap();
-    let (pages, rows) = ((stats.leaf_pages() + stats.branch_pages()) * PAGE, 3 * 130 * 1015);
+    let pages = (stats.leaf_pages() + stats.branch_pages()) * PAGE;
+    let rows = 3 * 130 * 1015;
     assert_eq!(storage.count_pages().unwrap(), Some(pages));
     let sizes = storage.sizes().unwrap();
     let found = [sizes.live_bytes, sizes.copy_bytes, sizes.row_bytes].map(|bytes| bytes - 5 * PAGE);

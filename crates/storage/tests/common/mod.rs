@@ -233,7 +233,8 @@ impl StorageBackend for MemFile {
 }
 
 pub fn write_at(file: &mut Vec<u8>, offset: u64, data: &[u8]) {
-    let (from, until) = (offset as usize, offset as usize + data.len());
+    let from = offset as usize;
+    let until = offset as usize + data.len();
     if file.len() < until {
         file.resize(until, 0);
     }

@@ -98,12 +98,15 @@ fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row(
     let mut backlogs = 0;
     for seed in 0..6 {
         eprintln!("seed {seed}");
-        let ((disk, mut storage), mut rng) = (on_volume(), Rng::new(seed));
-        let (mut workload, mut readers) = (Workload::new(seed), VecDeque::new());
+        let (disk, mut storage) = on_volume();
+        let mut rng = Rng::new(seed);
+        let mut workload = Workload::new(seed);
+        let mut readers = VecDeque::new();
         // The last durable checkpoint, and those after it.
         let mut checkpoints = vec![Model::default()];
         for _ in 0..60 {
-            let (before, commit) = (workload.model.clone(), workload.commit(rng.below(80)));
+            let before = workload.model.clone();
+            let commit = workload.commit(rng.below(80));
             let durability = rng.pick(&[Durability::Buffered, Durability::Checkpoint]);
             let left = storage.available_bytes().saturating_sub(rng.below_u64(40_000));
             disk.set_hidden_usage(if rng.chance(30) { left } else { 0 });
@@ -161,7 +164,8 @@ fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
             if storage.uncounted_bytes() > 0 {
                 counted(&storage);
             }
-            let (told, exact) = (storage.sizes().unwrap().live_bytes, counted(&exact).live_bytes);
+            let told = storage.sizes().unwrap().live_bytes;
+            let exact = counted(&exact).live_bytes;
             assert!(told.abs_diff(exact) < exact / 10, "{told} for {exact}");
         }
     }
@@ -188,7 +192,8 @@ fn a_failed_rename_or_question_for_space_costs_only_the_copy() {
     let directory = tempfile::tempdir().unwrap();
     let [here, away] = ["here", "away"].map(|name| directory.path().join(name));
     std::fs::create_dir(&here).unwrap();
-    let ((storage, _), mut workload) = (open(&here.join("db")), Workload::new(1));
+    let (storage, _) = open(&here.join("db"));
+    let mut workload = Workload::new(1);
     let copy = storage.begin_defragment().unwrap();
     let failed = copy.finish(|| std::fs::remove_file(here.join("db.new")).is_ok()).unwrap_err();
     assert!(failed.to_string().contains("put the copy in its place: No such"), "{failed}");

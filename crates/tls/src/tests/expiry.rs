@@ -26,15 +26,18 @@ fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once()
 /// Valid from this many hours from now, and until this many.
 fn during(from: i64, to: i64, mut params: rcgen::CertificateParams) -> rcgen::CertificateParams {
     let at = |hours| OffsetDateTime::now_utc() + Duration::hours(hours);
-    (params.not_before, params.not_after) = (at(from), at(to));
+    params.not_before = at(from);
+    params.not_after = at(to);
     params
 }
 
 #[test]
 fn an_expired_ca_is_named_as_the_cause_and_one_that_was_extended_is_not_reported() {
-    let (directory, ca) = (CertificateDirectory::new(), root(during(-900, -1, authority("old"))));
+    let directory = CertificateDirectory::new();
+    let ca = root(during(-900, -1, authority("old")));
     directory.write("ca.pem", &ca.pem);
-    let (server, client) = (directory.server(), ca.signs(with("a", |_| {})));
+    let server = directory.server();
+    let client = ca.signs(with("a", |_| {}));
     let refusal = directory.connect(&server, &[&client]).unwrap_err();
     assert!(refusal.contains("certificate has expired"), "{refusal}");
     assert!(server.report().authorities[0].is_near());
@@ -73,7 +76,8 @@ fn a_renewal_at_one_address_does_not_hide_a_connected_caller_of_the_same_name() 
         let own = directory.client_ca.signs(during(-900, hours, with("api", |_| {})));
         server.note_caller(&own.der, Some([192, 0, 2, host].into()))
     };
-    let (forgotten, _renewed) = (connect(1, 48), [connect(2, 48), connect(2, 2400)]);
+    let forgotten = connect(1, 48);
+    let _renewed = [connect(2, 48), connect(2, 2400)];
     assert_eq!(server.report().callers.len(), 1);
     drop(forgotten);
     assert_eq!(server.report().callers, []);

@@ -24,7 +24,8 @@ fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> Cert
 #[test]
 fn critical_policies_are_accepted_with_the_right_signature_if_their_constraints_hold() {
     let policies = |params| with_critical(32, &[0x30, 7, 0x30, 5, 6, 3, 42, 3, 4], params);
-    let (directory, ca) = (CertificateDirectory::new(), root(policies(authority("ca"))));
+    let directory = CertificateDirectory::new();
+    let ca = root(policies(authority("ca")));
     directory.write("ca.pem", &ca.pem);
     let constrained = with_critical(36, &[0x30, 3, 0x80, 1, 0], authority("middle"));
     for (middle, is_accepted) in [
@@ -58,8 +59,8 @@ fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
 
 #[test]
 fn a_server_is_refused_if_its_root_has_an_unknown_critical_extension() {
-    let (directory, odd) =
-        (CertificateDirectory::new(), root(with_critical(99, &[5, 0], authority("odd"))));
+    let directory = CertificateDirectory::new();
+    let odd = root(with_critical(99, &[5, 0], authority("odd")));
     directory.write("ca.pem", format!("{}{}", directory.client_ca.pem, odd.pem));
     directory.serve(&directory.client_ca.signs(params("client")));
     let config = Client::new(&directory.info(), false).unwrap().config().unwrap();

@@ -9,7 +9,8 @@ use crate::Hello;
 #[test]
 fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
     let certificates = CertificateDirectory::new();
-    let (server, alice) = (certificates.server(), certificates.client_ca.signs(params("alice")));
+    let server = certificates.server();
+    let alice = certificates.client_ca.signs(params("alice"));
     for version in [&TLS12, &TLS13] {
         let mut roots = RootCertStore::empty();
         roots.add(certificates.server_ca.der.clone()).unwrap();

@@ -252,7 +252,8 @@ fn a_certificate_counts_within_its_time_only() {
     let now = OffsetDateTime::now_utc();
     let takes = |from, to| {
         certificates.takes_leaf(with("a", |params| {
-            (params.not_before, params.not_after) = (now + from, now + to);
+            params.not_before = now + from;
+            params.not_after = now + to;
         }))
     };
     assert!(takes(Duration::days(-1), Duration::days(1)));
@@ -356,10 +357,8 @@ fn a_certificate_in_the_ca_file_itself_is_trusted() {
 #[test]
 fn only_allowed_names_come_in() {
     let certificates = CertificateDirectory::new();
-    let (alice, bob) = (
-        certificates.client_ca.signs(params("alice")),
-        certificates.client_ca.signs(params("bob")),
-    );
+    let alice = certificates.client_ca.signs(params("alice"));
+    let bob = certificates.client_ca.signs(params("bob"));
     let info = TlsInfo { allowed_cn: vec!["carol".into(), "alice".into()], ..certificates.info() };
     let server = Server::new(info).unwrap();
     assert!(certificates.takes(&server, &[&alice]));
@@ -412,7 +411,8 @@ fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
         let number = SerialNumber::from(serial);
         certificates.client_ca.signs(with("a", |params| params.serial_number = Some(number)))
     };
-    let (first, second) = (numbered(0x81), numbered(0x0102));
+    let first = numbered(0x81);
+    let second = numbered(0x0102);
     let info = TlsInfo { crl_file: Some(certificates.path("crl")), ..certificates.info() };
     let server = Server::new(info).unwrap();
     assert!(

@@ -35,7 +35,8 @@ fn expired(mut params: CertificateParams) -> CertificateParams {
 #[test]
 fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
     let directory = CertificateDirectory::new();
-    let (member, ca) = (Member::new(&directory, params("m")), &directory.client_ca);
+    let member = Member::new(&directory, params("m"));
+    let ca = &directory.client_ca;
     let tomorrow = OffsetDateTime::now_utc() + Duration::days(1);
     let mut cut = ca.signs(params("m"));
     cut.pem += &ca.pem[..100];
@@ -71,7 +72,8 @@ fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() 
 fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
     let directory = CertificateDirectory::new();
     let member = Member::new(&directory, params("m"));
-    let (own, other) = (&directory.client_ca.pem, root(authority("other")).pem);
+    let own = &directory.client_ca.pem;
+    let other = root(authority("other")).pem;
     directory.write("ca.pem", other.clone() + own);
     assert!(!member.refuses_files());
     for text in [
@@ -92,7 +94,8 @@ fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
 #[test]
 fn a_ca_and_its_certificate_may_arrive_in_any_order() {
     for order in [[true, false], [false, true]] {
-        let (directory, ca) = (CertificateDirectory::new(), root(authority("new")));
+        let directory = CertificateDirectory::new();
+        let ca = root(authority("new"));
         let member = Member::new(&directory, params("m"));
         for is_ca in order {
             assert!(member.works());
@@ -110,7 +113,8 @@ fn a_ca_and_its_certificate_may_arrive_in_any_order() {
 #[test]
 fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
     let directory = CertificateDirectory::new();
-    let (member, kept) = (Member::new(&directory, params("m")), root(authority("kept")).pem);
+    let member = Member::new(&directory, params("m"));
+    let kept = root(authority("kept")).pem;
     directory.write("ca.pem", kept.clone() + &directory.client_ca.pem);
     assert!(member.works());
     directory.write("ca.pem", kept + &root(authority("added")).pem);
@@ -119,7 +123,8 @@ fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
 
 #[test]
 fn a_new_ca_waits_until_its_certificate_can_be_used() {
-    let (directory, ca) = (CertificateDirectory::new(), root(authority("new")));
+    let directory = CertificateDirectory::new();
+    let ca = root(authority("new"));
     let member = Member::new(&directory, params("m"));
     directory.write("ca.pem", &ca.pem);
     let mut with_another_key = ca.signs(params("m"));
@@ -133,7 +138,8 @@ fn a_new_ca_waits_until_its_certificate_can_be_used() {
 #[test]
 fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
     let directory = CertificateDirectory::new();
-    let (server, ca) = (directory.server(), &directory.server_ca);
+    let server = directory.server();
+    let ca = &directory.server_ca;
     let (middle, old) = (ca.signs(authority("middle")), ca.signs(expired(authority("middle"))));
     for (issuer, rest, is_refused) in [
         (&middle, &*middle.pem, false),

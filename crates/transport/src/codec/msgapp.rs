@@ -100,7 +100,8 @@ struct Entries {
 
 impl MsgAppDecoder {
     pub(crate) fn new(local: u64, remote: u64) -> Self {
-        let (position, pending) = (Position::default(), InputBuffer::default());
+        let position = Position::default();
+        let pending = InputBuffer::default();
         Self { local, remote, position, pending, state: State::Type }
     }
 

@@ -6,7 +6,8 @@ use super::*;
 use etched_proto::raftpb::Entry;
 
 fn encoded(kind: StreamType, messages: &[Message]) -> Vec<u8> {
-    let (mut encoder, mut bytes) = (Encoder::new(kind), BytesMut::new());
+    let mut encoder = Encoder::new(kind);
+    let mut bytes = BytesMut::new();
     messages.iter().for_each(|message| encoder.encode(message, &mut bytes));
     bytes.to_vec()
 }
@@ -129,7 +130,8 @@ fn recorded() -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn streams_of_etcd_decode_and_encode_to_the_same_bytes() {
-    let (mut appends, mut kinds) = (0, std::collections::BTreeSet::new());
+    let mut appends = 0;
+    let mut kinds = std::collections::BTreeSet::new();
     for (name, bytes) in recorded() {
         let parts: Vec<&str> = name.split('-').collect();
         let id = |text| u64::from_str_radix(text, 16).unwrap();

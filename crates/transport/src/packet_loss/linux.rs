@@ -47,7 +47,8 @@ pub(super) fn sent_and_lost_segments(socket: BorrowedFd<'_>) -> Option<(u32, u32
 }
 
 fn set(socket: BorrowedFd<'_>, option: c_int, value: c_int) {
-    let (from, length) = ((&raw const value).cast(), size_of_val(&value) as socklen_t);
+    let from = (&raw const value).cast();
+    let length = size_of_val(&value) as socklen_t;
     // SAFETY: The call reads at most `length` bytes, which `value` has.
     unsafe { libc::setsockopt(socket.as_raw_fd(), IPPROTO_TCP, option, from, length) };
 }
@@ -57,7 +58,8 @@ fn set(socket: BorrowedFd<'_>, option: c_int, value: c_int) {
 /// # Safety
 /// All bytes must be a valid `T`.
 unsafe fn get<T>(socket: BorrowedFd<'_>, option: c_int, value: &mut T) -> usize {
-    let (to, mut length) = (std::ptr::from_mut(value).cast(), size_of::<T>() as socklen_t);
+    let to = std::ptr::from_mut(value).cast();
+    let mut length = size_of::<T>() as socklen_t;
     // SAFETY: The call writes at most `length` bytes, which `value` has.
     let result =
         unsafe { libc::getsockopt(socket.as_raw_fd(), IPPROTO_TCP, option, to, &raw mut length) };

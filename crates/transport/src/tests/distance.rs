@@ -31,7 +31,8 @@ async fn read_until(stream: &mut TcpStream, end: &[u8]) -> Option<Vec<u8>> {
 
 #[tokio::test]
 async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait() {
-    let ((listener, url), timeout) = (listener().await, Duration::from_secs(3));
+    let (listener, url) = listener().await;
+    let timeout = Duration::from_secs(3);
     let piece = vec![7; 6 << 20];
     let serve = async {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -50,7 +51,8 @@ async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_to_a_peer_without_streams_share_connections() {
-    let ((listener, url), one) = (listener().await, Member::start(1).await);
+    let (listener, url) = listener().await;
+    let one = Member::start(1).await;
     one.transport.add_remote(2, &[url]).unwrap();
     let vote = message(MessageType::MsgVote, 1, 2);
     let (served, mut posts) = tokio::sync::mpsc::unbounded_channel();
@@ -58,7 +60,8 @@ async fn messages_to_a_peer_without_streams_share_connections() {
     let serving = tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let (served, body) = (served.clone(), body.clone());
+            let served = served.clone();
+            let body = body.clone();
             tokio::spawn(async move {
                 let mut nth = 0;
                 while read_until(&mut stream, &body).await.is_some() {

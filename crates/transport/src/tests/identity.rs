@@ -18,7 +18,8 @@ async fn ask(from: &Member, url: &str, to: Recipient) -> Result<Response<Bytes>,
 
 #[tokio::test]
 async fn a_request_goes_where_the_stream_of_its_recipient_is_open() {
-    let ([one, mut two], neighbour) = (cluster().await, Member::start(9).await);
+    let [one, mut two] = cluster().await;
+    let neighbour = Member::start(9).await;
     while one.transport.local.config.dialer.routes.get(2).is_none() {
         tokio::task::yield_now().await;
     }
@@ -28,7 +29,8 @@ async fn a_request_goes_where_the_stream_of_its_recipient_is_open() {
 
 #[tokio::test]
 async fn without_a_stream_only_a_sender_that_starts_believes_a_nameless_response() {
-    let (one, neighbour) = (Member::start(1).await, Member::start(9).await);
+    let one = Member::start(1).await;
+    let neighbour = Member::start(9).await;
     ask(&one, &neighbour.url(), Recipient { needs_proof: false, ..recipient(2) }).await.unwrap();
     let refused = ask(&one, &neighbour.url(), recipient(2)).await;
     assert!(matches!(refused, Err(Error::Unidentified(2))), "{refused:?}");
@@ -41,8 +43,8 @@ async fn a_member_serves_only_requests_that_name_it_or_nobody() {
     for (cluster_id, member_id, is_served) in
         [(CLUSTER, 2, true), (CLUSTER, 3, false), (CLUSTER + 1, 2, false)]
     {
-        let (to, mut headers) =
-            (Recipient { cluster_id, ..recipient(member_id) }, HeaderMap::new());
+        let to = Recipient { cluster_id, ..recipient(member_id) };
+        let mut headers = HeaderMap::new();
         to.add_headers(&mut headers, true);
         let verified = match member.transport.check_recipient(&headers) {
             Ok(ids) => to.verify(

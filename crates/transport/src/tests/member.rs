@@ -97,7 +97,9 @@ impl Raft for Fake {
         mut database: SnapshotBody,
     ) -> Pin<Box<dyn Future<Output = Result<(), SnapshotRefused>> + Send + '_>> {
         Box::pin(async move {
-            let (mut bytes, mut sum, mut failed) = (0, 0_u64, None);
+            let mut bytes = 0;
+            let mut sum = 0_u64;
+            let mut failed = None;
             loop {
                 match database.chunk().await {
                     Ok(Some(chunk)) => {
@@ -113,7 +115,8 @@ impl Raft for Fake {
                 }
             }
             let index = crate::snapshot::snapshot_index(&message).unwrap_or_default();
-            let (whole, rows) = (failed.is_none(), database.are_rows());
+            let whole = failed.is_none();
+            let rows = database.are_rows();
             self.tell(Event::Database { index, bytes, sum, whole, rows });
             failed.map_or(Ok(()), |error| Err(SnapshotRefused::Save(error.to_string())))
         })
@@ -239,7 +242,8 @@ async fn accept(
 ) {
     loop {
         let (stream, remote) = listener.accept().await.unwrap();
-        let (transport, raft) = (Arc::clone(&transport), Arc::clone(&raft));
+        let transport = Arc::clone(&transport);
+        let raft = Arc::clone(&raft);
         connections.lock().spawn(async move {
             let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
                 let path = request.uri().path().to_owned();

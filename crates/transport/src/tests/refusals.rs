@@ -50,7 +50,8 @@ async fn requests_are_checked_in_etcds_order() {
         all.push((name, value.to_owned()));
         all
     };
-    let (stream, good) = ("/raft/stream/msgapp/2", headers());
+    let stream = "/raft/stream/msgapp/2";
+    let good = headers();
     let cases = [
         ("GET", "/raft", good.clone(), 405, "Method Not Allowed\n"),
         ("GET", "/raft/snapshot", good.clone(), 405, "Method Not Allowed\n"),
@@ -87,7 +88,8 @@ async fn requests_are_checked_in_etcds_order() {
 
 #[tokio::test]
 async fn a_stream_for_another_member_and_one_from_a_removed_member_are_refused() {
-    let (one, two) = (Member::start(1).await, Member::start(2).await);
+    let one = Member::start(1).await;
+    let two = Member::start(2).await;
     one.add(&two);
     let mut wrong = headers();
     wrong.pop();

@@ -32,7 +32,8 @@ fn client(trusted: &rcgen::Certificate) -> Arc<rustls::ClientConfig> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_are_dialed_with_the_certificates_of_the_moment() {
     let served = certificate();
-    let (right, wrong) = (client(&served.cert), client(&certificate().cert));
+    let right = client(&served.cert);
+    let wrong = client(&certificate().cert);
     let key = PrivateKeyDer::try_from(served.signing_key.serialize_der()).unwrap();
     let server = rustls::ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()

@@ -83,7 +83,8 @@ async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
-    let (mut leader, new) = (Member::start(1).await, Member::start(2).await);
+    let mut leader = Member::start(1).await;
+    let new = Member::start(2).await;
     leader.add(&new);
     new.transport.add_remote(1, &[leader.url()]).unwrap();
     let response = message(MessageType::MsgHeartbeatResp, 2, 1);
@@ -183,7 +184,8 @@ async fn the_end_of_a_snapshot_is_reported_when_its_peer_is_removed() {
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
     one.wait_for(&Event::Sent(2, false)).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
-    let (chunks, (_never, waiting)) = (1, mpsc::channel(1));
+    let chunks = 1;
+    let (_never, waiting) = mpsc::channel(1);
     one.transport
         .send_snapshot(snapshot(1, 2, 78), SnapshotSource { size: Some(chunks), chunks: waiting });
     one.transport.remove_peer(2);

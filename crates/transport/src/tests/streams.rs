@@ -26,7 +26,8 @@ async fn messages_arrive_as_they_were_sent_and_in_order() {
         .collect();
     let both = appends.iter().zip(&others);
     one.transport.send(both.flat_map(|(append, other)| [append.clone(), other.clone()]));
-    let (mut got_appends, mut got_others) = (Vec::new(), Vec::new());
+    let mut got_appends = Vec::new();
+    let mut got_others = Vec::new();
     while got_appends.len() < appends.len() || got_others.len() < others.len() {
         let message = two.message().await;
         match message.r#type == Some(MessageType::MsgApp as i32) {
@@ -80,7 +81,8 @@ async fn streams_come_back_when_their_connections_are_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_streams_messages_go_by_themselves() {
-    let (one, mut two) = (Member::start(1).await, Member::start(2).await);
+    let one = Member::start(1).await;
+    let mut two = Member::start(2).await;
     // Two does not ask for streams, because it does not know one.
     one.add(&two);
     let vote = message(MessageType::MsgPreVote, 1, 2);
@@ -91,7 +93,8 @@ async fn without_streams_messages_go_by_themselves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_not_known_yet_is_answered() {
-    let (mut one, mut two) = (Member::start(1).await, Member::start(2).await);
+    let mut one = Member::start(1).await;
+    let mut two = Member::start(2).await;
     two.add(&one);
     one.wait_for(&Event::Answered("/raft/stream/message/2".to_owned(), 404)).await;
     let response = message(MessageType::MsgAppResp, 1, 2);
@@ -179,7 +182,8 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
     let one = Member::start_with(1, |config| config.read_timeout = short).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     one.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]);
-    let (mut open, mut streams) = (Vec::new(), 0);
+    let mut open = Vec::new();
+    let mut streams = 0;
     while streams < 4 {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut head = [0; 11];
@@ -198,7 +202,8 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_several_addresses_one_that_answers_is_found() {
-    let (one, mut two) = (Member::start(1).await, Member::start(2).await);
+    let one = Member::start(1).await;
+    let mut two = Member::start(2).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1".to_owned(), two.url()]);
     two.add(&one);
     two.asked_by([1]).await;

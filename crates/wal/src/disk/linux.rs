@@ -74,6 +74,7 @@ pub(super) fn lock(file: &File) -> io::Result<()> {
     reason = "the constants fit into the fields they are for"
 )]
 const fn whole_file_lock(kind: i32) -> libc::flock {
-    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    let l_type = kind as libc::c_short;
+    let l_whence = libc::SEEK_SET as libc::c_short;
     libc::flock { l_type, l_whence, l_start: 0, l_len: 0, l_pid: 0 }
 }

@@ -10,7 +10,9 @@ use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode, RealDisk};
 #[test]
 fn names_are_made_and_removed_and_their_errors_are_reported() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, file, link) = (temp.path().join("dir"), temp.path().join("a"), temp.path().join("b"));
+    let dir = temp.path().join("dir");
+    let file = temp.path().join("a");
+    let link = temp.path().join("b");
     RealDisk.create_new_dir(&dir).unwrap();
     assert_eq!(RealDisk.create_new_dir(&dir).unwrap_err().kind(), ErrorKind::AlreadyExists);
     RealDisk.remove_dir(&dir).unwrap();
@@ -53,7 +55,8 @@ fn errors_of_a_read_and_of_a_sync_are_reported() {
 fn a_lock_keeps_others_out_until_the_file_is_closed() {
     let temp = tempfile::tempdir().unwrap();
     let open = || RealDisk.open(&temp.path().join("a"), OpenMode::Create).unwrap();
-    let (first, second) = (open(), open());
+    let first = open();
+    let second = open();
     first.lock().unwrap();
     first.lock_segment().unwrap();
     assert!(!second.try_lock().unwrap() && !second.try_lock_segment().unwrap());

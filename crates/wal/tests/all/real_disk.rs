@@ -464,7 +464,8 @@ fn an_old_segment_that_somebody_has_removed_is_no_failure() {
 #[cfg(target_os = "linux")]
 fn a_removed_file_is_shortened_only_if_nobody_else_can_read_it() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, link) = (directory.path().join("segment"), directory.path().join("link"));
+    let path = directory.path().join("segment");
+    let link = directory.path().join("link");
     let file = RealDisk.open(&path, OpenMode::Create).unwrap();
     file.set_len(10 << 20).unwrap();
     let mebibytes_left = || {

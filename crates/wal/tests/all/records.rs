@@ -37,7 +37,8 @@ fn mark(index: u64) -> SnapshotMark {
 
 /// Appends a committed entry. Returns the bytes of the log before it.
 fn append(wal: &mut Wal, bytes: usize) -> usize {
-    let (before, index) = (wal.appended_bytes(), wal.last_index() + 1);
+    let before = wal.appended_bytes();
+    let index = wal.last_index() + 1;
     wal.save(Some(&state(index)), &[entry(index, bytes)], false).unwrap();
     before as usize
 }
@@ -165,7 +166,8 @@ fn a_segment_must_begin_with_the_checksum_of_the_one_before() {
         append(&mut wal, bytes);
         temp
     };
-    let (ours, theirs) = (two_segments(5000), two_segments(5001));
+    let ours = two_segments(5000);
+    let theirs = two_segments(5001);
     let second = &segments(ours.path())[1];
     std::fs::copy(&segments(theirs.path())[1], second).unwrap();
     assert!(matches!(damage(ours.path()), Damage::Crc { .. }));

@@ -358,12 +358,17 @@ impl ActiveRound {
     /// When all watchers that it has reached are stopped, it skips to the next one. Otherwise each round would read the
     /// whole distance between them, and the first watcher would get slower the more it lags.
     fn scan(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
-        let (mut seen, mut bytes, mut main) = (0, 0, 0);
-        let (mut reached, mut active, end) = (0, 0, self.current + 1);
+        let mut seen = 0;
+        let mut bytes = 0;
+        let mut main = 0;
+        let mut reached = 0;
+        let mut active = 0;
+        let end = self.current + 1;
         while active == 0
             && let Some(from) = self.start_of(reached).filter(|from| *from < end)
         {
-            (reached, active) = (reached + 1, 1);
+            reached = reached + 1;
+            active = 1;
             history.scan(from, end, &mut |revision, record| {
                 if revision.main != main {
                     if seen > 0 && (seen >= budget.records || bytes >= budget.bytes) {
@@ -372,7 +377,8 @@ impl ActiveRound {
                     }
                     main = revision.main;
                     while self.start_of(reached).is_some_and(|start| start <= main) {
-                        (reached, active) = (reached + 1, active + 1);
+                        reached = reached + 1;
+                        active = active + 1;
                     }
                 }
                 seen += 1;

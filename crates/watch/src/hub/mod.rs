@@ -248,7 +248,8 @@ impl Hub {
         &self,
         mut access: impl FnMut(&str, Bytes, Bytes) -> Access,
     ) -> WakeList {
-        let (mut wakes, mut locked) = (WakeList::default(), self.lock());
+        let mut wakes = WakeList::default();
+        let mut locked = self.lock();
         let inner = &mut *locked;
         let active = inner.watchers.iter().filter(|(_, watcher)| watcher.state != State::Compacted);
         for id in active.map(|(id, _)| id).collect::<Vec<_>>() {

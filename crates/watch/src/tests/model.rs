@@ -217,7 +217,8 @@ impl World {
     fn budget(&mut self) -> Budget {
         let random = &mut self.random;
         let records = 1 + random.pick(&[1, 5, 1_000]);
-        let (bytes, sent) = (random.pick(&[1, 100, 10_000]), random.pick(&[1, 10_000, 1 << 20]));
+        let bytes = random.pick(&[1, 100, 10_000]);
+        let sent = random.pick(&[1, 10_000, 1 << 20]);
         Budget { watchers: 1 + random.below(8), records, bytes, sent }
     }
 
@@ -227,13 +228,15 @@ impl World {
         let limits = Limits { outbox_bytes, fragment_bytes, group: 0 };
         self.apply.hub.set_reserve(self.random.pick(&[0, 0, 500, 5_000]));
         let stream = self.apply.hub.open_stream(limits);
-        let (expected, watchers) = (Vec::new(), BTreeMap::new());
+        let expected = Vec::new();
+        let watchers = BTreeMap::new();
         self.clients.push(Client { stream, fragment_bytes, expected, watchers });
     }
 
     fn transaction(&mut self) -> Vec<Op> {
         let count = self.random.pick(&[1, 1, 1, 2, 5]);
-        let (mut put, mut deleted) = (Vec::new(), Vec::new());
+        let mut put = Vec::new();
+        let mut deleted = Vec::new();
         let mut ops = Vec::new();
         for _ in 0..count {
             let key = self.random.pick(&KEYS);
@@ -261,8 +264,8 @@ impl World {
     }
 
     fn compact(&mut self) {
-        let (current, compact_revision) =
-            (self.apply.past.current(), self.apply.past.compact_revision());
+        let current = self.apply.past.current();
+        let compact_revision = self.apply.past.compact_revision();
         if current > compact_revision {
             let above = 1 + self.random.below((current - compact_revision) as usize);
             self.apply.compact(compact_revision + above as i64);
@@ -289,7 +292,8 @@ impl World {
         let client = &mut self.clients[client];
         if let Ok(watch_id) = client.stream.create(&request) {
             let begin = if start == 0 { current + 1 } else { start };
-            let (seen, header) = (begin - 1, current);
+            let seen = begin - 1;
+            let header = current;
             let watched =
                 Watched { request, begin, seen, header, partial: vec![], compacted: false };
             client.expected.push((watch_id, Expected::Created(Box::new(watched))));

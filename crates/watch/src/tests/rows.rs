@@ -307,7 +307,8 @@ fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
     let mut server = Server::new();
     let check = |server: &mut Server, filters: &[i32], expected: &[&str]| {
         let request = WatchCreateRequest { filters: filters.to_vec(), ..watch_key("a") };
-        let (live, late) = (server.open(), server.open());
+        let live = server.open();
+        let late = server.open();
         live.create(&request).expect("created");
         let first = server.put("a", "x");
         let second = server.write(&ops("a=y a"));
@@ -337,7 +338,8 @@ fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
 fn fragments_are_below_the_limit_and_all_but_the_last_say_that_more_follows() {
     let server = Server::new();
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 70, group: 0 };
-    let (whole, cut) = (server.hub.open_stream(limits), server.hub.open_stream(limits));
+    let whole = server.hub.open_stream(limits);
+    let cut = server.hub.open_stream(limits);
     let request = watch_range("a", "z");
     whole.create(&request).expect("created");
     cut.create(&WatchCreateRequest { fragment: true, ..request }).expect("created");

@@ -36,7 +36,8 @@ impl SpilledBytes for Bytes {
 
 /// The budget has room for two values.
 fn server(space: usize) -> (Server, Arc<AtomicUsize>) {
-    let (server, space) = (Server::new(), Arc::new(AtomicUsize::new(space)));
+    let server = Server::new();
+    let space = Arc::new(AtomicUsize::new(space));
     let limits = SpillLimits { outboxes: 0, budget: 50_000 };
     server.hub.enable_spill(limits, Disk(Arc::clone(&space)));
     (server, space)
@@ -55,8 +56,10 @@ fn put_large(server: &mut Server, keys: &[&str]) {
 }
 
 fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse>> {
-    let (cx, mut all) = (Context::from_waker(Waker::noop()), Vec::new());
-    let (mut replies, mut large) = (Vec::new(), None);
+    let cx = Context::from_waker(Waker::noop());
+    let mut all = Vec::new();
+    let mut replies = Vec::new();
+    let mut large = None;
     while stream.poll_with_spill(&cx, &HEADER, usize::MAX, &mut replies, &mut large).is_ready() {
         all.extend(replies.drain(..).map(decoded));
         let Some((mut head, mut events)) = large.take() else { continue };
@@ -78,7 +81,8 @@ fn answers_from_the_shelf_and_from_the_disk_equal_those_of_an_outbox() {
     for (fragment, piece_bytes) in [(false, 3), (true, 4096), (true, usize::MAX)] {
         let (mut server, space) = server(2);
         let request = WatchCreateRequest { fragment, ..watch_range("a", "z") };
-        let (plain, shelved) = (server.hub.open_stream(LIMITS), watching(&server, &request));
+        let plain = server.hub.open_stream(LIMITS);
+        let shelved = watching(&server, &request);
         plain.create(&request).unwrap();
         for keys in [&["a", "b", "c"][..], &["d"], &["e", "f", "g"]] {
             put_large(&mut server, keys);
@@ -128,7 +132,8 @@ fn with_a_full_disk_all_answers_stay_in_memory() {
 
 #[test]
 fn previous_values_count_for_the_budget_of_a_round() {
-    let (mut server, keys) = (Server::new(), ["a", "b", "c"]);
+    let mut server = Server::new();
+    let keys = ["a", "b", "c"];
     put_large(&mut server, &keys);
     let _streams = keys.map(|key| {
         let request = WatchCreateRequest { prev_kv: true, ..watch_key(key) };

@@ -124,7 +124,8 @@ fn an_answer_larger_than_the_limit_still_gets_through() {
 #[test]
 fn watchers_of_other_streams_stay_in_sync_beside_a_slow_one() {
     let server = Server::new();
-    let (slow, quick) = (server.open_with(1), server.open());
+    let slow = server.open_with(1);
+    let quick = server.open();
     slow.create(&watch_key("a")).expect("created");
     quick.create(&watch_key("a")).expect("created");
     for value in ["2", "3", "4"] {
@@ -161,7 +162,8 @@ fn a_compaction_while_a_round_reads_cancels_instead_of_leaving_a_gap() {
     for value in ["2", "3", "4"] {
         server.put("a", value);
     }
-    let (below, at) = (server.open(), server.open());
+    let below = server.open();
+    let at = server.open();
     below.create(&from(2, watch_key("a"))).expect("created");
     at.create(&from(3, watch_key("a"))).expect("created");
     // The hub gets the compaction only after the round, but the history has it at once.
@@ -193,7 +195,8 @@ fn a_compaction_cancels_slow_watchers_that_are_below_it_and_no_others() {
 fn a_watcher_canceled_or_dropped_while_a_round_reads_gets_nothing_more() {
     let mut server = Server::new();
     server.put("a", "2");
-    let (kept, dropped) = (server.open(), Some(server.open()));
+    let kept = server.open();
+    let dropped = Some(server.open());
     kept.create(&from(2, watch_key("a"))).expect("created");
     dropped.as_ref().expect("open").create(&from(2, watch_key("a"))).expect("created");
     let ended = Mutex::new(dropped);

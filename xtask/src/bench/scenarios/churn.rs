@@ -20,7 +20,8 @@ pub(super) const GROUP: Group = Group {
         rounds: 1,
         targets: TARGETS,
         run: |run| {
-            let (keys, total) = (run.scale.few_keys, run.scale.few_keys * run.scale.overwrites);
+            let keys = run.scale.few_keys;
+            let total = run.scale.few_keys * run.scale.overwrites;
             churn(run, &format!("-keys={keys} -total={total}"))
         },
     }],

@@ -105,12 +105,14 @@ fn connections(scale: &Scale) -> String {
 }
 
 fn mixed(scale: &Scale) -> String {
-    let (clients, keys) = (scale.clients, scale.few_keys);
+    let clients = scale.clients;
+    let keys = scale.few_keys;
     format!("mixed -clients={clients} -conns={clients} -total={} -keys={keys}", 10 * clients)
 }
 
 fn beside(scale: &Scale) -> String {
-    let (clients, keys) = (scale.clients, scale.few_keys);
+    let clients = scale.clients;
+    let keys = scale.few_keys;
     format!("beside -clients={} -conns=50 -total={} -keys={keys}", clients / 10, 10 * clients)
 }
 
@@ -207,7 +209,8 @@ fn restart(run: &mut Run) -> Result<(), String> {
     let pid = server.pids()[0];
     let words = format!("restart -watchers={watchers} -conns=200 -losses -pid={pid}");
     let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
-    let (program, endpoint) = (&run.programs.load, server.endpoint.clone());
+    let program = &run.programs.load;
+    let endpoint = server.endpoint.clone();
     let report = std::thread::scope(|scope| {
         let load = scope.spawn(|| load::run_at(program, &endpoint, &words));
         while !load.is_finished() {

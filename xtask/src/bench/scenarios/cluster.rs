@@ -85,7 +85,8 @@ fn catch_up(run: &mut Run) -> Result<(), String> {
     let server = run.store.server_mut()?;
     server.kill_member(away)?;
     let endpoints: Vec<String> = server.endpoint.split(',').map(str::to_owned).collect();
-    let (of_leader, of_away) = (&endpoints[leader], &endpoints[away]);
+    let of_leader = &endpoints[leader];
+    let of_away = &endpoints[away];
     let batch = (keys / TRANSACTIONS).max(1);
     run.load_at(of_leader, &format!("fill -prefix=many -keys={keys} -batch={batch}"))?;
     let began = Instant::now();
@@ -102,7 +103,8 @@ fn stop_disk(run: &mut Run, how: &str) -> Result<Report, String> {
     run.store.start_anew(&stallable, MEMBERS)?;
     let report = run.load(&format!("stall -rate=500 -seconds={STALL_LIMIT} {how}"))?;
     let value = |name| report.value(name);
-    let (acknowledged, failed) = (value("acknowledged writes")?, value("failed writes")?);
+    let acknowledged = value("acknowledged writes")?;
+    let failed = value("failed writes")?;
     run.add("longest without a write", "s", value("longest seconds without a write")?);
     run.add("failed writes", "%", 100.0 * failed / (acknowledged + failed));
     Ok(report)

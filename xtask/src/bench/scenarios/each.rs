@@ -51,7 +51,8 @@ fn costs(
     let mut measure = |count: u64| {
         run.store.start_anew(&[], 1)?;
         let server = run.store.server()?;
-        let (cpu, empty) = (server.cpu_seconds()?, server.memory(Memory::Now)?);
+        let cpu = server.cpu_seconds()?;
+        let empty = server.memory(Memory::Now)?;
         let part = run.load(&format!("{} -losses", words(count)))?.last()?.clone();
         let each = [server.cpu_seconds()? - cpu, memory(&part) - empty];
         Ok::<_, String>((each.map(|all| all / count as f64), part.lost))

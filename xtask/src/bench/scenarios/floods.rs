@@ -90,7 +90,8 @@ fn command(kind: &str, members: &str, seconds: u64, watchers: u64) -> String {
 fn wait(run: &mut Run, (members, at): Place, kind: &str) -> Result<(), String> {
     run.store.start_anew(&[], members)?;
     let report = run.load(&command(kind, at, seconds(run), 0))?;
-    let (quiet, flood) = (report.part("quiet")?, report.part(kind)?);
+    let quiet = report.part("quiet")?;
+    let flood = report.part(kind)?;
     run.add("quiet p99 alone", "ms", report.part("alone")?.p99_milliseconds);
     run.add("quiet p99", "ms", quiet.p99_milliseconds);
     if kind == "compares" {

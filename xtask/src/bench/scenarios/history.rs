@@ -51,7 +51,8 @@ fn command(run: &Run, words: &str) -> String {
 }
 
 fn resume(run: &mut Run) -> Result<(), String> {
-    let (behind, seconds) = (run.scale.behind, run.scale.seconds);
+    let behind = run.scale.behind;
+    let seconds = run.scale.seconds;
     let words = format!("resume -watchers=100 -history={behind} -rate=1000 -seconds={seconds}");
     let report = run.load(&command(run, &words))?;
     run.add_before_and_during(&report)?;

@@ -72,7 +72,8 @@ fn writes(run: &mut Run) -> Result<(), String> {
         }
     }
     let report = offer(run, QUEUED_CLIENTS, 0, run.scale.kubernetes_seconds as f64)?;
-    let (part, suffix) = (report.last()?, format!(", {QUEUED_CLIENTS} clients"));
+    let part = report.last()?;
+    let suffix = format!(", {QUEUED_CLIENTS} clients");
     run.add(
         format!("CPU per write at full rate{suffix}"),
         "us",
@@ -105,7 +106,8 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
 
 /// Each rate has its own order of objects, so that none finds those of the rate before in a cache.
 fn offer(run: &Run, clients: u64, rate: u64, seconds: f64) -> Result<Report, String> {
-    let (connections, seed) = (3 * MEMBERS, rate as f64 * seconds);
+    let connections = 3 * MEMBERS;
+    let seed = rate as f64 * seconds;
     run.load(&format!(
         "kubernetes -clients={clients} -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}"
     ))

@@ -78,7 +78,8 @@ fn command(run: &Run, words: &str) -> String {
 
 fn keys(run: &mut Run) -> Result<(), String> {
     let server = run.store.server()?;
-    let (now, peak) = (server.memory(Memory::Now)?, server.memory(Memory::Peak)?);
+    let now = server.memory(Memory::Now)?;
+    let peak = server.memory(Memory::Peak)?;
     let disk = bytes_on_disk(&run.store.data_dir())?;
     run.add("memory when loaded", "MiB", now / MEBIBYTE);
     run.add("peak memory", "MiB", peak / MEBIBYTE);

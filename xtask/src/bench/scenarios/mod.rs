@@ -265,7 +265,8 @@ impl Run<'_> {
     /// What a load beside something else has: the figures of both stretches, and how the second's
     /// p99 is to the first's.
     fn add_before_and_during(&mut self, report: &Report) -> Result<(), String> {
-        let (before, during) = (report.part("before")?, report.part("during")?);
+        let before = report.part("before")?;
+        let during = report.part("during")?;
         self.add_part(before, " before");
         self.add_part(during, " during");
         let ratio = during.p99_milliseconds / before.p99_milliseconds;

@@ -64,7 +64,8 @@ fn moving(run: &mut Run) -> Result<(), String> {
     run.store.raise_quota();
     run.store.start()?;
     let server = run.store.server()?;
-    let (ready, peak) = (server.ready_after, server.memory(Memory::Peak)?);
+    let ready = server.ready_after;
+    let peak = server.memory(Memory::Peak)?;
     run.add("start to ready", "s", ready.as_secs_f64());
     run.add("peak memory of the start", "MiB", peak / MEBIBYTE);
     run.holds_all(run.scale.keys)?;
@@ -96,7 +97,8 @@ fn save(run: &mut Run, to: &Path) -> Result<(), String> {
 /// The tool that comes with the server of this turn.
 fn own_tool(run: &Run, words: &[&str], paths: &[(&str, &Path)]) -> Command {
     let tools = ["etchedutl", "etcdutl"];
-    let (server, name) = (usize::from(run.is_etcd), tools[usize::from(run.is_etcd)]);
+    let server = usize::from(run.is_etcd);
+    let name = tools[usize::from(run.is_etcd)];
     let mut tool = Command::new(run.programs.servers[server].with_file_name(name));
     tool.args(words);
     for (flag, path) in paths {

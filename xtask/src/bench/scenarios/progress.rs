@@ -14,7 +14,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// An operation is an answered request for progress here.
 fn run(run: &mut Run) -> Result<(), String> {
-    let (seconds, keys) = (run.scale.seconds, run.scale.few_keys);
+    let seconds = run.scale.seconds;
+    let keys = run.scale.few_keys;
     for (rate, streams) in [(1000, 1), (1000, 100), (10_000, 1), (10_000, 100)] {
         let words = format!("progress -streams={streams} -rate={rate}");
         let report = run.load(&format!("{words} -seconds={seconds} -keys={keys}"))?;

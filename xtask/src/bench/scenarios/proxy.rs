@@ -94,7 +94,8 @@ fn watch(run: &mut Run) -> Result<(), String> {
 fn put(run: &mut Run) -> Result<(), String> {
     let proxy = Proxy::start(run)?;
     let words = format!("put -clients=1 -conns=1 -total={}", run.scale.requests / 50);
-    let (mut direct, mut through) = (Vec::new(), Vec::new());
+    let mut direct = Vec::new();
+    let mut through = Vec::new();
     for _ in 0..TURNS {
         direct.push(run.load(&words)?.last()?.p50_milliseconds);
         through.push(proxy.load(run, &words)?.p50_milliseconds);

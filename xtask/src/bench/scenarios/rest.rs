@@ -43,9 +43,11 @@ fn cost(
     load: impl FnOnce(&Run) -> Result<(), String>,
 ) -> Result<(), String> {
     let server = run.store.server()?;
-    let (cpu, written) = (server.cpu_seconds()?, server.written_bytes()?);
+    let cpu = server.cpu_seconds()?;
+    let written = server.written_bytes()?;
     load(run)?;
-    let (cpu, written) = (server.cpu_seconds()? - cpu, server.written_bytes()? - written);
+    let cpu = server.cpu_seconds()? - cpu;
+    let written = server.written_bytes()? - written;
     run.add(format!("CPU {name}"), "ms/s", cpu * 1e3 / seconds as f64);
     run.add(format!("written {name}"), "KB/s", written / 1e3 / seconds as f64);
     Ok(())

@@ -20,7 +20,8 @@ pub(super) const GROUP: Group = Group {
 fn first_start(run: &mut Run) -> Result<(), String> {
     run.store.start()?;
     let server = run.store.server()?;
-    let (memory, ready) = (server.memory(Memory::Now)?, server.ready_after);
+    let memory = server.memory(Memory::Now)?;
+    let ready = server.ready_after;
     let stopping = run.store.stop()?;
     run.add("ready after", "ms", ready.as_secs_f64() * 1e3);
     run.add("resident memory", "MiB", memory / MEBIBYTE);

@@ -24,7 +24,8 @@ pub(super) const GROUP: Group = Group {
             ..scenario("new-member", "a new member, until it has all keys", NEW_MEMBER, |run| {
                 run.store.start_anew(&[], 1)?;
                 // More transactions than etcd keeps of its log, so that both servers send a snapshot.
-                let (keys, batch) = (run.scale.keys, (run.scale.keys / 20_000).max(1));
+                let keys = run.scale.keys;
+                let batch = (run.scale.keys / 20_000).max(1);
                 run.load(&format!("fill -keys={keys} -batch={batch}"))?;
                 new_member(run, &format!("-keys={keys}"))
             })
@@ -59,7 +60,8 @@ const fn file(name: &'static str, run: fn(&mut Run) -> Result<(), String>) -> Sc
 fn overwrite(run: &mut Run, value_bytes: u64) -> Result<(), String> {
     run.store.start_anew(&[], 1)?;
     let bytes = if run.scale.is_full() { 40_000_000 } else { 1_000_000 };
-    let (keys, batch) = (bytes / value_bytes, (2000 / value_bytes).max(1));
+    let keys = bytes / value_bytes;
+    let batch = (2000 / value_bytes).max(1);
     let words = format!("-clients=20 -keys={keys} -batch={batch} -value-size={value_bytes}");
     run.load(&format!("fill {words}"))?;
     let file = run.load(&format!("overwrite {words}"))?.value("file, bytes")?;
@@ -88,7 +90,8 @@ fn shrink(run: &mut Run) -> Result<(), String> {
         return Ok(());
     }
     run.store.start_anew(&[], 1)?;
-    let (keys, seconds) = (run.scale.keys, run.scale.seconds);
+    let keys = run.scale.keys;
+    let seconds = run.scale.seconds;
     run.load(&format!("fill -keys={} -batch=100", 2 * keys))?;
     let report = run.load(&format!("shrink -keys={keys} -rate=1000 -seconds={seconds}"))?;
     run.add_before_and_during(&report)

@@ -116,7 +116,8 @@ impl State {
         is_queued: bool,
         expected: usize,
     ) -> Result<Self, Status> {
-        let (queued, unqueued) = (&api.memory.write_requests, &api.memory.unqueued);
+        let queued = &api.memory.write_requests;
+        let unqueued = &api.memory.unqueued;
         let caller = origin.caller;
         if !is_queued {
             Ok(Self::Unqueued(unqueued.force_acquire(caller, 0)))
@@ -162,7 +163,8 @@ impl Admitted {
     ) -> bool {
         self.permit.resize(expected);
         if received >= self.received + SMALL_BYTES {
-            (self.received, self.silent_ticks) = (received, 0);
+            self.received = received;
+            self.silent_ticks = 0;
         }
         while received < expected && self.timer.as_mut().poll(cx).is_ready() {
             self.ticks += 1;
@@ -183,7 +185,8 @@ impl Admitted {
 fn grow(api: &Api, share: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
     let pool = &api.memory.unqueued;
-    let (used, largest) = (pool.used(share.caller()), api.member.config.message_limit());
+    let used = pool.used(share.caller());
+    let largest = api.member.config.message_limit();
     let all = unqueued_bytes_max(api);
     let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
     if used.total + more > allowed {

@@ -183,7 +183,9 @@ impl Call {
         request: PendingRequest,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
-        let (shared, method, remote) = (&*self.shared.member, self.method, self.connection.remote);
+        let shared = &*self.shared.member;
+        let method = self.method;
+        let remote = self.connection.remote;
         if let Some((took, asked)) = request.slower_than(shared.config.slow_request_time()) {
             SlowRequest { shared, method, remote, request: asked, took, result: &result }.report();
         }
@@ -229,7 +231,8 @@ impl Call {
         &self,
         mut reader: MessageReader,
     ) -> Result<(Bytes, CallContext, RequestMemory), Status> {
-        let (mut intake, mut origin) = (RequestMemory::default(), self.origin);
+        let mut intake = RequestMemory::default();
+        let mut origin = self.origin;
         let next = reader.next_with_capacity(|cx, arrival| {
             intake.poll(cx, &self.shared, &mut origin, intake::is_queued(self.method), arrival)
         });

@@ -137,7 +137,8 @@ impl SlowRequest<'_> {
     }
 
     fn report_request(&self) {
-        let (extent, method) = (self.stats(), self.method);
+        let extent = self.stats();
+        let method = self.method;
         let remote = self.remote.map(|remote| remote.to_string());
         let is_counted = extent.request_count >= 0;
         tracing::warn!(
@@ -180,7 +181,8 @@ impl SlowRequest<'_> {
 
     fn stats(&self) -> RequestStats {
         let bytes = |length: usize| i64::try_from(length).unwrap_or(i64::MAX);
-        let (asked_bytes, response) = (bytes(self.request.len()), self.response_body());
+        let asked_bytes = bytes(self.request.len());
+        let response = self.response_body();
         let answered_bytes =
             self.result.as_ref().map_or(0, |response| bytes(response.len() - PREFIX_LEN));
         let extent = |asked, answered| RequestStats {

@@ -82,7 +82,8 @@ impl Sender {
         should_stop: impl Fn(u32) -> bool,
     ) -> Result<(), Status> {
         while !data.is_empty() {
-            let (mut reserve, mut ticks) = (pin!(self.pieces.reserve()), 0);
+            let mut reserve = pin!(self.pieces.reserve());
+            let mut ticks = 0;
             let permit = loop {
                 if should_stop(ticks) {
                     return Ok(());
@@ -106,7 +107,8 @@ where
     F: Future<Output = Result<(), Status>> + 'static,
 {
     let (to, pieces) = mpsc::channel(1);
-    let (senders, pool_bytes) = (Arc::downgrade(&memory.senders), memory.reads.bytes);
+    let senders = Arc::downgrade(&memory.senders);
+    let pool_bytes = memory.reads.bytes;
     let sending = sending(Sender { pieces: to.clone(), senders, pool_bytes });
     tokio::task::spawn_local(async move {
         tokio::select! {
@@ -195,10 +197,11 @@ mod tests {
     #[test]
     fn a_slow_client_keeps_its_share_only_while_nobody_waits() {
         run(async {
-            let (pool, (pieces, from)) = (MemoryPool::new(1), mpsc::channel(1));
+            let pool = MemoryPool::new(1);
+            let (pieces, from) = mpsc::channel(1);
             let to = Sender { pieces, senders: Weak::new(), pool_bytes: 0 };
-            let (share, mut data) =
-                (pool.acquire(CALLER, 1).await, Bytes::from(vec![0; 3 * SMALL_BYTES]));
+            let share = pool.acquire(CALLER, 1).await;
+            let mut data = Bytes::from(vec![0; 3 * SMALL_BYTES]);
             let sending =
                 tokio::time::timeout(2 * PERMIT_TTL, to.send_with_permit(&mut data, &share));
             assert!(sending.await.is_err(), "nobody waits");

@@ -148,7 +148,8 @@ impl<'a> Estimator<'a> {
         };
         let is_guess = self.budget.is_some() && !is_plain && !range.range_end.is_empty();
         let (count, bytes) = self.measure(request, looks_at);
-        let (measured, returned) = (count.min(looks_at), count.min(limit));
+        let measured = count.min(looks_at);
+        let returned = count.min(limit);
         let bytes = (bytes as u128 * returned as u128 / measured.max(1) as u128) as usize;
         let is_sorted = range.sort_order != 0 || range.sort_target != 0;
         let visited = if is_sorted || !is_plain { count } else { returned };

@@ -69,7 +69,8 @@ pub(crate) async fn stream_in_chunks(
         scattered: false,
         began: Instant::now(),
     };
-    let (start, end) = (start.freeze(), end.freeze());
+    let start = start.freeze();
+    let end = end.freeze();
     if origin.compresses {
         let (message, share) = response.compress(start, end).await?;
         return whole_response::send_message(api, share, message).await;
@@ -111,7 +112,8 @@ impl WindowedRange {
 
     /// Makes the whole compressed message, because its length is known only at the end.
     async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, MemoryPermit), Status> {
-        let (api, bytes) = (Arc::clone(&self.api), self.left.min(self.default_window_bytes()));
+        let api = Arc::clone(&self.api);
+        let bytes = self.left.min(self.default_window_bytes());
         let caller = self.caller;
         let mut share =
             self.wait_with_pin_timeout(api.memory.reads.acquire(caller, self.left + bytes)).await;
@@ -145,7 +147,8 @@ impl WindowedRange {
         // A single record may be larger than the window.
         share.resize(window.blocks.iter().map(Bytes::len).sum());
         share.set_ttl(PERMIT_TTL);
-        let (mut at, sent_before) = (0, self.sent);
+        let mut at = 0;
+        let sent_before = self.sent;
         for mut block in std::mem::take(&mut window.blocks) {
             let length = block.len();
             block.advance(length.min(self.sent - at));
@@ -163,7 +166,8 @@ impl WindowedRange {
         if !share.is_expired() {
             self.window_max = self.window_max.saturating_mul(2);
         }
-        (self.left, self.sent) = (self.left - at, self.sent - at);
+        self.left = self.left - at;
+        self.sent = self.sent - at;
         self.range_mut().advance(&window);
         Ok(true)
     }
@@ -171,7 +175,8 @@ impl WindowedRange {
     /// Reads the next window. Also returns its permit of the memory.
     async fn read(&mut self, to: &Sender) -> Result<(Window, MemoryPermit), Status> {
         let api = Arc::clone(&self.api);
-        let (pool, most) = (&api.memory.reads, self.left.min(self.window_max));
+        let pool = &api.memory.reads;
+        let most = self.left.min(self.window_max);
         loop {
             // Many responses take smaller windows, unless that makes them read more.
             let part =

@@ -92,7 +92,8 @@ pub(crate) async fn check_size(
     if exceeded_limit(api, estimate.response_bytes).is_none() {
         return Ok(());
     }
-    let (reading, request) = (Arc::clone(api), request());
+    let reading = Arc::clone(api);
+    let request = request();
     let measure = move || reading.member.reader.txn_response_bytes(&request).map_err(read_error);
     match exceeded_limit(api, on_read_pool(caller, measure).await?) {
         None => Ok(()),
@@ -122,7 +123,8 @@ pub(crate) async fn send(
         // From here on, the actual response is counted instead of the reservation.
         *share = None;
     }
-    let (bytes, CallContext { caller, compresses, .. }) = (response.wire_len(), origin);
+    let bytes = response.wire_len();
+    let CallContext { caller, compresses, .. } = origin;
     if bytes <= SMALL_BYTES || bytes <= api.memory.unchunked_bytes_max(caller) {
         return respond(&response);
     }
@@ -190,8 +192,11 @@ pub(crate) async fn send_or_spill(
     if data.is_empty() {
         return Ok(None);
     }
-    let (spill, rest, bytes) = (api.spill.clone(), data.clone(), data.len());
-    let (caller, write) = (share.caller(), move || Ok(spill.write(bytes, &|at| rest.slice(at))));
+    let spill = api.spill.clone();
+    let rest = data.clone();
+    let bytes = data.len();
+    let caller = share.caller();
+    let write = move || Ok(spill.write(bytes, &|at| rest.slice(at)));
     match on_read_pool_with_cost(caller, bytes, write).await? {
         Ok(spilled) => {
             drop((data, share));
@@ -213,7 +218,8 @@ async fn send_spilled(
     let mut at = 0;
     while at < bytes {
         to.ready().await?;
-        let (spilled, most) = (Arc::clone(&spilled), to.chunk_bytes());
+        let spilled = Arc::clone(&spilled);
+        let most = to.chunk_bytes();
         let piece = on_read_pool_with_cost(caller, most, move || Ok(spilled.read(at, most)))
             .await?
             .map_err(|error| {

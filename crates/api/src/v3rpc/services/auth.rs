@@ -150,7 +150,8 @@ impl Auth for AuthService {
                 Ok(revision) => revision,
                 Err(error) => {
                     if error != Error::AuthNotEnabled {
-                        let (user, error) = (&request.name, error.status().1);
+                        let user = &request.name;
+                        let error = error.status().1;
                         tracing::warn!(user, error, "invalid authentication was requested");
                     }
                     return Err(error.into());

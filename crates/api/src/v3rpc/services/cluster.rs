@@ -48,7 +48,8 @@ impl Cluster for ClusterService {
         member_changes::check_add(&self.member, request.is_learner)?;
         self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let (member, members) = member_changes::add(&self.member, urls, request.is_learner).await?;
-        let (member, members) = (Some(member.to_proto()), protos(&members));
+        let member = Some(member.to_proto());
+        let members = protos(&members);
         Ok(pb::MemberAddResponse { header: Some(self.member.header(0)), member, members }.into())
     }
 
@@ -82,7 +83,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Reply<pb::MemberPromoteResponse> {
-        let (id, token) = (request.get_ref().id, self.credentials.token());
+        let id = request.get_ref().id;
+        let token = self.credentials.token();
         // A follower passes the token on, and the leader checks it again.
         if self.member.is_leader() {
             self.member.catch_up_for_proposal().await?;

@@ -353,7 +353,8 @@ async fn txn_on_pool(
     request: Box<pb::TxnRequest>,
     auth_revision: u64,
 ) -> Result<Framed, Status> {
-    let (caller, reader) = (origin.caller, api.member.reader.clone());
+    let caller = origin.caller;
+    let reader = api.member.reader.clone();
     let quick = Estimator::quick(&reader).txn(&request);
     let (estimate, request) = match quick.is_rough {
         true => {

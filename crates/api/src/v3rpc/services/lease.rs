@@ -84,7 +84,8 @@ pub(crate) async fn time_to_live(
     if request.keys {
         api.member.authorize(&credentials, Action::ReadLease(request.id))?;
     }
-    let (pool, bytes) = (&api.memory.write_responses, keys_bytes(&api.member, &request));
+    let pool = &api.memory.write_responses;
+    let bytes = keys_bytes(&api.member, &request);
     let reserved = Reservation::acquire(&api, origin.caller, pool, bytes).await;
     let here = match api.member.is_leader() {
         true => local_time_to_live(&api.member, &request).await,

@@ -66,7 +66,8 @@ impl Maintenance for MaintenanceService {
     async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
         self.member.authorize(&self.credentials, Action::Authenticated)?;
         let (db_size, db_size_in_use) = self.member.store.recent_sizes();
-        let (status, cluster) = (self.member.raft.log_position(), self.member.cluster().clone());
+        let status = self.member.raft.log_position();
+        let cluster = self.member.cluster().clone();
         let mut errors = Vec::new();
         if self.member.leader() == 0 {
             errors.push(Error::NoLeader.status().1.to_owned());

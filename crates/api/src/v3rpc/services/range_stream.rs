@@ -48,7 +48,8 @@ pub(crate) async fn range_stream(
         }
         let allowed = call.shared.member.authorize(&credentials, Action::Range(&message))?;
         call.shared.member.metrics.mvcc_range.inc();
-        let (api, origin) = (Arc::clone(&call.shared), call.origin);
+        let api = Arc::clone(&call.shared);
+        let origin = call.origin;
         let messages = if message.sort_target == 0 {
             let stream =
                 api.member.reader.range_stream(&message, api.member.config.max_request_bytes);
@@ -81,20 +82,24 @@ async fn send_chunks(
     mut expected: usize,
     to: Sender,
 ) -> Result<(), Status> {
-    let (memory, caller) = (&api.memory, origin.caller);
+    let memory = &api.memory;
+    let caller = origin.caller;
     // A message that is read again must have the same bytes. The client has `sent` of them.
-    let (header, mut sent) = (api.member.header(0), 0);
+    let header = api.member.header(0);
+    let mut sent = 0;
     loop {
         to.ready().await?;
         let reserved = match Reservation::try_acquire(&api, caller, expected) {
             Some(reserved) => reserved,
             None => Reservation::Chunked(memory.reads.acquire(caller, expected).await),
         };
-        let (mut next, compresses) = (stream.clone(), origin.compresses);
+        let mut next = stream.clone();
+        let compresses = origin.compresses;
         let read = move || {
             let chunk = next.next_chunk(HEADER_BYTES_MAX).map_err(read_error)?;
             let chunk = chunk.expect("the last chunk is not passed");
-            let (bytes, next) = (chunk.kvs.len(), chunk.final_revision.is_none().then_some(next));
+            let bytes = chunk.kvs.len();
+            let next = chunk.final_revision.is_none().then_some(next);
             Ok((encoded(frame_chunk(header, chunk).into(), compresses)?, bytes, next, reserved))
         };
         let (mut message, bytes, next, reserved) =
@@ -116,7 +121,8 @@ async fn send_chunks(
             }
         }
         let Some(next) = next else { return to.send(END).await };
-        (stream, sent) = (next, 0);
+        stream = next;
+        sent = 0;
     }
 }
 
@@ -153,7 +159,8 @@ async fn stream_sorted(
 ) -> Result<Receiver, Status> {
     let (whole, reserved) = read_whole(&api, origin.caller, request).await?;
     let share = reserved.into_permit(&api, origin.caller, 2 * whole.wire_len());
-    let (bytes, compresses) = (api.member.config.max_request_bytes, origin.compresses);
+    let bytes = api.member.config.max_request_bytes;
+    let compresses = origin.compresses;
     let (messages, share) =
         on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, share))).await?;
     let sending = Arc::clone(&api);
@@ -170,7 +177,8 @@ fn split(mut whole: RawRangeResponse, bytes: usize, compresses: bool) -> Result<
     let mut messages = BytesMut::with_capacity(length + count * HEADER_BYTES_MAX);
     let mut all = std::mem::take(&mut whole.kvs).into_iter().peekable();
     loop {
-        let (mut kvs, mut taken) = (Vec::new(), 0);
+        let mut kvs = Vec::new();
+        let mut taken = 0;
         while let Some(kv) = all.next_if(|_| taken < bytes.max(1)) {
             taken += kv.len();
             kvs.push(kv);

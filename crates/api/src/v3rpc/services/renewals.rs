@@ -67,7 +67,9 @@ async fn run(
     client: Client,
 ) -> Result<(), Status> {
     let mut renewals = Renewals::new(Arc::clone(&shared.member));
-    let (mut ids, mut renewed, mut end) = (Vec::new(), Vec::new(), None);
+    let mut ids = Vec::new();
+    let mut renewed = Vec::new();
+    let mut end = None;
     let mut must_catch_up = shared.member.may_have_auth();
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;

@@ -80,7 +80,8 @@ pub(crate) async fn snapshot(
         return grpc::error(&status);
     }
     let (out, parts) = mpsc::channel(1);
-    let (member, free) = (Arc::clone(&shared.member), shared.member.recent_available_bytes());
+    let member = Arc::clone(&shared.member);
+    let free = shared.member.recent_available_bytes();
     let costs_space = move || member.recent_available_bytes() < free - free / 4;
     tokio::task::spawn_local(forward_chunks(chunks, out, costs_space));
     ending.stream(SnapshotStream { shared, parts, ended: false }, encoding, deadline)
@@ -101,17 +102,20 @@ fn send(
     is_alone: bool,
     to: &mpsc::Sender<Messages>,
 ) -> Result<(), Status> {
-    let (started, version) = (Instant::now(), shared.storage_version());
+    let started = Instant::now();
+    let version = shared.storage_version();
     tracing::info!(storage_version = version, "sending database snapshot to client");
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
-    let (mut chunk, mut messages) = (empty(), 0);
+    let mut chunk = empty();
+    let mut messages = 0;
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
     let shares = if is_alone { 1 } else { SNAPSHOTS_MAX };
     let memory_max = shared.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
         MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / shares)
     });
     let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {
-        let (remaining_bytes, blob) = (part.remaining, part.bytes.into());
+        let remaining_bytes = part.remaining;
+        let blob = part.bytes.into();
         let version = version.clone();
         push_frame(
             &pb::SnapshotResponse { header: None, remaining_bytes, blob, version },
@@ -238,7 +242,8 @@ mod tests {
                 }
             }
         });
-        let (began, mut count) = (tokio::time::Instant::now(), 0);
+        let began = tokio::time::Instant::now();
+        let mut count = 0;
         while parts.recv().await.is_some() {
             count += 1;
             tokio::time::sleep(pause(count)).await;

@@ -99,7 +99,8 @@ impl Write {
             outcome = self.propose(&api, credentials) => outcome?,
             never = release_when_due(&mut borrowed) => match never {},
         };
-        let (origin, reserved) = (self.origin, borrowed.map_or(reserved, Reservation::Chunked));
+        let origin = self.origin;
+        let reserved = borrowed.map_or(reserved, Reservation::Chunked);
         let header = Some(api.member.header(outcome.revision));
         let response = outcome.result?;
         let summary = match api.member.audit.as_ref() {
@@ -146,11 +147,13 @@ impl Write {
             return Ok((Reservation::Whole(None), None));
         }
         if self.estimate.is_rough {
-            let (reader, request) = (api.member.reader.clone(), request.clone());
+            let reader = api.member.reader.clone();
+            let request = request.clone();
             self.estimate =
                 on_read_pool(caller, move || Ok(Estimator::exact(&reader).txn(&request))).await?;
         }
-        let (bytes, pool) = (self.estimate.response_bytes, &api.memory.write_responses);
+        let bytes = self.estimate.response_bytes;
+        let pool = &api.memory.write_responses;
         if exceeded_limit(api, bytes).is_some() {
             // Even a leader may have been replaced, and would measure keys that are deleted already.
             api.writes.catch_up(&mut self.origin).await?;

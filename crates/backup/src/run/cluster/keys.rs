@@ -122,7 +122,8 @@ impl Session {
         difference: &Difference,
         seen: i64,
     ) -> Result<TxnOutcome, ClusterError> {
-        let (key, mut client) = (difference.kv().key.clone(), self.channel.kv());
+        let key = difference.kv().key.clone();
+        let mut client = self.channel.kv();
         let now = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
         if client.range(now).await?.into_inner().kvs.first().map_or(0, |kv| kv.mod_revision) != seen
         {

@@ -205,7 +205,8 @@ impl Session {
         if let Some(revision) = self.probe(floor, false).await? {
             return Ok(Position { revision, floor, time: now() });
         }
-        let (revision, time) = (self.revision().await?, now());
+        let revision = self.revision().await?;
+        let time = now();
         let mut readable = revision;
         while floor < readable {
             let middle = floor.midpoint(readable);

@@ -28,7 +28,8 @@ impl Session {
 
     async fn read_key_hashes(&self, revision: i64) -> Result<KeyHashes, Status> {
         let at = pb::RangeRequest { revision, serializable: true, ..Default::default() };
-        let (mut sample, mut key) = (KeyHashes::default(), ANY_KEY);
+        let mut sample = KeyHashes::default();
+        let mut key = ANY_KEY;
         loop {
             // etcd counts all keys of a range for each response. So only these few requests have an unbounded range.
             let request = pb::RangeRequest {
@@ -66,7 +67,8 @@ impl Session {
                 Err(status) if is_too_large(&status) && page.len() > 1 => count = page.len() / 2,
                 response => {
                     response?.into_inner().kvs.iter().for_each(|kv| sample.put(kv));
-                    (rest, count) = (later, PAGE_KEYS.min(count + count / 4 + 1));
+                    rest = later;
+                    count = PAGE_KEYS.min(count + count / 4 + 1);
                 }
             }
         }

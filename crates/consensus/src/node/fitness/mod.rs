@@ -173,7 +173,8 @@ impl LeaderState {
                 Follower { matched, last_progress_at: now, last_response_at: now, offer: None };
             let follower = self.followers.entry(id).or_insert(new);
             if matched != follower.matched || matched == facts.last {
-                (follower.matched, follower.last_progress_at) = (matched, now);
+                follower.matched = matched;
+                follower.last_progress_at = now;
             }
         }
         self.followers
@@ -198,7 +199,8 @@ impl Fitness {
     }
 
     pub(super) fn tick(&mut self, facts: &TickInput) -> Option<TransferDecision> {
-        let (now, stale) = (facts.now, STALE_ROUNDS * self.round);
+        let now = facts.now;
+        let stale = STALE_ROUNDS * self.round;
         self.pace.tick(facts, self.heartbeat, self.round);
         self.probe_passed_at.retain(|_, at| now < *at + stale);
         let leading = self.leading.take().filter(|leading| leading.term == facts.term);
@@ -230,9 +232,10 @@ impl Fitness {
         leading: &mut LeaderState,
         facts: &TickInput,
     ) -> Option<TransferDecision> {
-        let (now, round) = (facts.now, self.round);
-        let (probes_vanish, late_rounds) =
-            (self.check_links(leading, facts), self.pace.late_rounds());
+        let now = facts.now;
+        let round = self.round;
+        let probes_vanish = self.check_links(leading, facts);
+        let late_rounds = self.pace.late_rounds();
         if probes_vanish || late_rounds > 0 {
             leading.last_trouble_at = now;
         } else if !self.within(WINDOW_ROUNDS as u32, leading.last_trouble_at, now) {
@@ -352,8 +355,8 @@ impl Fitness {
         now: Duration,
     ) {
         if let Some(follower) = self.leading.as_mut().and_then(|own| own.followers.get_mut(&peer)) {
-            (follower.last_response_at, follower.offer) =
-                (now, offer.filter(|offer| offer.requested_at <= now));
+            follower.last_response_at = now;
+            follower.offer = offer.filter(|offer| offer.requested_at <= now);
         }
     }
 

@@ -59,7 +59,8 @@ impl Play {
                 {
                     troubles.push(verdict.reason);
                     if self.transfers_work {
-                        (self.leader, self.term) = (verdict.successor, self.term + 1);
+                        self.leader = verdict.successor;
+                        self.term = self.term + 1;
                     }
                 }
             }
@@ -68,7 +69,9 @@ impl Play {
     }
 
     fn tick(&mut self, id: u64, scene: Scene) -> Option<TransferDecision> {
-        let (now, own, term) = (ms(self.now), id as usize, self.term);
+        let now = ms(self.now);
+        let own = id as usize;
+        let term = self.term;
         let mut facts = TickInput {
             now,
             term,

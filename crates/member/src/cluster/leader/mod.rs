@@ -58,7 +58,8 @@ pub async fn time_to_live(
     let asked = pb::LeaseTimeToLiveRequest { id, keys };
     let request = LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
     let mut peer_request = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
-    (peer_request.content_type, peer_request.idempotent) = (Some(PROTOBUF), true);
+    peer_request.content_type = Some(PROTOBUF);
+    peer_request.idempotent = true;
     let deadline = Instant::now() + shared.config.request_timeout();
     forward_to_leader(shared, &peer_request, deadline, |response| match response.status {
         StatusCode::OK => {

@@ -216,7 +216,8 @@ mod tests {
             let somebody = format!("http://{}", listener.local_addr().expect("bound"));
             let serve = async {
                 let (mut stream, _) = listener.accept().await.expect("a connection");
-                let (mut head, mut read) = (vec![0; 4096], 0);
+                let mut head = vec![0; 4096];
+                let mut read = 0;
                 while !head[..read].ends_with(b"body") {
                     read += stream.read(&mut head[read..]).await.expect("a request");
                 }
@@ -241,7 +242,8 @@ mod tests {
     #[test]
     fn a_member_does_not_wait_for_the_requests_of_another_in_its_process() {
         run(async {
-            let (busy, other) = (PeerClient::default(), PeerClient::default());
+            let busy = PeerClient::default();
+            let other = PeerClient::default();
             let _turns =
                 busy.permits.acquire_many(IN_FLIGHT_MAX as u32).await.expect("all of them");
             // The first one has no turn. The second one finds out that the URL has no port.

@@ -25,8 +25,8 @@ impl MessageBudget {
     /// Counts a message that is about to wait. Returns false if too many wait already.
     pub(crate) fn try_add(&self, message: &Message) -> bool {
         let bytes = message.encoded_len();
-        let (messages, waiting) =
-            (self.messages.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
+        let messages = self.messages.load(Ordering::Relaxed);
+        let waiting = self.bytes.load(Ordering::Relaxed);
         let is_full = messages >= WAITING_MAX
             || messages > 0 && waiting.saturating_add(bytes) > self.bytes_max;
         if !is_full {

@@ -60,7 +60,8 @@ impl<E> Inbox<E> {
     }
 
     fn wake(&self, mut queue: MutexGuard<'_, Queue<E>>) {
-        let (asleep, waker) = (std::mem::take(&mut queue.asleep), queue.waker.take());
+        let asleep = std::mem::take(&mut queue.asleep);
+        let waker = queue.waker.take();
         drop(queue);
         if asleep {
             self.arrived.notify_one();
@@ -139,7 +140,9 @@ mod tests {
                 })
             })
             .collect();
-        let (mut batch, mut next, mut seen) = (Vec::new(), [0; 4], 0);
+        let mut batch = Vec::new();
+        let mut next = [0; 4];
+        let mut seen = 0;
         while seen < 20_000 {
             inbox.wait(None);
             inbox.take(&mut batch);

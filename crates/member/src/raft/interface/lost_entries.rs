@@ -29,8 +29,8 @@ pub(crate) struct LostEntries {
 
 impl LostEntries {
     pub(crate) fn read(disk: &impl Disk, dir: &Path) -> Option<Self> {
-        let (file, mut bytes) =
-            (disk.open(&dir.join(MARKER), OpenMode::Read).ok()?, vec![0; BYTES_MAX]);
+        let file = disk.open(&dir.join(MARKER), OpenMode::Read).ok()?;
+        let mut bytes = vec![0; BYTES_MAX];
         let length = file.read_at(0, &mut bytes).unwrap_or(0);
         let text = String::from_utf8_lossy(&bytes[..length]);
         let index =

@@ -196,9 +196,11 @@ async fn check_compactions(shared: &MemberState, progress: &mut CompactionProgre
     if progress.has_timed_out(newest, clock::now()) {
         return;
     }
-    let (own, timeout) = (format!("{:x}", shared.member_id), shared.config.request_timeout());
+    let own = format!("{:x}", shared.member_id);
+    let timeout = shared.config.request_timeout();
     tracing::info!("local-member-id" = own, ?timeout, "starting compact hash check");
-    let (mut count, mut alone) = (hashes.len(), true);
+    let mut count = hashes.len();
+    let mut alone = true;
     for (number, hash) in hashes.iter().rev().enumerate() {
         let results = peer_hashes::fetch_all(shared, hash.revision).await;
         if results.is_empty() {
@@ -297,7 +299,8 @@ mod tests {
     use crate::testing;
 
     async fn put(shared: &MemberState, key: &str, value: &[u8]) -> Result<(), Error> {
-        let (key, value) = (key.to_owned().into(), value.to_vec().into());
+        let key = key.to_owned().into();
+        let value = value.to_vec().into();
         let put = pb::PutRequest { key, value, ..Default::default() };
         let outcome = shared.propose(NoCredentials, RequestKind::Put, &put.encode_to_vec()).await;
         outcome.and_then(|outcome| outcome.result).map(drop)
@@ -305,8 +308,10 @@ mod tests {
 
     #[test]
     fn a_member_that_may_still_compact_is_asked_for_a_while_and_after_the_next_compaction() {
-        let (mut progress, start) = (CompactionProgress::default(), Instant::now());
-        let (soon, late) = (start + COMPACTION_HASH_TIMEOUT / 2, start + COMPACTION_HASH_TIMEOUT);
+        let mut progress = CompactionProgress::default();
+        let start = Instant::now();
+        let soon = start + COMPACTION_HASH_TIMEOUT / 2;
+        let late = start + COMPACTION_HASH_TIMEOUT;
         progress.note_missing(9, start);
         assert!(!progress.has_timed_out(9, soon));
         progress.note_missing(9, soon);

@@ -95,7 +95,8 @@ fn proves_corruption(own: &LocalHashes, id: u64, hashed: &PeerHash) -> bool {
 
 /// At a start: whether this member's hash differs from the hash of another member.
 pub(super) fn is_inconsistent(own: &LocalHashes, results: &[PeerResult]) -> bool {
-    let (local, hash) = (format!("{:x}", own.id), &own.first);
+    let local = format!("{:x}", own.id);
+    let hash = &own.first;
     let mut inconsistent = false;
     for PeerResult { id, urls, response } in results {
         let peer = format!("{id:x}");
@@ -151,7 +152,8 @@ pub(super) enum Comparison {
 /// [`Reader::compaction_hashes`](etched_mvcc::Reader::compaction_hashes).
 pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Comparison {
     let mut by_hash = BTreeMap::from([(hash.hash, vec![leader])]);
-    let (mut checked, mut has_begun) = (0, true);
+    let mut checked = 0;
+    let mut has_begun = true;
     for PeerResult { id, response, .. } in results {
         has_begun &= match response {
             Ok(hashed) => hashed.compact_revision >= hash.compact_revision,
@@ -295,8 +297,10 @@ mod tests {
 
     #[test]
     fn of_a_compaction_those_outside_the_majority_are_corrupt() {
-        let (two, three) = (result(2, Ok((1, 5, 20))), result(3, Ok((1, 5, 9))));
-        let (bad, other) = (result(3, Ok((2, 5, 9))), result(2, Ok((3, 5, 9))));
+        let two = result(2, Ok((1, 5, 20)));
+        let three = result(3, Ok((1, 5, 9)));
+        let bad = result(3, Ok((2, 5, 9)));
+        let other = result(2, Ok((3, 5, 9)));
         let silent = result(3, Err(PeerHashError::Compacted));
         let late = result(3, Ok((2, 9, 9)));
         let partial = |has_begun| Comparison::Partial { checked: 1, has_begun };

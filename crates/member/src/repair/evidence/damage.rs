@@ -127,7 +127,8 @@ impl Damage {
 
     /// The line with which a member exits that is not repaired. `member` is its id, if that is known.
     pub fn with_advice(&self, config: &Config, has_others: bool, member: Option<u64>) -> String {
-        let (reason, dir) = (&self.reason, config.data_dir.display());
+        let reason = &self.reason;
+        let dir = config.data_dir.display();
         if !has_others {
             return format!(
                 "{reason}. First check that the right volumes are mounted. A single server cannot repair itself. If the data are lost, move {dir} away, and restore a snapshot or a backup: \
@@ -141,7 +142,8 @@ impl Damage {
             _ => "",
         };
         let id = member.map_or_else(|| "ID".to_owned(), |id| format!("{id:x}"));
-        let (name, urls) = (&config.name, config.advertise_peer_urls.join(","));
+        let name = &config.name;
+        let urls = config.advertise_peer_urls.join(",");
         format!(
             "{reason}. If the other members cannot have a quorum without this one, stop them, and give their data directories to \
              etchedutl recover. Otherwise replace this member: etcdctl member remove {id} --endpoints=MEMBER_URL, \

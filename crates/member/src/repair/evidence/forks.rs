@@ -21,7 +21,8 @@ impl Forks {
     /// Called when a member connects. etcd shows no history.
     pub(crate) fn on_connected(&self, member_id: u64, mut history: LogHistory, own: &LogHistory) {
         // These two fields go stale quickly, so they are not kept.
-        (history.restored, history.served) = (None, Vec::new());
+        history.restored = None;
+        history.served = Vec::new();
         self.peers.lock().insert(member_id, (history, false));
         self.compare(own);
     }
@@ -49,7 +50,8 @@ mod tests {
 
     #[test]
     fn a_member_is_apart_from_the_first_different_request_until_it_connects_with_another_log() {
-        let (forks, mut own) = (Forks::default(), LogHistory::default());
+        let forks = Forks::default();
+        let mut own = LogHistory::default();
         own.record(4, 2, None);
         let mut old = own.clone();
         old.record(5, 2, Some(1));

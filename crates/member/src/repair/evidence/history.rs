@@ -151,7 +151,8 @@ mod tests {
             let length = 1 + rng.below_u64(6);
             let term = |index: u64| 2 + index / length;
             let [mut one, other] = [(); 2].map(|()| {
-                let (mut history, share) = (LogHistory::default(), 1 + rng.below(9));
+                let mut history = LogHistory::default();
+                let share = 1 + rng.below(9);
                 for index in (1..200).filter(|_| rng.below(share) == 0) {
                     history.record(index, term(index), Some(index as u32));
                 }

@@ -93,8 +93,8 @@ impl Removals {
         let has_lost_log = |urls: &[String]| {
             self.recent(now).any(|(removal, how)| how.without_log && removal.has_any_url(urls))
         };
-        let (kept, voters) =
-            (others.iter().filter(|urls| !has_lost_log(urls)).count(), others.len() + 1);
+        let kept = others.iter().filter(|urls| !has_lost_log(urls)).count();
+        let voters = others.len() + 1;
         if kept > voters / 2 { Ok(()) } else { Err(Refusal::TooManyWithoutLog(id)) }
     }
 
@@ -144,7 +144,8 @@ mod tests {
     fn missing_logs_never_reach_a_quorum_within_a_day() {
         let urls = ["b", "c", "d", "e"].map(|url| vec![url.to_owned()]);
         let others: Vec<&[String]> = urls.iter().map(Vec::as_slice).collect();
-        let (lost, damaged) = (Some(true), Some(false));
+        let lost = Some(true);
+        let damaged = Some(false);
         for (earlier, voters, now, may) in [
             (&[("a", lost)][..], 3, 1, true),
             (&[("b", lost)], 3, DAY - 1, false),

@@ -136,8 +136,8 @@ impl Comparison {
                     || self.seen_peers.borrow().contains(id)
                     || unsupported.contains_key(id)
             };
-            let (is_due, mut attempt) =
-                (to > from || !shared.cluster().members.keys().all(is_known), 1);
+            let is_due = to > from || !shared.cluster().members.keys().all(is_known);
+            let mut attempt = 1;
             // The range stays the same until the others have reached it.
             while is_due && !self.compare_range((from, to), attempt, &mut unsupported).await {
                 attempt += 1;
@@ -225,7 +225,8 @@ impl Comparison {
         .await;
         // Without a key, sound members can have different hashes.
         let Ok((own, true)) = own else { return true };
-        let (caller, history) = (shared.as_caller(), Some(shared.history()));
+        let caller = shared.as_caller();
+        let history = Some(shared.history());
         let request = StoreHashRequest { caller, history, revision: own.revision };
         let mut votes = vec![self.vote(shared.member_id, None, own.hash)];
         for (id, response) in self
@@ -293,7 +294,8 @@ impl Comparison {
         (path, wait): (&str, Duration),
         request: &impl Serialize,
     ) -> Vec<(u64, Result<Hashed<T>, CallError>)> {
-        let (shared, mut members) = (&self.shared, self.shared.members());
+        let shared = &self.shared;
+        let mut members = self.shared.members();
         members.retain(|member| member.id != shared.member_id && is_asked(member.id));
         let asking = members.iter().map(|member| async {
             (

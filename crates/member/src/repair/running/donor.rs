@@ -40,7 +40,8 @@ pub(super) async fn send(
         let audit = shared.audit.as_ref();
         audit.inspect(|audit| audit.on_call_end(&origin, "etched/StoreTransfer", None, outcome));
     };
-    let (refusal, nothing) = (check_sender(shared, &request, from).await.err(), Bytes::new());
+    let refusal = check_sender(shared, &request, from).await.err();
+    let nothing = Bytes::new();
     let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
     if let Some(refusal) = refusal {
         audit(String::new(), Outcome::Refused(&text));
@@ -58,7 +59,8 @@ pub(super) async fn send(
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
     audit(format!("member {id:x}"), Outcome::Done(&nothing));
-    let ((sender, parts), member) = (mpsc::channel(CHANNEL_CAPACITY), Arc::clone(shared));
+    let (sender, parts) = mpsc::channel(CHANNEL_CAPACITY);
+    let member = Arc::clone(shared);
     let work = move || {
         etched_system::lower_priority();
         let send = |part: Vec<u8>| {

@@ -32,7 +32,8 @@ pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
     while shared.config.has(Gate::SelfRepair) {
         disk.defers_alarm.store(true, Ordering::Release);
         disk.found_full.notified().await;
-        let (mut has_waited, mut free_bytes) = (false, u64::MAX);
+        let mut has_waited = false;
+        let mut free_bytes = u64::MAX;
         while disk.lacks_space() {
             free_bytes = free_bytes.min(files.free_bytes());
             let members = shared.members();
@@ -67,7 +68,8 @@ async fn disarm_own_alarm(shared: &MemberState, survey: &Survey) -> bool {
     if !shared.config.has(Gate::AutoDisarm) {
         return true;
     }
-    let (member_id, alarm) = (shared.member_id, AlarmType::Nospace as i32);
+    let member_id = shared.member_id;
+    let alarm = AlarmType::Nospace as i32;
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
     let outcome = shared.propose_as_server(RequestKind::Alarm, &request.encode_to_vec());
     let _ = tokio::time::timeout(shared.config.election_timeout, outcome).await;

@@ -39,8 +39,8 @@ pub(super) async fn admit(shared: &MemberState, request: JoinRequest) -> Result<
     monitor::learn_from_peers(shared).await.map_err(Refusal::NoQuorum)?;
     donor::check_no_corrupt_alarm(shared)?;
     let members = shared.members();
-    let (old, former) =
-        (survey::find_by_urls(&members, &urls), request.former.map(|of| of.member_id));
+    let old = survey::find_by_urls(&members, &urls);
+    let former = request.former.map(|of| of.member_id);
     let joined = |member_id, members| Joined { cluster_id: shared.cluster_id, member_id, members };
     if let Some(old) = old.filter(|old| old.client_urls.is_empty() && Some(old.id) != former) {
         // It was added, and has never served.
@@ -149,7 +149,8 @@ pub(super) fn audit(
     response: &impl Message,
 ) {
     if let Some(audit) = shared.audit.as_ref() {
-        let (request, response) = (request.encode_to_vec().into(), response.encode_to_vec().into());
+        let request = request.encode_to_vec().into();
+        let response = response.encode_to_vec().into();
         let method = format!("etcdserverpb.Cluster/{call}");
         audit.on_call_end(&Origin::default(), &method, Some(&request), Outcome::Done(&response));
     }

@@ -45,7 +45,8 @@ pub(crate) async fn run<D: Disk>(
 
 /// Also stops the member if any reader has found damage, because redb then refuses other reads too.
 async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
-    let (mut saved, mut writing) = (files.peers(), None::<oneshot::Receiver<()>>);
+    let mut saved = files.peers();
+    let mut writing = None::<oneshot::Receiver<()>>;
     loop {
         if let Some(damage) = shared.store.damage() {
             shared.raft.fail(Fatal::Unreadable(damage));
@@ -66,8 +67,10 @@ async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<
             && let peers = current_peers(shared)
             && saved.as_ref() != Some(&peers)
         {
-            let (files, (done, written)) = (files.clone(), oneshot::channel());
-            (saved, writing) = (Some(peers.clone()), Some(written));
+            let files = files.clone();
+            let (done, written) = oneshot::channel();
+            saved = Some(peers.clone());
+            writing = Some(written);
             // Without the file, a repair asks the members of `--initial-cluster`.
             let _ = shared
                 .lifecycle
@@ -79,7 +82,8 @@ async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<
 }
 
 fn current_peers(shared: &MemberState) -> PeersFile {
-    let (members, history) = (shared.members(), shared.history().to_persistent());
+    let members = shared.members();
+    let history = shared.history().to_persistent();
     PeersFile {
         cluster_id: shared.cluster_id,
         member_id: shared.member_id,
@@ -93,7 +97,8 @@ fn current_peers(shared: &MemberState) -> PeersFile {
 
 /// Compares histories with the peers while this member has no leader or is not published, and with unknown callers.
 async fn watch_histories(shared: &MemberState) {
-    let (config, mut reported) = (&shared.config, Vec::new());
+    let config = &shared.config;
+    let mut reported = Vec::new();
     while config.has(Gate::SelfRepair) {
         let mut others = shared.repair.unknown_peers.take();
         // A member that began empty may have lost its volume, and formed a second cluster. A restored one is meant to go on.
@@ -107,10 +112,12 @@ async fn watch_histories(shared: &MemberState) {
             sleep_until(shared.job_ticker().last_tick_within(config.election_timeout)).await;
             continue;
         }
-        let (before, survey) = (shared.history(), survey_peers(shared, &others).await);
+        let before = shared.history();
+        let survey = survey_peers(shared, &others).await;
         // Checks the history from both before and after the survey, because a restored member can get its first entry
         // at any moment.
-        let (own, history) = (shared.as_caller(), shared.history());
+        let own = shared.as_caller();
+        let history = shared.history();
         let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
         let is_led = |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
         if is_led(&before) && is_led(&history) {
@@ -152,8 +159,9 @@ async fn learn_origin(shared: &MemberState) {
 pub(super) async fn learn_from_peers(shared: &MemberState) -> Result<(), Error> {
     shared.wait_for_linearizable_read().await?;
     let others = remote_peer_urls(shared);
-    let (survey, own, mut without_origin) =
-        (survey_peers(shared, &others).await, shared.history(), 0);
+    let survey = survey_peers(shared, &others).await;
+    let own = shared.history();
+    let mut without_origin = 0;
     for view in survey.with_same_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
         shared.repair.removals.lock().merge(&view.removals);
         let mut history = shared.repair.history.lock();

@@ -80,7 +80,8 @@ async fn fetch_view(shared: &MemberState, id: u64) -> Result<ClusterView, Refusa
 /// Has this member promoted if it is a learner, as soon as it has caught up.
 pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let caller = shared.as_caller();
-    let (mut pause, wait) = (BACKOFF_MIN, shared.config.request_timeout());
+    let mut pause = BACKOFF_MIN;
+    let wait = shared.config.request_timeout();
     while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
         if !shared.lifecycle.is_published() || shared.wait_for_linearizable_read().await.is_err() {
             continue;

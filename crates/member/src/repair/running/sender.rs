@@ -16,7 +16,8 @@ pub(super) async fn fetch_status(
     peers: &PeerHandles,
     urls: &[String],
 ) -> Result<Status, Refusal> {
-    let (request, wait) = (StatusRequest::default(), config.request_timeout());
+    let request = StatusRequest::default();
+    let wait = config.request_timeout();
     let status = protocol::call(&peers.client, urls, STATUS, &request, wait).await;
     status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
 }

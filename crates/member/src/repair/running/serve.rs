@@ -40,8 +40,8 @@ pub async fn handle(
     path: &str,
     body: &[u8],
 ) -> Result<RepairResponse, Refusal> {
-    let (repairs, admits) =
-        (shared.config.has(Gate::SelfRepair), shared.config.has(Gate::AutoJoin));
+    let repairs = shared.config.has(Gate::SelfRepair);
+    let admits = shared.config.has(Gate::AutoJoin);
     match path {
         STATUS => encode(&status(shared, decode(body)?).await),
         JOIN if admits => encode(&join::admit(shared, decode(body)?).await?),
@@ -84,7 +84,8 @@ fn check_cluster(
 }
 
 async fn status(shared: &MemberState, request: StatusRequest) -> Status {
-    let (config, repair) = (&shared.config, &shared.repair);
+    let config = &shared.config;
+    let repair = &shared.repair;
     if let Some(member) = survey::find_by_urls(&shared.members(), &request.waiting) {
         repair.mark_under_repair(member.id);
     }
@@ -96,7 +97,8 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
     }
     let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
     let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
-    let (members, history) = (shared.members(), shared.history());
+    let members = shared.members();
+    let history = shared.history();
     let alarms = shared.cluster().alarms.iter().copied().collect();
     let removals = repair.removals.lock().clone();
     Status::Running(ClusterView {

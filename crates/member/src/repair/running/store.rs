@@ -46,7 +46,8 @@ impl LocalLog {
 
     /// Reads the log from its newest mark that is not after `index`.
     fn read_from<D: Disk>(files: &RepairFiles<D>, index: u64) -> Result<Self, StartError> {
-        let (disk, dir) = (&files.disk, &files.paths.wal);
+        let disk = &files.disk;
+        let dir = &files.paths.wal;
         let marks =
             etched_wal::valid_snapshots(disk, dir)?.into_iter().filter(|mark| mark.index <= index);
         let mark = marks.max_by_key(|mark| mark.index).unwrap_or_default();
@@ -107,7 +108,8 @@ impl LocalLog {
         config: &Config,
         at: &SnapshotMark,
     ) -> Result<(), StartError> {
-        let (disk, dir) = (&files.disk, &files.paths.wal);
+        let disk = &files.disk;
+        let dir = &files.paths.wal;
         if self.contains(at) {
             return Ok(etched_wal::make_durable(disk, dir)?);
         }
@@ -148,7 +150,8 @@ impl<D: Disk> Replacement<'_, D> {
     /// Why the store is not replaced.
     pub fn run(&self, at: &SnapshotMark, rows: IncomingSnapshot) -> Result<String, StartError> {
         let Self { files, config, log, damage, open } = *self;
-        let (disk, store) = (&files.disk, &files.paths.store);
+        let disk = &files.disk;
+        let store = &files.paths.store;
         let directory = store.parent().unwrap_or(&files.paths.member);
         let failed =
             |source| StartError::Io { action: format!("replace {}", store.display()), source };

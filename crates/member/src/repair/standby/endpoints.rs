@@ -55,7 +55,8 @@ impl StandbyEndpoints {
 
     /// The response at `/metrics`. It has etcd's gauge of the leader, so that etcd's usual alert fires.
     pub fn metrics(&self) -> String {
-        let (phase, is_damaged) = (self.phase(), self.standby.lock().damage.is_some());
+        let phase = self.phase();
+        let is_damaged = self.standby.lock().damage.is_some();
         let mut text = metrics(&self.past_repairs, is_damaged && phase.expects_help());
         phase.render(&mut text);
         render_free_space(&mut text, self.free_bytes.load(Ordering::Relaxed));

@@ -23,7 +23,8 @@ pub(super) async fn step<D: Disk>(
     survey: &Survey,
     damage: Option<&Damage>,
 ) -> Result<Step, StartError> {
-    let (config, has) = (round.config, damage.map_or("no log", |damage| &damage.reason));
+    let config = round.config;
+    let has = damage.map_or("no log", |damage| &damage.reason);
     round.has_served |= damage.is_some() || first_start::has_served(config, survey);
     let is_hopeless =
         survey.views().next().is_some() && survey.no_peer_can_help(|view| view.admits);
@@ -57,7 +58,8 @@ pub(super) async fn step<D: Disk>(
     }
     etched_datadir::data_below::check(&round.files.disk, &config.data_dir)?;
     round.files.check_writable().map_err(io("write to the data directory"))?;
-    let (request, wait) = (request(round, helper), 4 * config.request_timeout());
+    let request = request(round, helper);
+    let wait = 4 * config.request_timeout();
     let client =
         round.host.client().for_unverified_recipient(helper.cluster_id, helper.member_id, None);
     match protocol::call(&client, helper.peer_urls(), JOIN, &request, wait).await {
@@ -97,7 +99,8 @@ fn start_with_new_id<D: Disk>(
     joined: Joined,
     damage: Option<&Damage>,
 ) -> Result<Step, StartError> {
-    let (files, Joined { cluster_id, member_id, members }) = (round.files, joined);
+    let files = round.files;
+    let Joined { cluster_id, member_id, members } = joined;
     assert!(damage.is_some() || !round.has_log, "a sound log is never given up");
     let aside = damage.map(|damage| {
         files.free_space();

@@ -132,10 +132,12 @@ impl<'s, D: Disk> Start<'s, D> {
         &mut self,
         machine: &impl StandbyHost,
     ) -> Result<StartContext, StartError> {
-        let (config, began) = (self.config, clock::now());
+        let config = self.config;
+        let began = clock::now();
         let mut round =
             StandbyState::new(config, self.secret, &self.files, machine, self.finding.take())?;
-        let (mut listens, mut has_waited) = (false, false);
+        let mut listens = false;
+        let mut has_waited = false;
         let mut next_report = began
             + if round.finding.is_some() { Duration::ZERO } else { 3 * config.election_timeout };
         loop {
@@ -253,7 +255,8 @@ async fn survey_peers<D: Disk>(
     round: &mut StandbyState<'_, D, impl StandbyHost>,
     is_waiting: bool,
 ) -> Survey {
-    let (config, others) = (round.config, round.survey_targets());
+    let config = round.config;
+    let others = round.survey_targets();
     let waiting =
         round.endpoints.phase().expects_help().then(|| config.advertise_peer_urls.clone());
     let standby = match round.endpoints.phase() {

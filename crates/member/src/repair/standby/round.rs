@@ -141,7 +141,8 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         machine: &'r M,
         finding: Option<DataFault>,
     ) -> Result<Self, StartError> {
-        let (saved, has_log) = (files.peers(), etched_wal::exists(&files.disk, &files.paths.wal)?);
+        let saved = files.peers();
+        let has_log = etched_wal::exists(&files.disk, &files.paths.wal)?;
         if !has_log {
             refuse_misplaced_data(config, files, saved.as_ref())?;
             if finding.is_none() && has_store_with_data(files, machine, saved.is_some()) {
@@ -296,7 +297,8 @@ fn refuse_misplaced_data<D: Disk>(
     files: &RepairFiles<D>,
     saved: Option<&PeersFile>,
 ) -> Result<(), StartError> {
-    let (disk, dir) = (&files.disk, &config.data_dir);
+    let disk = &files.disk;
+    let dir = &config.data_dir;
     etched_datadir::restore::check_no_unfinished(disk, dir)?;
     if config.initial_cluster_state == ClusterState::New {
         etched_datadir::data_below::check(disk, dir)?;
@@ -325,8 +327,8 @@ fn has_store_with_data<D: Disk>(
     machine: &impl StandbyHost,
     has_run: bool,
 ) -> bool {
-    let (store, options) =
-        (&files.paths.store, Options { create: false, has_log: true, ..Options::default() });
+    let store = &files.paths.store;
+    let options = Options { create: false, has_log: true, ..Options::default() };
     files.disk.open(store, OpenMode::Read).is_ok()
         && machine.open_store()(store, options)
             .map_or(has_run, |(_, found)| found.applied.index > 0)

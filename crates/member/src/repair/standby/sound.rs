@@ -41,7 +41,8 @@ pub(super) fn step<D: Disk>(
     // The start reports a log that cannot be read, and waits for one that is locked.
     let Ok(Some(read)) = round.log() else { return Ok(Step::Start) };
     let (log, history) = &*read;
-    let (own, has) = (log.caller, log.describe());
+    let own = log.caller;
+    let has = log.describe();
     let is_checked = config.has(Gate::SelfRepair);
     if is_checked && survey.has_active_fork(own, round.own_urls(), history) {
         return Ok(Step::wait_on_fork(config, survey, &has));
@@ -80,7 +81,8 @@ fn older_copy<D: Disk>(
     (own, history): (Caller, &LogHistory),
     has: String,
 ) -> Result<Step, StartError> {
-    let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
+    let disk = &round.files.disk;
+    let dir = &round.files.paths.wal;
     let why = lost_entries::marker_message(dir);
     let advice = lost_entries::advice(own.member_id, Some(survey.has_quorum()));
     if survey.no_peer_can_help(|view| view.history.is_some()) {

@@ -39,8 +39,10 @@ pub(super) async fn step<D: Disk>(
         return Ok(Step::wait_on_fork(round.config, survey, &has));
     }
     // The new store would hide that the log is an older copy.
-    let (applied, (last, _)) = (survey.applied_by(log.caller, history), log.last());
-    let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
+    let applied = survey.applied_by(log.caller, history);
+    let (last, _) = log.last();
+    let disk = &round.files.disk;
+    let dir = &round.files.paths.wal;
     if applied > last && !lost_entries::is_recorded(disk, dir) {
         LostEntries { index: applied, witness: None }
             .write(disk, dir)
@@ -110,7 +112,9 @@ async fn transfer<D: Disk>(
     log: &LocalLog,
     damage: &Damage,
 ) -> Result<Result<(), StartError>, CallError> {
-    let (config, machine, began) = (round.config.clone(), round.host, clock::now());
+    let config = round.config.clone();
+    let machine = round.host;
+    let began = clock::now();
     let request =
         StoreRequest { caller: log.caller, ticket: Some(round.endpoints.ticket_for(urls)) };
     let request = PeerRequest::post(STORE, serde_json::to_vec(&request).unwrap_or_default());
@@ -125,8 +129,11 @@ async fn transfer<D: Disk>(
         ));
     };
     round.endpoints.advance(Transition::Repair(damage.kind));
-    let (files, log, damage) = (round.files.clone(), log.clone(), damage.clone());
-    let (index, open) = (mark.index, machine.open_store());
+    let files = round.files.clone();
+    let log = log.clone();
+    let damage = damage.clone();
+    let index = mark.index;
+    let open = machine.open_store();
     let replaced = machine.blocking(move || {
         let replacement =
             Replacement { files: &files, config: &config, log: &log, damage: &damage, open: &open };

@@ -101,7 +101,8 @@ fn configured_members(config: &Config) -> Result<Vec<Member>, StartError> {
             let text = format!("member exists with identical ID {id:x}");
             return Err(StartError::Bootstrap(text));
         }
-        let (name, peer_urls) = (initial.name, initial.peer_urls);
+        let name = initial.name;
+        let peer_urls = initial.peer_urls;
         members.push(Member { id, name, peer_urls, ..Member::default() });
     }
     members.sort_by_key(|member| member.id);
@@ -193,10 +194,8 @@ mod tests {
 
     #[test]
     fn all_members_of_a_new_cluster_begin_with_the_same_entries() {
-        let (a, b) = (
-            InitialCluster::for_new_cluster(&config("a")),
-            InitialCluster::for_new_cluster(&config("b")),
-        );
+        let a = InitialCluster::for_new_cluster(&config("a"));
+        let b = InitialCluster::for_new_cluster(&config("b"));
         let (a, b) = (a.expect("a cluster"), b.expect("a cluster"));
         assert_eq!((&a.initial_members, a.cluster_id), (&b.initial_members, b.cluster_id));
         assert_ne!(a.member_id, b.member_id);

@@ -301,8 +301,8 @@ impl<D: Disk> OpenLog<D> {
         // The restore of an empty snapshot shows only by the vote that it writes.
         let has_empty_snapshot = applied.term == FIRST_TERM && is_unused && hard_state.vote != 0;
         if applied.term == FIRST_TERM && revision > EMPTY_ORIGIN {
-            (saved.history.origin, saved.history.restored) =
-                (Some(revision), is_unused.then_some(self.member_id));
+            saved.history.origin = Some(revision);
+            saved.history.restored = is_unused.then_some(self.member_id);
         } else if is_founder && term <= FIRST_TERM || has_empty_snapshot {
             saved.history.origin = Some(EMPTY_ORIGIN);
         }
@@ -315,7 +315,8 @@ impl<D: Disk> OpenLog<D> {
     /// The operator does this when the other members are lost for good. If one of them still runs, there are two
     /// clusters.
     fn force_new(&mut self, config: &Config, mut cluster: Cluster) -> Result<(), StartError> {
-        let (id, peer_urls) = (self.member_id, config.advertise_peer_urls.clone());
+        let id = self.member_id;
+        let peer_urls = config.advertise_peer_urls.clone();
         let wal_commit = self.start.hard_state.commit;
         let is_sole_voter = cluster.has_sole_voter(id);
         keep_committed(&mut self.start, is_sole_voter, |entry| {
@@ -452,8 +453,8 @@ fn reopen_log<D: Disk>(
     let (mut wal, mut contents) = open_wal(config, disk, dir, &mark, found.applied)?;
     let metadata = Metadata::decode(contents.metadata.clone())
         .map_err(|error| StartError::BadMetadata { dir: dir.to_path_buf(), reason: error })?;
-    let (member_id, cluster_id) =
-        (metadata.node_id.unwrap_or_default(), metadata.cluster_id.unwrap_or_default());
+    let member_id = metadata.node_id.unwrap_or_default();
+    let cluster_id = metadata.cluster_id.unwrap_or_default();
     tracing::info!(
         "cluster-id" = %format!("{cluster_id:x}"),
         "local-member-id" = %format!("{member_id:x}"),

@@ -450,7 +450,8 @@ mod tests {
         assert_eq!((applied.index, step.log_bytes), (last, 100 * last));
         let mains =
             |of: &mut dyn Iterator<Item = &Revision>| of.map(|at| at.main).collect::<Vec<_>>();
-        let (from, to) = (first as i64, last as i64);
+        let from = first as i64;
+        let to = last as i64;
         assert_eq!(mains(&mut records.iter().map(|(at, _)| at)), (from..=to).collect::<Vec<_>>());
         assert_eq!(mains(&mut step.dropped.revisions()), (from - 1..to).collect::<Vec<_>>());
         assert_eq!(rows.len() as u64, last - first + 1);

@@ -33,7 +33,8 @@ impl OwnAlarm {
     /// The alarm is disarmed. The next one is judged anew, even if it follows before the next [`Self::is_own`].
     pub fn disarmed(&self) {
         let mut state = self.0.lock();
-        (state.is_own, state.was_disarmed) = (None, true);
+        state.is_own = None;
+        state.was_disarmed = true;
     }
 
     /// The member had an alarm of its own before this start.
@@ -61,7 +62,8 @@ mod tests {
 
     #[test]
     fn only_an_alarm_that_follows_a_proposal_of_the_member_is_its_own() {
-        let (alarm, now) = (OwnAlarm::default(), Instant::now());
+        let alarm = OwnAlarm::default();
+        let now = Instant::now();
         assert!(!alarm.is_own(true, now), "a person raised it");
         assert!(!alarm.is_own(false, now));
         alarm.proposed(now);

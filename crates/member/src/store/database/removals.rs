@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn nothing_goes_until_the_sweep_is_through_or_has_brought_a_full_batch() {
-        let (mut removals, mut rows) = (RecordRemovals::default(), Vec::new());
+        let mut removals = RecordRemovals::default();
+        let mut rows = Vec::new();
         add(&mut removals, (1..BATCH_MAX as i64).map(at).collect(), &mut rows);
         assert!(!removals.is_due());
         assert_eq!(removals.take(SLICE, &mut rows), []);
@@ -216,7 +217,8 @@ mod tests {
 
     #[test]
     fn a_later_compaction_does_not_keep_an_earlier_one_from_its_end() {
-        let (mut removals, mut rows) = (RecordRemovals::default(), Vec::new());
+        let mut removals = RecordRemovals::default();
+        let mut rows = Vec::new();
         let (sender, _receiver) = tokio::sync::oneshot::channel();
         let mut batch = Batch::default();
         batch.add(vec![at(1)], &mut vec![finish()], vec![Waiter { thread: 0, sender }]);

@@ -59,7 +59,8 @@ fn append(
     places: Range<usize>,
     committed: usize,
 ) -> raftpb::Message {
-    let (to, index) = (member.shared.member_id, MEMBERS + places.start as u64);
+    let to = member.shared.member_id;
+    let index = MEMBERS + places.start as u64;
     let entry = |(index, data): (u64, &Bytes)| raftpb::Entry {
         term: Some(TERM),
         index: Some(index),
@@ -93,7 +94,8 @@ fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize)
 
 #[test]
 fn missed_entries_get_into_the_log_only_as_fast_as_the_store_takes_them() {
-    let (mut member, log) = (start(&volume(16 * MIB)), puts(0..16));
+    let mut member = start(&volume(16 * MIB));
+    let log = puts(0..16);
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
     while member.shared.reader.memory_bytes() > 0 {
@@ -112,7 +114,8 @@ fn a_follower_takes_more_entries_if_a_quorum_may_wait_or_its_disk_is_large() {
 
 #[test]
 fn a_step_without_space_frees_the_log_that_was_kept_for_other_members() {
-    let (disk, log) = (SimDisk::new(), puts(0..9));
+    let disk = SimDisk::new();
+    let log = puts(0..9);
     let mut member = start(&disk);
     for count in 1..=log.len() {
         member.flush().expect("there is room");
@@ -131,7 +134,8 @@ fn rounds() -> Vec<Bytes> {
     let mut log = Vec::new();
     for round in 0..3 {
         log.extend(puts(round..round + 16));
-        let (key, range_end) = (vec![round + 1].into(), vec![u8::MAX].into());
+        let key = vec![round + 1].into();
+        let range_end = vec![u8::MAX].into();
         let deletion = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
         log.push(encode_message(1, RequestKind::DeleteRange, &deletion));
         let revision = 1 + 17 * i64::from(round + 1);
@@ -180,7 +184,8 @@ fn compactions_free_their_space_before_the_steps_that_need_it_also_after_a_crash
     let mut member = apply_all(&disk, &log);
     store_until(&mut member, |member| member.shared.store.disk.file_is_full());
     let storage = &member.shared.store.storage;
-    let (stored, records) = (storage.applied(), storage.view().counts().records);
+    let stored = storage.applied();
+    let records = storage.view().counts().records;
     store_until(&mut member, |member| {
         member.shared.store.storage.view().counts().records < records
     });

@@ -127,7 +127,8 @@ impl MemberState {
             let guard = self.store.flush.deletion_lock().clone().lock_owned().await;
             // Earlier changes go into the file first. There they can need more than twice their bytes in memory.
             self.store.flush.commit_now().await.map_err(|_| Error::Stopped)?;
-            let (storage, reader) = (Arc::clone(&self.store.storage), self.reader.clone());
+            let storage = Arc::clone(&self.store.storage);
+            let reader = self.reader.clone();
             let (sender, fits) = oneshot::channel();
             let work = move || {
                 let bytes = etched_storage::COMMIT_BYTES + reader.memory_bytes() as u64 + bytes();

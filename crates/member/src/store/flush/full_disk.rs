@@ -146,7 +146,8 @@ impl Flusher {
         if !self.was_full() {
             return Ok(());
         }
-        let (storage, disk) = (&self.shared.store.storage, &self.shared.store.disk);
+        let storage = &self.shared.store.storage;
+        let disk = &self.shared.store.disk;
         let needed = space::NEW_RECORDS_BYTES + self.shared.store.lease_reserve();
         disk.set_records_fit(storage.has_space_for(needed, Margin::Data)?);
         if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {

@@ -289,7 +289,8 @@ impl Flusher {
         assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
         step.commit.margin = self.margin(&step);
         step.commit.reserved_bytes = self.shared.store.lease_reserve();
-        let (started, mut pace) = (clock::now(), Throttle::new(&self.shared.raft.status));
+        let started = clock::now();
+        let mut pace = Throttle::new(&self.shared.raft.status);
         failpoints::before(&step.commit);
         if let Err(error) = self.shared.store.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;

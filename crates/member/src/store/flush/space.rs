@@ -38,7 +38,8 @@ impl MemberState {
 
     /// Like [`Self::disk_available_bytes`], for network threads. While a mount hangs, this is the last known value.
     pub fn recent_available_bytes(&self) -> u64 {
-        let (storage, wal_dir) = (Arc::clone(&self.store.storage), self.config.wal_dir.clone());
+        let storage = Arc::clone(&self.store.storage);
+        let wal_dir = self.config.wal_dir.clone();
         let measure = move |volume: &mut VolumeSizes| {
             volume.available_bytes = available_in(&storage, wal_dir.as_deref());
         };

@@ -34,7 +34,8 @@ fn start(disk: &SimDisk) -> SteppedMember<SimDisk> {
 
 fn put_many(member: &mut SteppedMember<SimDisk>, length: usize) {
     let put = |number| {
-        let (key, value) = (format!("many/{number:020}").into(), vec![b'v'; length].into());
+        let key = format!("many/{number:020}").into();
+        let value = vec![b'v'; length].into();
         let put = pb::PutRequest { key, value, ..Default::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
     };
@@ -43,7 +44,8 @@ fn put_many(member: &mut SteppedMember<SimDisk>, length: usize) {
 }
 
 fn all() -> pb::DeleteRangeRequest {
-    let (key, range_end) = ("many/".into(), "many0".into());
+    let key = "many/".into();
+    let range_end = "many0".into();
     pb::DeleteRangeRequest { key, range_end, ..Default::default() }
 }
 
@@ -185,7 +187,8 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
 async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() {
     let mut member = start(&SimDisk::new());
     member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
-    let (shared, minute) = (&member.shared, Duration::from_secs(60));
+    let shared = &member.shared;
+    let minute = Duration::from_secs(60);
     let status = &shared.raft.status;
     // A flusher that has stopped answers at once.
     shared.store.flush.stop();
@@ -199,7 +202,8 @@ async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() 
 fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: usize) {
     let mut rng = etched_sim::Rng::new(seed);
     for _ in 0..50 {
-        let (key, value) = (rng.bytes(key).into(), rng.bytes(value).into());
+        let key = rng.bytes(key).into();
+        let value = rng.bytes(value).into();
         member
             .propose(RequestKind::Put, &pb::PutRequest { key, value, ..Default::default() })
             .expect("a working disk");

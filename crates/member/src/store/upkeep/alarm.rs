@@ -83,7 +83,8 @@ pub(crate) async fn run(
     }
     // Without the gate the file is still kept up to date, for a later start with the gate.
     let is_on = config.has(GATE);
-    let (mut countdown, mut was_own) = (Countdown::new(), false);
+    let mut countdown = Countdown::new();
+    let mut was_own = false;
     loop {
         let raised = proposer.alarm_raised();
         let is_own = store.own_alarm.is_own(is_active(), clock::now());
@@ -173,7 +174,8 @@ mod tests {
 
     #[test]
     fn a_moment_without_space_begins_the_wait_again() {
-        let (mut countdown, now) = (Countdown::new(), Instant::now());
+        let mut countdown = Countdown::new();
+        let now = Instant::now();
         assert!(!countdown.poll_elapsed(now, true));
         assert!(!countdown.poll_elapsed(now + DISARM_DELAY, false));
         assert!(!countdown.poll_elapsed(now + 2 * DISARM_DELAY, true));

@@ -38,7 +38,8 @@ pub(crate) async fn run(
 }
 
 fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage::Result<()> {
-    let (mut offset, mut pace) = (0, Throttle::new(&raft.status));
+    let mut offset = 0;
+    let mut pace = Throttle::new(&raft.status);
     while !store.flush.is_stopping() {
         pace.begin_slice();
         let checked = store.storage.check_pages(offset, SLICE_BYTES)?;

@@ -42,7 +42,8 @@ impl Growth {
     /// If a warning is due, returns the time until the quota is reached at the recent rate.
     fn warning(&mut self, now: Instant, in_use: u64, quota: u64, compact: i64) -> Option<Duration> {
         if std::mem::replace(&mut self.compact_revision, compact) != compact {
-            (self.last, self.compacted) = ((now, in_use), Some(now));
+            self.last = (now, in_use);
+            self.compacted = Some(now);
         }
         let step = |bytes: u64| bytes / quota.div_ceil(STEPS).max(1);
         if step(in_use) <= step(self.last.1) {
@@ -74,7 +75,8 @@ pub(crate) async fn run(
     let mut schedule = Schedule::new(quota, config.max_request_bytes as u64);
     loop {
         tokio::time::sleep_until(rounds.next_tick()).await;
-        let (in_use, compacted) = (store.live_bytes(), reader.compact_revision());
+        let in_use = store.live_bytes();
+        let compacted = reader.compact_revision();
         if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
             tracing::warn!(
                 "size-in-use-bytes" = in_use,

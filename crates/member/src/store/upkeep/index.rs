@@ -75,11 +75,13 @@ pub(crate) async fn run(
         if store.flush.is_removing() || must_yield(store) {
             continue;
         }
-        let (index, store_bytes) = (store.storage.index_status(), store_bytes(store));
+        let index = store.storage.index_status();
+        let store_bytes = store_bytes(store);
         let records = store.storage.view().counts().records;
         let fits = |bytes| has_space_for(store, bytes);
         let Some(job) = due_job(index, store_bytes, records, fits) else { continue };
-        let (reader, raft) = (reader.clone(), Arc::clone(raft));
+        let reader = reader.clone();
+        let raft = Arc::clone(raft);
         let paced = move |store: &Arc<Store>| {
             let mut pace = Throttle::new(&raft.status);
             run_job(store, &reader, job, BLOCK_BYTES, &mut || pace.pause(&raft.status))
@@ -99,7 +101,8 @@ pub(crate) async fn run(
             }
             _ => {}
         }
-        let (stored, available) = (store.storage.applied(), store.storage.available_bytes());
+        let stored = store.storage.applied();
+        let available = store.storage.available_bytes();
         let enough = available.saturating_add(store_bytes / CHANGED_BYTES_DIVISOR);
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -148,7 +151,8 @@ pub(crate) fn run_job(
     block_bytes: usize,
     pause: &mut dyn FnMut(),
 ) -> Result<bool, Error> {
-    let (mut writer, started) = (store.storage.index_writer(), clock::now());
+    let mut writer = store.storage.index_writer();
+    let started = clock::now();
     if must_yield(store) {
         return Ok(true);
     }
@@ -198,7 +202,8 @@ fn save(
     pause: &mut dyn FnMut(),
 ) -> Result<Outcome, Error> {
     let mut encoder = reader.encode_index(writer.begin());
-    let (bytes_max, mut bytes) = (store_bytes(store) / INDEX_BYTES_DIVISOR, 0);
+    let bytes_max = store_bytes(store) / INDEX_BYTES_DIVISOR;
+    let mut bytes = 0;
     while !must_yield(store) {
         let blocks = std::iter::from_fn(|| encoder.next_block(block_bytes).transpose());
         let blocks = blocks.take(STEP_BLOCKS).collect::<Result<Vec<_>, _>>()?;

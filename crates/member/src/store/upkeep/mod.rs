@@ -30,7 +30,8 @@ async fn on_thread<H: Clone + Send + 'static, T: Send + 'static>(
     handle: &H,
     work: impl FnOnce(&H) -> T + Send + 'static,
 ) -> Option<T> {
-    let (handle, (sender, result)) = (handle.clone(), tokio::sync::oneshot::channel());
+    let handle = handle.clone();
+    let (sender, result) = tokio::sync::oneshot::channel();
     threads.spawn("upkeep", move || drop(sender.send(work(&handle)))).ok()?;
     result.await.ok()
 }

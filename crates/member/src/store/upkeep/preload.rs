@@ -22,7 +22,8 @@ pub(crate) async fn run(store: &Arc<Store>, threads: &Threads) {
 }
 
 fn preload(store: &Store) {
-    let (began, cache_bytes) = (Instant::now(), etched_system::page_cache_bytes());
+    let began = Instant::now();
+    let cache_bytes = etched_system::page_cache_bytes();
     if !is_useful(store.live_bytes(), store.storage.view().counts().records, cache_bytes) {
         return;
     }

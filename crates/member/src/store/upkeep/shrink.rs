@@ -66,7 +66,8 @@ impl Schedule {
         let (since, lowest, grown) = self.waiting.get_or_insert((now, live_bytes, 0));
         *lowest = live_bytes.min(*lowest);
         *grown = (live_bytes - *lowest).max(*grown);
-        let (waited, grown) = (now.duration_since(*since), *grown);
+        let waited = now.duration_since(*since);
+        let grown = *grown;
         let slot = SLOT_TIME + Duration::from_secs(live_bytes / COPY_BYTES_PER_SECOND);
         if waited < OBSERVATION_TIME + slot * rank {
             return false;
@@ -86,7 +87,9 @@ pub(crate) async fn run(
     rank: impl Fn() -> usize,
     defragment: impl AsyncFn() -> Result<(), Error>,
 ) {
-    let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), BACKOFF_MIN, false);
+    let mut schedule = Schedule::new();
+    let mut retry = BACKOFF_MIN;
+    let mut has_warned = false;
     while config.has(GATE) {
         tokio::time::sleep_until(rounds.next_tick()).await;
         // A copy would also get the records that a compaction is about to remove.

@@ -123,7 +123,8 @@ pub(super) async fn open(
         return Err(io::Error::other("the server allows no calls"));
     }
     let calls = Arc::new(OpenCalls { open: AtomicUsize::new(0), ready: Arc::clone(ready) });
-    let (counted, keep_alive) = (Arc::clone(&calls), dial.keep_alive);
+    let counted = Arc::clone(&calls);
+    let keep_alive = dial.keep_alive;
     let serving = async move {
         let is_busy = move || counted.open.load(Ordering::Relaxed) > 0;
         tokio::select! {

@@ -91,7 +91,8 @@ impl EndpointPool {
             match connection::open(&self.endpoint, &dial, &ready).await {
                 Ok((connection, serving)) => {
                     tracing::debug!(endpoint = self.address, "connected");
-                    let (link, calls) = (Rc::clone(&self), Arc::clone(&connection.calls));
+                    let link = Rc::clone(&self);
+                    let calls = Arc::clone(&connection.calls);
                     tokio::task::spawn_local(async move {
                         serving.await;
                         link.retire(&calls);

@@ -98,7 +98,8 @@ impl Client {
     }
 
     async fn serve(&mut self, reader: &mut RequestReader) -> Status {
-        let (mut has_requests, limit) = (true, self.hub.response_bytes_max);
+        let mut has_requests = true;
+        let limit = self.hub.response_bytes_max;
         loop {
             let is_full = self.outlet.is_full();
             let requested =
@@ -428,7 +429,8 @@ impl Client {
 
     fn on_progress(&mut self, response: &Response) {
         let Some(own_stream) = &mut self.own_stream else { return };
-        let (is_refresh, revision) = (own_stream.refresh.takes_response(), response.revision());
+        let is_refresh = own_stream.refresh.takes_response();
+        let revision = response.revision();
         if !own_stream.covers_all_watches(revision) {
             return;
         }

@@ -325,7 +325,8 @@ impl Group {
             self.advance_to(response.revision());
             return self.notify_progress(response);
         };
-        let (mut field, mut count) = (Vec::new(), 0);
+        let mut field = Vec::new();
+        let mut count = 0;
         self.members.borrow_mut().retain(|member| {
             if member.source.get() != EventSource::Shared {
                 return false;
@@ -355,7 +356,8 @@ impl Group {
     }
 
     fn notify_progress(&self, response: &Response) -> usize {
-        let (mut field, mut count) = (Vec::new(), 0);
+        let mut field = Vec::new();
+        let mut count = 0;
         for member in self.members.borrow().iter() {
             let is_asked =
                 member.request.progress_notify && member.source.get() == EventSource::Shared;

@@ -35,7 +35,8 @@ pub(super) struct OwnStream {
 
 impl OwnStream {
     pub(super) fn new(stream: BidiStream) -> Self {
-        let (ids, requested) = (HashMap::new(), VecDeque::new());
+        let ids = HashMap::new();
+        let requested = VecDeque::new();
         Self {
             refresh: Refresh::new(&stream),
             stream,

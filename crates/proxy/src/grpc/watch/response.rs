@@ -59,7 +59,8 @@ impl Response {
 
     fn split(message: &Bytes) -> Option<Self> {
         let mut response = Self::default();
-        let (mut buf, mut number) = (message.clone(), None);
+        let mut buf = message.clone();
+        let mut number = None;
         let mut last_event = None;
         while buf.has_remaining() {
             let start = message.len() - buf.len();

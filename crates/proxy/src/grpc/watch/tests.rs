@@ -45,7 +45,8 @@ fn header(revision: i64) -> ResponseHeader {
 
 /// The numbers and revisions that a client was told.
 fn told(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
-    let (mut cutter, mut told) = (MessageDecoder::default(), Vec::new());
+    let mut cutter = MessageDecoder::default();
+    let mut told = Vec::new();
     while let Poll::Ready(Some(Ok(data))) =
         Pin::new(&mut *response).poll_chunk(&mut Context::from_waker(Waker::noop()))
     {

@@ -42,7 +42,8 @@ impl Entries {
 
     /// So many, for a store that stands there.
     pub(super) fn batch(&mut self, count: usize, (floor, revision): (i64, i64)) -> Vec<Entry> {
-        (self.floor, self.revision) = (floor, revision);
+        self.floor = floor;
+        self.revision = revision;
         let mut batch = Vec::new();
         // Or before long nobody may do anything any more.
         if self.rng.chance(80) {
@@ -116,7 +117,8 @@ impl Entries {
     /// Asks from now on who somebody is, with users who may do something.
     fn guard(&mut self, batch: &mut Vec<Entry>) {
         for (name, role) in [("root", "root"), ("alice", "reader"), ("bob", "writer")] {
-            let (name, role) = (name.to_owned(), role.to_owned());
+            let name = name.to_owned();
+            let role = role.to_owned();
             let user = pb::AuthUserAddRequest {
                 name: name.clone(),
                 hashed_password: "aGFzaA==".to_owned(),
@@ -137,7 +139,8 @@ impl Entries {
     /// Puts so many keys that a sweep has more than one step.
     fn many(&mut self) -> pb::TxnRequest {
         let put = |number| {
-            let (key, value) = (format!("b{number:03}").into(), self.value());
+            let key = format!("b{number:03}").into();
+            let value = self.value();
             let put = pb::PutRequest { key, value, ..Default::default() };
             pb::RequestOp { request: Some(Op::RequestPut(put)) }
         };
@@ -191,7 +194,8 @@ impl Entries {
     }
 
     fn delete(&mut self) -> pb::DeleteRangeRequest {
-        let (key, range_end) = (self.key(), self.end());
+        let key = self.key();
+        let range_end = self.end();
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(20) }
     }
 
@@ -218,7 +222,8 @@ impl Entries {
                     Op::RequestTxn(nested)
                 }
                 _ => {
-                    let (key, range_end) = (self.key(), self.end());
+                    let key = self.key();
+                    let range_end = self.end();
                     // One that is compacted refuses the whole transaction.
                     let revision =
                         if self.rng.chance(85) { 0 } else { self.below(self.revision + 10) };
@@ -246,7 +251,8 @@ impl Entries {
             _ => TargetUnion::Lease(self.pick(&LEASES)),
         };
         let range_end = if self.rng.chance(30) { self.end() } else { Bytes::new() };
-        let (result, key) = (self.rng.below_u64(4) as i32, self.key());
+        let result = self.rng.below_u64(4) as i32;
+        let key = self.key();
         pb::Compare { result, target, key, range_end, target_union: Some(side) }
     }
 
@@ -271,7 +277,8 @@ impl Entries {
             6..8 => self.for_any_user(RequestKind::LeaseRevoke, &pb::LeaseRevokeRequest { id }),
             _ => {
                 let point = |_| {
-                    let (id, remaining_ttl) = (self.pick(&LEASES), self.below(5000) - 1);
+                    let id = self.pick(&LEASES);
+                    let remaining_ttl = self.below(5000) - 1;
                     pb::LeaseCheckpoint { id, remaining_ttl }
                 };
                 let checkpoints = (0..4).map(point).collect();
@@ -283,13 +290,15 @@ impl Entries {
 
     /// One that is on stops most of what follows, so it goes off more often.
     fn alarm(&mut self) -> Entry {
-        let (action, alarm) = (self.pick(&[0, 1, 2, 2, 2]), self.rng.below_u64(3) as i32);
+        let action = self.pick(&[0, 1, 2, 2, 2]);
+        let alarm = self.rng.below_u64(3) as i32;
         let request = pb::AlarmRequest { action, member_id: self.rng.below_u64(2), alarm };
         self.for_any_user(RequestKind::Alarm, &request)
     }
 
     fn users(&mut self) -> Entry {
-        let (name, role) = (self.pick(&USERS).to_owned(), self.pick(&ROLES).to_owned());
+        let name = self.pick(&USERS).to_owned();
+        let role = self.pick(&ROLES).to_owned();
         let hashed_password = self.pick(&["", "aGFzaA==", "b3RoZXI=", "no base64"]).to_owned();
         let password = String::new();
         match self.rng.below_u64(9) {
@@ -331,7 +340,8 @@ impl Entries {
                 self.for_user("root", RequestKind::AuthRoleGrantPermission, &may)
             }
             _ => {
-                let (key, range_end) = (self.key(), self.end());
+                let key = self.key();
+                let range_end = self.end();
                 let may_not = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
                 self.for_user("root", RequestKind::AuthRoleRevokePermission, &may_not)
             }
@@ -386,11 +396,10 @@ impl Entries {
 
     /// An entry of a shape that this server does not write, but reads.
     fn odd(&mut self) -> Entry {
-        let (put, grant) = (self.put(false), pb::LeaseGrantRequest { id: 3, ttl: 7000 });
-        let (put, grant) = (
-            raft_request::encode_message(1, RequestKind::Put, &put),
-            raft_request::encode_message(2, RequestKind::LeaseGrant, &grant),
-        );
+        let put = self.put(false);
+        let grant = pb::LeaseGrantRequest { id: 3, ttl: 7000 };
+        let put = raft_request::encode_message(1, RequestKind::Put, &put);
+        let grant = raft_request::encode_message(2, RequestKind::LeaseGrant, &grant);
         let mut data = BytesMut::new();
         match self.rng.below_u64(4) {
             // Of several requests one counts.

@@ -62,7 +62,8 @@ fn check_snapshot(shared: &MemberState, is_swept: bool) {
 /// What is read and hashed now, and at some of the older revisions that can be read.
 fn collect_keys(shared: &MemberState, facts: &mut Facts) {
     let reader = &shared.reader;
-    let (floor, current) = (reader.compact_revision(), reader.current_revision());
+    let floor = reader.compact_revision();
+    let current = reader.current_revision();
     facts.insert(
         "revisions".to_owned(),
         format!("{floor} to {current}, {}", reader.key_count()).into(),
@@ -76,7 +77,8 @@ fn collect_keys(shared: &MemberState, facts: &mut Facts) {
             let hash = reader.hash_kv(revision);
             facts.insert(format!("hash at {revision}"), format!("{hash:?}").into());
         }
-        let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+        let key = Bytes::from_static(b"\0");
+        let range_end = Bytes::from_static(b"\0");
         let all = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
         let (found, _) = reader.range(&all).expect("a revision that can be read");
         facts.insert(format!("keys at {revision}"), found.kvs.concat().into());

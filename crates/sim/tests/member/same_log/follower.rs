@@ -167,7 +167,8 @@ impl Follower {
     /// Applies the log up to `last`.
     pub(super) fn follow(&mut self, leader: &Leader, last: u64) {
         loop {
-            let (index, id) = (self.applied(), self.member().shared.member_id);
+            let index = self.applied();
+            let id = self.member().shared.member_id;
             if index >= last {
                 return;
             }
@@ -252,7 +253,8 @@ impl Follower {
         let Snapshot { mark, bodies } = snapshot;
         let body = &bodies[self.place % bodies.len()];
         while self.applied() < mark.index {
-            let (disk, announced) = (self.disk.clone(), ReceivedSnapshots::default());
+            let disk = self.disk.clone();
+            let announced = ReceivedSnapshots::default();
             let message = leader.announce(self.member().shared.member_id, mark);
             let taken = self.survives(|member| {
                 received::take(&disk, &announced, mark, body)?;

@@ -167,7 +167,8 @@ impl Wires {
 
     /// Opens the streams that a member lacks, with the checks of the transport.
     pub(super) fn dial(&self, from: &Peer) {
-        let (own, own_url) = (&from.shared, &from.shared.config.advertise_peer_urls[0]);
+        let own = &from.shared;
+        let own_url = &from.shared.config.advertise_peer_urls[0];
         for member in own.members().into_iter().filter(|member| member.id != own.member_id) {
             let to = match self.listeners.borrow().get(&member.peer_urls[0]) {
                 Some(Listener::Member(to)) if to.shared.cluster_id == own.cluster_id => {
@@ -224,7 +225,8 @@ impl Wires {
         if addressed.is_empty() {
             return;
         }
-        let (sender, delay) = (Arc::clone(&from.shared), self.delay);
+        let sender = Arc::clone(&from.shared);
+        let delay = self.delay;
         spawn_local(async move {
             sleep(delay).await;
             for (to, message, body) in addressed {
@@ -233,7 +235,8 @@ impl Wires {
                     .filter(|to| !to.shared.cluster().removed.contains(&message.from()));
                 if let Some((body, mark)) = body.zip(announced_mark(&message)) {
                     to.take_if(|to| {
-                        let (disk, received) = (&to.disk, to.shared.internals().received);
+                        let disk = &to.disk;
+                        let received = to.shared.internals().received;
                         let take = || snapshots::take(disk, received, &mark, &body);
                         std::thread::scope(|scope| scope.spawn(take).join())
                             .expect("no panic")
@@ -258,7 +261,8 @@ impl Wires {
             }
             Listener::Standby(_) => return None,
             Listener::Member(peer) => {
-                let (shared, alive) = (Arc::clone(&peer.shared), Rc::downgrade(&peer));
+                let shared = Arc::clone(&peer.shared);
+                let alive = Rc::downgrade(&peer);
                 drop(peer);
                 respond(&shared, request).await.filter(|_| alive.strong_count() > 0)?
             }

@@ -107,13 +107,15 @@ async fn make_mistake(site: &Site, kept: &[String]) {
 fn configure_new(site: &mut Site, token: &str) {
     let all: Vec<_> = (0..site.machines.len()).map(initial).collect();
     for config in site.machines.iter_mut().map(|machine| &mut machine.config) {
-        (config.initial_cluster, config.initial_cluster_state) = (all.clone(), ClusterState::New);
+        config.initial_cluster = all.clone();
+        config.initial_cluster_state = ClusterState::New;
         config.initial_cluster_token = token.to_owned();
     }
 }
 
 fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
-    let (config, disk) = (&site.machines[at].config, SimDisk::new());
+    let config = &site.machines[at].config;
+    let disk = SimDisk::new();
     let plan = Restore {
         snapshot: "snapshot".into(),
         skip_hash_check: true,
@@ -143,7 +145,8 @@ fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
 
 /// Replaces the volumes one by one. Or all members stop first, and the last one returns once with its old data.
 async fn replace_volumes(site: &mut Site, volumes: &[SimDisk]) {
-    let (order, stops_all) = (site.shuffled(), site.rng.chance(40));
+    let order = site.shuffled();
+    let stops_all = site.rng.chance(40);
     if stops_all {
         site.stop(&order).await;
     }
@@ -215,7 +218,8 @@ async fn roll_back(site: &mut Site) {
 
 /// A new store must not let a member vote that has forgotten entries.
 async fn older_copy_without_store(site: &mut Site, order: &[usize]) {
-    let (at, older) = (order[0], SimDisk::new());
+    let at = order[0];
+    let older = SimDisk::new();
     copy(&site.machines[at].disk, &older, Path::new("/data"));
     older.put(&site.machines[at].config.paths().store, b"damaged").expect("a working disk");
     sleep(Duration::from_secs(3)).await;
@@ -287,8 +291,8 @@ async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
     machine.disk = SimDisk::new();
     if site.auto_join {
         // It was the first member, and the cluster has grown since then.
-        (machine.config.initial_cluster, machine.config.initial_cluster_state) =
-            (vec![initial(at)], ClusterState::New);
+        machine.config.initial_cluster = vec![initial(at)];
+        machine.config.initial_cluster_state = ClusterState::New;
     }
     site.start(at);
     if !site.serves_soon(at).await {
@@ -314,7 +318,8 @@ async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
 
 /// One store stays sound. Or all are damaged, and that fault passes.
 async fn damage_stores(site: &mut Site, order: &[usize]) {
-    let (passes, path) = (site.rng.chance(40), site.machines[0].config.paths().store);
+    let passes = site.rng.chance(40);
+    let path = site.machines[0].config.paths().store;
     let damaged = &order[usize::from(!passes)..];
     site.stop(damaged).await;
     let sound: Vec<_> =
@@ -331,7 +336,8 @@ async fn damage_stores(site: &mut Site, order: &[usize]) {
 
 /// A fault in the memory of one member makes it apply an entry differently.
 async fn diverge(site: &mut Site, order: &[usize]) {
-    let (victim, id) = (site.member(order[0]).await, 1 + site.rng.below_u64(1 << 40) as i64);
+    let victim = site.member(order[0]).await;
+    let id = 1 + site.rng.below_u64(1 << 40) as i64;
     let before = victim.repair.past_repairs.len();
     victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
     let grant = LeaseGrantRequest { id, ttl: 9000 }.encode_to_vec();

@@ -169,7 +169,8 @@ impl Host for Process {
 impl Process {
     pub(super) async fn live(mut self) {
         while !self.should_stop() {
-            let (disk, config) = (self.disk.clone(), self.config.clone());
+            let disk = self.disk.clone();
+            let config = self.config.clone();
             match Box::pin(Supervisor::new(&self, disk, config, None, false).run()).await {
                 Exit::Stopped | Exit::Removed => {}
                 Exit::NotStarted(error) => self.say(&error.to_string()),

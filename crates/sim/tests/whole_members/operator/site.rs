@@ -53,8 +53,10 @@ pub(super) fn initial(at: usize) -> InitialMember {
 
 impl Site {
     pub(super) async fn new(seed: u64) -> Self {
-        let (mut rng, auto_join) = (Rng::new(seed), seed % 2 == 1);
-        let (size, kept) = (rng.pick(&[3, 3, 3, 5]), rng.pick(&[5, 5000]));
+        let mut rng = Rng::new(seed);
+        let auto_join = seed % 2 == 1;
+        let size = rng.pick(&[3, 3, 3, 5]);
+        let kept = rng.pick(&[5, 5000]);
         let machine = |at| {
             let config = Config {
                 name: initial(at).name,
@@ -67,8 +69,8 @@ impl Site {
             };
             Machine { config, disk: SimDisk::new(), process: None }
         };
-        let (wires, record) =
-            (Wires::new(Duration::from_millis(rng.pick(&[1, 1, 75]))), Rc::default());
+        let wires = Wires::new(Duration::from_millis(rng.pick(&[1, 1, 75])));
+        let record = Rc::default();
         spawn_local(clients::run(Rc::clone(&wires), Rc::clone(&record)));
         let machines = (0..size).map(machine).collect();
         let mut site = Self { rng, auto_join, machines, record, has_lost_volume: false, wires };
@@ -91,7 +93,8 @@ impl Site {
 
     pub(super) fn start(&mut self, at: usize) {
         self.say(format_args!("start m{at}"));
-        let (machine, (stop, stopped)) = (&mut self.machines[at], watch::channel(false));
+        let machine = &mut self.machines[at];
+        let (stop, stopped) = watch::channel(false);
         let process = Process {
             config: machine.config.clone(),
             disk: machine.disk.clone(),
@@ -185,9 +188,10 @@ impl Site {
             .await;
         let listed =
             (0..self.machines.len()).filter(|other| id_at(&shared, *other).is_some()).map(initial);
-        let (id, machine) = (id_at(&shared, at).expect("it was added"), &mut self.machines[at]);
-        (machine.config.initial_cluster, machine.config.initial_cluster_state) =
-            (listed.collect(), ClusterState::Existing);
+        let id = id_at(&shared, at).expect("it was added");
+        let machine = &mut self.machines[at];
+        machine.config.initial_cluster = listed.collect();
+        machine.config.initial_cluster_state = ClusterState::Existing;
         machine.disk = SimDisk::new();
         self.start_each(&[at]).await;
         if is_learner {

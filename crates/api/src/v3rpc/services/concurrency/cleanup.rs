@@ -123,7 +123,8 @@ impl Cleanup {
             sleep(pause).await;
             pause = (pause * 2).min(BACKOFF_MAX);
             if Instant::now() >= deadline {
-                (is_late, deadline) = (true, Instant::now() + shared.config.request_timeout());
+                is_late = true;
+                deadline = Instant::now() + shared.config.request_timeout();
             }
             outcome = key.propose_deletion(shared, is_late);
         }

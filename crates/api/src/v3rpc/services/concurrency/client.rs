@@ -44,8 +44,10 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(api: &Api, origin: CallContext, credentials: Credentials) -> Self {
-        let (member, held_keys) = (Arc::clone(&api.member), Arc::clone(&api.held_keys));
-        let (credentials, writes) = (Arc::new(credentials), api.writes.clone());
+        let member = Arc::clone(&api.member);
+        let held_keys = Arc::clone(&api.held_keys);
+        let credentials = Arc::new(credentials);
+        let writes = api.writes.clone();
         Self { member, held_keys, locking: api.locking.clone(), credentials, writes, origin }
     }
 

@@ -64,7 +64,8 @@ async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignR
     let mut queued = QueuedKey::enqueue(client, &request.name, lease, Some(request.value)).await?;
     queued.wait(NOT_LEADER).await?;
     let header = Some(client.member.header(queued.enqueued_revision));
-    let (key, rev) = (queued.key.clone(), queued.created);
+    let key = queued.key.clone();
+    let rev = queued.created;
     queued.keep();
     let leader = Some(LeaderKey { name: request.name, key, rev, lease });
     Ok(CampaignResponse { header, leader })

@@ -52,8 +52,9 @@ impl Chunks {
         if let Some(event) = self.large.take() {
             return (event, 0, 0);
         }
-        let (mut out, mut begun, mut events) =
-            (BytesMut::with_capacity(self.capacity(bytes)), 0, 0);
+        let mut out = BytesMut::with_capacity(self.capacity(bytes));
+        let mut begun = 0;
+        let mut events = 0;
         while out.len() < bytes && self.large.is_none() {
             if let Some(event) = self.events.next() {
                 encode_key(EVENTS, WireType::LengthDelimited, &mut out);
@@ -67,7 +68,8 @@ impl Chunks {
                 out.put_u8(0);
                 out.put_u32(reply.wire_len() as u32);
                 reply.head.write(&mut out);
-                (begun, events) = (begun + 1, events + reply.events.len());
+                begun = begun + 1;
+                events = events + reply.events.len();
                 self.events = std::mem::take(&mut reply.events).into_iter();
             } else {
                 break;
@@ -98,7 +100,8 @@ mod tests {
         let whole: Vec<u8> = replies.iter().flat_map(|reply| frame(reply).into_bytes()).collect();
         for bytes in 1..300 {
             let mut chunks = Chunks { replies: replies.to_vec(), ..Chunks::default() };
-            let (mut sent, mut position) = (Vec::new(), MessagePosition::default());
+            let mut sent = Vec::new();
+            let mut position = MessagePosition::default();
             while !chunks.is_empty() {
                 let (chunk, begun, _) = chunks.next(bytes);
                 assert_eq!(position.advance(&chunk), begun as u64);

@@ -81,11 +81,14 @@ pub(crate) fn watch(
     let ordered_progress = request.headers().get(ORDERED_PROGRESS).cloned();
     let reader = call.reader(request);
     let watching = call.guard.on_watch_stream(&stream);
-    let (api, own) = (Arc::clone(&shared), Arc::clone(&stream));
+    let api = Arc::clone(&shared);
+    let own = Arc::clone(&stream);
     let window = ProgressWindow::new(&shared, ordered_progress.is_some());
     let requests = handle_requests(api, call.origin, credentials, reader, own, watching, window);
     let ticker = tick(Arc::clone(&shared.member), Arc::clone(&stream));
-    let (encoding, deadline, ending) = (call.encoding, call.deadline, call.guard);
+    let encoding = call.encoding;
+    let deadline = call.deadline;
+    let ending = call.guard;
     let replies = WatchResponses {
         shared,
         stream,
@@ -208,8 +211,9 @@ impl ChunkSource for WatchResponses {
             return Poll::Ready(Some(Err(status)));
         }
         if this.chunks.is_empty() && this.spillable.is_none() {
-            let (header, out, mut last) =
-                (this.shared.member.header(0), &mut this.chunks.replies, None);
+            let header = this.shared.member.header(0);
+            let out = &mut this.chunks.replies;
+            let mut last = None;
             let is_open = this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last);
             if is_open.is_pending()
                 && this.moving.take_if(|moving| moving.as_mut().poll(cx).is_ready()).is_some()
