@@ -190,13 +190,13 @@ pub struct DecodedEntry {
 }
 
 /// Encodes an entry with the request `body` and without a user. `id` identifies the response.
-pub fn encode(id: u64, field: RequestKind, body: &[u8]) -> Bytes {
-    encode_with_caller(id, &Caller::default(), field, body)
+pub fn encode(id: u64, kind: RequestKind, body: &[u8]) -> Bytes {
+    encode_with_caller(id, &Caller::default(), kind, body)
 }
 
 /// Encodes an entry with the request `body` of `caller`. `id` identifies the response.
-pub fn encode_with_caller(id: u64, caller: &Caller, field: RequestKind, body: &[u8]) -> Bytes {
-    let tag = field as u32;
+pub fn encode_with_caller(id: u64, caller: &Caller, kind: RequestKind, body: &[u8]) -> Bytes {
+    let tag = kind as u32;
     let header_len = header_len(id, caller);
     let length = key_len(tag)
         + encoded_len_varint(body.len() as u64)
@@ -257,8 +257,8 @@ pub(crate) fn is_lease_grant(mut data: &[u8]) -> bool {
 }
 
 /// [`encode`] for a message that is not encoded yet.
-pub fn encode_message(id: u64, field: RequestKind, message: &impl Message) -> Bytes {
-    encode(id, field, &message.encode_to_vec())
+pub fn encode_message(id: u64, kind: RequestKind, message: &impl Message) -> Bytes {
+    encode(id, kind, &message.encode_to_vec())
 }
 
 /// Decodes an entry in the usual form: one request, and each field with its own wire type.
@@ -497,7 +497,7 @@ mod tests {
             while let Some(op) = txn.success.pop() {
                 let Some(pb::request_op::Request::RequestTxn(inner)) = op.request else { break };
                 txn = inner;
-                depth = depth + 1;
+                depth += 1;
             }
             Ok(depth)
         };

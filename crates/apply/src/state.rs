@@ -81,7 +81,7 @@ fn check_batch<'k>(
     let mut last = None;
     for key in keys.take(KEYS_PER_LOCK) {
         check(key)?;
-        count = count + 1;
+        count += 1;
         last = Some(key);
     }
     Ok(last.filter(|_| count == KEYS_PER_LOCK).cloned())

@@ -146,8 +146,8 @@ impl Sorting<'_> {
                 return (left, moved);
             }
             self.list.swap(left, right - 1);
-            left = left + 1;
-            right = right - 1;
+            left += 1;
+            right -= 1;
             moved = true;
         }
     }

@@ -57,7 +57,7 @@ impl KeyHashes {
         if list.get(at).is_some_and(|(other, _)| *other == id) {
             let old = u128::from_be_bytes(list.remove(at).1);
             self.sum = self.sum.wrapping_sub(old);
-            self.keys = self.keys - 1;
+            self.keys -= 1;
         }
         if let Some(hash) = hash {
             if list.len() == list.capacity() {
@@ -65,7 +65,7 @@ impl KeyHashes {
             }
             list.insert(at, (id, hash.to_be_bytes()));
             self.sum = self.sum.wrapping_add(hash);
-            self.keys = self.keys + 1;
+            self.keys += 1;
         }
     }
 

@@ -114,8 +114,8 @@ impl<S: Source> Checker<'_, S> {
             for at in (0..take).step_by(8) {
                 self.used.mark(u64_at(&chunk, at), 1)?;
             }
-            left = left - take;
-            offset = offset + take as u64;
+            left -= take;
+            offset += take as u64;
         }
         Ok(())
     }

@@ -212,7 +212,7 @@ async fn last_deletion(
                 break;
             }
             missing = *at;
-            probed = probed + 1;
+            probed += 1;
         }
         let Some(mut present) = present else { continue };
         while missing - present > 1 {

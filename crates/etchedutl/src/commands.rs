@@ -197,8 +197,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
 /// The command that the first words name, the names of the commands above it, and the other arguments.
 fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>), Failure> {
     let mut command: &Command = &ROOT;
-    let mut path: _ = String::new();
-    let mut rest: _ = arguments.to_vec();
+    let mut path = String::new();
+    let mut rest = arguments.to_vec();
     while !command.subcommands.is_empty() {
         let Some(index) = first_positional(&rest) else { break };
         let Some(next) = find_subcommand(command, &rest[index]) else {

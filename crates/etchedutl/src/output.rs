@@ -110,8 +110,8 @@ fn format_size(bytes: u64) -> String {
     let mut unit = 0;
     let mut step = 1_u64;
     while bytes / step >= 1000 {
-        unit = unit + 1;
-        step = step * 1000;
+        unit += 1;
+        step *= 1000;
     }
     let value = (bytes as f64 / step as f64 * 10.0 + 0.5).floor() / 10.0;
     match unit {

@@ -90,7 +90,7 @@ pub fn with_member<D: Disk, T>(
     booted: MemberParts<D>,
     work: impl AsyncFnOnce(Arc<MemberState>, watch::Receiver<bool>) -> T,
 ) -> T {
-    let MemberParts { shared, raft_thread, flusher, .. } = booted;
+    let MemberParts { state: member, raft_thread, flusher, .. } = booted;
     let (ended, end) = watch::channel(false);
     let threads = [
         std::thread::spawn({
@@ -112,12 +112,12 @@ pub fn with_member<D: Disk, T>(
         .build()
         .expect("a runtime without network");
     let local = LocalSet::new();
-    crate::network_thread::enter::enter(&local, &shared, 0);
-    let result = local.block_on(&runtime, work(Arc::clone(&shared), end));
-    shared.store.flush.stop();
+    crate::network_thread::enter::enter(&local, &member, 0);
+    let result = local.block_on(&runtime, work(Arc::clone(&member), end));
+    member.store.flush.stop();
     let [raft_thread, flusher] = threads;
     flusher.join().expect("the flusher does not panic");
-    shared.raft.inbox.push(Event::Stop);
+    member.raft.inbox.push(Event::Stop);
     raft_thread.join().expect("the raft thread does not panic");
     result
 }
@@ -125,11 +125,11 @@ pub fn with_member<D: Disk, T>(
 /// Proposes a request that can only be refused for lack of space. Returns the revision of the response, or None if the
 /// member has ended or has no space.
 pub async fn propose(
-    shared: &MemberState,
-    field: RequestKind,
+    member: &MemberState,
+    kind: RequestKind,
     message: &impl Message,
 ) -> Option<i64> {
-    let outcome = shared.propose(NoCredentials, field, &message.encode_to_vec()).await.ok()?;
+    let outcome = member.propose(NoCredentials, kind, &message.encode_to_vec()).await.ok()?;
     let response = match outcome.result {
         Err(Error::NoSpace) => return None,
         result => result.expect("nothing else in this workload is refused"),

@@ -212,8 +212,8 @@ impl LargeRange {
         bytes_max: usize,
         mut take: impl FnMut(&'a [u8], Entry, usize),
     ) -> (usize, Bytes) {
-        let mut keys: _ = 0;
-        let mut bytes: _ = 0;
+        let mut keys = 0;
+        let mut bytes = 0;
         let mut last: &[u8] = &[];
         tree.visit(range::keys(&self.request), self.revision, |key, entry| {
             if !range::matches_filters(&self.request, entry) {
@@ -323,7 +323,7 @@ fn put_at(blocks: &mut [BytesMut], at: usize, mut bytes: &[u8]) {
         let (now, rest) = bytes.split_at(bytes.len().min(space.len()));
         space[..now.len()].copy_from_slice(now);
         bytes = rest;
-        block = block + 1;
+        block += 1;
         offset = 0;
     }
 }
@@ -347,8 +347,8 @@ pub(crate) fn field_header(len: usize) -> ([u8; 11], usize) {
     head[0] = KVS_TAG;
     while rest >= 0x80 {
         head[at] = rest as u8 | 0x80;
-        at = at + 1;
-        rest = rest >> 7;
+        at += 1;
+        rest >>= 7;
     }
     head[at] = rest as u8;
     (head, at + 1)

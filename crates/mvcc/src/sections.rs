@@ -43,7 +43,7 @@ impl Sections {
         }
         let section = self.0.last_mut().expect("one was pushed");
         section.last = revision;
-        section.records = section.records + 1;
+        section.records += 1;
         for piece in pieces {
             section.bytes += piece.len();
             section.crc = crc32c::crc32c_append(section.crc, piece);
@@ -84,7 +84,7 @@ fn combine_crc(crc: u32, section: &Section) -> u32 {
             crc = multiply(crc, factor);
         }
         factor = multiply(factor, factor);
-        bytes = bytes >> 1;
+        bytes >>= 1;
     }
     crc ^ section.crc
 }

@@ -156,8 +156,8 @@ impl RangeStream {
         let mut fits = |&&len: &&u32| {
             let is_enough = bytes > 2 * self.target_bytes && keys % BATCH == 0;
             let fits = keys == 0 || !is_enough && bytes <= CHUNK_BYTES_MAX;
-            keys = keys + 1;
-            bytes = bytes + field_len(len as usize);
+            keys += 1;
+            bytes += field_len(len as usize);
             fits
         };
         let keys = selection.lens().iter().take(limit).take_while(&mut fits).count();

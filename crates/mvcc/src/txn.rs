@@ -190,8 +190,8 @@ pub(crate) fn is_small(snapshot: &Snapshot, request: &TxnRequest, bytes_max: usi
         }
         if !range.count_only {
             let size = range::measure(tree, range, revision);
-            keys = keys + size.count;
-            bytes = bytes + size.bytes;
+            keys += size.count;
+            bytes += size.bytes;
         }
         keys <= SMALL_KEYS_MAX && bytes <= bytes_max
     };

@@ -12,8 +12,8 @@ use etched_member::state::member::MemberState;
 
 /// Warns if the flags have other peer URLs than the cluster, to listen on or to advertise. A member with data ignores the
 /// advertised ones.
-pub(crate) fn warn_if_peer_urls_differ(shared: &MemberState) {
-    if let Some(urls) = setting_warnings::unserved_peer_urls(shared) {
+pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
+    if let Some(urls) = setting_warnings::unserved_peer_urls(member) {
         tracing::warn!(
             "stored-peer-urls" = urls.join(","),
             "what-to-do" = "unless a proxy forwards these URLs to loopback, add their address to --listen-peer-urls \
@@ -21,9 +21,9 @@ pub(crate) fn warn_if_peer_urls_differ(shared: &MemberState) {
             "this member listens for peers only on loopback, but the other members connect to another address"
         );
     }
-    let Some(stored) = setting_warnings::other_stored_peer_urls(shared) else { return };
-    let id = shared.member_id;
-    let given = shared.config.advertise_peer_urls.join(",");
+    let Some(stored) = setting_warnings::other_stored_peer_urls(member) else { return };
+    let id = member.member_id;
+    let given = member.config.advertise_peer_urls.join(",");
     tracing::warn!(
         "initial-advertise-peer-urls" = given,
         "stored-peer-urls" = stored.join(","),
@@ -36,9 +36,9 @@ pub(crate) fn warn_if_peer_urls_differ(shared: &MemberState) {
 }
 
 /// Warns if the flags name other members, but the data are those of a cluster that has always had only this one.
-pub(crate) fn warn_if_separate_cluster(shared: &MemberState) {
-    if setting_warnings::is_separate_cluster(shared) {
-        let listed = shared.config.initial_cluster.len();
+pub(crate) fn warn_if_separate_cluster(member: &MemberState) {
+    if setting_warnings::is_separate_cluster(member) {
+        let listed = member.config.initial_cluster.len();
         tracing::warn!(
             "what-to-do" = "choose the machine whose data are to stay. For each other one in turn: stop it, run etcdctl member \
                 add at the first, move its data directory away, and start it with the settings that this command prints",

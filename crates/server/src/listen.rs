@@ -318,14 +318,14 @@ async fn acquire_permit(slots: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePerm
 
 /// Serves one connection on this thread, until it ends or the server stops.
 pub(crate) async fn serve(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     endpoint: Arc<ListenEndpoint>,
     stream: AcceptedStream,
     stop: watch::Receiver<bool>,
 ) {
     let is_client = endpoint.service != Service::Http(PortKind::Peer);
     let info = |local, remote: Option<SocketAddr>| {
-        let requests = shared.clients.counters_for(remote.map(|remote| remote.ip()));
+        let requests = api.clients.counters_for(remote.map(|remote| remote.ip()));
         Rc::new(v3rpc::ConnectionInfo {
             local,
             remote,
@@ -333,7 +333,7 @@ pub(crate) async fn serve(
             origins: etched_net::origin::CallerResolver::default(),
             redirects: v3rpc::Redirects::default(),
             stop,
-            drain_guard: is_client.then(|| shared.draining.subscribe()).into(),
+            drain_guard: is_client.then(|| api.draining.subscribe()).into(),
         })
     };
     let result = match stream {
@@ -345,20 +345,20 @@ pub(crate) async fn serve(
                 let _ = set_keepalive(&stream);
                 #[cfg(target_os = "linux")]
                 if is_client {
-                    crate::memory_limit::limit_socket(&stream, shared.member.raft.budgets.limit);
+                    crate::memory_limit::limit_socket(&stream, api.member.raft.budgets.limit);
                 }
                 let remote = stream.peer_addr().ok().map(tcp::canonical);
                 // Only spans use this address.
-                let local = shared.member.tracer.as_ref().and_then(|_| stream.local_addr().ok());
+                let local = api.member.tracer.as_ref().and_then(|_| stream.local_addr().ok());
                 let info = info(local.map(tcp::canonical), remote);
-                accept_tls(shared, endpoint, stream, info).await
+                accept_tls(api, endpoint, stream, info).await
             }
             Err(error) => Err(error.into()),
         },
         AcceptedStream::Unix(stream) => match UnixStream::from_std(stream) {
             Ok(stream) => {
                 let info = info(None, None);
-                accept_tls(shared, endpoint, stream, info).await
+                accept_tls(api, endpoint, stream, info).await
             }
             Err(error) => Err(error.into()),
         },
@@ -403,7 +403,7 @@ impl Connection {
 
 /// Does the TLS handshake, if the connection has one.
 async fn accept_tls<S>(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     endpoint: Arc<ListenEndpoint>,
     stream: S,
     info: v3rpc::ConnectionRef,
@@ -423,7 +423,7 @@ where
         upgraded: Upgraded::default(),
     };
     let Some(tls) = &endpoint.tls else {
-        return serve_connection(shared, connection(false, None), stream, S::as_fd, stop).await;
+        return serve_connection(api, connection(false, None), stream, S::as_fd, stop).await;
     };
     // Boxed, so that connections without TLS do not need space for it.
     let handshake = Box::pin(async {
@@ -445,13 +445,13 @@ where
     };
     match accepted? {
         Accepted::Plain(stream) => {
-            serve_connection(shared, connection(false, None), stream, S::as_fd, stop).await
+            serve_connection(api, connection(false, None), stream, S::as_fd, stop).await
         }
         Accepted::Secure(mut known) => {
             known.stream.get_mut().0.enable();
             let connection = connection(true, known.common_name);
             Box::pin(serve_connection(
-                shared,
+                api,
                 connection,
                 known.stream,
                 |tls| tls.get_ref().0.get_ref().as_fd(),
@@ -472,7 +472,7 @@ enum Accepted<S> {
 
 /// Serves a connection. Closes the connection of another member that does not read any more.
 async fn serve_connection<S>(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: Connection,
     stream: S,
     socket_of: SocketFdFn<S>,
@@ -482,19 +482,19 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     if connection.is_peer() {
-        let stream = IdleTimeout::for_writes(stream, shared.member.config.raft_write_timeout);
+        let stream = IdleTimeout::for_writes(stream, api.member.config.raft_write_timeout);
         let serving =
-            serve_stream(shared, connection, stream, move |it| socket_of(it.get_ref()), stop);
+            serve_stream(api, connection, stream, move |it| socket_of(it.get_ref()), stop);
         return Box::pin(serving).await;
     }
-    serve_stream(shared, connection, stream, socket_of, stop).await
+    serve_stream(api, connection, stream, socket_of, stop).await
 }
 
 /// Finds the socket below a stream.
 type SocketFdFn<S> = fn(&S) -> BorrowedFd<'_>;
 
 async fn serve_stream<S>(
-    shared: Arc<Api>,
+    member: Arc<Api>,
     connection: Connection,
     stream: S,
     socket_of: impl Fn(&S) -> BorrowedFd<'_> + 'static,
@@ -523,7 +523,7 @@ where
     };
     if !is_http2 {
         let is_peer = connection.is_peer();
-        let limit = shared.member.raft.budgets.limit.filter(|_| !is_peer);
+        let limit = member.member.raft.budgets.limit.filter(|_| !is_peer);
         if limit.is_some() {
             socket.shorten_reads();
         }
@@ -539,18 +539,18 @@ where
                     .with_stream(|reader| limit_receive_buffer(socket_of(reader.stream()), limit));
             }
         };
-        return Box::pin(serve_with_hyper(shared, connection, socket, before_body, stop)).await;
+        return Box::pin(serve_with_hyper(member, connection, socket, before_body, stop)).await;
     }
     let has_grpc = !matches!(connection.service, Service::Http(_));
     if has_grpc && begins_http2 {
         tokio::select! {
-            is_open = Box::pin(hold_handshake(&shared.member, &socket)) => if !is_open? {
+            is_open = Box::pin(hold_handshake(&member.member, &socket)) => if !is_open? {
                 return Ok(());
             },
             () = wait_for_stop(stop.clone()) => return Ok(()),
         }
     }
-    let api = Arc::clone(&shared);
+    let api = Arc::clone(&member);
     let remote = connection.remote;
     let info = Rc::clone(&connection.info);
     let config = &api.member.config;
@@ -560,7 +560,7 @@ where
         keepalive,
         memory_limit: api.member.raft.budgets.limit,
     };
-    let response = move |request| handle_http2(Arc::clone(&shared), &connection, request);
+    let response = move |request| handle_http2(Arc::clone(&member), &connection, request);
     let mut connection = http2::Connection::new(socket.handle(), remote, settings, response);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
@@ -604,7 +604,7 @@ async fn first_byte_timeout(service: Service) {
 
 /// Serves HTTP/1, and the connections of other members.
 async fn serve_with_hyper<S>(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: Connection,
     socket: gather_writes::BufferedSocket<S>,
     before_body: impl Fn(&mut Request<hyper::body::Incoming>) + 'static,
@@ -613,14 +613,14 @@ async fn serve_with_hyper<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let ending = Arc::clone(&shared);
+    let ending = Arc::clone(&api);
     let is_peers = connection.is_peer();
-    let builder = builder(&shared.member.config, &connection);
+    let builder = builder(&api.member.config, &connection);
     let upgraded = connection.upgraded.clone();
     let response = service_fn(move |mut request: Request<hyper::body::Incoming>| {
         before_body(&mut request);
         let answering =
-            handle_http(Arc::clone(&shared), &connection, request.map(HttpRequestBody::Hyper));
+            handle_http(Arc::clone(&api), &connection, request.map(HttpRequestBody::Hyper));
         async { Ok::<_, std::convert::Infallible>(answering.await) }
     });
     let connection = builder.serve_connection(TokioIo::new(socket.handle()), response);
@@ -647,16 +647,16 @@ where
 /// How long requests may take when the server stops. As in etcd, accepted requests have their usual time. Requests of
 /// other members do not, and neither do requests to a member that restarts on a snapshot, because no client is served
 /// until the restart.
-fn drain_timeout(shared: &Api, is_peers: bool) -> Duration {
-    match is_peers || shared.member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
+fn drain_timeout(api: &Api, is_peers: bool) -> Duration {
+    match is_peers || api.member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
         true => SHORT_DRAIN_TIMEOUT,
-        false => shared.member.config.request_timeout(),
+        false => api.member.config.request_timeout(),
     }
 }
 
 /// Serves a connection that has become a WebSocket. Its streams end when the server stops.
 async fn serve_websocket<S>(
-    shared: &Api,
+    api: &Api,
     call: WebSocketCall,
     socket: &gather_writes::BufferedSocket<S>,
     stop: watch::Receiver<bool>,
@@ -666,7 +666,7 @@ where
 {
     let late = async {
         wait_for_stop(stop).await;
-        tokio::time::sleep(drain_timeout(shared, false)).await;
+        tokio::time::sleep(drain_timeout(api, false)).await;
     };
     let serving = pin!(call.serve(socket.handle()));
     tokio::select! {
@@ -703,28 +703,21 @@ fn builder(config: &Config, connection: &Connection) -> auto::Builder<LocalExecu
 
 /// Answers an HTTP/2 request.
 fn handle_http2(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: &Connection,
     request: Request<RequestBody>,
 ) -> v3rpc::ResponseFuture {
     if !is_grpc(connection, &request) {
-        return handle_http(shared, connection, request.map(HttpRequestBody::Http2));
+        return handle_http(api, connection, request.map(HttpRequestBody::Http2));
     }
     let name = connection.common_name.as_deref();
     let info = Rc::clone(&connection.info);
     let needs_host = !(connection.secure && matches!(connection.service, Service::GrpcAndHttp));
-    v3rpc::serve(
-        shared,
-        info,
-        name,
-        needs_host,
-        None,
-        request.map(grpc::GrpcRequestBody::Connection),
-    )
+    v3rpc::serve(api, info, name, needs_host, None, request.map(grpc::GrpcRequestBody::Connection))
 }
 
 fn handle_http(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: &Connection,
     request: Request<HttpRequestBody>,
 ) -> v3rpc::ResponseFuture {
@@ -745,7 +738,7 @@ fn handle_http(
             .then(|| connection.half_close.begin()),
         upgraded: connection.upgraded.clone(),
     };
-    Box::pin(etched_api::http::serve(shared, Rc::clone(&connection.info), context, request))
+    Box::pin(etched_api::http::serve(api, Rc::clone(&connection.info), context, request))
 }
 
 fn is_grpc<B>(connection: &Connection, request: &Request<B>) -> bool {

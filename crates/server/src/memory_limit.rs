@@ -90,17 +90,17 @@ pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
 
 /// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.
 pub(crate) async fn monitor_key_memory(
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let Some(limit) = shared.raft.budgets.limit else { return };
+    let Some(limit) = member.raft.budgets.limit else { return };
     let mut warns_at = limit / 2;
     let mut measured_keys = 0;
     let mut key_bytes = 0;
     loop {
-        let keys = shared.reader.key_count();
+        let keys = member.reader.key_count();
         if keys > measured_keys + measured_keys / 4 {
-            let reader = shared.reader.clone();
+            let reader = member.reader.clone();
             let mean_length = blocking::run(IfRefused::Skip, move || {
                 let mut count = 0;
                 let mut bytes = 0;
@@ -113,7 +113,7 @@ pub(crate) async fn monitor_key_memory(
                 key_bytes = mean_length;
             }
         }
-        let revisions = shared.reader.current_revision() - shared.reader.compact_revision();
+        let revisions = member.reader.current_revision() - member.reader.compact_revision();
         let versions = usize::try_from(revisions).unwrap_or_default().saturating_sub(keys);
         let needed = keys * (key_bytes + KEY_BYTES) + versions.saturating_mul(VERSION_BYTES);
         if needed >= warns_at {

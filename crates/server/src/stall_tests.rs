@@ -139,8 +139,8 @@ struct Member {
 }
 
 impl Member {
-    fn shared(&self) -> &Arc<MemberState> {
-        &self.handle.shared
+    fn state(&self) -> &Arc<MemberState> {
+        &self.handle.state
     }
 
     /// Proposes a write here.
@@ -149,19 +149,19 @@ impl Member {
         self.propose(RequestKind::Put, &put)
     }
 
-    fn propose(&self, field: RequestKind, message: &impl prost::Message) -> Receiver<Outcome> {
-        let id = self.shared().raft.next_id();
-        let data = raft_request::encode_message(id, field, message);
+    fn propose(&self, kind: RequestKind, message: &impl prost::Message) -> Receiver<Outcome> {
+        let id = self.state().raft.next_id();
+        let data = raft_request::encode_message(id, kind, message);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: 0, sender });
-        self.shared().raft.send(Event::Propose { id, data, waiter });
+        self.state().raft.send(Event::Propose { id, data, waiter });
         receiver
     }
 
     /// The leader and the term that this member knows.
     fn sees(&self) -> (u64, u64) {
-        let term = self.shared().raft.log_position().term;
-        (self.shared().leader(), term)
+        let term = self.state().raft.log_position().term;
+        (self.state().leader(), term)
     }
 }
 
@@ -220,7 +220,7 @@ impl Cluster {
         for member in &members {
             runtime.block_on(member.handle.ready());
         }
-        let leader = members.iter().position(|member| member.shared().is_leader()).unwrap();
+        let leader = members.iter().position(|member| member.state().is_leader()).unwrap();
         Self { members, leader, runtime, _directory: directory }
     }
 
@@ -270,7 +270,7 @@ fn a_leader_whose_disk_stalls_for_a_second_under_load_goes_on_leading_and_acknow
     assert!(cluster.is_done(&mut own, PATIENCE));
     let mut last = cluster.leader().put("last");
     assert!(cluster.is_done(&mut last, PATIENCE));
-    assert_eq!(cluster.leader().shared().reader.current_revision(), writes + 3);
+    assert_eq!(cluster.leader().state().reader.current_revision(), writes + 3);
     cluster.stop();
 }
 
@@ -294,12 +294,12 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
     cluster.leader().disk.open();
     let mut last = cluster.leader().put("last");
     assert!(cluster.is_done(&mut last, PATIENCE));
-    let shared = cluster.leader().shared();
+    let member = cluster.leader().state();
     let began = Instant::now();
-    let renewed = shared.internals().lessor.lock().renew(7, shared.now());
+    let renewed = member.internals().lessor.lock().renew(7, member.now());
     assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
     // Nothing renews the lease any more, and the other members still commit before the leader's disk answers.
-    while shared.lessor().time_to_live(7, shared.now(), false).is_some() {
+    while member.lessor().time_to_live(7, member.now(), false).is_some() {
         assert!(began.elapsed() < PATIENCE, "it lives for ever");
         for follower in cluster.followers() {
             assert!(cluster.is_done(&mut follower.put("key"), PATIENCE));
@@ -320,8 +320,8 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
     });
     // The remaining seconds, as the leader knows them.
     let left = |member: &Member| {
-        let shared = member.shared();
-        let lease = shared.lessor().time_to_live(7, shared.now(), false);
+        let state = member.state();
+        let lease = state.lessor().time_to_live(7, state.now(), false);
         lease.and_then(|lease| lease.remaining)
     };
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
@@ -333,7 +333,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
         assert!(cluster.is_done(&mut cluster.leader().put("key"), PATIENCE));
     }
     let next = cluster.followers().next().expect("three members");
-    cluster.leader().shared().raft.send(Event::Transfer(next.shared().member_id));
+    cluster.leader().state().raft.send(Event::Transfer(next.state().member_id));
     let began = Instant::now();
     while left(next).is_none() {
         assert!(began.elapsed() < PATIENCE, "it does not lead");

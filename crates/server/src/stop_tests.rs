@@ -46,8 +46,8 @@ pub(crate) fn with_a_slow_client(directory: &tempfile::TempDir) -> (RunningMembe
 fn a_member_that_starts_anew_on_a_snapshot_does_not_wait_for_slow_clients() {
     let directory = tempfile::tempdir().expect("a folder");
     let (member, _client) = with_a_slow_client(&directory);
-    let patience = member.shared.config.request_timeout();
-    member.shared.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
+    let patience = member.state.config.request_timeout();
+    member.state.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
     let began = Instant::now();
     member.stop();
     assert!(began.elapsed() < patience - Duration::from_secs(1), "{:?}", began.elapsed());

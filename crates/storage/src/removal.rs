@@ -104,7 +104,7 @@ impl Run {
             if revision == wanted {
                 let parts = codec::decode_split_row(revision, value).map(|(count, _)| count);
                 self.removed.push(Removed { revision, row_bytes: value.len(), parts });
-                count = count + 1;
+                count += 1;
                 gap_bytes = 0;
                 kept = self.kept.len();
                 if revisions.get(count).is_none_or(|next| next.main.abs_diff(wanted.main) > gap_max)
@@ -131,7 +131,7 @@ impl Run {
         let mut free = 0;
         for bytes in self.kept.iter().map(|(_, length)| ROW_HEAD_BYTES + length) {
             if bytes > free {
-                pages = pages + 1;
+                pages += 1;
                 free = BLOCK - LEAF_HEAD_BYTES;
             }
             free -= bytes;

@@ -229,7 +229,7 @@ impl View {
         let from = Revision::start_of(0);
         let until = Revision::start_of(i64::MAX);
         self.scan_with(GapCheck::ByCount, from, until, &mut |revision, record| {
-            count = count + 1;
+            count += 1;
             flow = visit(revision, record);
             flow
         })?;
@@ -384,7 +384,7 @@ impl View {
             }
             while revisions.get(place) == Some(&revision) {
                 found(place, stored.value())?;
-                place = place + 1;
+                place += 1;
                 passed = 0;
             }
             // One revision may have any number of records.

@@ -170,8 +170,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
             return None;
         };
         caller.requests.pop_front();
-        caller.admitted = caller.admitted - 1;
-        caller.running = caller.running + 1;
+        caller.admitted -= 1;
+        caller.running += 1;
         caller.wake_first();
         Some(admission)
     }
@@ -181,8 +181,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         let (caller, at) = self.find(id, number);
         let request = caller.requests.remove(at).expect("it was found");
         if let Some(admission) = request.admission {
-            caller.admitted = caller.admitted - 1;
-            caller.running = caller.running + 1;
+            caller.admitted -= 1;
+            caller.running += 1;
             caller.wake_first();
             return self.release(id, admission.size);
         }

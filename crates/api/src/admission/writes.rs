@@ -151,13 +151,13 @@ impl ProposalQueue {
         &self,
         mut origin: CallContext,
         credentials: impl HasCredentials,
-        field: RequestKind,
+        kind: RequestKind,
         body: &[u8],
         work: usize,
     ) -> Result<Outcome, Error> {
         let cost = (ENTRY_COST + body.len()).saturating_add(work).min(u32::MAX as usize);
         let adds_data =
-            matches!(field, RequestKind::Put | RequestKind::Txn | RequestKind::LeaseGrant);
+            matches!(kind, RequestKind::Put | RequestKind::Txn | RequestKind::LeaseGrant);
         let claim = Demand { adds_data, ..Demand::from_bytes(cost) };
         let permit = match self.semaphore.try_acquire(origin.caller, claim) {
             Some(permit) => permit,
@@ -167,9 +167,9 @@ impl ProposalQueue {
         let mut proposed = ProposalGuard { member: &self.member, permit: Some(permit) };
         let began = Instant::now();
         let outcome = if origin.waits_since.is_none() {
-            self.member.propose(credentials, field, body).await
+            self.member.propose(credentials, kind, body).await
         } else {
-            let proposing = Box::pin(self.member.propose(credentials, field, body));
+            let proposing = Box::pin(self.member.propose(credentials, kind, body));
             Box::pin(self.with_deadline(&mut origin, proposing)).await.flatten()
         };
         let is_refused = matches!(

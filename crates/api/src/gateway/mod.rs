@@ -40,7 +40,7 @@ pub const PREFIX: &str = "/v3/";
 
 /// Answers a request for a path that begins with [`PREFIX`].
 pub async fn serve(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
@@ -53,7 +53,7 @@ pub async fn serve(
             error::response(&Status::unimplemented("Method Not Allowed")),
         );
     }
-    match call(shared, connection, full_name, request).await {
+    match call(api, connection, full_name, request).await {
         Ok(response) => response,
         Err(status) => error::response(&status),
     }
@@ -69,7 +69,7 @@ pub(crate) fn cancelled() -> Response<Body> {
 /// # Errors
 /// An error before the server has a message. For a unary method, also the error of the server.
 async fn call(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
     full_name: &'static str,
     request: Request<HttpRequestBody>,
@@ -80,23 +80,21 @@ async fn call(
     // The request keeps its memory until it is answered.
     let (body, _intake) = if method.client_streams {
         (
-            request::read_stream(&shared, origin, request.into_body(), method.input),
+            request::read_stream(&api, origin, request.into_body(), method.input),
             RequestMemory::default(),
         )
     } else {
         let is_queued =
             grpc::Method::from_path(&format!("/{full_name}")).is_ok_and(intake::is_queued);
-        request::read_unary(&shared, &mut origin, request.into_body(), method.input, is_queued)
-            .await?
+        request::read_unary(&api, &mut origin, request.into_body(), method.input, is_queued).await?
     };
     let inner = head.into_request(full_name, grpc::GrpcRequestBody::Gateway(body))?;
     // etcd's gateway uses a certificate of its own, whose name is ignored.
-    let serve = |inner| {
-        v3rpc::serve(Arc::clone(&shared), connection, None, false, origin.waits_since, inner)
-    };
+    let serve =
+        |inner| v3rpc::serve(Arc::clone(&api), connection, None, false, origin.waits_since, inner);
     let response = if routes::is_write(full_name) {
         let credentials = Credentials::new(grpc::GrpcHeaders::new(&inner).token(), None, true);
-        let response = departed::run_write(&shared.member, &credentials, serve(inner)).await;
+        let response = departed::run_write(&api.member, &credentials, serve(inner)).await;
         let Some(response) = response else { return Ok(cancelled()) };
         response
     } else {

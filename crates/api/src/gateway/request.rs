@@ -30,13 +30,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// InvalidArgument for an invalid message, ResourceExhausted for one that is too large.
 pub(super) async fn read_unary(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     origin: &mut CallContext,
     body: HttpRequestBody,
     message: MessageId,
     is_queued: bool,
 ) -> Result<(Pin<Box<dyn ChunkSource>>, RequestMemory), Status> {
-    let mut texts = JsonSplitter::new(shared, *origin, body, is_queued);
+    let mut texts = JsonSplitter::new(api, *origin, body, is_queued);
     let first = std::future::poll_fn(|cx| texts.poll_next(cx)).await;
     let wire = match first.map(|text| Ok(json::decode(message, &text?)?)) {
         None => Vec::new(),
@@ -46,7 +46,7 @@ pub(super) async fn read_unary(
             return Err(Failure::into(failure));
         }
     };
-    let limit = shared.member.config.message_limit();
+    let limit = api.member.config.message_limit();
     if wire.len() > limit {
         return Err(grpc::too_large(wire.len(), limit));
     }
@@ -54,12 +54,12 @@ pub(super) async fn read_unary(
     let mut intake = std::mem::take(&mut texts.intake);
     // The end of the request is still missing, so its client can still stall.
     let arrival = ReceiveProgress { expected: wire.len() + 1, received: wire.len() };
-    std::future::poll_fn(|cx| intake.poll(cx, shared, origin, is_queued, arrival)).await?;
+    std::future::poll_fn(|cx| intake.poll(cx, api, origin, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
         // A client that never ends its request still gets its response, but loses the connection.
         let mut drained = pin!(tokio::time::timeout(DRAIN_TIMEOUT, texts.drain()));
         std::future::poll_fn(|cx| {
-            ready!(intake.poll(cx, shared, origin, is_queued, arrival))?;
+            ready!(intake.poll(cx, api, origin, is_queued, arrival))?;
             drained.as_mut().poll(cx).map(|_| Ok::<_, Status>(()))
         })
         .await?;
@@ -69,12 +69,12 @@ pub(super) async fn read_unary(
 
 /// The messages of a call, as they arrive. The first invalid one ends them, as in etcd.
 pub(super) fn read_stream(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     origin: CallContext,
     body: HttpRequestBody,
     message: MessageId,
 ) -> Pin<Box<dyn ChunkSource>> {
-    Box::pin(MessageStream { texts: Some(JsonSplitter::new(shared, origin, body, false)), message })
+    Box::pin(MessageStream { texts: Some(JsonSplitter::new(api, origin, body, false)), message })
 }
 
 fn framed(wire: &[u8]) -> Bytes {
@@ -159,7 +159,7 @@ impl From<Failure> for Status {
 /// Cuts a body into JSON values.
 struct JsonSplitter {
     body: HttpRequestBody,
-    shared: Arc<Api>,
+    api: Arc<Api>,
     origin: CallContext,
     /// Whether it waits for its memory.
     is_queued: bool,
@@ -172,10 +172,10 @@ struct JsonSplitter {
 }
 
 impl JsonSplitter {
-    fn new(shared: &Arc<Api>, origin: CallContext, body: HttpRequestBody, is_queued: bool) -> Self {
+    fn new(api: &Arc<Api>, origin: CallContext, body: HttpRequestBody, is_queued: bool) -> Self {
         Self {
             body,
-            shared: Arc::clone(shared),
+            api: Arc::clone(api),
             origin,
             is_queued,
             scanner: Scanner::default(),
@@ -194,7 +194,7 @@ impl JsonSplitter {
                 Err(failure) => return Poll::Ready(Some(Err(failure))),
             }
             let arrival = self.arrival();
-            ready!(self.intake.poll(cx, &self.shared, &mut self.origin, self.is_queued, arrival))
+            ready!(self.intake.poll(cx, &self.api, &mut self.origin, self.is_queued, arrival))
                 .map_err(Failure::Fatal)?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
@@ -216,7 +216,7 @@ impl JsonSplitter {
     /// A large value of unknown length is expected to be as long as the largest message.
     fn arrival(&self) -> ReceiveProgress {
         let received = self.buffer.len();
-        let limit = self.shared.member.config.message_limit();
+        let limit = self.api.member.config.message_limit();
         let expected = match self.body.size_hint().exact() {
             Some(rest) => received + rest.min(limit as u64) as usize,
             None if received <= SMALL_BYTES => received + 1,
@@ -233,7 +233,7 @@ impl JsonSplitter {
         let chunk = std::mem::take(&mut self.chunk);
         if self.scanner.has_started() {
             let length = self.buffer.len() + chunk.len();
-            let most = self.shared.member.config.message_limit().saturating_mul(JSON_SIZE_FACTOR);
+            let most = self.api.member.config.message_limit().saturating_mul(JSON_SIZE_FACTOR);
             if length > most {
                 return Err(Failure::Fatal(grpc::too_large(length, most)));
             }

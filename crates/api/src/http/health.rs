@@ -34,17 +34,17 @@ fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'
 }
 
 /// `/health`: the first failing check gives the reason.
-pub(super) async fn health(shared: &MemberState, query: Option<&str>) -> Response<Body> {
-    let reason = unhealthy_reason(shared, query).await;
+pub(super) async fn health(member: &MemberState, query: Option<&str>) -> Response<Body> {
+    let reason = unhealthy_reason(member, query).await;
     match reason {
         None => {
-            shared.metrics.health_success.inc();
+            member.metrics.health_success.inc();
             let mut response = text(StatusCode::OK, r#"{"health":"true","reason":""}"#);
             response.headers_mut().remove("x-content-type-options");
             response
         }
         Some(reason) => {
-            shared.metrics.health_failures.inc();
+            member.metrics.health_failures.inc();
             tracing::warn!(reason, "serving /health false");
             let body = format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
             text(StatusCode::SERVICE_UNAVAILABLE, body)
@@ -52,26 +52,26 @@ pub(super) async fn health(shared: &MemberState, query: Option<&str>) -> Respons
     }
 }
 
-async fn unhealthy_reason(shared: &MemberState, query: Option<&str>) -> Option<String> {
+async fn unhealthy_reason(member: &MemberState, query: Option<&str>) -> Option<String> {
     let serializable = query_values(query, "serializable").any(|value| value == "true");
-    let alarms = shared.cluster().alarms_by_type(0);
+    let alarms = member.cluster().alarms_by_type(0);
     for alarm in alarms {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         if !query_values(query, "exclude").any(|excluded| excluded == name) {
             return Some(format!("ALARM {name}"));
         }
     }
-    if !serializable && !shared.has_leader_soon().await {
+    if !serializable && !member.has_leader_soon().await {
         return Some("RAFT NO LEADER".to_owned());
     }
-    if !serializable && let Err(error) = check_reads_and_writes(shared).await {
+    if !serializable && let Err(error) = check_reads_and_writes(member).await {
         return Some(format!("RANGE ERROR:{error}"));
     }
     None
 }
 
 /// `/livez`, `/readyz` and their single checks.
-pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>) -> Response<Body> {
+pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>) -> Response<Body> {
     let Some((endpoint, checks, one)) = split(path) else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
@@ -80,8 +80,8 @@ pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>)
     let mut failed = false;
     let wanted = checks.iter().filter(|name| one.is_none_or(|one| one == **name));
     for &name in wanted.filter(|name| !excluded(name)) {
-        let outcome = run(shared, name).await;
-        record(shared, endpoint, name, outcome.is_ok());
+        let outcome = run(member, name).await;
+        record(member, endpoint, name, outcome.is_ok());
         match outcome {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
             Err(error) => {
@@ -100,37 +100,37 @@ pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>)
 }
 
 /// The port for metrics is open before a new member accepts clients.
-async fn check_published(shared: &MemberState) -> Result<(), String> {
+async fn check_published(member: &MemberState) -> Result<(), String> {
     let waited =
-        tokio::time::timeout(shared.config.request_timeout(), shared.lifecycle.published());
+        tokio::time::timeout(member.config.request_timeout(), member.lifecycle.published());
     waited.await.map_err(|_| "the member is not published yet".to_owned())
 }
 
 /// etcd's reads hang with its writes. Those of etched go on while no disk syncs, so a read alone proves too little.
-async fn check_reads_and_writes(shared: &MemberState) -> Result<(), String> {
-    let phase = shared.lifecycle.phase();
-    if phase.has(Impairment::Stalled) && shared.leader() != 0 {
+async fn check_reads_and_writes(member: &MemberState) -> Result<(), String> {
+    let phase = member.lifecycle.phase();
+    if phase.has(Impairment::Stalled) && member.leader() != 0 {
         return Err(phase.to_string());
     }
-    shared.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())
+    member.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())
 }
 
-fn record(shared: &MemberState, endpoint: &str, name: &str, ok: bool) {
+fn record(member: &MemberState, endpoint: &str, name: &str, ok: bool) {
     let status = if ok { "success" } else { "error" };
-    shared.metrics.healthcheck.with_label_values(&[endpoint, name]).set(f64::from(ok));
-    shared.metrics.healthchecks.with_label_values(&[endpoint, name, status]).inc();
+    member.metrics.healthcheck.with_label_values(&[endpoint, name]).set(f64::from(ok));
+    member.metrics.healthchecks.with_label_values(&[endpoint, name, status]).inc();
 }
 
-async fn run(shared: &MemberState, name: &str) -> Result<(), String> {
+async fn run(member: &MemberState, name: &str) -> Result<(), String> {
     match name {
-        "data_corruption" if shared.cluster().has_alarm(AlarmType::Corrupt) => {
+        "data_corruption" if member.cluster().has_alarm(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "linearizable_read" => {
-            check_reads_and_writes(shared).await?;
-            check_published(shared).await
+            check_reads_and_writes(member).await?;
+            check_published(member).await
         }
-        "non_learner" if shared.raft.is_learner() => Err("not supported for learner".to_owned()),
+        "non_learner" if member.raft.is_learner() => Err("not supported for learner".to_owned()),
         // A serializable read needs only this member, so a response is proof enough.
         _ => Ok(()),
     }

@@ -72,7 +72,7 @@ pub struct RequestContext {
 
 /// Answers one request.
 pub async fn serve(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
     mut context: RequestContext,
     mut request: Request<HttpRequestBody>,
@@ -81,7 +81,7 @@ pub async fn serve(
     if context.port == PortKind::Peer && Transport::serves(request.uri().path()) {
         // Raft streams end when the other member closes them.
         drop(answering);
-        return serve_peer(&shared.member, context.remote, request).await;
+        return serve_peer(&api.member, context.remote, request).await;
     }
     if let Some(refused) = reject_malformed(&mut request) {
         return if answering.is_some() { with_connection_close(refused) } else { refused };
@@ -91,9 +91,9 @@ pub async fn serve(
         clean_path::replace(&mut request, &path);
     }
     if let Some(answering) = answering {
-        return serve_http1(&shared, connection, &context, answering, request).await;
+        return serve_http1(&api, connection, &context, answering, request).await;
     }
-    let mut response = serve_port(&shared, connection, &context, request).await;
+    let mut response = serve_port(&api, connection, &context, request).await;
     // The HTTP/2 server does not add a date, because gRPC responses have none.
     let date = httpdate::fmt_http_date(SystemTime::now());
     let date = HeaderValue::try_from(date).expect("letters and digits");
@@ -102,7 +102,7 @@ pub async fn serve(
 }
 
 async fn serve_http1(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     context: &RequestContext,
     answering: PendingResponse,
@@ -113,11 +113,11 @@ async fn serve_http1(
     let is_long = request.body().size_hint().lower() > request_body::DRAIN_BYTES_MAX as u64;
     let request = request.map(|body| body.track_completion(answering.body_completion()));
     let is_call = request.uri().path().starts_with(gateway::PREFIX);
-    let call = serve_port(shared, connection, context, request);
+    let call = serve_port(api, connection, context, request);
     let mut response = tokio::select! {
         biased;
         response = client_closed::scope(answering.close_check(), call) => response,
-        () = until_abandoned(&shared.member, &answering), if is_call => gateway::cancelled(),
+        () = until_abandoned(&api.member, &answering), if is_call => gateway::cancelled(),
     };
     if (expects_continue || is_long) && !answering.is_request_complete() {
         // The rest of the body is never read.
@@ -184,33 +184,33 @@ fn with_connection_close(mut response: Response<Body>) -> Response<Body> {
 }
 
 async fn serve_port(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     context: &RequestContext,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     match context.port {
-        PortKind::Client => serve_client(shared, connection, context, request).await,
+        PortKind::Client => serve_client(api, connection, context, request).await,
         PortKind::Metrics => match redirect_to_clean_path(&request) {
             Some(elsewhere) => discard_body(request, elsewhere),
-            None => route_without_body(shared, context.port, request).await,
+            None => route_without_body(api, context.port, request).await,
         },
         PortKind::Peer => match redirect_to_clean_path(&request) {
             Some(elsewhere) => discard_body(request, elsewhere),
-            None => serve_peer(&shared.member, context.remote, request).await,
+            None => serve_peer(&api.member, context.remote, request).await,
         },
     }
 }
 
 async fn serve_peer(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     match body {
         HttpRequestBody::Hyper(body) | HttpRequestBody::Tracked(body, _) => {
-            peer::serve(shared, remote, Request::from_parts(head, body)).await
+            peer::serve(member, remote, Request::from_parts(head, body)).await
         }
         // Connections of members never have such bodies.
         HttpRequestBody::Http2(_) | HttpRequestBody::Messages(_) => {
@@ -220,18 +220,18 @@ async fn serve_peer(
 }
 
 async fn serve_client(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     context: &RequestContext,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     if context.security == ConnectionSecurity::Plain
-        && let Some(refused) = refuse_host(&shared.member, request.headers())
+        && let Some(refused) = refuse_host(&api.member, request.headers())
     {
         return discard_body(request, refused);
     }
     if context.security == ConnectionSecurity::TlsWithCommonName
-        && ignores_common_name(&shared.member, &request)
+        && ignores_common_name(&api.member, &request)
     {
         let refused = text(
             StatusCode::BAD_REQUEST,
@@ -244,23 +244,23 @@ async fn serve_client(
     let mut response = if request.method() == Method::OPTIONS {
         discard_body(request, Response::new(Body::Empty))
     } else {
-        route_client(shared, connection, &context.upgraded, request).await
+        route_client(api, connection, &context.upgraded, request).await
     };
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        add_cors(&shared.member, origin, response.headers_mut());
+        add_cors(&api.member, origin, response.headers_mut());
     }
     response
 }
 
 /// Whether the gateway would ignore the user in the client's certificate.
-fn ignores_common_name(shared: &MemberState, request: &Request<HttpRequestBody>) -> bool {
+fn ignores_common_name(member: &MemberState, request: &Request<HttpRequestBody>) -> bool {
     let is_gateways = request.uri().path().starts_with(gateway::PREFIX);
-    is_gateways && shared.config.grpc_gateway && shared.auth.is_enabled()
+    is_gateways && member.config.grpc_gateway && member.auth.is_enabled()
 }
 
 /// Answers the paths that only the client port has: the gateway, if it is enabled.
 async fn route_client(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     upgraded: &Upgraded,
     request: Request<HttpRequestBody>,
@@ -268,30 +268,30 @@ async fn route_client(
     if let Some(elsewhere) = redirect_to_clean_path(&request) {
         return discard_body(request, elsewhere);
     }
-    if !shared.member.config.grpc_gateway {
-        return route_without_body(shared, PortKind::Client, request).await;
+    if !api.member.config.grpc_gateway {
+        return route_without_body(api, PortKind::Client, request).await;
     }
     let path = request.uri().path();
     if path.starts_with(gateway::PREFIX) {
         if websocket::is_upgrade_request(request.headers()) {
-            return websocket::accept_upgrade(shared, connection, upgraded, &request);
+            return websocket::accept_upgrade(api, connection, upgraded, &request);
         }
-        return gateway::serve(Arc::clone(shared), connection, request).await;
+        return gateway::serve(Arc::clone(api), connection, request).await;
     }
     if path == gateway::PREFIX.trim_end_matches('/') {
         let response = redirect_to_directory(&request, gateway::PREFIX);
         return discard_body(request, response);
     }
-    route_without_body(shared, PortKind::Client, request).await
+    route_without_body(api, PortKind::Client, request).await
 }
 
 /// Answers the paths that do not need the request's body.
 async fn route_without_body(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     port: PortKind,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    let response = route(shared, port, &request).await;
+    let response = route(api, port, &request).await;
     discard_body(request, response)
 }
 
@@ -305,20 +305,20 @@ fn redirect_to_clean_path(request: &Request<HttpRequestBody>) -> Option<Response
 
 /// Answers a plain HTTP path. Add a new path here. Without `if client`, the metrics port has it too.
 async fn route(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     port: PortKind,
     request: &Request<HttpRequestBody>,
 ) -> Response<Body> {
     let path = request.uri().path();
     let client = port == PortKind::Client;
     match path {
-        "/version" if client => get_only(request, || json(version(&shared.member))),
+        "/version" if client => get_only(request, || json(version(&api.member))),
         "/health" => match reject_non_get(request) {
             Some(refused) => refused,
-            None => health::health(&shared.member, request.uri().query()).await,
+            None => health::health(&api.member, request.uri().query()).await,
         },
         "/metrics" => {
-            let mut response = Response::new(Body::text(render_metrics(shared)));
+            let mut response = Response::new(Body::text(render_metrics(api)));
             set_content_type(&mut response, etched_metrics::CONTENT_TYPE);
             response
         }
@@ -327,22 +327,22 @@ async fn route(
             set_content_type(&mut response, "application/json; charset=utf-8");
             response
         }),
-        "/debug/pprof" if client && shared.member.config.pprof => {
+        "/debug/pprof" if client && api.member.config.pprof => {
             redirect_to_directory(request, pprof::PREFIX)
         }
-        _ if client && shared.member.config.pprof && path.starts_with(pprof::PREFIX) => {
+        _ if client && api.member.config.pprof && path.starts_with(pprof::PREFIX) => {
             pprof::serve(&path[pprof::PREFIX.len()..], request.uri().query()).await
         }
         _ if health::is_check(path) => match reject_non_get(request) {
             Some(refused) => refused,
-            None => health::check(&shared.member, path, request.uri().query()).await,
+            None => health::check(&api.member, path, request.uri().query()).await,
         },
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
 
-fn render_metrics(shared: &Api) -> Vec<u8> {
-    let member = &shared.member;
+fn render_metrics(api: &Api) -> Vec<u8> {
+    let member = &api.member;
     let (mut values, totals) = member.observe();
     let process = Process::observe();
     values.fd_used = process.open_fds;
@@ -350,19 +350,19 @@ fn render_metrics(shared: &Api) -> Vec<u8> {
     let mut out = member.metrics.render(&values, &totals);
     let mut text = String::new();
     process.render(&mut text);
-    shared.methods.render(&mut text, member.config.extensive_metrics);
+    api.methods.render(&mut text, member.config.extensive_metrics);
     etched_metrics::peers::render_known_peers(&mut text, member.member_id, &member.cluster());
     if let Some(transport) = member.peers.transport() {
         etched_metrics::peers::render(&mut text, member.member_id, transport.metrics());
     }
-    own_metrics::render(&mut text, shared);
+    own_metrics::render(&mut text, api);
     out.extend_from_slice(text.as_bytes());
     out
 }
 
 /// The host whitelist guards plain HTTP against DNS rebinding.
-fn refuse_host(shared: &MemberState, headers: &HeaderMap) -> Option<Response<Body>> {
-    let allowed = shared.config.host_whitelist.as_ref()?;
+fn refuse_host(member: &MemberState, headers: &HeaderMap) -> Option<Response<Body>> {
+    let allowed = member.config.host_whitelist.as_ref()?;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host_name(host);
     if allowed.iter().any(|entry| host_name(entry) == name) {
@@ -386,8 +386,8 @@ fn host_name(host: &str) -> &str {
     }
 }
 
-fn add_cors(shared: &MemberState, origin: Option<HeaderValue>, response: &mut HeaderMap) {
-    let origin = match &shared.config.cors {
+fn add_cors(member: &MemberState, origin: Option<HeaderValue>, response: &mut HeaderMap) {
+    let origin = match &member.config.cors {
         None => HeaderValue::from_static("*"),
         Some(allowed) => {
             let Some(origin) = origin else { return };

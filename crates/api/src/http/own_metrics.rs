@@ -11,14 +11,14 @@ use etched_member::state::gate::Gate;
 
 use crate::state::Api;
 
-pub(super) fn render(text: &mut String, shared: &Api) {
-    let repairs = &shared.member.repair.past_repairs;
+pub(super) fn render(text: &mut String, api: &Api) {
+    let repairs = &api.member.repair.past_repairs;
     text.push_str(&metrics(repairs, false));
-    let others = shared.member.peers_under_repair().into_iter();
+    let others = api.member.peers_under_repair().into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
-    let waiting = shared.member.peers_waiting().into_iter();
+    let waiting = api.member.peers_waiting().into_iter();
     let waiting = waiting.map(|(id, reason)| (format!("peer=\"{id:x}\",reason=\"{reason}\""), 1));
     family(
         text,
@@ -27,28 +27,28 @@ pub(super) fn render(text: &mut String, shared: &Api) {
         "Another member that waits in standby, and why.",
         waiting,
     );
-    shared.member.metrics.log_times.render(text, clock::now());
-    let delay = shared.member.metrics.tick_delays.median(clock::now()).unwrap_or_default();
+    api.member.metrics.log_times.render(text, clock::now());
+    let delay = api.member.metrics.tick_delays.median(clock::now()).unwrap_or_default();
     let help = "The median delay of the last ticks of raft.";
     Family::new(text, "etched_recent_tick_delay_seconds", "gauge", help)
         .sample("", delay.as_secs_f64());
-    let compacts = shared.member.config.auto_compaction != AutoCompaction::Off
-        || shared.member.config.has(Gate::CompactNearQuota);
+    let compacts = api.member.config.auto_compaction != AutoCompaction::Off
+        || api.member.config.has(Gate::CompactNearQuota);
     let help = "Whether the settings of this member compact the history.";
     Family::new(text, "etched_auto_compaction_enabled", "gauge", help)
         .sample("", u8::from(compacts));
-    let flags = setting_warnings::flags(&shared.member);
+    let flags = setting_warnings::flags(&api.member);
     let flags = flags.map(|flag| (format!("setting=\"{flag}\""), 1));
     let help = "A flag of this member that is unsafe, or does not fit its cluster.";
     family(text, "setting_warning", "gauge", help, flags);
-    render_free_space(text, shared.member.recent_available_bytes());
-    shared.member.lifecycle.phase().render(text);
+    render_free_space(text, api.member.recent_available_bytes());
+    api.member.lifecycle.phase().render(text);
     let help = "The bytes of the store that count for its quota.";
     Family::new(text, "etched_quota_used_bytes", "gauge", help)
-        .sample("", shared.member.store.live_bytes());
-    certificates(text, shared);
-    clients(text, shared);
-    let counts = shared.member.audit.as_ref().map(etched_audit::Audit::counts);
+        .sample("", api.member.store.live_bytes());
+    certificates(text, api);
+    clients(text, api);
+    let counts = api.member.audit.as_ref().map(etched_audit::Audit::counts);
     let help = "The total number of lines that were written to the audit log.";
     family(
         text,
@@ -62,10 +62,10 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     family(text, "audit_dropped_lines_total", "counter", help, dropped);
 }
 
-fn certificates(text: &mut String, shared: &Api) {
+fn certificates(text: &mut String, api: &Api) {
     let mut expiries = Vec::new();
     let mut refusals = Vec::new();
-    for side in shared.certificate_expiries() {
+    for side in api.certificate_expiries() {
         let port = format!("port=\"{}\"", side.port);
         expiries.extend(side.own.map(|time| (port.clone(), time)));
         for (kind, name, time) in side.others {
@@ -79,8 +79,8 @@ fn certificates(text: &mut String, shared: &Api) {
     family(text, "certificate_reload_failed", "gauge", help, refusals);
 }
 
-fn clients(text: &mut String, shared: &Api) {
-    let loads = shared.clients.loads();
+fn clients(text: &mut String, api: &Api) {
+    let loads = api.clients.loads();
     let all = || loads.iter().map(|load| (format!("client=\"{}\"", load.client), load));
     let help = "The total number of gRPC requests from each client, by its address.";
     family(text, "client_requests_total", "counter", help, all().map(|(at, of)| (at, of.requests)));

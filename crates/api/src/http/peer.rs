@@ -35,29 +35,29 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Answers one request of a member at `remote`. Raft messages go to the transport.
 pub(super) async fn serve(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let responder = match shared.peers.transport() {
+    let responder = match member.peers.transport() {
         Some(transport) => match transport.check_recipient(request.headers()) {
             Ok(responder) => responder,
             Err(refused) => return refused.map(|body| Body::Other(Box::pin(body))),
         },
         None => None,
     };
-    let mut response = route(shared, remote, request).await;
+    let mut response = route(member, remote, request).await;
     response.headers_mut().extend(responder.map(|ids| (RESPONDER, ids)));
     response
 }
 
 async fn route(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<Incoming>,
 ) -> Response<Body> {
     match request.uri().path() {
-        path if Transport::serves(path) => match shared.peers.transport() {
+        path if Transport::serves(path) => match member.peers.transport() {
             Some(transport) => {
                 let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
                 let response = transport.serve(&remote, request).await;
@@ -65,34 +65,34 @@ async fn route(
             }
             None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         },
-        "/version" => get_only(&request, || json(version_for_peers(shared))),
-        "/members" => get_only(&request, || members(shared)),
+        "/version" => get_only(&request, || json(version_for_peers(member))),
+        "/members" => get_only(&request, || members(member)),
         "/downgrade/enabled" => match reject_non_get(&request) {
             Some(refused) => refused,
-            None => downgrade_enabled(shared).await,
+            None => downgrade_enabled(member).await,
         },
         HASH_KV => match reject_non_get(&request) {
             Some(refused) => refused,
-            None => hash_kv(shared, request).await,
+            None => hash_kv(member, request).await,
         },
-        LEASES | LEASES_INTERNAL => lease(shared, request).await,
-        rights::PATH if request.method() == Method::POST => compare_rights(shared, request).await,
+        LEASES | LEASES_INTERNAL => lease(member, request).await,
+        rights::PATH if request.method() == Method::POST => compare_rights(member, request).await,
         path if path.starts_with(protocol::PREFIX) && request.method() == Method::POST => {
             let path = path.to_owned();
             match read_body(request).await {
-                Ok(body) => super::repair::serve(shared, remote, &path, &body).await,
+                Ok(body) => super::repair::serve(member, remote, &path, &body).await,
                 Err(refused) => refused,
             }
         }
-        path if path.starts_with(PROMOTE) => promote(shared, request).await,
+        path if path.starts_with(PROMOTE) => promote(member, request).await,
         path if path == PROMOTE.trim_end_matches('/') => redirect_to_directory(&request, PROMOTE),
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
 
-fn members(shared: &MemberState) -> Response<Body> {
-    let members: Vec<_> = shared.cluster().members.values().cloned().collect();
-    with_cluster_id(shared, json(members_json(&members)))
+fn members(member: &MemberState) -> Response<Body> {
+    let members: Vec<_> = member.cluster().members.values().cloned().collect();
+    with_cluster_id(member, json(members_json(&members)))
 }
 
 fn members_json(members: &[Member]) -> String {
@@ -102,20 +102,20 @@ fn members_json(members: &[Member]) -> String {
 }
 
 /// Whether a downgrade is in progress. A member of the target version asks this before it joins.
-async fn downgrade_enabled(shared: &MemberState) -> Response<Body> {
-    if let Err(error) = shared.wait_for_linearizable_read().await {
+async fn downgrade_enabled(member: &MemberState) -> Response<Body> {
+    if let Err(error) = member.wait_for_linearizable_read().await {
         let body = format!("failed linearized read: {}\n", error.status().1);
-        return with_cluster_id(shared, text(StatusCode::INTERNAL_SERVER_ERROR, body));
+        return with_cluster_id(member, text(StatusCode::INTERNAL_SERVER_ERROR, body));
     }
-    let enabled = shared.cluster().downgrade.is_some();
+    let enabled = member.cluster().downgrade.is_some();
     let mut response = Response::new(Body::text(enabled.to_string()));
     set_content_type(&mut response, "text/plain");
-    with_cluster_id(shared, response)
+    with_cluster_id(member, response)
 }
 
 /// Adds the cluster id to a response for another member.
-fn with_cluster_id(shared: &MemberState, mut response: Response<Body>) -> Response<Body> {
-    let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
+fn with_cluster_id(member: &MemberState, mut response: Response<Body>) -> Response<Body> {
+    let id = HeaderValue::from_str(&format!("{:x}", member.cluster_id)).expect("hex digits");
     response.headers_mut().insert(CLUSTER_ID, id);
     response
 }
@@ -135,7 +135,7 @@ fn bad_request(reason: &str) -> Response<Body> {
     text(StatusCode::BAD_REQUEST, format!("{reason}\n"))
 }
 
-async fn lease(shared: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
+async fn lease(member: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
     if request.method() != Method::POST {
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
@@ -144,11 +144,11 @@ async fn lease(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respons
         Ok(body) => body,
         Err(refused) => return refused,
     };
-    if renews { renew(shared, body).await } else { time_to_live(shared, body).await }
+    if renews { renew(member, body).await } else { time_to_live(member, body).await }
 }
 
-async fn renew(shared: &MemberState, body: Bytes) -> Response<Body> {
-    match forward::handle(shared, body).await {
+async fn renew(member: &MemberState, body: Bytes) -> Response<Body> {
+    match forward::handle(member, body).await {
         Ok(response) => protobuf(response),
         Err((status, reason)) => text(status, reason),
     }
@@ -157,12 +157,12 @@ async fn renew(shared: &MemberState, body: Bytes) -> Response<Body> {
 /// Waits until this member has applied all committed entries and is still the leader, because the other member may have
 /// applied more than this one. That takes a round trip or two and a sync, so a leader waits as long as for any read. A
 /// member that does not lead gives up after an election timeout, so that the other one asks the new leader.
-async fn reject_unless_caught_up(shared: &MemberState) -> Option<Response<Body>> {
-    let mut read = std::pin::pin!(shared.wait_for_linearizable_read());
+async fn reject_unless_caught_up(member: &MemberState) -> Option<Response<Body>> {
+    let mut read = std::pin::pin!(member.wait_for_linearizable_read());
     let is_applied = loop {
-        match tokio::time::timeout(shared.config.election_timeout, read.as_mut()).await {
+        match tokio::time::timeout(member.config.election_timeout, read.as_mut()).await {
             Ok(read) => break read.is_ok(),
-            Err(_) if shared.is_leader() => {}
+            Err(_) if member.is_leader() => {}
             Err(_) => break false,
         }
     };
@@ -170,38 +170,38 @@ async fn reject_unless_caught_up(shared: &MemberState) -> Option<Response<Body>>
 }
 
 /// Tells a member that lags whether its copy of a user's rights is current.
-async fn compare_rights(shared: &MemberState, request: Request<Incoming>) -> Response<Body> {
+async fn compare_rights(member: &MemberState, request: Request<Incoming>) -> Response<Body> {
     let request = match read_body(request).await.map(rights::RightsRequest::decode) {
         Ok(Ok(request)) => request,
         Ok(Err(_)) => return bad_request("error unmarshalling request"),
         Err(refused) => return refused,
     };
-    if let Some(late) = reject_unless_caught_up(shared).await {
+    if let Some(late) = reject_unless_caught_up(member).await {
         return late;
     }
-    text(StatusCode::OK, rights::are_equal(shared, request).await.to_string())
+    text(StatusCode::OK, rights::are_equal(member, request).await.to_string())
 }
 
-async fn time_to_live(shared: &Arc<MemberState>, body: Bytes) -> Response<Body> {
+async fn time_to_live(member: &Arc<MemberState>, body: Bytes) -> Response<Body> {
     let request = LeaseInternalRequest::decode(body).ok();
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return bad_request("error unmarshalling request");
     };
-    if let Some(late) = reject_unless_caught_up(shared).await {
+    if let Some(late) = reject_unless_caught_up(member).await {
         return late;
     }
     // This thread sends heartbeats, so it does not wait for the lessor or copy the keys of a large lease.
-    let shared = Arc::clone(shared);
+    let member = Arc::clone(member);
     let response =
-        blocking::run(IfRefused::RunHere, move || local_time_to_live(&shared, &request)).await;
+        blocking::run(IfRefused::RunHere, move || local_time_to_live(&member, &request)).await;
     response.unwrap_or_else(|| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
 }
 
 fn local_time_to_live(
-    shared: &MemberState,
+    member: &MemberState,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Response<Body> {
-    let found = shared.lessor().time_to_live(request.id, shared.now(), request.keys);
+    let found = member.lessor().time_to_live(request.id, member.now(), request.keys);
     let Some(lease) = found else { return text(StatusCode::NOT_FOUND, "lease not found\n") };
     let Some(ttl) = lease.remaining else {
         return text(StatusCode::INTERNAL_SERVER_ERROR, "not a primary lessor\n");
@@ -222,7 +222,7 @@ fn protobuf(message: Vec<u8>) -> Response<Body> {
     response
 }
 
-async fn promote(shared: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
+async fn promote(member: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
     if request.method() != Method::POST {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         response.headers_mut().insert(http::header::ALLOW, HeaderValue::from_static("POST"));
@@ -232,10 +232,10 @@ async fn promote(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respo
     let number = digits.bytes().all(|digit| digit.is_ascii_digit()).then(|| digits.parse::<u64>());
     let Some(Ok(id)) = number else {
         let body = format!("member {digits} not found in cluster\n");
-        return with_cluster_id(shared, text(StatusCode::NOT_FOUND, body));
+        return with_cluster_id(member, text(StatusCode::NOT_FOUND, body));
     };
     let token = request.headers().get(AUTHORIZATION).cloned();
-    let response = match promote_as(shared, id, token).await {
+    let response = match promote_as(member, id, token).await {
         Ok(members) => json(members_json(&members)),
         Err(error) => {
             let status = error.status().1;
@@ -255,18 +255,18 @@ async fn promote(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respo
             }
         }
     };
-    with_cluster_id(shared, response)
+    with_cluster_id(member, response)
 }
 
 async fn promote_as(
-    shared: &MemberState,
+    member: &MemberState,
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    shared
+    member
         .authorize_linearizable(&Credentials::new(token.as_ref(), None, false), Action::Admin)
         .await?;
-    promote::for_client(shared, id, token).await
+    promote::for_client(member, id, token).await
 }
 
 /// The revision in a request for a hash. 0 is the current one, and also counts if there is none.
@@ -279,8 +279,8 @@ fn requested_revision(body: &[u8]) -> Option<i64> {
         .map_or(Some(0), Value::as_i64)
 }
 
-async fn hash_kv(shared: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
-    let own = format!("{:x}", shared.cluster_id);
+async fn hash_kv(member: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
+    let own = format!("{:x}", member.cluster_id);
     let given = request.headers().get(CLUSTER_ID).filter(|given| !given.is_empty());
     if given.is_some_and(|given| *given != own) {
         return text(StatusCode::PRECONDITION_FAILED, format!("{OTHER_CLUSTER}\n"));
@@ -292,11 +292,11 @@ async fn hash_kv(shared: &Arc<MemberState>, request: Request<Incoming>) -> Respo
     let Some(revision) = requested_revision(&body) else {
         return bad_request("error unmarshalling request");
     };
-    match corruption::hash_for_peer(shared, revision).await {
+    match corruption::hash_for_peer(member, revision).await {
         Ok((hash, current)) => {
             let response = HashResponse::new(&hash, current);
             let body = serde_json::to_string(&response).expect("numbers always serialize");
-            with_cluster_id(shared, json(body))
+            with_cluster_id(member, json(body))
         }
         Err(reason) => {
             tracing::warn!("requested-revision" = revision, error = %reason, "failed to get hashKV");

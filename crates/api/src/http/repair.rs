@@ -22,12 +22,12 @@ use etched_net::plain::text;
 
 /// Answers a POST to `path` that has come from this address.
 pub(super) async fn serve(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     from: Option<SocketAddr>,
     path: &str,
     body: &[u8],
 ) -> Response<Body> {
-    match handle(shared, from, path, body).await {
+    match handle(member, from, path, body).await {
         Ok(RepairResponse::Json(response)) => json(response),
         Ok(RepairResponse::Store(StoreStream { mark, chunks: parts })) => {
             let mut response = Response::new(Body::Chunks(Box::pin(StoreChunks(parts))));

@@ -35,21 +35,21 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
     response
 }
 
-pub(super) fn version(shared: &MemberState) -> String {
-    versions(shared, etched_cluster::version::ETCD_VERSION)
+pub(super) fn version(member: &MemberState) -> String {
+    versions(member, etched_cluster::version::ETCD_VERSION)
 }
 
 /// The body of `/version` at a peer URL.
-pub(super) fn version_for_peers(shared: &MemberState) -> String {
-    versions(shared, &etched_member::cluster::own_version::for_peers(shared))
+pub(super) fn version_for_peers(member: &MemberState) -> String {
+    versions(member, &etched_member::cluster::own_version::for_peers(member))
 }
 
-fn versions(shared: &MemberState, server: &str) -> String {
-    let cluster = shared.cluster().version.clone();
+fn versions(member: &MemberState, server: &str) -> String {
+    let cluster = member.cluster().version.clone();
     let (cluster, storage) = if cluster.is_empty() {
         ("not_decided".to_owned(), "unknown".to_owned())
     } else {
-        (cluster, shared.storage_version())
+        (cluster, member.storage_version())
     };
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
 }

@@ -72,7 +72,7 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 
 /// Accepts a WebSocket and puts its call into `upgraded`, or refuses a wrong request.
 pub(super) fn accept_upgrade(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
     upgraded: &Upgraded,
     request: &Request<HttpRequestBody>,
@@ -104,7 +104,7 @@ pub(super) fn accept_upgrade(
     if let Some(token) = token(headers) {
         call.headers_mut().insert(AUTHORIZATION, token);
     }
-    let call = WebSocketCall { shared: Arc::clone(shared), connection, request: call };
+    let call = WebSocketCall { api: Arc::clone(api), connection, request: call };
     *upgraded.0.borrow_mut() = Some(call);
     response
 }
@@ -138,7 +138,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 
 /// A call whose messages are those of a WebSocket.
 pub struct WebSocketCall {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
     request: Request<()>,
 }
@@ -151,7 +151,7 @@ impl WebSocketCall {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let most = 2 * self.shared.member.config.message_limit() + MESSAGE_EXTRA;
+        let most = 2 * self.api.member.config.message_limit() + MESSAGE_EXTRA;
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER)
             .write_buffer_size(0)
@@ -162,7 +162,7 @@ impl WebSocketCall {
         let (sender, receiver) = mpsc::channel(1);
         let request = self.request.map(|()| HttpRequestBody::Messages(receiver));
         let answering = async {
-            let outgoing = gateway::serve(self.shared, self.connection, request).await;
+            let outgoing = gateway::serve(self.api, self.connection, request).await;
             send(outgoing.into_body(), &mut out).await
         };
         let mut receiving = pin!(receive(messages, sender));

@@ -96,7 +96,7 @@ impl Memory {
             return data;
         }
         Bytes::from_owner(PermittedBytes {
-            _share: self.unsent.force_acquire(caller, data.len()),
+            _permit: self.unsent.force_acquire(caller, data.len()),
             data,
         })
     }
@@ -104,7 +104,7 @@ impl Memory {
 
 struct PermittedBytes {
     data: Bytes,
-    _share: MemoryPermit,
+    _permit: MemoryPermit,
 }
 
 impl AsRef<[u8]> for PermittedBytes {
@@ -249,8 +249,8 @@ mod tests {
     const BUSY: CallerId = CallerId::Connection(1);
     const QUIET: CallerId = CallerId::Connection(2);
 
-    async fn gets(share: impl Future<Output = MemoryPermit>) -> Option<MemoryPermit> {
-        tokio::time::timeout(PERMIT_TTL, share).await.ok()
+    async fn gets(permit: impl Future<Output = MemoryPermit>) -> Option<MemoryPermit> {
+        tokio::time::timeout(PERMIT_TTL, permit).await.ok()
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]

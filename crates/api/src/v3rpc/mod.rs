@@ -42,7 +42,7 @@ use services::{health, kv, lease, range_stream, renewals, snapshot, watch};
 /// `common_name` is the one of the client's certificate, if clients must have certificates. `waits_since` is set
 /// if the request has waited in the JSON gateway.
 pub fn serve(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     connection: ConnectionRef,
     common_name: Option<&str>,
     needs_host: bool,
@@ -59,15 +59,14 @@ pub fn serve(
             Ok(method) => method,
             Err(status) => return ready_response(grpc::error(&status)),
         };
-    let tracer = shared.member.tracer.as_ref();
+    let tracer = api.member.tracer.as_ref();
     let traced = tracer.and_then(|it| it.begin(method.path(), request.headers(), connection.local));
-    shared.methods.started(method);
+    api.methods.started(method);
     connection.requests.add_request();
-    let begun = check_headers(&shared.member, method, &head);
+    let begun = check_headers(&api.member, method, &head);
     let credentials = || Credentials::new(head.token(), common_name, head.through_gateway);
     let sender = || (credentials(), connection.remote);
-    let ending =
-        CallGuard::new(&shared, method, head.requires_leader, &connection.requests, sender);
+    let ending = CallGuard::new(&api, method, head.requires_leader, &connection.requests, sender);
     let response_type = head.response_content_type();
     let credentials = credentials();
     let client = Client::new(&head, method, &request);
@@ -76,17 +75,9 @@ pub fn serve(
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;
             let origin = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
-            let call = Call {
-                shared,
-                connection,
-                origin,
-                method,
-                encoding,
-                deadline,
-                guard: ending,
-                client,
-            };
-            let member = &call.shared.member;
+            let call =
+                Call { api, connection, origin, method, encoding, deadline, guard: ending, client };
+            let member = &call.api.member;
             // etcd has no clients before it is published, and Go's client gives a watch up after "no leader".
             let lacks_leader = wants_leader
                 && member.leader() == 0
@@ -113,7 +104,7 @@ fn dispatch_with_leader(
     credentials: Credentials,
 ) -> ResponseFuture {
     Box::pin(async move {
-        match call.shared.member.has_leader_soon().await {
+        match call.api.member.has_leader_soon().await {
             true => dispatch_with_credentials(call, request, credentials).await,
             false => call.finish(Err(Error::NoLeader.into())),
         }
@@ -128,11 +119,11 @@ fn dispatch_with_credentials(
 ) -> ResponseFuture {
     if credentials.is_empty() {
         dispatch(call, request, NoCredentials)
-    } else if call.shared.member.is_token_ahead(&credentials) {
+    } else if call.api.member.is_token_ahead(&credentials) {
         Box::pin(async move {
             let is_redirected = tokio::select! {
                 biased;
-                () = call.shared.member.catch_up_with_token(&credentials) => false,
+                () = call.api.member.catch_up_with_token(&credentials) => false,
                 // The token comes from another member, so the client has a choice.
                 () = redirect::until_unfit(&call) => true,
             };
@@ -167,11 +158,11 @@ fn ready_response(response: Response<Body>) -> ResponseFuture {
 
 /// Makes the checks that every call must pass before its message is read.
 fn check_headers(
-    shared: &MemberState,
+    member: &MemberState,
     method: Method,
     head: &GrpcHeaders<'_>,
 ) -> Result<(Encoding, Option<Deadline>), Status> {
-    if shared.raft.is_learner() && !method.is_allowed_on_learner() {
+    if member.raft.is_learner() && !method.is_allowed_on_learner() {
         return Err(Error::NotSupportedForLearner.into());
     }
     let timeout = head.call_timeout();
@@ -185,7 +176,7 @@ fn check_headers(
             std::str::from_utf8(value.as_bytes()).map_err(|_| Error::InvalidClientApiVersion)?
         }
     };
-    shared.metrics.count_client_request(method.kind() != MethodKind::Unary, version);
+    member.metrics.count_client_request(method.kind() != MethodKind::Unary, version);
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     Ok((encoding, deadline.map(Deadline::from_std)))
 }

@@ -64,9 +64,9 @@ pub(super) async fn stream<M: Message + Default>(
         Ok(message) => message.encode_to_vec().into(),
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { shared, connection, origin, method, encoding, deadline, guard: ending, .. } = call;
-    let response = route(&shared, method, origin, credentials, body);
-    let (sender, responses) = ResponseStream::new(shared, method);
+    let Call { api, connection, origin, method, encoding, deadline, guard: ending, .. } = call;
+    let response = route(&api, method, origin, credentials, body);
+    let (sender, responses) = ResponseStream::new(api, method);
     let forward = async move |sender: &mut response_stream::Sender| {
         let Ok(mut response) = response.await;
         while let Some(message) = next_message(&mut response).await? {

@@ -99,8 +99,8 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
                 continue;
             };
             let verified = verified.map_err(|error| error.to_string());
-            failed = failed + usize::from(verified.is_err());
-            count = count + 1;
+            failed += usize::from(verified.is_err());
+            count += 1;
             let line = match &verified {
                 _ if is_json => json!({
                     "timeline": name,

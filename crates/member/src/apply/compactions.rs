@@ -46,21 +46,21 @@ impl Apply {
         waiter: Option<Waiter>,
     ) -> Option<Waiter> {
         self.compactions.began = Some(began);
-        self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
+        self.member.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
         if !is_physical {
             return waiter;
         }
         self.compactions.waiters.push(waiter?);
-        self.shared.raft.status.removals_awaited.fetch_add(1, Ordering::Relaxed);
+        self.member.raft.status.removals_awaited.fetch_add(1, Ordering::Relaxed);
         None
     }
 
     /// Computes a compaction's hash on another thread, which reads the store while entries go on being applied.
     pub(super) fn run_hash_job(&self, job: etched_mvcc::HashJob) {
-        let shared = Arc::clone(&self.shared);
+        let member = Arc::clone(&self.member);
         let work = move || {
             etched_system::lower_priority();
-            match job.run(&|| !shared.store.flush.is_stopping()) {
+            match job.run(&|| !member.store.flush.is_stopping()) {
                 Ok(None) => {}
                 Ok(Some(hash)) => tracing::info!(
                     hash = hash.hash,
@@ -68,18 +68,18 @@ impl Apply {
                     "compact-revision" = hash.compact_revision,
                     "storing new hash"
                 ),
-                Err(error) => shared.raft.inbox.push(Event::unreadable(error.to_string())),
+                Err(error) => member.raft.inbox.push(Event::unreadable(error.to_string())),
             }
-            shared.raft.inbox.push(Event::HashDone);
+            member.raft.inbox.push(Event::HashDone);
         };
-        if let Err(error) = self.shared.lifecycle.threads.spawn("compact-hash", work) {
+        if let Err(error) = self.member.lifecycle.threads.spawn("compact-hash", work) {
             tracing::warn!(error = %error, "no hash of this compaction: cannot start a thread");
         }
     }
 
     /// When the next slice of old history is due. None if no compaction is in progress.
     pub(crate) fn next_sweep(&self) -> Option<Instant> {
-        let due = self.compactions.paused_until.unwrap_or(self.shared.lifecycle.started);
+        let due = self.compactions.paused_until.unwrap_or(self.member.lifecycle.started);
         self.applier.is_sweeping().then_some(due)
     }
 
@@ -91,10 +91,10 @@ impl Apply {
     /// Removes one slice of old history. The next one comes after a pause, so that requests are not delayed.
     pub(crate) fn sweep(&mut self) -> Result<(), Fatal> {
         let now = clock::now();
-        let pause = if !self.shared.store.flush.is_removal_queue_full() && self.sweep_slice() {
+        let pause = if !self.member.store.flush.is_removal_queue_full() && self.sweep_slice() {
             self.finish_batch()?;
-            self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
-            self.shared.config.compaction_pause
+            self.member.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
+            self.member.config.compaction_pause
         } else {
             BLOCKED_SWEEP_PAUSE
         };
@@ -105,11 +105,11 @@ impl Apply {
     /// Returns false while a reader still reads below the compact revision, or the file lacks the compaction.
     fn sweep_slice(&mut self) -> bool {
         let started = clock::now();
-        let limit = self.shared.store.flush.begin_sweep(self.shared.reader.compact_revision());
-        let Some(swept) = self.applier.sweep_to(limit, self.shared.config.compaction_batch) else {
+        let limit = self.member.store.flush.begin_sweep(self.member.reader.compact_revision());
+        let Some(swept) = self.applier.sweep_to(limit, self.member.config.compaction_batch) else {
             return false;
         };
-        let metrics = &self.shared.metrics;
+        let metrics = &self.member.metrics;
         metrics.compaction_pause.observe(millis(started));
         metrics.compaction_keys.inc_by(swept.records as u64);
         if let Some(finished) = swept.finished.filter(|_| !self.applier.is_sweeping()) {
@@ -118,7 +118,7 @@ impl Apply {
             if let Some(began) = compactions.began.take() {
                 metrics.compaction_total.observe(millis(began));
             }
-            self.shared.raft.mark_compacted(finished);
+            self.member.raft.mark_compacted(finished);
         }
         true
     }

@@ -26,29 +26,29 @@ pub(crate) struct Hasher {
 
 impl Hasher {
     /// The state is that after entry `applied`.
-    pub(crate) fn new(shared: &MemberState, applied: u64) -> Self {
-        let ids = shared.leases.lessor.lock().listing().ids();
+    pub(crate) fn new(member: &MemberState, applied: u64) -> Self {
+        let ids = member.leases.lessor.lock().listing().ids();
         let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
-        let is_on = shared.config.has(Gate::SelfRepair);
+        let is_on = member.config.has(Gate::SelfRepair);
         let hasher = Self {
             is_enabled: is_on,
             lease_sum: leases,
-            auth_revision: auth_revision(shared),
+            auth_revision: auth_revision(member),
             batch: Vec::new(),
             term: (0, false),
         };
-        shared
+        member
             .repair
             .hashes
             .lock()
-            .restart_at(applied, hasher.state(shared.reader.current_revision()));
+            .restart_at(applied, hasher.state(member.reader.current_revision()));
         hasher
     }
 
     /// Follows the result of a request. `revoked` is the lease that it has asked to revoke.
     pub(crate) fn on_result(
         &mut self,
-        shared: &MemberState,
+        member: &MemberState,
         response: &Result<ApplyResponse, Error>,
         revoked: i64,
     ) {
@@ -59,7 +59,7 @@ impl Hasher {
             Ok(ApplyResponse::LeaseRevoked) => {
                 self.lease_sum = self.lease_sum.wrapping_sub(mix(revoked as u64))
             }
-            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(shared),
+            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(member),
             _ => {}
         }
     }
@@ -80,7 +80,7 @@ impl Hasher {
     }
 
     /// Called before a valid change of the members is applied.
-    pub(crate) fn before_conf_change(shared: &MemberState, index: u64, change: &ConfChange) {
+    pub(crate) fn before_conf_change(state: &MemberState, index: u64, change: &ConfChange) {
         // `--force-new-cluster` makes removals without an id. Those members are meant to join again.
         if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
             return;
@@ -88,24 +88,24 @@ impl Hasher {
         let member_id = change.node_id;
         let replaced = serde_json::from_slice(&change.context).ok();
         let peer_urls =
-            shared.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
+            state.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
         let removal =
             Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
-        shared.repair.forks.forget(member_id);
-        shared.repair.removals.lock().add(removal);
-        shared.repair.changed.notify_one();
+        state.repair.forks.forget(member_id);
+        state.repair.removals.lock().add(removal);
+        state.repair.changed.notify_one();
     }
 
     /// Called with the new records of a batch that ends at `applied`.
     pub(crate) fn finish_batch(
         &mut self,
-        shared: &MemberState,
+        member: &MemberState,
         applied: u64,
         mut records: &[(Revision, Record)],
     ) {
-        shared.repair.history.lock().record(applied, self.term.0, None);
-        let has_others = self.is_enabled && shared.cluster.read().members.len() > 1;
-        let mut hashes = shared.repair.hashes.lock();
+        member.repair.history.lock().record(applied, self.term.0, None);
+        let has_others = self.is_enabled && member.cluster.read().members.len() > 1;
+        let mut hashes = member.repair.hashes.lock();
         if !has_others && let Some((_, state)) = self.batch.drain(..).next_back() {
             hashes.restart_at(applied, state);
         }
@@ -134,8 +134,8 @@ const fn state(revision: i64, users: u64, leases: u64) -> u32 {
     mix(mix(revision as u64 ^ users << 40) ^ leases) as u32
 }
 
-fn auth_revision(shared: &MemberState) -> u64 {
-    if shared.auth.is_enabled() { shared.auth.revision() } else { 0 }
+fn auth_revision(member: &MemberState) -> u64 {
+    if member.auth.is_enabled() { member.auth.revision() } else { 0 }
 }
 
 /// Spreads the bits of a number. All members must compute the same, so this can never change.

@@ -32,6 +32,6 @@ impl Apply {
     }
 
     fn has_many_keys(&self, key: &[u8], range_end: &[u8]) -> bool {
-        !range_end.is_empty() && self.shared.reader.count(key, range_end) > KEYS_MAX
+        !range_end.is_empty() && self.member.reader.count(key, range_end) > KEYS_MAX
     }
 }

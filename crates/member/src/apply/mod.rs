@@ -52,7 +52,7 @@ const BATCH_TIME: Duration = Duration::from_millis(20);
 /// The state of apply.
 pub(crate) struct Apply {
     applier: Applier,
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     waiters: Arc<Waiters>,
     responses: ResponseBatch,
     compactions: PendingCompactions,
@@ -83,16 +83,16 @@ impl Apply {
     /// The store of `applier` is at `applied`.
     pub(crate) fn new(
         applier: Applier,
-        shared: Arc<MemberState>,
+        member: Arc<MemberState>,
         waiters: Arc<Waiters>,
         applied: Applied,
     ) -> Self {
-        shared.raft.status.applied.store(applied.index, Ordering::Release);
+        member.raft.status.applied.store(applied.index, Ordering::Release);
         Self {
             applier,
-            responses: ResponseBatch::new(&shared.raft.mailboxes),
-            hasher: Hasher::new(&shared, applied.index),
-            shared,
+            responses: ResponseBatch::new(&member.raft.mailboxes),
+            hasher: Hasher::new(&member, applied.index),
+            member,
             waiters,
             compactions: PendingCompactions::default(),
             unaudited_deletions: Vec::new(),
@@ -113,9 +113,9 @@ impl Apply {
         is_clustered: bool,
         should_stop: impl Fn() -> bool,
     ) -> Result<(), Fatal> {
-        self.shared.timings.committed(is_clustered);
+        self.member.timings.committed(is_clustered);
         let mut batch_deadline = clock::now() + BATCH_TIME;
-        let bytes_max = BATCH_BYTES_MAX.min(self.shared.store.flush.step_capacity_bytes());
+        let bytes_max = BATCH_BYTES_MAX.min(self.member.store.flush.step_capacity_bytes());
         for (at, entry) in entries.iter().enumerate() {
             let mut compacts = false;
             assert_eq!(entry.kind, EntryKind::Normal, "raft must see a membership change");
@@ -158,8 +158,8 @@ impl Apply {
             match apply.applier.validate_conf_change(change) {
                 Ok(valid) => {
                     let conf_state = in_raft()?;
-                    Hasher::before_conf_change(&apply.shared, entry.index, change);
-                    report::change(&apply.shared, &valid);
+                    Hasher::before_conf_change(&apply.member, entry.index, change);
+                    report::change(&apply.member, &valid);
                     let members = apply.applier.change_members(valid.clone(), conf_state);
                     Ok(Ok((valid, ApplyResponse::Members(members))))
                 }
@@ -188,9 +188,9 @@ impl Apply {
         assert_eq!(entry.index, self.applied.index + 1, "each entry is applied once, in order");
         assert!(entry.term >= self.applied.term, "entry {} has an older term", entry.index);
         self.applied = Applied { index: entry.index, term: entry.term };
-        self.shared.raft.status.visible.store(entry.index, Ordering::Release);
+        self.member.raft.status.visible.store(entry.index, Ordering::Release);
         self.batch_bytes += entry.data.len();
-        match entry.index <= self.shared.raft.replayed {
+        match entry.index <= self.member.raft.replayed {
             true => report::without_logging(|| work(self)),
             false => work(self),
         }
@@ -199,10 +199,10 @@ impl Apply {
     /// Wakes watch streams, hands the changes of the batch to the flusher, and answers.
     fn finish_batch(&mut self) -> Result<(), Fatal> {
         let batch = self.applier.finish_batch(self.applied)?;
-        let shared = &self.shared;
-        let status = &self.shared.raft.status;
-        self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
-        if let Some(audit) = shared.audit.as_ref() {
+        let member = &self.member;
+        let status = &self.member.raft.status;
+        self.hasher.finish_batch(member, self.applied.index, &batch.commit.records);
+        if let Some(audit) = member.audit.as_ref() {
             self.unaudited_deletions
                 .drain(..)
                 .for_each(|one| deletions::log(audit, &one, &batch.commit.records));
@@ -212,16 +212,16 @@ impl Apply {
             journal.records.extend(batch.commit.records.iter().cloned());
         }
         if !batch.wakes.is_empty() {
-            shared.wakes.wake(batch.wakes);
+            member.wakes.wake(batch.wakes);
         }
         if batch.revoked_leases {
-            shared.leases.revoked.notify_waiters();
+            member.leases.revoked.notify_waiters();
         }
-        shared.store.file_sizes.add(&batch.commit);
-        self.quota_exceeded = shared.exceeds_quota(0);
+        member.store.file_sizes.add(&batch.commit);
+        self.quota_exceeded = member.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes > 0 {
-            shared.store.note_logged(shared.reader.memory_bytes(), shared.raft.budgets.unstored);
+            member.store.note_logged(member.reader.memory_bytes(), member.raft.budgets.unstored);
         }
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
         assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");
@@ -229,7 +229,7 @@ impl Apply {
         status.applied.store(self.applied.index, Ordering::Release);
         let log_bytes = status.wal_bytes.load(Ordering::Relaxed);
         let log_bytes = log_bytes.saturating_sub((unapplied - bytes) as u64);
-        shared.store.flush.push(
+        member.store.flush.push(
             batch.commit,
             batch.record_bytes,
             log_bytes,
@@ -268,37 +268,37 @@ impl Apply {
         let put_bytes = put_bytes(&request);
         let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
         let exceeds_quota = self.quota_exceeded && quota::adds_data(&request);
-        let now = started.saturating_duration_since(self.shared.lifecycle.started);
-        let is_replayed = entry.index <= self.shared.raft.replayed;
+        let now = started.saturating_duration_since(self.member.lifecycle.started);
+        let is_replayed = entry.index <= self.member.raft.replayed;
         let is_logged = waiter.is_some()
-            || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
+            || (revoked != 0 && !is_replayed && is_proposer(self.member.member_id, id));
         let before = self.applier.revision();
         let ApplyResult { response, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
         let took = clock::since(started);
-        self.shared.timings.applied(id, entry.index, started, took);
+        self.member.timings.applied(id, entry.index, started, took);
         if exceeds_quota && response.is_ok() {
             // A client of another member with a larger quota was not refused. One alarm for each batch is enough: it is
             // applied in a later one.
             self.quota_exceeded = false;
-            self.shared.raise_alarm(AlarmType::Nospace);
+            self.member.raise_alarm(AlarmType::Nospace);
         }
         if let Some(notice) = notice {
-            if let Some(audit) = self.shared.audit.as_ref()
+            if let Some(audit) = self.member.audit.as_ref()
                 && !is_replayed
             {
-                audit.on_applied(self.shared.member_id, id, &notice, self.applier.revision());
+                audit.on_applied(self.member.member_id, id, &notice, self.applier.revision());
             }
             self.handle_notice(&notice, now);
         }
         if let Err(error) = response {
-            self.shared.check_disputed_refusal(entry, &caller, error);
+            self.member.check_disputed_refusal(entry, &caller, error);
         }
         self.record_metrics(operation, put_bytes, &response, took);
-        self.hasher.on_result(&self.shared, &response, revoked);
+        self.hasher.on_result(&self.member, &response, revoked);
         self.record_entry(entry, response.as_ref().err());
         let revision = self.applier.revision();
-        if revision > before && !is_logged && self.shared.audit.is_some() {
+        if revision > before && !is_logged && self.member.audit.is_some() {
             self.unaudited_deletions.push(Deletion {
                 revision,
                 user: caller.username,
@@ -326,7 +326,7 @@ impl Apply {
     )]
     fn record_entry(&mut self, entry: &Entry, error: Option<&Error>) {
         let revision = self.applier.revision();
-        self.hasher.on_applied(&self.shared.repair, entry, revision);
+        self.hasher.on_applied(&self.member.repair, entry, revision);
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
             journal.entries.push((entry.clone(), error.copied(), revision));
@@ -336,24 +336,24 @@ impl Apply {
     /// Called for the first entry of a leader's term. If this member leads in that term, leases expire here from now
     /// on. All earlier entries are applied, and some of them may have the remaining time of leases.
     fn promote_lessor(&self, term: u64) {
-        let shared = &self.shared;
+        let member = &self.member;
         // The raft thread changes the term before it takes this lock to demote the lessor. So a lessor is never
         // promoted after that.
-        let mut lessor = shared.leases.lessor.lock();
-        if shared.raft.status.leading_term.load(Ordering::Acquire) != term {
+        let mut lessor = member.leases.lessor.lock();
+        if member.raft.status.leading_term.load(Ordering::Acquire) != term {
             return;
         }
         if !lessor.is_primary() {
             // A former leader that is only cut off may renew leases for two election timeouts.
-            let timeouts = 1 + u32::from(shared.raft.status.after_failover.load(Ordering::Acquire));
-            lessor.promote(shared.now(), timeouts * shared.config.election_timeout);
+            let timeouts = 1 + u32::from(member.raft.status.after_failover.load(Ordering::Acquire));
+            lessor.promote(member.now(), timeouts * member.config.election_timeout);
         }
-        shared.raft.became_leader.notify_one();
+        member.raft.became_leader.notify_one();
     }
 
     /// The store's file has all records up to `upto`, so they leave the memory.
     fn flushed(&mut self, upto: etched_mvcc::Revision) {
-        self.shared.store.flush.free_later(self.applier.evict_flushed(upto));
+        self.member.store.flush.free_later(self.applier.evict_flushed(upto));
     }
 
     fn record_metrics(
@@ -363,14 +363,14 @@ impl Apply {
         response: &Result<ApplyResponse, Error>,
         took: Duration,
     ) {
-        let metrics = &self.shared.metrics;
+        let metrics = &self.member.metrics;
         // As in etcd, a compaction below the last one is no failure.
         let success = matches!(response, Ok(_) | Err(Error::Compacted));
         metrics.observe_apply(operation, success, took);
         match response {
             Ok(ApplyResponse::Put(_)) => {
                 metrics.mvcc_put.inc();
-                self.shared.raft.status.put_bytes.fetch_add(put_bytes, Ordering::Relaxed);
+                self.member.raft.status.put_bytes.fetch_add(put_bytes, Ordering::Relaxed);
             }
             Ok(ApplyResponse::DeleteRange(_)) => metrics.mvcc_delete.inc(),
             Ok(ApplyResponse::Txn(_)) => metrics.mvcc_txn.inc(),
@@ -387,9 +387,9 @@ impl Apply {
     }
 
     fn log_slow_or_failed(&self, applied: &slow::AppliedEntry<'_>) {
-        let expected = self.shared.config.warning_apply;
+        let expected = self.member.config.warning_apply;
         if applied.took > expected {
-            self.shared.metrics.slow_apply.inc();
+            self.member.metrics.slow_apply.inc();
             applied.report_slow(expected);
         }
         if let Err(error) = applied.result
@@ -401,33 +401,33 @@ impl Apply {
 
     /// Counts and logs a rare change, and updates state of this member that is not replicated.
     fn handle_notice(&self, notice: &Notice, now: Duration) {
-        let metrics = &self.shared.metrics;
+        let metrics = &self.member.metrics;
         match notice {
             Notice::AlarmRaised { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, 1.0);
                 report::alarm(*member_id, *kind);
                 if *kind == AlarmType::Nospace as i32 {
-                    self.shared.raft.status.nospace_proposed.store(false, Ordering::Release);
-                    self.shared.raft.alarm_raised.notify_waiters();
+                    self.member.raft.status.nospace_proposed.store(false, Ordering::Release);
+                    self.member.raft.alarm_raised.notify_waiters();
                 }
             }
             Notice::AlarmDisarmed { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, -1.0);
                 report::disarmed(*member_id, *kind);
-                let own = (self.shared.member_id, AlarmType::Nospace as i32);
-                if (*member_id, *kind) == own && self.applied.index > self.shared.raft.replayed {
-                    self.shared.store.own_alarm.disarmed();
+                let own = (self.member.member_id, AlarmType::Nospace as i32);
+                if (*member_id, *kind) == own && self.applied.index > self.member.raft.replayed {
+                    self.member.store.own_alarm.disarmed();
                 }
             }
             Notice::ClusterVersion { before, now } => {
-                report::version(&self.shared, before.as_deref(), now);
+                report::version(&self.member, before.as_deref(), now);
                 metrics.set_cluster_version(before.as_deref(), now);
             }
             Notice::LeaseRevoked { .. } => {}
             Notice::Auth { request, changed } => {
-                self.shared.auth.after_apply(request, *changed, now);
+                self.member.auth.after_apply(request, *changed, now);
                 if *changed {
-                    self.shared.end_forbidden_watches(request);
+                    self.member.end_forbidden_watches(request);
                 }
             }
         }

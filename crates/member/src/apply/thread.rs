@@ -97,8 +97,8 @@ impl ApplyThread {
     pub(crate) fn start(&mut self) {
         if self.thread.is_none() {
             let queue = Arc::clone(&self.queue);
-            let shared = Arc::clone(&self.lock().apply.shared);
-            let failed = move |error| shared.raft.fail(error);
+            let member = Arc::clone(&self.lock().apply.member);
+            let failed = move |error| member.raft.fail(error);
             self.thread = Some(spawn_permanent("apply", move || queue.serve(), failed));
         }
     }
@@ -185,7 +185,7 @@ impl Queue {
         }
         fence(Ordering::SeqCst);
         if self.wake_requested.swap(false, Ordering::Relaxed) {
-            apply.shared.raft.inbox.push(Event::Wake);
+            apply.member.raft.inbox.push(Event::Wake);
         }
         Ok(state)
     }

@@ -113,21 +113,21 @@ mod tests {
     #[test]
     fn an_anonymous_read_is_not_answered_if_authentication_was_enabled_during_it() {
         let member = start_as(&etched_sim::SimDisk::new(), config()).expect("a member");
-        with_member(member, async |shared, _| {
+        with_member(member, async |state, _| {
             let nobody = Credentials::default();
             let range = pb::RangeRequest::default();
-            let allowed = shared.authorize(&nobody, Action::Range(&range)).expect("no users");
+            let allowed = state.authorize(&nobody, Action::Range(&range)).expect("no users");
             let add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
             let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-            propose(&shared, RequestKind::AuthUserAdd, &add).await.expect("added");
-            propose(&shared, RequestKind::AuthUserGrantRole, &grant).await.expect("granted");
-            assert_eq!(shared.check_auth_revision(allowed), Ok(()));
-            propose(&shared, RequestKind::AuthEnable, &pb::AuthEnableRequest {})
+            propose(&state, RequestKind::AuthUserAdd, &add).await.expect("added");
+            propose(&state, RequestKind::AuthUserGrantRole, &grant).await.expect("granted");
+            assert_eq!(state.check_auth_revision(allowed), Ok(()));
+            propose(&state, RequestKind::AuthEnable, &pb::AuthEnableRequest {})
                 .await
                 .expect("enabled");
-            assert_eq!(shared.check_auth_revision(allowed), Err(Error::UserEmpty));
-            let empty = shared.authorize(&nobody, Action::Txn(&pb::TxnRequest::default()));
-            assert_eq!(empty.and_then(|allowed| shared.check_auth_revision(allowed)), Ok(()));
+            assert_eq!(state.check_auth_revision(allowed), Err(Error::UserEmpty));
+            let empty = state.authorize(&nobody, Action::Txn(&pb::TxnRequest::default()));
+            assert_eq!(empty.and_then(|allowed| state.check_auth_revision(allowed)), Ok(()));
         });
     }
 }

@@ -46,18 +46,18 @@ fn password(config: &Config) -> Result<String, StartError> {
 const FIRST_REVISION: i64 = 1;
 
 /// Whether [`create`] still has something to do.
-pub(crate) fn is_missing(shared: &MemberState) -> bool {
-    is_unprotected(shared) && shared.reader.current_revision() <= FIRST_REVISION
+pub(crate) fn is_missing(member: &MemberState) -> bool {
+    is_unprotected(member) && member.reader.current_revision() <= FIRST_REVISION
 }
 
 /// Whether clients need no password, although there is one for root.
-fn is_unprotected(shared: &MemberState) -> bool {
-    shared.config.root_password.is_some() && !shared.auth.is_enabled()
+fn is_unprotected(member: &MemberState) -> bool {
+    member.config.root_password.is_some() && !member.auth.is_enabled()
 }
 
 /// Warns if the password has no effect.
-pub fn report(shared: &MemberState) {
-    if is_unprotected(shared) {
+pub fn report(member: &MemberState) {
+    if is_unprotected(member) {
         tracing::warn!(
             "authentication stays disabled: the password of root only has an effect on a store without data"
         );
@@ -65,51 +65,51 @@ pub fn report(shared: &MemberState) {
 }
 
 /// Returns when authentication is enabled, when the store has data, or when the server stops.
-pub(crate) async fn create(shared: &MemberState) {
-    while is_missing(shared) {
-        let error = match password(&shared.config) {
+pub(crate) async fn create(member: &MemberState) {
+    while is_missing(member) {
+        let error = match password(&member.config) {
             // An earlier start with a password was interrupted. The member waits, because the store must not be open.
             Err(reason) => reason.to_string(),
-            Ok(password) => match enable(shared, password).await {
+            Ok(password) => match enable(member, password).await {
                 Ok(()) => {
                     tracing::info!("created the user root and enabled authentication");
                     continue;
                 }
                 Err(Error::Stopped) => return,
                 // Another member was faster.
-                Err(_) if shared.auth.is_enabled() => continue,
+                Err(_) if member.auth.is_enabled() => continue,
                 Err(error) => error.status().1.to_owned(),
             },
         };
         tracing::warn!(error, "failed to create the user root; trying again");
-        tokio::time::sleep(shared.config.election_timeout).await;
+        tokio::time::sleep(member.config.election_timeout).await;
     }
 }
 
-async fn enable(shared: &MemberState, password: String) -> Result<(), Error> {
+async fn enable(member: &MemberState, password: String) -> Result<(), Error> {
     let user = pb::AuthUserAddRequest {
         name: ROOT.to_owned(),
-        hashed_password: shared.auth.passwords.hash_for_request(password).await?,
+        hashed_password: member.auth.passwords.hash_for_request(password).await?,
         ..pb::AuthUserAddRequest::default()
     };
-    match propose(shared, RequestKind::AuthUserAdd, &user).await {
+    match propose(member, RequestKind::AuthUserAdd, &user).await {
         Ok(()) | Err(Error::UserAlreadyExists) => {}
         Err(error) => return Err(error),
     }
     let role = pb::AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
-    propose(shared, RequestKind::AuthUserGrantRole, &role).await?;
-    propose(shared, RequestKind::AuthEnable, &pb::AuthEnableRequest {}).await
+    propose(member, RequestKind::AuthUserGrantRole, &role).await?;
+    propose(member, RequestKind::AuthEnable, &pb::AuthEnableRequest {}).await
 }
 
 async fn propose(
-    shared: &MemberState,
-    field: RequestKind,
+    member: &MemberState,
+    kind: RequestKind,
     request: &impl Message,
 ) -> Result<(), Error> {
-    let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await?;
+    let outcome = member.propose(NoCredentials, kind, &request.encode_to_vec()).await?;
     outcome.result?;
-    if let Some(audit) = shared.audit.as_ref() {
-        let method = match field {
+    if let Some(audit) = member.audit.as_ref() {
+        let method = match kind {
             RequestKind::AuthUserAdd => "etcdserverpb.Auth/UserAdd",
             RequestKind::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",
             _ => "etcdserverpb.Auth/AuthEnable",

@@ -14,17 +14,17 @@ use crate::state::member::MemberState;
 ///
 /// # Errors
 /// The same errors as etcd's.
-pub async fn validate(shared: &MemberState, target: &str) -> Result<Version, Error> {
-    checked_target(shared, target).await.map(|(cluster, _)| cluster)
+pub async fn validate(member: &MemberState, target: &str) -> Result<Version, Error> {
+    checked_target(member, target).await.map(|(cluster, _)| cluster)
 }
 
-async fn checked_target(shared: &MemberState, target: &str) -> Result<(Version, Version), Error> {
+async fn checked_target(member: &MemberState, target: &str) -> Result<(Version, Version), Error> {
     let target = Version::parse_target(target).ok_or(Error::WrongDowngradeVersionFormat)?;
-    let cluster = cluster_and_target(shared).0.ok_or(Error::ClusterVersionUnavailable)?;
-    shared.wait_for_linearizable_read().await?;
-    let (now, downgrade) = cluster_and_target(shared);
+    let cluster = cluster_and_target(member).0.ok_or(Error::ClusterVersionUnavailable)?;
+    member.wait_for_linearizable_read().await?;
+    let (now, downgrade) = cluster_and_target(member);
     // etcd 3.4 cannot be a member, and etcd 3.5 can exit at its next start during a downgrade.
-    if now.map(Version::previous_minor) != Some(target) || shared.allows_etcd_3_5() {
+    if now.map(Version::previous_minor) != Some(target) || member.allows_etcd_3_5() {
         return Err(Error::InvalidDowngradeTarget);
     }
     match downgrade {
@@ -38,28 +38,28 @@ async fn checked_target(shared: &MemberState, target: &str) -> Result<(Version, 
 /// # Errors
 /// Those of [`validate`], and of a proposal.
 pub async fn enable(
-    shared: &MemberState,
+    member: &MemberState,
     credentials: impl HasCredentials,
     target: &str,
 ) -> Result<(), Error> {
-    let (_, target) = checked_target(shared, target).await?;
-    set_downgrade(shared, credentials, Some(target)).await
+    let (_, target) = checked_target(member, target).await?;
+    set_downgrade(member, credentials, Some(target)).await
 }
 
 /// Ends a downgrade.
 ///
 /// # Errors
 /// [`Error::NoInflightDowngrade`], and those of a proposal.
-pub async fn cancel(shared: &MemberState, credentials: impl HasCredentials) -> Result<(), Error> {
-    shared.wait_for_linearizable_read().await?;
-    if shared.cluster.read().downgrade.is_none() {
+pub async fn cancel(member: &MemberState, credentials: impl HasCredentials) -> Result<(), Error> {
+    member.wait_for_linearizable_read().await?;
+    if member.cluster.read().downgrade.is_none() {
         return Err(Error::NoInflightDowngrade);
     }
-    set_downgrade(shared, credentials, None).await
+    set_downgrade(member, credentials, None).await
 }
 
 pub(super) async fn set_downgrade(
-    shared: &MemberState,
+    member: &MemberState,
     credentials: impl HasCredentials,
     target: Option<Version>,
 ) -> Result<(), Error> {
@@ -67,13 +67,13 @@ pub(super) async fn set_downgrade(
         enabled: target.is_some(),
         ver: target.map(|target| target.to_string()).unwrap_or_default(),
     };
-    let outcome = shared
+    let outcome = member
         .propose(credentials, RequestKind::DowngradeInfoSet, &request.encode_to_vec())
         .await?;
     outcome.result.map(|_| ())
 }
 
 /// The cluster's version, major and minor; empty before there is one.
-pub fn short_cluster_version(shared: &MemberState) -> String {
-    cluster_and_target(shared).0.map(Version::short).unwrap_or_default()
+pub fn short_cluster_version(member: &MemberState) -> String {
+    cluster_and_target(member).0.map(Version::short).unwrap_or_default()
 }

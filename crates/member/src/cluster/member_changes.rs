@@ -36,33 +36,33 @@ const LEARNER_READY_RATIO: f64 = 0.9;
 /// # Errors
 /// Why the change was not made.
 pub async fn add(
-    shared: &MemberState,
+    state: &MemberState,
     peer_urls: Vec<String>,
     is_learner: bool,
 ) -> Result<(Member, Vec<Member>), Error> {
-    let now = shared.unix_time().as_secs();
+    let now = state.unix_time().as_secs();
     // As in etcd, the id depends on the time. In a new cluster it depends on the cluster's token instead.
     let id = id::member_id(&peer_urls, &now.to_string());
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
-    check_add(shared, is_learner)?;
+    check_add(state, is_learner)?;
     if is_learner {
-        check_learner_limit(shared, &member).await?;
+        check_learner_limit(state, &member).await?;
     }
     let kind = if is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
-    let members = propose(shared, kind, id, member.json()).await?;
+    let members = propose(state, kind, id, member.json()).await?;
     Ok((member, members))
 }
 
 /// Keeps a learner beyond the limit out of the log. A member with another limit would apply that entry differently, also
 /// when it replays the log later.
-async fn check_learner_limit(shared: &MemberState, learner: &Member) -> Result<(), Error> {
-    shared.wait_for_linearizable_read().await?;
+async fn check_learner_limit(member: &MemberState, learner: &Member) -> Result<(), Error> {
+    member.wait_for_linearizable_read().await?;
     // etcd 3.5 has no --max-learners.
-    let limit = shared.config.max_learners;
-    let limit = if shared.allows_etcd_3_5() { limit.min(1) } else { limit };
+    let limit = member.config.max_learners;
+    let limit = if member.allows_etcd_3_5() { limit.min(1) } else { limit };
     let kind = ConfChangeKind::AddLearnerNode;
     let change = ConfChange { id: 0, kind, node_id: learner.id, context: learner.json() };
-    match shared.cluster().validate(&change, limit) {
+    match member.cluster().validate(&change, limit) {
         Err(ConfChangeError::Refused(refusal)) => Err(refusal.into()),
         _ => Ok(()),
     }
@@ -72,34 +72,34 @@ async fn check_learner_limit(shared: &MemberState, learner: &Member) -> Result<(
 ///
 /// # Errors
 /// Why the change was not made.
-pub async fn remove(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
-    remove_with_context(shared, id, Bytes::new()).await
+pub async fn remove(member: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    remove_with_context(member, id, Bytes::new()).await
 }
 
 /// As [`remove`], with this context in the entry.
 pub(crate) async fn remove_with_context(
-    shared: &MemberState,
+    member: &MemberState,
     id: u64,
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
-    check_remove(shared, id)?;
-    if id == shared.leader()
-        && let Some(next) = next_leader(shared, id)
+    check_remove(member, id)?;
+    if id == member.leader()
+        && let Some(next) = next_leader(member, id)
     {
         // A leader first hands over its leadership. Otherwise no client could write for an election timeout. If no
         // other member takes over, the leader is removed all the same.
-        if peers::transfer_leadership(shared, next, shared.config.election_timeout).await {
+        if peers::transfer_leadership(member, next, member.config.election_timeout).await {
             // A new leader that runs etcd drops membership changes until it has applied all entries of its log.
-            let _ = shared.wait_for_linearizable_read().await;
+            let _ = member.wait_for_linearizable_read().await;
         }
     }
-    propose(shared, ConfChangeKind::RemoveNode, id, context).await
+    propose(member, ConfChangeKind::RemoveNode, id, context).await
 }
 
 /// The member that takes over from a leader that is removed. It is this member, unless this member is removed itself.
-fn next_leader(shared: &MemberState, removed: u64) -> Option<u64> {
-    let own = shared.member_id;
-    if own == removed { peers::longest_connected(shared) } else { Some(own) }
+fn next_leader(member: &MemberState, removed: u64) -> Option<u64> {
+    let own = member.member_id;
+    if own == removed { peers::longest_connected(member) } else { Some(own) }
 }
 
 /// Changes the peer URLs of a member. Returns all members after the change.
@@ -107,14 +107,14 @@ fn next_leader(shared: &MemberState, removed: u64) -> Option<u64> {
 /// # Errors
 /// Why the change was not made.
 pub async fn update(
-    shared: &MemberState,
+    state: &MemberState,
     id: u64,
     peer_urls: Vec<String>,
 ) -> Result<Vec<Member>, Error> {
     // etcd before 3.5.31 and 3.6.12 takes this field from the entry too. Later releases ignore it.
-    let is_learner = shared.cluster().members.get(&id).is_some_and(|member| member.is_learner);
+    let is_learner = state.cluster().members.get(&id).is_some_and(|member| member.is_learner);
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
-    propose(shared, ConfChangeKind::UpdateNode, id, member.json()).await
+    propose(state, ConfChangeKind::UpdateNode, id, member.json()).await
 }
 
 /// Makes a learner a voting member. Only the leader can do this. Returns all members after the change.
@@ -122,28 +122,28 @@ pub async fn update(
 /// # Errors
 /// [`Error::NotLeader`], because only the leader knows how much of the log a learner has; otherwise, why the change was
 /// not made.
-pub async fn promote(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
-    let promoted = promote_locally(shared, id).await;
+pub async fn promote(member: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    let promoted = promote_locally(member, id).await;
     match &promoted {
-        Ok(_) => shared.metrics.learner_promote_successes.inc(),
+        Ok(_) => member.metrics.learner_promote_successes.inc(),
         // The caller asks the leader next, and the leader counts the result.
         Err(Error::NotLeader) => {}
         Err(error) => {
-            let failures = &shared.metrics.learner_promote_failures;
+            let failures = &member.metrics.learner_promote_failures;
             failures.with_label_values(&[error.peer_text()]).inc();
         }
     }
     promoted
 }
 
-async fn promote_locally(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
-    check_learner_is_ready(shared, id).await?;
-    if shared.config.strict_reconfig_check {
-        let voters = Voters::from_cluster(&shared.cluster.read());
+async fn promote_locally(member: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    check_learner_is_ready(member, id).await?;
+    if member.config.strict_reconfig_check {
+        let voters = Voters::from_cluster(&member.cluster.read());
         // The learner counts as started.
         refuse_unless(voters.started + 1 >= quorum(voters.all + 1), "promote")?;
     }
-    propose(shared, ConfChangeKind::AddNode, id, conf_change::promotion_context(id)).await
+    propose(member, ConfChangeKind::AddNode, id, conf_change::promotion_context(id)).await
 }
 
 /// The voting members. A member that has ever started has a name.
@@ -184,16 +184,16 @@ fn refuse_unless(enough: bool, what: &str) -> Result<(), Error> {
 ///
 /// # Errors
 /// Too few members are started or connected.
-pub fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
-    if !shared.config.strict_reconfig_check {
+pub fn check_add(member: &MemberState, is_learner: bool) -> Result<(), Error> {
+    if !member.config.strict_reconfig_check {
         return Ok(());
     }
-    let voters = Voters::from_cluster(&shared.cluster.read());
+    let voters = Voters::from_cluster(&member.cluster.read());
     // A single member may always get a second one. Otherwise the cluster could never grow.
     let grows = voters.all == 1 && voters.started == 1;
     let enough = is_learner || grows || voters.started >= quorum(voters.all + 1);
     refuse_unless(enough, "add")?;
-    if voters.all > 1 && count_connected(shared, &voters.ids) < quorum(voters.all + 1) {
+    if voters.all > 1 && count_connected(member, &voters.ids) < quorum(voters.all + 1) {
         let error = Error::Unhealthy.status().1;
         tracing::warn!(
             error,
@@ -209,12 +209,12 @@ pub fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
 ///
 /// # Errors
 /// Too few members are started or connected.
-pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
-    if !shared.config.strict_reconfig_check {
+pub fn check_remove(state: &MemberState, id: u64) -> Result<(), Error> {
+    if !state.config.strict_reconfig_check {
         return Ok(());
     }
     let (voters, left) = {
-        let cluster = shared.cluster.read();
+        let cluster = state.cluster.read();
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
             return Ok(());
         }
@@ -222,10 +222,10 @@ pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
     };
     refuse_unless(left.started >= quorum(left.all), "remove")?;
     // A member that is down may be removed, because the quorum works without it.
-    if id != shared.member_id && shared.peers.active_since(id).is_none() {
+    if id != state.member_id && state.peers.active_since(id).is_none() {
         return Ok(());
     }
-    let active = count_connected(shared, &voters.ids);
+    let active = count_connected(state, &voters.ids);
     if active.saturating_sub(1) < quorum(voters.all.saturating_sub(1)) {
         let error = Error::Unhealthy.status().1;
         tracing::warn!(
@@ -240,21 +240,21 @@ pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
 }
 
 /// How many of these members have been connected for long enough. This member always counts.
-fn count_connected(shared: &MemberState, ids: &[u64]) -> usize {
+fn count_connected(member: &MemberState, ids: &[u64]) -> usize {
     let healthy = |id: &u64| {
-        let since = shared.peers.active_since(*id);
-        *id == shared.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
+        let since = member.peers.active_since(*id);
+        *id == member.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
     };
     ids.iter().filter(|id| healthy(id)).count()
 }
 
-async fn check_learner_is_ready(shared: &MemberState, id: u64) -> Result<(), Error> {
+async fn check_learner_is_ready(state: &MemberState, id: u64) -> Result<(), Error> {
     let (sender, matched) = oneshot::channel();
-    shared.raft.inbox.push(Event::Matched(sender));
+    state.raft.inbox.push(Event::Matched(sender));
     let matched = matched.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)?;
     let of = |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, at)| *at);
     let learner = of(id).ok_or(Error::MemberNotFound)?;
-    let own = of(shared.member_id).unwrap_or_default();
+    let own = of(state.member_id).unwrap_or_default();
     let part = learner as f64 / own as f64;
     if part < LEARNER_READY_RATIO {
         tracing::error!(
@@ -268,22 +268,22 @@ async fn check_learner_is_ready(shared: &MemberState, id: u64) -> Result<(), Err
 }
 
 async fn propose(
-    shared: &MemberState,
+    member: &MemberState,
     kind: ConfChangeKind,
     node_id: u64,
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
-    let change = ConfChange { id: shared.raft.ids.next(), kind, node_id, context };
+    let change = ConfChange { id: member.raft.ids.next(), kind, node_id, context };
     let (sender, receiver) = oneshot::channel();
     let waiter = Waiter { thread: network_thread::current(), sender };
-    shared.raft.mailbox().send(Event::Reconfigure { change, waiter });
+    member.raft.mailbox().send(Event::Reconfigure { change, waiter });
     let started = Instant::now();
-    let deadline = started + shared.config.request_timeout();
+    let deadline = started + member.config.request_timeout();
     let waited = deadlines::with_deadline(Some(deadline), receiver).await;
-    let outcome = shared.proposal_outcome(waited, started.into_std())?;
+    let outcome = member.proposal_outcome(waited, started.into_std())?;
     let ApplyResponse::Members(members) = outcome.result? else { return Err(Error::Stopped) };
     tracing::info!(
-        "local-member-id" = %format!("{:x}", shared.member_id),
+        "local-member-id" = %format!("{:x}", member.member_id),
         "raft-conf-change" = ?kind,
         "raft-conf-change-node-id" = %format!("{node_id:x}"),
         "applied a configuration change through raft"

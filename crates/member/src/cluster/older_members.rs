@@ -49,13 +49,13 @@ impl MemberState {
         &self,
         id: u64,
         credentials: &Credentials,
-        field: RequestKind,
+        kind: RequestKind,
         body: &[u8],
     ) -> Result<Prepared, Error> {
         let mut is_current = false;
         loop {
             let caller = self.caller(credentials)?;
-            let data = raft_request::encode_with_caller(id, &caller, field, body);
+            let data = raft_request::encode_with_caller(id, &caller, kind, body);
             if data.len() > self.config.max_request_bytes {
                 return Err(Error::RequestTooLarge);
             }
@@ -80,7 +80,7 @@ impl MemberState {
                 (None, Some(guard)) => {
                     // Protobuf appends the operations of a second message to those of the first.
                     let body = [body, &guard.encode_to_vec()].concat();
-                    let data = raft_request::encode_with_caller(id, &caller, field, &body);
+                    let data = raft_request::encode_with_caller(id, &caller, kind, &body);
                     Prepared::Entry { data, has_guard: true }
                 }
             });

@@ -7,19 +7,19 @@ use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 /// The cluster version that a single member sets as soon as it is the leader.
-pub fn initial_version(shared: &MemberState) -> Option<ClusterVersionSetRequest> {
-    let (cluster, target) = cluster_and_target(shared);
-    match decide(cluster, Version::parse(&for_peers(shared)), target) {
+pub fn initial_version(member: &MemberState) -> Option<ClusterVersionSetRequest> {
+    let (cluster, target) = cluster_and_target(member);
+    match decide(cluster, Version::parse(&for_peers(member)), target) {
         Decision::Set(version) => Some(ClusterVersionSetRequest { ver: version.to_string() }),
         Decision::Keep | Decision::Impossible => None,
     }
 }
 
 /// The version of this server, as the other members are to know it.
-pub fn for_peers(shared: &MemberState) -> String {
-    let (cluster, downgrade) = cluster_and_target(shared);
+pub fn for_peers(member: &MemberState) -> String {
+    let (cluster, downgrade) = cluster_and_target(member);
     // A downgrade holds the version by itself, and must see which members still have to be replaced.
-    let holds = shared.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
+    let holds = member.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
     match cluster.and_then(held_version).filter(|_| holds) {
         Some(version) => format!("{version}+held"),
         None => ETCD_VERSION.to_owned(),
@@ -27,8 +27,8 @@ pub fn for_peers(shared: &MemberState) -> String {
 }
 
 /// The cluster's version and the target of a downgrade.
-pub(crate) fn cluster_and_target(shared: &MemberState) -> (Option<Version>, Option<Version>) {
-    let cluster = shared.cluster.read();
+pub(crate) fn cluster_and_target(member: &MemberState) -> (Option<Version>, Option<Version>) {
+    let cluster = member.cluster.read();
     let target = cluster.downgrade.as_deref().and_then(Version::parse);
     (Version::parse(&cluster.version), target)
 }

@@ -43,12 +43,12 @@ pub enum PeerReleases {
 }
 
 /// Asks all other members at once. Only a recent etched names itself in its response.
-pub async fn peer_releases(shared: &MemberState, timeout: Duration) -> PeerReleases {
+pub async fn peer_releases(state: &MemberState, timeout: Duration) -> PeerReleases {
     let release = async |member: &Member| {
         // A verified client would reject etcd's response while the raft streams are not open yet.
-        let history = shared.history_header();
+        let history = state.history_header();
         let client =
-            shared.peers.client.for_unverified_recipient(shared.cluster_id, member.id, history);
+            state.peers.client.for_unverified_recipient(state.cluster_id, member.id, history);
         match get(&client, member, "/version", timeout).await {
             Some(response) if response.headers.contains_key(RESPONDER) => PeerReleases::AllRecent,
             Some(response) if response.status.is_success() => PeerReleases::SomeOlder,
@@ -56,8 +56,8 @@ pub async fn peer_releases(shared: &MemberState, timeout: Duration) -> PeerRelea
             _ => PeerReleases::SomeUnreachable,
         }
     };
-    let members = shared.members();
-    let others = members.iter().filter(|member| member.id != shared.member_id);
+    let members = state.members();
+    let others = members.iter().filter(|member| member.id != state.member_id);
     join_all(others.map(release)).await.into_iter().max().unwrap_or(PeerReleases::AllRecent)
 }
 

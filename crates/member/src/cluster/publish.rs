@@ -17,50 +17,50 @@ use crate::state::background::wait_unless_stopped;
 use crate::state::member::MemberState;
 
 /// The name and the client URLs of this member.
-pub fn attributes(shared: &MemberState) -> ClusterMemberAttrSetRequest {
+pub fn attributes(member: &MemberState) -> ClusterMemberAttrSetRequest {
     ClusterMemberAttrSetRequest {
-        member_id: shared.member_id,
+        member_id: member.member_id,
         member_attributes: Some(Attributes {
-            name: shared.config.name.clone(),
-            client_urls: shared.config.advertise_client_urls.clone(),
+            name: member.config.name.clone(),
+            client_urls: member.config.advertise_client_urls.clone(),
         }),
     }
 }
 
 /// Whether a member that is not published yet may answer from its own data. Not while it is still joining, or while
 /// clients would need no password.
-pub fn may_serve_without_quorum(shared: &MemberState) -> bool {
-    shared.cluster.read().members.contains_key(&shared.member_id) && !root_user::is_missing(shared)
+pub fn may_serve_without_quorum(member: &MemberState) -> bool {
+    member.cluster.read().members.contains_key(&member.member_id) && !root_user::is_missing(member)
 }
 
 /// Proposes the attributes until that succeeds or the server stops. If the user root is missing, it is created too.
-pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
-    let request = attributes(&shared).encode_to_vec();
+pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
+    let request = attributes(&member).encode_to_vec();
     // A member that has served and has no entry of a leader would look as if it had been restored since then.
-    while shared.repair.history.lock().last() == (0, 0) {
-        if !wait_unless_stopped(shared.config.heartbeat_interval / 4, &mut stopped).await {
+    while member.repair.history.lock().last() == (0, 0) {
+        if !wait_unless_stopped(member.config.heartbeat_interval / 4, &mut stopped).await {
             return;
         }
     }
     loop {
         let published = tokio::select! {
-            outcome = shared.propose(NoCredentials, RequestKind::ClusterMemberAttrSet, &request) => outcome,
+            outcome = member.propose(NoCredentials, RequestKind::ClusterMemberAttrSet, &request) => outcome,
             _ = stopped.wait_for(|stop| *stop) => return,
         };
         match published.and_then(|outcome| outcome.result) {
             Ok(_) => break,
             Err(Error::Stopped) => return,
             Err(error) => tracing::warn!(
-                "local-member-id" = %format!("{:x}", shared.member_id),
-                "publish-timeout" = ?shared.config.request_timeout(),
+                "local-member-id" = %format!("{:x}", member.member_id),
+                "publish-timeout" = ?member.config.request_timeout(),
                 error = error.status().1,
                 "failed to publish local member to cluster through raft"
             ),
         }
     }
     tokio::select! {
-        () = root_user::create(&shared) => {}
+        () = root_user::create(&member) => {}
         _ = stopped.wait_for(|stop| *stop) => return,
     }
-    shared.lifecycle.advance(Transition::Published);
+    member.lifecycle.advance(Transition::Published);
 }

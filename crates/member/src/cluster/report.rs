@@ -25,9 +25,9 @@ pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Logs the members, the cluster version and the active alarms at the end of a replay.
-pub(crate) fn state(shared: &MemberState) {
-    let cluster = shared.cluster.read();
-    let (cluster_id, own) = ids(shared);
+pub(crate) fn state(state: &MemberState) {
+    let cluster = state.cluster.read();
+    let (cluster_id, own) = ids(state);
     for member in cluster.members.values() {
         tracing::info!(
             "cluster-id" = cluster_id,
@@ -47,9 +47,9 @@ pub(crate) fn state(shared: &MemberState) {
 }
 
 /// Logs a change of the members, before it is made.
-pub(crate) fn change(shared: &MemberState, change: &Change) {
-    let (cluster_id, own) = ids(shared);
-    let cluster = shared.cluster.read().clone();
+pub(crate) fn change(member: &MemberState, change: &Change) {
+    let (cluster_id, own) = ids(member);
+    let cluster = member.cluster.read().clone();
     let known = |id: &u64| cluster.members.get(id).cloned().unwrap_or_default();
     match change {
         Change::Add(Member { id, peer_urls, is_learner, .. }) => tracing::info!(
@@ -86,8 +86,8 @@ pub(crate) fn change(shared: &MemberState, change: &Change) {
 }
 
 /// Logs a new cluster version, or the first one.
-pub(crate) fn version(shared: &MemberState, before: Option<&str>, now: &str) {
-    let (cluster_id, own) = ids(shared);
+pub(crate) fn version(member: &MemberState, before: Option<&str>, now: &str) {
+    let (cluster_id, own) = ids(member);
     match before {
         None => tracing::info!(
             "cluster-id" = cluster_id,
@@ -131,6 +131,6 @@ pub(crate) fn disarmed(member: u64, kind: i32) {
     tracing::info!(alarm = name, "member-id" = %format!("{member:x}"), "alarm disarmed");
 }
 
-fn ids(shared: &MemberState) -> (String, String) {
-    (format!("{:x}", shared.cluster_id), format!("{:x}", shared.member_id))
+fn ids(member: &MemberState) -> (String, String) {
+    (format!("{:x}", member.cluster_id), format!("{:x}", member.member_id))
 }

@@ -8,40 +8,40 @@ use crate::state::config::{Config, Listen};
 use crate::state::member::MemberState;
 
 /// The flags, without their dashes, of which the member warns at present.
-pub fn flags(shared: &MemberState) -> impl Iterator<Item = &'static str> {
+pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
     let all = [
-        ("initial-advertise-peer-urls", other_stored_peer_urls(shared).is_some()),
-        ("initial-cluster", is_separate_cluster(shared)),
-        ("listen-peer-urls", unserved_peer_urls(shared).is_some()),
-        ("unsafe-no-fsync", shared.config.unsafe_no_fsync),
+        ("initial-advertise-peer-urls", other_stored_peer_urls(member).is_some()),
+        ("initial-cluster", is_separate_cluster(member)),
+        ("listen-peer-urls", unserved_peer_urls(member).is_some()),
+        ("unsafe-no-fsync", member.config.unsafe_no_fsync),
     ];
     all.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
 }
 
-fn stored_peer_urls(shared: &MemberState) -> Option<Vec<String>> {
-    shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone())
+fn stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
+    member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone())
 }
 
 /// The peer URLs that the cluster has for this member, if its flags have others.
-pub fn other_stored_peer_urls(shared: &MemberState) -> Option<Vec<String>> {
-    let given = &shared.config.advertise_peer_urls;
-    let stored = stored_peer_urls(shared)?;
+pub fn other_stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
+    let given = &member.config.advertise_peer_urls;
+    let stored = stored_peer_urls(member)?;
     let is_same = given.len() == stored.len() && given.iter().all(|url| stored.contains(url));
     (!is_same && *given != Config::default().advertise_peer_urls).then_some(stored)
 }
 
 /// Whether the flags name other members, but the data are those of a cluster that has always had only this one.
-pub fn is_separate_cluster(shared: &MemberState) -> bool {
-    let cluster = shared.cluster();
-    let is_alone = cluster.members.keys().eq([&shared.member_id]) && cluster.removed.is_empty();
-    shared.config.initial_cluster.len() > 1 && is_alone && shared.is_leader()
+pub fn is_separate_cluster(member: &MemberState) -> bool {
+    let cluster = member.cluster();
+    let is_alone = cluster.members.keys().eq([&member.member_id]) && cluster.removed.is_empty();
+    member.config.initial_cluster.len() > 1 && is_alone && member.is_leader()
 }
 
 /// The peer URLs that other members dial, if none is on loopback, and this member listens only there.
-pub fn unserved_peer_urls(shared: &MemberState) -> Option<Vec<String>> {
-    let config = &shared.config;
-    let (urls, members) = match stored_peer_urls(shared) {
-        Some(urls) => (urls, shared.cluster().members.len()),
+pub fn unserved_peer_urls(member: &MemberState) -> Option<Vec<String>> {
+    let config = &member.config;
+    let (urls, members) = match stored_peer_urls(member) {
+        Some(urls) => (urls, member.cluster().members.len()),
         None => (config.advertise_peer_urls.clone(), config.initial_cluster.len()),
     };
     (members > 1 && listens_only_on_loopback(&config.peer, &urls)).then_some(urls)

@@ -58,7 +58,7 @@ pub(super) struct ForwardedRenewals {
 /// # Errors
 /// [`Error::NoLeader`], [`Error::Timeout`].
 pub(super) async fn renew_at_leader(
-    shared: &MemberState,
+    member: &MemberState,
     ids: &[i64],
     deadline: Instant,
 ) -> Result<ForwardedRenewals, Error> {
@@ -66,7 +66,7 @@ pub(super) async fn renew_at_leader(
     let mut peer_request = PeerRequest::post(LEASES, request.encode_to_vec());
     peer_request.content_type = Some(PROTOBUF);
     peer_request.idempotent = true;
-    forward_to_leader(shared, &peer_request, deadline, |response| {
+    forward_to_leader(member, &peer_request, deadline, |response| {
         let response = match response.status {
             StatusCode::OK => match RenewLeasesResponse::decode(response.body) {
                 Ok(response) if response.id == request.id => response,
@@ -88,7 +88,7 @@ pub(super) async fn renew_at_leader(
 /// # Errors
 /// The status and the text of a refusal, as etcd has them.
 pub async fn handle(
-    shared: &MemberState,
+    member: &MemberState,
     body: Bytes,
 ) -> Result<Vec<u8>, (StatusCode, &'static str)> {
     let RenewLeasesRequest { id, others, is_batch } = RenewLeasesRequest::decode(body)
@@ -99,13 +99,13 @@ pub async fn handle(
     };
     let mut response = RenewLeasesResponse { id, is_batch, ..Default::default() };
     if others.is_empty() && !is_batch {
-        response.ttl = local::renew_one(shared, id).await.map_err(refusal)?;
+        response.ttl = local::renew_one(member, id).await.map_err(refusal)?;
         if response.ttl == 0 {
             return Err((StatusCode::NOT_FOUND, "lease not found\n"));
         }
     } else {
         let ids: Vec<i64> = std::iter::once(id).chain(others).collect();
-        let renewed = local::renew(shared, &ids).await.map_err(refusal)?;
+        let renewed = local::renew(member, &ids).await.map_err(refusal)?;
         let mut times = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
         response.ttl = times.next().unwrap_or_default();
         response.others = times.collect();

@@ -22,11 +22,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// [`Error::NotLeader`]: the leader has to renew all of these leases. [`Error::Timeout`], [`Error::Stopped`].
-pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
+pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
     let mut with_checkpoint = Vec::new();
     for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        let mut lessor = lock_lessor(&shared.leases).await;
-        let now = shared.now();
+        let mut lessor = lock_lessor(&member.leases).await;
+        let now = member.now();
         for id in part {
             match lessor.renew(*id, now) {
                 Ok(renewed) if renewed.clear_checkpoint => with_checkpoint.push(*id),
@@ -36,14 +36,14 @@ pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
         }
     }
     for part in with_checkpoint.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        clear_checkpoints(shared, part);
+        clear_checkpoints(member, part);
     }
     // A former leader must not confirm that a lease still exists.
-    let changing = shared.confirm_leader().await?;
+    let changing = member.confirm_leader().await?;
     // The TTL in a response counts from now, so the leases are renewed once more.
-    let mut lessor = lock_lessor(&shared.leases).await;
+    let mut lessor = lock_lessor(&member.leases).await;
     let renew = |id: &i64| {
-        let renewed = renew_confirmed(&shared.lifecycle, &shared.metrics, &mut lessor, *id)?;
+        let renewed = renew_confirmed(&member.lifecycle, &member.metrics, &mut lessor, *id)?;
         Ok(renewed.filter(|_| changing.binary_search(id).is_err()))
     };
     ids.iter().map(renew).collect()
@@ -75,10 +75,10 @@ pub(super) fn renew_confirmed(
 ///
 /// # Errors
 /// As [`renew`].
-pub async fn renew_one(shared: &MemberState, id: i64) -> Result<i64, Error> {
+pub async fn renew_one(member: &MemberState, id: i64) -> Result<i64, Error> {
     loop {
-        let revoked = shared.leases.revoked.notified();
-        if let [Some(ttl)] = renew(shared, &[id]).await?[..] {
+        let revoked = member.leases.revoked.notified();
+        if let [Some(ttl)] = renew(member, &[id]).await?[..] {
             return Ok(ttl);
         }
         // After the pause, the lease may be granted or its checkpoint cleared.
@@ -100,10 +100,10 @@ pub(super) async fn lock_lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
 
 /// Proposes to clear the stored remaining time of leases. Otherwise, the next leader would expire them before the time
 /// that this one answers. These renewals are uncertain until that is applied; the others of the round do not wait.
-fn clear_checkpoints(shared: &MemberState, ids: &[i64]) {
+fn clear_checkpoints(member: &MemberState, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
-    let id = shared.raft.ids.next();
+    let id = member.raft.ids.next();
     let request = pb::LeaseCheckpointRequest { checkpoints: cleared.collect() };
     let data = raft_request::encode_message(id, RequestKind::LeaseCheckpoint, &request);
-    shared.raft.mailbox().send(Event::Propose { id, data, waiter: None });
+    member.raft.mailbox().send(Event::Propose { id, data, waiter: None });
 }

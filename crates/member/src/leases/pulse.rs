@@ -22,16 +22,16 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const NEAR: Duration = EXPIRY_PASS_INTERVAL.saturating_add(INTERVAL.saturating_mul(5));
 
 /// Runs the pulse of network thread `number`, and never returns.
-pub async fn run(shared: Arc<MemberState>, number: usize) {
-    pulse(&shared, number, false, None).await;
+pub async fn run(member: Arc<MemberState>, number: usize) {
+    pulse(&member, number, false, None).await;
 }
 
 /// As [`run`], but only while a lease is near its end. Another thread must call [`run`].
-pub async fn run_on_demand(shared: Arc<MemberState>, number: usize) {
+pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
     let mut last = None;
     loop {
         // A thread that wakes late has not read its connections yet. So its first pulse keeps the limit that it was given.
-        last = pulse(&shared, number, true, last).await.woken.await.ok();
+        last = pulse(&member, number, true, last).await.woken.await.ok();
     }
 }
 
@@ -41,22 +41,22 @@ struct Rest {
 }
 
 async fn pulse(
-    shared: &MemberState,
+    member: &MemberState,
     number: usize,
     may_rest: bool,
     mut last: Option<Duration>,
 ) -> Rest {
     loop {
-        let now = shared.now();
+        let now = member.now();
         let has_leases = {
-            let mut lessor = local::lock_lessor(&shared.leases).await;
-            lessor.record_running(shared.now());
+            let mut lessor = local::lock_lessor(&member.leases).await;
+            lessor.record_running(member.now());
             let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
             // The thread has read what arrived before its last pulse. That is two intervals old at the next pulse. With
             // a third one, a timer that is a little late delays no lease.
-            let mut limits = shared.leases.expiry_limits.lock();
+            let mut limits = member.leases.expiry_limits.lock();
             limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
-            let mut resting = shared.leases.resting_pulses.lock();
+            let mut resting = member.leases.resting_pulses.lock();
             if has_leases && lessor.next_due().is_some_and(|due| due <= now + NEAR) {
                 for (other, wake) in resting.drain(..) {
                     limits[other] = wake.send(last.unwrap_or(now)).ok().and(limits[number]);
@@ -77,7 +77,7 @@ async fn pulse(
             tokio::time::sleep(INTERVAL).await;
         } else {
             // A new lease lasts longer than this pause.
-            tokio::time::sleep_until(shared.job_ticker().last_tick_within(EXPIRY_PASS_INTERVAL))
+            tokio::time::sleep_until(member.job_ticker().last_tick_within(EXPIRY_PASS_INTERVAL))
                 .await;
         }
     }

@@ -23,21 +23,21 @@ const UNBATCHED_ROUNDS_MAX: usize = 56;
 
 /// Adds renewals to the queue. Repeated ones go first, because later responses of their stream wait for them.
 pub(super) fn submit(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     renewals: impl DoubleEndedIterator<Item = Renewal>,
     is_retry: bool,
 ) {
-    let mut queue = shared.leases.renewals.lock();
+    let mut queue = member.leases.renewals.lock();
     if is_retry {
         renewals.rev().for_each(|renewal| queue.waiting.push_front(renewal));
     } else {
         queue.waiting.extend(renewals);
     }
-    let (batch, rounds) = limits(&shared.raft, &queue);
+    let (batch, rounds) = limits(&member.raft, &queue);
     let wanted = queue.waiting.len().div_ceil(batch).min(rounds.saturating_sub(queue.tasks));
     queue.tasks += wanted;
     for _ in 0..wanted {
-        tokio::task::spawn_local(run(Arc::clone(shared)));
+        tokio::task::spawn_local(run(Arc::clone(member)));
     }
 }
 
@@ -50,17 +50,17 @@ fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
 }
 
 /// Makes rounds until no renewal waits.
-async fn run(shared: Arc<MemberState>) {
-    while let Some((ids, mut batch)) = next_batch(&shared.leases, &shared.raft) {
+async fn run(member: Arc<MemberState>) {
+    while let Some((ids, mut batch)) = next_batch(&member.leases, &member.raft) {
         // A renewal that has waited in the queue still gets a fair try.
-        let deadline = batch[0].deadline.max(Instant::now() + shared.config.election_timeout);
+        let deadline = batch[0].deadline.max(Instant::now() + member.config.election_timeout);
         // The deadline of a renewal that arrives now.
-        let latest = Instant::now() + shared.config.request_timeout();
-        let result = round(&shared, &ids, deadline).await;
+        let latest = Instant::now() + member.config.request_timeout();
+        let result = round(&member, &ids, deadline).await;
         if let (Ok(_), &[id]) = (&result, &ids[..]) {
             // Older renewals of this lease may have come back from a round that renewed only its first lease.
             let is_older = |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest;
-            batch.extend(shared.leases.renewals.lock().take(is_older));
+            batch.extend(member.leases.renewals.lock().take(is_older));
         }
         let mut batch = batch.into_iter();
         // A stream may be gone, and needs no result then.
@@ -71,7 +71,7 @@ async fn run(shared: Arc<MemberState>) {
                 for (ttl, renewal) in renewed.into_iter().cycle().take(count).zip(batch.by_ref()) {
                     let _ = renewal.results.send((renewal.number, Ok(ttl)));
                 }
-                submit(&shared, batch, true);
+                submit(&member, batch, true);
             }
             Err(error) => {
                 let is_over =
@@ -80,7 +80,7 @@ async fn run(shared: Arc<MemberState>) {
                 for renewal in failed {
                     let _ = renewal.results.send((renewal.number, Err(error)));
                 }
-                submit(&shared, left.into_iter(), true);
+                submit(&member, left.into_iter(), true);
             }
         }
     }
@@ -104,20 +104,20 @@ fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renew
 
 /// Returns the results of all leases, or only of the first one.
 async fn round(
-    shared: &MemberState,
+    member: &MemberState,
     ids: &[i64],
     deadline: Instant,
 ) -> Result<Vec<RenewedTtl>, Error> {
-    if shared.is_leader() {
-        match local::renew(shared, ids).await {
+    if member.is_leader() {
+        match local::renew(member, ids).await {
             Err(Error::NotLeader) => {}
             renewed => return renewed,
         }
     }
-    let response = forward::renew_at_leader(shared, ids, deadline).await?;
+    let response = forward::renew_at_leader(member, ids, deadline).await?;
     if response.supports_batches || ids.len() > 1 {
-        shared.leases.renewals.lock().unbatched_leader =
-            (!response.supports_batches).then(|| shared.leader());
+        member.leases.renewals.lock().unbatched_leader =
+            (!response.supports_batches).then(|| member.leader());
     }
     Ok(response.renewed)
 }

@@ -49,7 +49,7 @@ pub struct Renewed {
 
 /// The renewals of one stream. Only for network threads.
 pub struct Renewals {
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     waiting: VecDeque<PendingRenewal>,
     /// The number of the first one in `waiting`.
     first: u64,
@@ -96,10 +96,10 @@ impl PendingRenewal {
 }
 
 impl Renewals {
-    pub fn new(shared: Arc<MemberState>) -> Self {
+    pub fn new(member: Arc<MemberState>) -> Self {
         let (sender, results) = unbounded_channel();
         let waiting = VecDeque::new();
-        Self { shared, waiting, first: 0, out_of_order: 0, sender, results, due: None }
+        Self { member, waiting, first: 0, out_of_order: 0, sender, results, due: None }
     }
 
     /// How many more renewals may be added.
@@ -119,23 +119,23 @@ impl Renewals {
 
     /// Adds renewals that have just arrived.
     pub fn add(&mut self, ids: &[i64]) {
-        let shared = Arc::clone(&self.shared);
+        let member = Arc::clone(&self.member);
         let arrived = Instant::now();
         let from = self.waiting.len();
-        let revision = shared.reader.current_revision();
-        let is_alone = shared.raft.status.is_sole_leader.load(Ordering::Acquire);
-        let mut lessor = shared.is_leader().then(|| shared.leases.lessor.lock());
+        let revision = member.reader.current_revision();
+        let is_alone = member.raft.status.is_sole_leader.load(Ordering::Acquire);
+        let mut lessor = member.is_leader().then(|| member.leases.lessor.lock());
         for id in ids {
             let renewed = match &mut lessor {
                 // No other member can lead, so this needs no round.
                 Some(lessor) if is_alone => {
-                    local::renew_confirmed(&shared.lifecycle, &shared.metrics, lessor, *id)
+                    local::renew_confirmed(&member.lifecycle, &member.metrics, lessor, *id)
                         .ok()
                         .flatten()
                 }
                 Some(lessor) => {
                     // The lease must not expire while its renewal waits for a round. The round has the result.
-                    let _ = lessor.renew(*id, shared.now());
+                    let _ = lessor.renew(*id, member.now());
                     None
                 }
                 None => None,
@@ -187,7 +187,7 @@ impl Renewals {
         let waited = now - renewal.arrived;
         renewal.state = match result {
             Ok(Some(ttl)) => State::Renewed { ttl, at: now },
-            Ok(None) if waited >= self.shared.config.request_timeout() => {
+            Ok(None) if waited >= self.member.config.request_timeout() => {
                 State::Failed(Error::Timeout)
             }
             Ok(None) => State::Uncertain(now + BACKOFF_MIN.max(waited / 8)),
@@ -198,7 +198,7 @@ impl Renewals {
 
     /// Answers what can be answered at `now`, and repeats the renewals that need it.
     fn take_responses(&mut self, now: Instant, responses: &mut Vec<Renewed>) {
-        let stale = STALE_AFTER.max(self.shared.config.heartbeat_interval);
+        let stale = STALE_AFTER.max(self.member.config.heartbeat_interval);
         let mut is_first_stale = false;
         while let Some(&PendingRenewal { id, revision, state, .. }) = self.waiting.front() {
             match state {
@@ -244,13 +244,13 @@ impl Renewals {
 
     /// Puts the renewals at these places into the next round.
     fn submit(&self, indexes: impl DoubleEndedIterator<Item = usize>, is_retry: bool) {
-        let deadline = Instant::now() + self.shared.config.request_timeout();
+        let deadline = Instant::now() + self.member.config.request_timeout();
         let renewal = |index: usize| Renewal {
             id: self.waiting[index].id,
             number: self.first + index as u64,
             deadline,
             results: self.sender.clone(),
         };
-        rounds::submit(&self.shared, indexes.map(renewal), is_retry);
+        rounds::submit(&self.member, indexes.map(renewal), is_retry);
     }
 }

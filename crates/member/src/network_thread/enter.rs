@@ -8,14 +8,14 @@ use super::{NUMBER, deadlines};
 use crate::state::member::MemberState;
 
 /// Makes this thread the network thread with this number. The tasks that requests need run on `local` from now on.
-pub fn enter(local: &LocalSet, shared: &Arc<MemberState>, number: usize) {
+pub fn enter(local: &LocalSet, member: &Arc<MemberState>, number: usize) {
     NUMBER.set(number);
     local.spawn_local(deadlines::run());
-    local.spawn_local(Arc::clone(&shared.raft.mailboxes[number]).complete_requests());
-    let woken = Arc::clone(shared);
+    local.spawn_local(Arc::clone(&member.raft.mailboxes[number]).complete_requests());
+    let woken = Arc::clone(member);
     local.spawn_local(async move { woken.wakes.run(number).await });
-    let shared = Arc::clone(shared);
+    let member = Arc::clone(member);
     local.spawn_local(async move {
-        shared.raft.mailboxes[number].send_events(&shared.raft.inbox).await
+        member.raft.mailboxes[number].send_events(&member.raft.inbox).await
     });
 }

@@ -42,32 +42,32 @@ const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
 ///
 /// # Errors
 /// [`MessageRefused::Full`].
-pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefused> {
-    if !shared.peers.incoming.try_add(&message) {
+pub fn receive(member: &MemberState, message: Message) -> Result<(), MessageRefused> {
+    if !member.peers.incoming.try_add(&message) {
         return Err(MessageRefused::Full);
     }
-    shared.raft.inbox.push(Event::Message(Box::new(message)));
+    member.raft.inbox.push(Event::Message(Box::new(message)));
     Ok(())
 }
 
 /// Whether this member talks to the member `from`, which has sent this history and these peer URLs.
-pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
+pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
     let (is_member, is_removed) = {
-        let cluster = shared.cluster();
+        let cluster = member.cluster();
         (cluster.members.contains_key(&from), cluster.removed.contains(&from))
     };
     // A removed member must hear that, also after `--force-new-cluster`.
-    if is_removed || !shared.config.has(Gate::SelfRepair) {
+    if is_removed || !member.config.has(Gate::SelfRepair) {
         return true;
     }
     let other = serde_json::from_str(header).unwrap_or_default();
-    let is_forked = shared.history().contradicts(&other);
+    let is_forked = member.history().contradicts(&other);
     if is_forked && !is_member {
-        shared.repair.unknown_peers.add(peer_urls);
+        member.repair.unknown_peers.add(peer_urls);
     } else if !is_forked && is_member {
-        shared.repair.forks.on_connected(from, other, &shared.repair.history.lock());
+        member.repair.forks.on_connected(from, other, &member.repair.history.lock());
         if !header.is_empty() {
-            shared.repair.peer_connected.notify_one();
+            member.repair.peer_connected.notify_one();
         }
     }
     !is_forked
@@ -78,7 +78,7 @@ struct TransportHandle {
     transport: Transport,
     runtime: Handle,
     /// Weak, because this state owns this handle.
-    shared: Weak<MemberState>,
+    member: Weak<MemberState>,
 }
 
 impl Network for TransportHandle {
@@ -87,9 +87,9 @@ impl Network for TransportHandle {
     }
 
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
-        let Some(shared) = self.shared.upgrade() else { return false };
-        let sender = Arc::clone(&shared);
-        shared
+        let Some(member) = self.member.upgrade() else { return false };
+        let sender = Arc::clone(&member);
+        member
             .lifecycle
             .threads
             .spawn("snapshot", move || send_snapshot::send(&sender, message, &view))
@@ -97,7 +97,7 @@ impl Network for TransportHandle {
     }
 
     fn probe_large(&self, id: u64) {
-        let events = TransportEvents { shared: Weak::clone(&self.shared) };
+        let events = TransportEvents { member: Weak::clone(&self.member) };
         self.transport.probe_large(id, move |took| events.notify(Event::Probed(id, took)));
     }
 
@@ -117,20 +117,20 @@ impl Network for TransportHandle {
 /// The raft thread, as the transport sees it.
 struct TransportEvents {
     /// Weak, because this state owns the transport, and the transport owns this.
-    shared: Weak<MemberState>,
+    member: Weak<MemberState>,
 }
 
 impl TransportEvents {
     /// Puts a message into the inbox, if there is space.
     fn enqueue(&self, message: Message) -> Result<(), MessageRefused> {
         let gone = || MessageRefused::Other(STOPPING.to_owned());
-        let shared = self.shared.upgrade().ok_or_else(gone)?;
-        receive(&shared, message)
+        let member = self.member.upgrade().ok_or_else(gone)?;
+        receive(&member, message)
     }
 
     fn notify(&self, event: Event) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.raft.inbox.push(event);
+        if let Some(member) = self.member.upgrade() {
+            member.raft.inbox.push(event);
         }
     }
 }
@@ -145,17 +145,17 @@ impl Raft for TransportEvents {
     }
 
     fn is_id_removed(&self, id: u64) -> bool {
-        self.shared.upgrade().is_some_and(|shared| shared.cluster.read().removed.contains(&id))
+        self.member.upgrade().is_some_and(|member| member.cluster.read().removed.contains(&id))
     }
 
     fn history(&self) -> Option<String> {
-        self.shared.upgrade()?.history_header()
+        self.member.upgrade()?.history_header()
     }
 
     fn accepts_history(&self, from: u64, history: &str, peer_urls: &str) -> bool {
-        self.shared
+        self.member
             .upgrade()
-            .is_none_or(|shared| accepts_history(&shared, from, history, peer_urls))
+            .is_none_or(|member| accepts_history(&member, from, history, peer_urls))
     }
 
     fn report_unreachable(&self, id: u64) {
@@ -176,10 +176,10 @@ impl Raft for TransportEvents {
 
     /// A learner may know of the removal before any voter does. The voters would then still need this member's vote.
     fn report_removed(&self, by: u64) {
-        if let Some(shared) = self.shared.upgrade()
-            && shared.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
+        if let Some(state) = self.member.upgrade()
+            && state.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
         {
-            shared.stop_as_removed();
+            state.stop_as_removed();
             self.notify(Event::Wake);
         }
     }
@@ -190,17 +190,17 @@ impl Raft for TransportEvents {
         database: SnapshotBody,
     ) -> Pin<Box<dyn Future<Output = Result<(), SnapshotRefused>> + Send + '_>> {
         Box::pin(async move {
-            let shared = self.shared.upgrade();
-            let shared = shared.ok_or_else(|| SnapshotRefused::Save(STOPPING.to_owned()))?;
+            let member = self.member.upgrade();
+            let member = member.ok_or_else(|| SnapshotRefused::Save(STOPPING.to_owned()))?;
             let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
             let index = mark.index;
             let v2_store = message.snapshot.as_ref().and_then(|snapshot| snapshot.data.clone());
-            receive_snapshot::receive(&shared, mark, v2_store.unwrap_or_default(), database)
+            receive_snapshot::receive(&member, mark, v2_store.unwrap_or_default(), database)
                 .await
                 .map_err(|error| SnapshotRefused::Save(error.to_string()))?;
             tracing::info!("snapshot-index" = index, "received and saved database snapshot");
             self.enqueue(message).map_err(|refused| {
-                receive_snapshot::discard(&shared, RealDisk, index);
+                receive_snapshot::discard(&member, RealDisk, index);
                 SnapshotRefused::Process(refused.to_string())
             })
         })
@@ -221,7 +221,7 @@ impl NetworkSetup {
         self,
         config: &Config,
         own: Caller,
-        shared: &Weak<MemberState>,
+        member: &Weak<MemberState>,
     ) -> Result<Box<dyn Network>, StartError> {
         let (dialer, runtime) = match self {
             Self::Sockets(dialer, runtime) => (dialer, runtime),
@@ -237,45 +237,45 @@ impl NetworkSetup {
             write_timeout: config.raft_write_timeout,
             runtime: runtime.clone(),
         };
-        let events = Arc::new(TransportEvents { shared: Weak::clone(shared) });
+        let events = Arc::new(TransportEvents { member: Weak::clone(member) });
         let transport = Transport::new(transport, events)
             .map_err(|error| StartError::Bootstrap(error.to_string()))?;
-        Ok(Box::new(TransportHandle { transport, runtime, shared: Weak::clone(shared) }))
+        Ok(Box::new(TransportHandle { transport, runtime, member: Weak::clone(member) }))
     }
 }
 
 /// Connects to the other members. `remotes` are the members of a cluster that this one is about to join.
-pub fn connect(shared: &MemberState, remotes: &[Member]) {
-    let Some(transport) = shared.peers.transport() else { return };
+pub fn connect(state: &MemberState, remotes: &[Member]) {
+    let Some(transport) = state.peers.transport() else { return };
     for remote in remotes {
         if let Err(error) = transport.add_remote(remote.id, &remote.peer_urls) {
             let id = format!("{:x}", remote.id);
             tracing::warn!("remote-peer-id" = id, %error, "a member has an invalid peer URL");
         }
     }
-    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
-    for member in members.iter().filter(|member| member.id != shared.member_id) {
+    let members: Vec<Member> = state.cluster.read().members.values().cloned().collect();
+    for member in members.iter().filter(|member| member.id != state.member_id) {
         transport.add_peer(member.id, &member.peer_urls);
     }
 }
 
 /// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
 /// `wait`.
-pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) -> bool {
-    let from = shared.leader();
+pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) -> bool {
+    let from = member.leader();
     let began = tokio::time::Instant::now();
     tracing::info!(
-        "local-member-id" = %format!("{:x}", shared.member_id),
+        "local-member-id" = %format!("{:x}", member.member_id),
         "current-leader-member-id" = %format!("{from:x}"),
         "transferee-member-id" = %format!("{to:x}"),
         "leadership transfer starting"
     );
-    shared.raft.inbox.push(Event::Transfer(to));
-    if !shared.raft.wait_for_leader(began + wait, |leader| leader == to).await {
+    member.raft.inbox.push(Event::Transfer(to));
+    if !member.raft.wait_for_leader(began + wait, |leader| leader == to).await {
         return false;
     }
     tracing::info!(
-        "local-member-id" = %format!("{:x}", shared.member_id),
+        "local-member-id" = %format!("{:x}", member.member_id),
         "old-leader-member-id" = %format!("{from:x}"),
         "new-leader-member-id" = %format!("{to:x}"),
         took = ?began.elapsed(),
@@ -285,10 +285,10 @@ pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) 
 }
 
 /// The voter that has been connected for longest.
-pub fn longest_connected(shared: &MemberState) -> Option<u64> {
-    let cluster = shared.cluster.read();
+pub fn longest_connected(state: &MemberState) -> Option<u64> {
+    let cluster = state.cluster.read();
     let voters = cluster.members.values().filter(|member| !member.is_learner);
     let connected =
-        voters.filter_map(|member| Some((shared.peers.active_since(member.id)?, member.id)));
+        voters.filter_map(|member| Some((state.peers.active_since(member.id)?, member.id)));
     connected.min().map(|(_, id)| id)
 }

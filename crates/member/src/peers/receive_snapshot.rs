@@ -57,12 +57,12 @@ fn snapshot_dir(config: &Config) -> PathBuf {
 }
 
 /// Called when raft has no use for the snapshot at `index`. Removes its file on another thread.
-pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
-    let member_state = Arc::clone(shared);
+pub fn discard(member: &Arc<MemberState>, disk: impl Disk, index: u64) {
+    let member_state = Arc::clone(member);
     let work = move || {
         member_state.peers.received.discard(&disk, index, &snapshot_dir(&member_state.config))
     };
-    if let Err(error) = shared.lifecycle.threads.spawn("received", work) {
+    if let Err(error) = member.lifecycle.threads.spawn("received", work) {
         tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays");
     }
 }
@@ -73,14 +73,14 @@ pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
 /// # Errors
 /// Why there is no new store.
 pub async fn receive(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     mark: SnapshotMark,
     v2_store: Bytes,
     mut database: SnapshotBody,
 ) -> io::Result<()> {
     let (pieces, taken) = mpsc::channel(CHANNEL_CAPACITY);
     let (done, kept) = oneshot::channel();
-    let member_state = Arc::clone(shared);
+    let member_state = Arc::clone(member);
     let are_rows = database.are_rows();
     let work = move || {
         // A leader that closes the connection sends the snapshot again. Without this check, two threads would then make
@@ -107,10 +107,10 @@ pub async fn receive(
             );
         }
     };
-    shared.lifecycle.threads.spawn("received", work)?;
+    member.lifecycle.threads.spawn("received", work)?;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     while let Some(piece) = database.chunk().await? {
-        shared.lifecycle.record_leader_contact();
+        member.lifecycle.record_leader_contact();
         if pieces.send(Some(piece)).await.is_err() {
             break;
         }

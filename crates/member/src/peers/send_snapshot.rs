@@ -95,12 +95,12 @@ pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
 }
 
 /// Makes the snapshot and passes it to the transport, on a thread of its own.
-pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
+pub(super) fn send(member: &MemberState, mut message: Message, view: &View) {
     etched_system::lower_priority();
-    let (to, Some(transport)) = (message.to(), shared.peers.transport()) else { return };
+    let (to, Some(transport)) = (message.to(), member.peers.transport()) else { return };
     let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-    let should_continue = || !shared.store.flush.is_stopping();
+    let should_continue = || !member.store.flush.is_stopping();
     let written = Cluster::restore(|table| Ok(view.rows(table)?)).and_then(|cluster| {
         message.snapshot.get_or_insert_default().data = Some(v2store::encode(&cluster));
         let begin = |size| {
@@ -119,6 +119,6 @@ pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
     match parts {
         // The receiver must not take this part for the whole snapshot.
         Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),
-        None => shared.raft.inbox.push(Event::SnapshotSent(to, false)),
+        None => member.raft.inbox.push(Event::SnapshotSent(to, false)),
     }
 }

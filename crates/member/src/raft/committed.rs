@@ -25,7 +25,7 @@ impl<D: Disk> RaftThread<D> {
             assert_eq!(entries[0].index, self.last_committed + 1, "committed entries have a gap");
             self.last_committed = last.index;
             let bytes = entries.iter().map(|entry| entry.data.len()).sum();
-            self.shared.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
+            self.member.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
             // A client that has its response and asks for the status must find the index of its entry there.
             self.update_status();
             crate::store::database::removals::append(&mut self.committed, entries);
@@ -69,7 +69,7 @@ impl<D: Disk> RaftThread<D> {
         // If this member was alone, the apply thread does not know of a compaction that is in progress.
         self.apply.push(Job::Sweep);
         match &result {
-            Ok((done, _)) if entry.index <= self.shared.raft.replayed => {
+            Ok((done, _)) if entry.index <= self.member.raft.replayed => {
                 report::without_logging(|| self.update_connections(done));
             }
             Ok((done, _)) => self.update_connections(done),
@@ -86,7 +86,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Tells raft the indexes of apply and of the store's file.
     pub(super) fn sync_apply_progress(&mut self) {
-        let status = &self.shared.raft.status;
+        let status = &self.member.raft.status;
         let stored = status.stored.load(Ordering::Acquire);
         let applied = status.applied.load(Ordering::Acquire);
         if (stored, applied) == (self.stored, self.applied) {
@@ -108,18 +108,18 @@ impl<D: Disk> RaftThread<D> {
         self.applied = applied;
         self.node.set_stored(stored);
         if is_stored {
-            let worth = usize::try_from(2 * self.shared.store.live_bytes())
+            let worth = usize::try_from(2 * self.member.store.live_bytes())
                 .unwrap_or(usize::MAX)
                 .max(BACKLOG_BYTES_MIN);
-            self.node.set_backlog_bytes_max(self.shared.config.backlog_bytes_max().min(worth));
+            self.node.set_backlog_bytes_max(self.member.config.backlog_bytes_max().min(worth));
         }
         self.node.applied(applied);
         // A leader keeps all entries that the file lacks. It should not keep more than it was configured to.
-        let keeps_more = applied - stored > self.shared.config.snapshot_catch_up_entries as u64;
+        let keeps_more = applied - stored > self.member.config.snapshot_catch_up_entries as u64;
         if keeps_more && self.node.is_leader() && !self.node.is_sole_leader() && !self.wants_commit
         {
             self.wants_commit = true;
-            self.shared.store.flush.commit_soon();
+            self.member.store.flush.commit_soon();
         }
     }
 }

@@ -57,18 +57,18 @@ impl Waits {
 
 impl<D: Disk> RaftThread<D> {
     pub(super) fn tick_impairments(&mut self) {
-        let shared = &self.shared;
+        let member = &self.member;
         let waits = &mut self.waits;
         let count = |wait: &mut Duration, goes_on: bool| {
-            *wait = if goes_on { *wait + shared.config.heartbeat_interval } else { Duration::ZERO };
+            *wait = if goes_on { *wait + member.config.heartbeat_interval } else { Duration::ZERO };
         };
-        let is_probing = waits.confirmation >= shared.config.election_timeout / 2;
+        let is_probing = waits.confirmation >= member.config.election_timeout / 2;
         let needs_leader = is_probing
             || waits.recovers_at == u64::MAX
-            || shared.raft.status.pending.load(Ordering::Relaxed) > 0
+            || member.raft.status.pending.load(Ordering::Relaxed) > 0
             || self.reads.next_attempt().is_some()
-            || shared.leases.renewals.lock().tasks > 0;
-        let is_follower = ![0, shared.member_id].contains(&self.node.leader());
+            || member.leases.renewals.lock().tasks > 0;
+        let is_follower = ![0, member.member_id].contains(&self.node.leader());
         count(&mut waits.leader, self.node.leader() == 0);
         count(&mut waits.confirmation, is_follower && needs_leader);
         count(&mut waits.appended, self.applied < self.node.last_index());
@@ -88,8 +88,8 @@ impl<D: Disk> RaftThread<D> {
         if !std::mem::take(&mut self.waits.needs_update) {
             return;
         }
-        let config = &self.shared.config;
-        let lifecycle = &self.shared.lifecycle;
+        let config = &self.member.config;
+        let lifecycle = &self.member.lifecycle;
         let election = config.election_timeout;
         let is_electing = self.waits.leader >= 3 * election / 2;
         // A follower gives a silent leader up within two election timeouts.

@@ -80,7 +80,7 @@ impl<D: Disk> RaftThread<D> {
         let waits = self.node.disk_wait_time().max(self.reads.oldest_renewal_age(now));
         let delay = if self.node.is_leader() { left.max(waits) } else { Duration::ZERO };
         if delay != before {
-            let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT)
+            let Some(mut lessor) = self.member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT)
             else {
                 return;
             };
@@ -91,19 +91,19 @@ impl<D: Disk> RaftThread<D> {
 
     /// Proposes to revoke expired leases. Returns whether there may be more.
     fn revoke_expired(&mut self) -> bool {
-        if self.shared.cluster.read().has_alarm(pb::AlarmType::Corrupt) {
+        if self.member.cluster.read().has_alarm(pb::AlarmType::Corrupt) {
             // Apply would refuse each of these entries, and the next pass would propose them again.
             return false;
         }
-        if self.shared.admit_tombstones().is_err() {
+        if self.member.admit_tombstones().is_err() {
             // These leases are revoked when the disk has space for the tombstones of their keys.
             return false;
         }
-        let shared = Arc::clone(&self.shared);
-        let Some(mut lessor) = shared.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
+        let member = Arc::clone(&self.member);
+        let Some(mut lessor) = member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
             return true;
         };
-        let mut expired = lessor.expired(shared.now(), etched_lease::EXPIRED_PER_PASS);
+        let mut expired = lessor.expired(member.now(), etched_lease::EXPIRED_PER_PASS);
         if expired.is_empty() {
             return false;
         }
@@ -113,13 +113,13 @@ impl<D: Disk> RaftThread<D> {
         let replaced =
             expiry::regranted_leases(self.unapplied().filter(|data| !self.is_forbidden(data)));
         for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
-            shared.metrics.lease_expired.inc();
+            member.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
-            let id = shared.raft.ids.next();
-            let caller = shared.auth.internal_caller();
+            let id = member.raft.ids.next();
+            let caller = member.auth.internal_caller();
             let data =
                 raft_request::encode_with_caller(id, &caller, RequestKind::LeaseRevoke, &revoke);
-            shared.audit.as_ref().inspect(|audit| audit.on_expiry_proposed(id));
+            member.audit.as_ref().inspect(|audit| audit.on_expiry_proposed(id));
             self.next_batch.push((id, data));
         }
         has_more
@@ -128,7 +128,7 @@ impl<D: Disk> RaftThread<D> {
     /// Leaves out leases whose tombstones would not fit into the store's file. They would block every later change, even
     /// a compaction. The lessor offers these leases again.
     fn retain_revocable(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
-        let space = self.shared.raft.status.deletion_space.load(Ordering::Acquire);
+        let space = self.member.raft.status.deletion_space.load(Ordering::Acquire);
         // Records can need twice their bytes in the file.
         let space = space.saturating_sub(2 * self.unstored_bytes() as u64);
         if space >= lease_reserve(lessor) {
@@ -176,7 +176,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
     fn is_forbidden(&self, data: &Bytes) -> bool {
-        if !raft_request::is_lease_revoke(data) || !self.shared.auth.is_enabled() {
+        if !raft_request::is_lease_revoke(data) || !self.member.auth.is_enabled() {
             return false;
         }
         let Ok(DecodedEntry { caller, request: Some(Request::LeaseRevoke(revoke)), .. }) =
@@ -184,13 +184,13 @@ impl<D: Disk> RaftThread<D> {
         else {
             return false;
         };
-        self.shared.auth.authorize(&caller, Action::WriteLease(revoke.id), &*self.shared).is_err()
+        self.member.auth.authorize(&caller, Action::WriteLease(revoke.id), &*self.member).is_err()
     }
 
     /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
     fn checkpoint_leases(&mut self) -> bool {
-        let now = self.shared.now();
-        let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
+        let now = self.member.now();
+        let Some(mut lessor) = self.member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
             return true;
         };
         let mut due = lessor.due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
@@ -227,24 +227,24 @@ mod tests {
     use crate::state::member::MemberState;
     use crate::testing;
 
-    async fn propose(shared: &MemberState, field: RequestKind, request: impl prost::Message) {
-        let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await;
+    async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
+        let outcome = member.propose(NoCredentials, kind, &request.encode_to_vec()).await;
         outcome.expect("a working disk").result.expect("applied");
     }
 
-    async fn grant(shared: &MemberState, id: i64, ttl: i64) {
-        propose(shared, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl }).await;
+    async fn grant(member: &MemberState, id: i64, ttl: i64) {
+        propose(member, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl }).await;
     }
 
-    async fn checkpoint(shared: &MemberState, id: i64, remaining_ttl: i64) {
+    async fn checkpoint(member: &MemberState, id: i64, remaining_ttl: i64) {
         let checkpoints = vec![pb::LeaseCheckpoint { id, remaining_ttl }];
-        propose(shared, RequestKind::LeaseCheckpoint, pb::LeaseCheckpointRequest { checkpoints })
+        propose(member, RequestKind::LeaseCheckpoint, pb::LeaseCheckpointRequest { checkpoints })
             .await;
     }
 
     /// The remaining seconds of a lease on the leader.
-    fn left(shared: &MemberState, id: i64) -> i64 {
-        let lease = shared.leases.lessor.lock().time_to_live(id, shared.now(), false);
+    fn left(member: &MemberState, id: i64) -> i64 {
+        let lease = member.leases.lessor.lock().time_to_live(id, member.now(), false);
         lease.expect("a lease").remaining.expect("a leader")
     }
 
@@ -253,18 +253,18 @@ mod tests {
      {
         let disk = SimDisk::new();
         let member = || testing::start_as(&disk, testing::config()).expect("a member");
-        testing::with_member(member(), async |shared, _| {
-            grant(&shared, 7, 600).await;
-            checkpoint(&shared, 7, 100).await;
-            checkpoint(&shared, 8, 100).await;
-            assert!(left(&shared, 7) > 500, "it counts from the next promotion on");
+        testing::with_member(member(), async |state, _| {
+            grant(&state, 7, 600).await;
+            checkpoint(&state, 7, 100).await;
+            checkpoint(&state, 8, 100).await;
+            assert!(left(&state, 7) > 500, "it counts from the next promotion on");
         });
-        testing::with_member(member(), async |shared, _| {
-            assert!((1..=101).contains(&left(&shared, 7)), "{}", left(&shared, 7));
-            assert_eq!(renew_one(&shared, 7).await, Ok(600));
+        testing::with_member(member(), async |state, _| {
+            assert!((1..=101).contains(&left(&state, 7)), "{}", left(&state, 7));
+            assert_eq!(renew_one(&state, 7).await, Ok(600));
         });
-        testing::with_member(member(), async |shared, _| {
-            assert!(left(&shared, 7) > 500, "what a client was told holds: {}", left(&shared, 7));
+        testing::with_member(member(), async |state, _| {
+            assert!(left(&state, 7) > 500, "what a client was told holds: {}", left(&state, 7));
         });
     }
 
@@ -279,9 +279,9 @@ mod tests {
         };
         let disk = SimDisk::new();
         let member = || testing::start_as(&disk, config.clone()).expect("a member");
-        testing::with_member(member(), async |shared, _| {
-            grant(&shared, 7, 600).await;
-            let applied = || shared.raft.status.applied.load(Ordering::Acquire);
+        testing::with_member(member(), async |state, _| {
+            grant(&state, 7, 600).await;
+            let applied = || state.raft.status.applied.load(Ordering::Acquire);
             let before = applied();
             let mut puts = 0;
             let began = Instant::now();
@@ -289,16 +289,16 @@ mod tests {
                 assert!(began.elapsed() < Duration::from_secs(60), "nothing is recorded");
                 puts += 1;
                 propose(
-                    &shared,
+                    &state,
                     RequestKind::Put,
                     pb::PutRequest { key: "k".into(), ..Default::default() },
                 )
                 .await;
             }
-            let mut lessor = shared.leases.lessor.lock();
-            lessor.promote(shared.now(), Duration::ZERO);
+            let mut lessor = state.leases.lessor.lock();
+            lessor.promote(state.now(), Duration::ZERO);
             drop(lessor);
-            assert!(left(&shared, 7) < 599, "{}", left(&shared, 7));
+            assert!(left(&state, 7) < 599, "{}", left(&state, 7));
         });
     }
 }

@@ -61,7 +61,7 @@ pub(crate) struct Log<D: Disk> {
 
 /// The state of the log that the raft thread and the log thread share.
 struct SharedLog<D: Disk> {
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     jobs: Inbox<Job>,
     /// Bytes of appends in `jobs`, or being written.
     waiting_bytes: AtomicUsize,
@@ -89,16 +89,16 @@ impl<D: Disk> Log<D> {
         make_state: impl FnOnce(Weak<dyn CheckpointLog>) -> Arc<MemberState>,
     ) -> Self {
         let shared_log = Arc::new_cyclic(|log: &Weak<SharedLog<D>>| {
-            let shared = make_state(Weak::<SharedLog<D>>::clone(log));
-            shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+            let member = make_state(Weak::<SharedLog<D>>::clone(log));
+            member.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
             let writer = LockedWriter {
                 writer: Some(writer),
                 times: IoTimes::default(),
                 next_reserve: clock::now(),
-                largest: shared.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
+                largest: member.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
             };
             SharedLog {
-                shared,
+                member,
                 jobs: Inbox::new(),
                 waiting_bytes: AtomicUsize::new(0),
                 batch_bytes_max: AtomicUsize::new(usize::MAX),
@@ -109,17 +109,17 @@ impl<D: Disk> Log<D> {
     }
 
     pub(crate) fn state(&self) -> Arc<MemberState> {
-        Arc::clone(&self.shared_log.shared)
+        Arc::clone(&self.shared_log.member)
     }
 
     /// Calls [`Node::advance_inline`], which writes on this thread.
     pub(super) fn advance_inline(&self, node: &mut Node) -> Result<Output, Error> {
         let mut locked = self.shared_log.writer.lock();
-        self.shared_log.shared.metrics.log_times.begin_write(clock::now());
+        self.shared_log.member.metrics.log_times.begin_write(clock::now());
         let output = node
             .advance_inline(locked.writer())
             .map_err(|error| self.shared_log.record_error(error))?;
-        locked.observe(&self.shared_log.shared);
+        locked.observe(&self.shared_log.member);
         Ok(output)
     }
 
@@ -150,7 +150,7 @@ impl<D: Disk> Log<D> {
     /// [`Event::Failed`].
     pub(super) fn append(&self, append: Append) {
         self.shared_log.waiting_bytes.fetch_add(bytes(&append), Ordering::Relaxed);
-        self.shared_log.shared.metrics.log_times.begin_write(clock::now());
+        self.shared_log.member.metrics.log_times.begin_write(clock::now());
         self.shared_log.jobs.push(Job::Append(append));
     }
 
@@ -168,11 +168,11 @@ impl<D: Disk> Log<D> {
     pub(super) fn start_thread(&mut self) {
         self.thread.get_or_insert_with(|| {
             let shared_log = Arc::clone(&self.shared_log);
-            let shared = Arc::clone(&shared_log.shared);
+            let member = Arc::clone(&shared_log.member);
             spawn_permanent(
                 "log",
                 move || Ok(shared_log.serve()?),
-                move |error| shared.raft.fail(error),
+                move |error| member.raft.fail(error),
             )
         });
     }
@@ -182,7 +182,7 @@ impl<D: Disk> Log<D> {
     pub(super) fn has_work(&self) -> bool {
         let retries = || self.shared_log.writer.lock().next_reserve <= clock::now();
         !self.shared_log.jobs.is_empty()
-            || self.shared_log.shared.store.disk.log_is_full() && retries()
+            || self.shared_log.member.store.disk.log_is_full() && retries()
     }
 
     /// Does one turn of the log thread on this thread.
@@ -232,7 +232,7 @@ impl<D: Disk> SharedLog<D> {
     /// when to try again.
     fn reserve(&self, now: Instant) -> Instant {
         let mut locked = self.writer.lock();
-        locked.reserve(&self.shared, now);
+        locked.reserve(&self.member, now);
         self.limit_batches(&mut locked);
         locked.next_reserve
     }
@@ -258,20 +258,20 @@ impl<D: Disk> SharedLog<D> {
             Job::End => None,
         });
         // The flusher may hold the lock while its own sync hangs.
-        self.shared.metrics.log_times.begin_write(clock::now());
+        self.member.metrics.log_times.begin_write(clock::now());
         let mut locked = self.writer.lock();
         locked.largest = BATCH_BYTES_MAX;
         let number = locked
             .writer()
             .write_all(appends.inspect(|append| written += bytes(append)))
             .map_err(|error| self.record_error(error))?;
-        locked.observe(&self.shared);
+        locked.observe(&self.member);
         // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
         self.limit_batches(&mut locked);
         drop(locked);
         self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
         if let Some(number) = number {
-            self.shared.raft.inbox.push(Event::Persisted(number));
+            self.member.raft.inbox.push(Event::Persisted(number));
         }
         Ok(should_continue)
     }
@@ -279,7 +279,7 @@ impl<D: Disk> SharedLog<D> {
     /// Remembers if the log has failed for lack of space. Other threads see only that it has failed before.
     fn record_error(&self, error: Error) -> Error {
         if matches!(&error, Error::Wal(error) if error.is_disk_full()) {
-            self.shared.store.disk.log_lacked_space.store(true, Ordering::Release);
+            self.member.store.disk.log_lacked_space.store(true, Ordering::Release);
         }
         error
     }
@@ -287,7 +287,7 @@ impl<D: Disk> SharedLog<D> {
     /// Runs `work` for the flusher. Returns false if the log is closed or has failed.
     fn with_writer(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
         let mut locked = self.writer.lock();
-        let fail = |error: Error| self.shared.raft.fail(self.record_error(error).into());
+        let fail = |error: Error| self.member.raft.fail(self.record_error(error).into());
         locked.writer.is_some() && work(&mut locked).map_err(fail).is_ok()
     }
 }
@@ -298,8 +298,8 @@ impl<D: Disk> CheckpointLog for SharedLog<D> {
     }
 
     fn checkpointed(&self, mark: &SnapshotMark) {
-        let alone = self.shared.cluster.read().members.len() < 2;
-        let kept = self.shared.config.kept_entries(alone);
+        let alone = self.member.cluster.read().members.len() < 2;
+        let kept = self.member.config.kept_entries(alone);
         self.with_writer(|locked| locked.writer().checkpointed(mark, kept));
     }
 
@@ -308,12 +308,12 @@ impl<D: Disk> CheckpointLog for SharedLog<D> {
             locked.writer().release_retained()?;
             locked.writer().finish_removal()?;
             locked.next_reserve = clock::now();
-            locked.reserve(&self.shared, locked.next_reserve);
+            locked.reserve(&self.member, locked.next_reserve);
             self.limit_batches(locked);
             Ok(())
         });
         // Proposals may have waited for this space.
-        self.shared.raft.inbox.push(Event::Wake);
+        self.member.raft.inbox.push(Event::Wake);
     }
 }
 
@@ -322,24 +322,24 @@ impl<D: Disk> LockedWriter<D> {
         self.writer.as_mut().expect("the log is closed last")
     }
 
-    fn observe(&mut self, shared: &MemberState) {
+    fn observe(&mut self, member: &MemberState) {
         let writer = self.writer.as_mut().expect("the log is closed last");
         writer.take_times(&mut self.times);
-        shared.timings.logged(writer.last_index(), &self.times);
-        shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
-        shared.metrics.log_times.end_write(clock::now(), &self.times.syncs);
-        observe(&self.times, &shared.metrics);
+        member.timings.logged(writer.last_index(), &self.times);
+        member.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+        member.metrics.log_times.end_write(clock::now(), &self.times.syncs);
+        observe(&self.times, &member.metrics);
     }
 
     /// Creates the log's next file while there is space for it. Without it the log ends with the current file.
-    fn reserve(&mut self, shared: &MemberState, now: Instant) {
+    fn reserve(&mut self, member: &MemberState, now: Instant) {
         if now < self.next_reserve {
             return;
         }
         let largest = self.largest;
         let failed = self.writer().reserve(largest).err();
         let is_full = matches!(&failed, Some(Error::Wal(error)) if error.is_disk_full());
-        let became_full = shared.store.disk.set_log_full(is_full);
+        let became_full = member.store.disk.set_log_full(is_full);
         if let Some(error) = failed {
             self.next_reserve = now + RESERVE_RETRY_INTERVAL;
             if !is_full {
@@ -353,7 +353,7 @@ impl<D: Disk> LockedWriter<D> {
                     "no room for the log; raising alarm NOSPACE, unless the other members can go on"
                 );
             }
-            shared.report_full_disk();
+            member.report_full_disk();
         }
     }
 }

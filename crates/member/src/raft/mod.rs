@@ -79,7 +79,7 @@ pub struct RaftThread<D: Disk> {
     disk: D,
     log: Log<D>,
     apply: ApplyThread,
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     waiters: Arc<Waiters>,
     responses: ResponseBatch,
     /// Proposals for the next batch, with their ids. Empty between batches, and kept to use its memory again.
@@ -132,25 +132,25 @@ impl<D: Disk> RaftThread<D> {
         applier: Applier,
         applied: Applied,
     ) -> Self {
-        let shared = log.state();
-        let budgets = shared.raft.budgets;
+        let member = log.state();
+        let budgets = member.raft.budgets;
         node.limit_memory(budgets.log, budgets.log_for_snapshot);
-        if shared.config.has(Gate::KeepLogForAbsentMembers) {
+        if member.config.has(Gate::KeepLogForAbsentMembers) {
             node.set_catch_up_bytes_max(CATCH_UP_BYTES_MAX);
         }
-        if shared.config.has(Gate::ReplaceUselessLeader) {
-            node.enable_fitness_checks(shared.config.heartbeat_interval);
+        if member.config.has(Gate::ReplaceUselessLeader) {
+            node.enable_fitness_checks(member.config.heartbeat_interval);
         }
         let now = clock::now();
         let waiters = Arc::<Waiters>::default();
-        let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
+        let apply = Apply::new(applier, Arc::clone(&member), Arc::clone(&waiters), applied);
         Self {
             node,
             disk,
             log,
             apply: ApplyThread::new(apply),
             waiters,
-            responses: ResponseBatch::new(&shared.raft.mailboxes),
+            responses: ResponseBatch::new(&member.raft.mailboxes),
             next_batch: Vec::new(),
             changes: Vec::new(),
             waiting: Vec::new(),
@@ -163,7 +163,7 @@ impl<D: Disk> RaftThread<D> {
             next_tick: now,
             next_purge: now,
             expiry: LeaseExpiry::new(now),
-            reads: PendingReads::new(shared.config.election_timeout / 2),
+            reads: PendingReads::new(member.config.election_timeout / 2),
             forwarded: HeldProposals::default(),
             forwarded_changes: HeldProposals::default(),
             dropped: DropLogger::default(),
@@ -172,10 +172,10 @@ impl<D: Disk> RaftThread<D> {
             waits: Waits::default(),
             snapshots: SnapshotSender::default(),
             own_removal: OwnRemoval::default(),
-            shortens_election: shared.config.initial_election_tick_advance,
+            shortens_election: member.config.initial_election_tick_advance,
             starting: false,
             stopping: false,
-            shared,
+            member,
         }
     }
 
@@ -187,8 +187,8 @@ impl<D: Disk> RaftThread<D> {
     pub fn start(&mut self) -> Result<(), Fatal> {
         self.starting = true;
         self.advance(clock::now())?;
-        if self.shared.raft.replayed > 0 {
-            report::state(&self.shared);
+        if self.member.raft.replayed > 0 {
+            report::state(&self.member);
         }
         // The replay may have taken long, so the ticks begin now.
         self.next_tick = clock::now();
@@ -196,11 +196,11 @@ impl<D: Disk> RaftThread<D> {
             self.become_sole_leader()?;
         }
         // Only now the log of a single member is applied, because its own election commits the last entries.
-        self.shared.auth.clear_tokens();
+        self.member.auth.clear_tokens();
         // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
         // for that. `publish` also creates the user root.
-        if self.node.syncs_inline() && !root_user::is_missing(&self.shared) {
-            self.shared.lifecycle.advance(Transition::Published);
+        if self.node.syncs_inline() && !root_user::is_missing(&self.member) {
+            self.member.lifecycle.advance(Transition::Published);
         }
         self.starting = false;
         Ok(())
@@ -209,9 +209,9 @@ impl<D: Disk> RaftThread<D> {
     fn become_sole_leader(&mut self) -> Result<(), Fatal> {
         self.node.campaign()?;
         self.advance(self.next_tick)?;
-        let attributes = crate::cluster::publish::attributes(&self.shared);
+        let attributes = crate::cluster::publish::attributes(&self.member);
         self.propose_own(RequestKind::ClusterMemberAttrSet, &attributes);
-        if let Some(request) = crate::cluster::own_version::initial_version(&self.shared) {
+        if let Some(request) = crate::cluster::own_version::initial_version(&self.member) {
             self.propose_own(RequestKind::ClusterVersionSet, &request);
         }
         self.advance(clock::now())
@@ -264,7 +264,7 @@ impl<D: Disk> RaftThread<D> {
             }
             Event::Unreachable(id) => self.node.report_unreachable(id),
             Event::Down(id) => {
-                self.node.set_time(self.shared.now());
+                self.node.set_time(self.member.now());
                 self.node.report_down(id);
             }
             Event::Connected(id) => self.on_connected(id),
@@ -281,7 +281,7 @@ impl<D: Disk> RaftThread<D> {
                 for waiter in waiters {
                     self.respond(waiter, Ok(ApplyResponse::Done));
                 }
-                let awaited = &self.shared.raft.status.removals_awaited;
+                let awaited = &self.member.raft.status.removals_awaited;
                 awaited.fetch_sub(answered, Ordering::Relaxed);
             }
             Event::Wake => {}
@@ -310,7 +310,7 @@ impl<D: Disk> RaftThread<D> {
         }
         self.update_status();
         self.update_impairments();
-        self.waiters.update_pending_count(&self.shared.raft.status);
+        self.waiters.update_pending_count(&self.member.raft.status);
         self.responses.deliver();
         Ok(())
     }
@@ -338,7 +338,7 @@ impl<D: Disk> RaftThread<D> {
         let mut changing = None;
         for reader in readers {
             match reader {
-                Reader::Read(read) => self.waiters.add_read(index, read, &self.shared.raft.status),
+                Reader::Read(read) => self.waiters.add_read(index, read, &self.member.raft.status),
                 Reader::Renewal(renewal, _) => {
                     let changing = changing.get_or_insert_with(|| self.changing_leases(index));
                     // The receiver may be gone.
@@ -349,7 +349,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn begin_reads(&mut self, now: Instant) {
-        if self.shared.raft.status.is_sole_leader.load(Ordering::Relaxed) {
+        if self.member.raft.status.is_sole_leader.load(Ordering::Relaxed) {
             // This member has applied all acknowledged writes.
             let readers = self.reads.take_all();
             self.complete_reads(0, readers);
@@ -361,23 +361,23 @@ impl<D: Disk> RaftThread<D> {
 
     /// Answers a client at the end of this turn.
     fn respond(&mut self, waiter: Waiter, result: Result<ApplyResponse, Error>) {
-        let revision = self.shared.reader.current_revision();
+        let revision = self.member.reader.current_revision();
         self.responses.add(waiter, Outcome { result, revision });
     }
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
-        let status = &self.shared.raft.status;
-        let before = self.shared.leader();
+        let status = &self.member.raft.status;
+        let before = self.member.leader();
         if soft_state.leader == 0 && before != 0 {
-            status.leaderless_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
+            status.leaderless_since.store(self.member.now().as_nanos() as u64, Ordering::Release);
         }
         status.leader.store(soft_state.leader, Ordering::Release);
         if soft_state.leader != 0 && soft_state.leader != before {
             self.reads.leader_changed(clock::now());
             self.waits.on_new_leader();
             self.store_stall = StoreStall::new(clock::now());
-            status.leader_elected_at.store(self.shared.now().as_nanos() as u64, Ordering::Release);
-            self.shared.metrics.leader_changes.inc();
+            status.leader_elected_at.store(self.member.now().as_nanos() as u64, Ordering::Release);
+            self.member.metrics.leader_changes.inc();
         }
         self.report_leader(before, soft_state.leader);
         // A new leader begins to expire leases later, when it has applied the first entry of its term.
@@ -386,15 +386,15 @@ impl<D: Disk> RaftThread<D> {
         let led_in = status.leading_term.swap(term, Ordering::AcqRel);
         if term == 0 && led_in != 0 {
             self.leadership_check = None;
-            self.shared.leases.lessor.lock().demote();
+            self.member.leases.lessor.lock().demote();
             // Clients that wait for the end of a lease ask the new leader now.
-            self.shared.leases.revoked.notify_waiters();
+            self.member.leases.revoked.notify_waiters();
         }
-        self.shared.raft.leader_changed.notify_waiters();
+        self.member.raft.leader_changed.notify_waiters();
     }
 
     fn report_leader(&self, before: u64, now: u64) {
-        let own = self.shared.member_id;
+        let own = self.member.member_id;
         let term = self.node.term();
         match (before, now) {
             _ if before == now => {}
@@ -412,7 +412,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn update_status(&self) {
-        let status = &self.shared.raft.status;
+        let status = &self.member.raft.status;
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
         // A member that has just become alone must first apply what the others may have acknowledged.
@@ -422,13 +422,13 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn run_timers(&mut self, now: Instant) {
-        self.node.set_time(now.duration_since(self.shared.lifecycle.started));
+        self.node.set_time(now.duration_since(self.member.lifecycle.started));
         if self.node.is_sole_leader() {
             self.next_tick = now;
         } else if now >= self.next_tick {
-            let config = &self.shared.config;
+            let config = &self.member.config;
             let gap = now.duration_since(self.next_tick) + config.heartbeat_interval;
-            self.shared.raft.pauses.record_tick(now, gap, config.election_timeout / 2);
+            self.member.raft.pauses.record_tick(now, gap, config.election_timeout / 2);
             self.tick(now);
         } else if !self.own_removal.request_ids.is_empty() {
             self.finish_own_removal();
@@ -446,7 +446,7 @@ impl<D: Disk> RaftThread<D> {
         if waits_for_apply && !is_alone {
             self.apply.request_wake();
         }
-        let applied = self.shared.raft.status.applied.load(Ordering::Acquire);
+        let applied = self.member.raft.status.applied.load(Ordering::Acquire);
         let has_lost =
             self.awaits_later_term() && self.node.term_of(applied) > Some(self.applied_term);
         if waits_for_apply && applied != self.applied || has_lost || self.can_propose() {
@@ -455,12 +455,12 @@ impl<D: Disk> RaftThread<D> {
         let tick = (!self.node.is_sole_leader()).then_some(self.next_tick);
         let (expiry, sweep) = if is_alone {
             let due = self
-                .shared
+                .member
                 .leases
                 .lessor
                 .lock()
                 .next_due()
-                .map(|at| self.shared.lifecycle.started + at);
+                .map(|at| self.member.lifecycle.started + at);
             (due.map(|due| due.max(self.expiry.next_pass)), self.apply.lock().apply.next_sweep())
         } else {
             // The apply thread may grant a lease at any time.

@@ -36,13 +36,13 @@ pub(super) struct OwnRemoval {
 impl<D: Disk> RaftThread<D> {
     /// Whether `change` removes this member.
     pub(super) fn is_own_removal(&self, change: &ConfChange) -> bool {
-        change.kind == ConfChangeKind::RemoveNode && change.node_id == self.shared.member_id
+        change.kind == ConfChangeKind::RemoveNode && change.node_id == self.member.member_id
     }
 
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
-        let is_known = self.shared.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
-        let limit = CONFIRMATION_TIMEOUT.max(3 * self.shared.config.election_timeout);
+        let is_known = self.member.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
+        let limit = CONFIRMATION_TIMEOUT.max(3 * self.member.config.election_timeout);
         let is_overdue = self.own_removal.applied_at.is_some_and(|at| clock::since(at) >= limit);
         if !is_known && !is_overdue {
             self.own_removal.request_ids.retain(|id| self.waiters.contains(*id));
@@ -55,10 +55,10 @@ impl<D: Disk> RaftThread<D> {
         }
         for id in std::mem::take(&mut self.own_removal).request_ids {
             let Some(waiter) = self.waiters.take(id) else { continue };
-            let mut members = self.shared.cluster.read().members.clone();
-            members.remove(&self.shared.member_id);
+            let mut members = self.member.cluster.read().members.clone();
+            members.remove(&self.member.member_id);
             self.respond(waiter, Ok(ApplyResponse::Members(members.into_values().collect())));
         }
-        self.shared.stop_as_removed();
+        self.member.stop_as_removed();
     }
 }

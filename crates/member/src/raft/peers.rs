@@ -35,12 +35,12 @@ pub(super) struct LeadershipCheck {
 impl<D: Disk> RaftThread<D> {
     /// Handles a message of another member.
     pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
-        self.shared.peers.incoming.remove(&message);
+        self.member.peers.incoming.remove(&message);
         match message.r#type() {
             kind if kind != MessageType::MsgSnap
-                && self.shared.repair.forks.is_forked(message.from()) => {}
+                && self.member.repair.forks.is_forked(message.from()) => {}
             MessageType::MsgHeartbeat => {
-                self.shared.lifecycle.record_leader_contact();
+                self.member.lifecycle.record_leader_contact();
                 self.step_node(message)?;
             }
             MessageType::MsgProp => self.on_forwarded(message),
@@ -53,7 +53,7 @@ impl<D: Disk> RaftThread<D> {
                 let installs = self.node.is_installing();
                 self.step_node(message)?;
                 if installs || !self.node.is_installing() {
-                    receive_snapshot::discard(&self.shared, self.disk.clone(), mark.index);
+                    receive_snapshot::discard(&self.member, self.disk.clone(), mark.index);
                 }
             }
             _ => self.step_node(message)?,
@@ -66,8 +66,8 @@ impl<D: Disk> RaftThread<D> {
     /// # Errors
     /// The log ends before that, so it is an older copy.
     pub fn check_no_lost_entries(&self, survey: &Survey) -> Result<(), Fatal> {
-        let history = self.shared.history();
-        let applied = survey.applied_by(self.shared.as_caller(), &history);
+        let history = self.member.history();
+        let applied = survey.applied_by(self.member.as_caller(), &history);
         let last = self.node.last_index();
         if applied <= last || history.restored.is_some() {
             Ok(())
@@ -77,14 +77,14 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn lost_entries_error(&self, commit: u64, last: u64) -> Fatal {
-        let shared = &self.shared;
-        let history = self.shared.history();
+        let member = &self.member;
+        let history = self.member.history();
         let finding = if history.restored.is_none() {
-            let dir = shared.config.paths().wal;
+            let dir = member.config.paths().wal;
             DataFault::OlderCopy(lost_entries::record(
                 &self.disk,
                 &dir,
-                shared.member_id,
+                member.member_id,
                 commit,
                 last,
             ))
@@ -92,7 +92,7 @@ impl<D: Disk> RaftThread<D> {
             // This member has acknowledged nothing. The other one is not restored yet.
             DataFault::OtherHistory { history, others: Vec::new() }
         };
-        Fatal::Unfit(shared.repair.fault.get_or_init(|| finding).to_string())
+        Fatal::Unfit(member.repair.fault.get_or_init(|| finding).to_string())
     }
 
     fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
@@ -115,7 +115,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Transfers the leadership, because this member leaves.
     pub(super) fn resign(&mut self, chosen: u64) {
-        let to = self.node.successor(chosen, |id| self.shared.peers.active_since(id).is_some());
+        let to = self.node.successor(chosen, |id| self.member.peers.active_since(id).is_some());
         self.node.transfer_leader(to);
     }
 
@@ -128,7 +128,7 @@ impl<D: Disk> RaftThread<D> {
         }
         let since = self.next_tick;
         let before = self.leadership_check;
-        if clock::since(since) >= self.shared.config.election_timeout / 2 {
+        if clock::since(since) >= self.member.config.election_timeout / 2 {
             let since = before.map_or(since, |leadership_check| leadership_check.since);
             self.leadership_check =
                 self.node.read_index().map(|round| LeadershipCheck { round, since });
@@ -153,11 +153,11 @@ impl<D: Disk> RaftThread<D> {
                 // The log has the snapshot's mark, and its store is complete. So the state in memory is out of date.
                 hit(Failpoint::RaftBeforeApplySnap);
                 self.stopping = true;
-                self.shared.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
+                self.member.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
                 return Ok(());
             }
             for peer in std::mem::take(&mut output.snapshots_wanted) {
-                self.snapshots.offer(&self.shared.store, &mut self.node, peer);
+                self.snapshots.offer(&self.member.store, &mut self.node, peer);
             }
             if !self.handle_output(output)? {
                 return Ok(());
@@ -173,10 +173,10 @@ impl<D: Disk> RaftThread<D> {
         if messages.is_empty() {
             return;
         }
-        let network = &self.shared.peers.network;
+        let network = &self.member.peers.network;
         let snapshots: Vec<_> =
             messages.extract_if(.., |message| send_snapshot::is_snapshot(message)).collect();
-        messages.retain(|message| !self.shared.repair.forks.is_forked(message.to()));
+        messages.retain(|message| !self.member.repair.forks.is_forked(message.to()));
         network.send(messages);
         for message in snapshots {
             let to = message.to();
@@ -190,11 +190,11 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn tick(&mut self, now: Instant) {
         // The process may have been paused since the events were handled.
         self.check_leadership_after_pause();
-        let interval = self.shared.config.heartbeat_interval;
+        let interval = self.member.config.heartbeat_interval;
         let late = now.saturating_duration_since(self.next_tick);
-        self.shared.metrics.tick_delays.observe(now, late);
+        self.member.metrics.tick_delays.observe(now, late);
         if late > interval && self.node.is_leader() {
-            self.shared.metrics.heartbeat_send_failures.inc();
+            self.member.metrics.heartbeat_send_failures.inc();
             tracing::warn!(
                 "heartbeat-interval" = ?interval,
                 "expected-duration" = ?(interval * 2),
@@ -202,11 +202,11 @@ impl<D: Disk> RaftThread<D> {
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
             );
         }
-        let since = self.shared.lifecycle.started;
+        let since = self.member.lifecycle.started;
         self.node.tick(now.duration_since(since));
         self.next_tick = now + interval;
         for peer in self.node.take_probe_targets() {
-            self.shared.peers.network.probe_large(peer);
+            self.member.peers.network.probe_large(peer);
         }
         if self.node.is_leader() {
             self.transfer_if_store_stalls(now);
@@ -237,25 +237,25 @@ impl<D: Disk> RaftThread<D> {
     /// Shortens the first election timeout: as soon as another member is connected, all ticks but the last ones pass at
     /// once.
     fn shorten_election(&mut self, now: Instant) {
-        let is_late = now.duration_since(self.shared.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
+        let is_late = now.duration_since(self.member.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
         if is_late || self.node.leader() != 0 {
             self.shortens_election = false;
-        } else if self.shared.peers.transport().is_some_and(|peers| peers.active_peers() > 0) {
+        } else if self.member.peers.transport().is_some_and(|peers| peers.active_peers() > 0) {
             self.shortens_election = false;
-            for _ in 2..self.shared.config.election_ticks() {
-                self.node.tick(now.duration_since(self.shared.lifecycle.started));
+            for _ in 2..self.member.config.election_ticks() {
+                self.node.tick(now.duration_since(self.member.lifecycle.started));
             }
         }
     }
 
     /// Updates the connections to other members after a change.
     pub(super) fn update_connections(&mut self, change: &Change) {
-        let own = self.shared.member_id;
-        self.shared.update_is_learner();
+        let own = self.member.member_id;
+        self.member.update_is_learner();
         if let Change::Remove(id) = change {
             self.snapshots.cancel(*id);
         }
-        let Some(transport) = self.shared.peers.transport() else { return };
+        let Some(transport) = self.member.peers.transport() else { return };
         match change {
             Change::Add(member) if member.id != own => {
                 transport.add_peer(member.id, &member.peer_urls);

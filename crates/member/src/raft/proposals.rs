@@ -53,9 +53,9 @@ impl MemberState {
 }
 
 impl<D: Disk> RaftThread<D> {
-    pub(super) fn propose_own(&mut self, field: RequestKind, message: &impl prost::Message) {
-        let id = self.shared.raft.ids.next();
-        self.next_batch.push((id, raft_request::encode_message(id, field, message)));
+    pub(super) fn propose_own(&mut self, kind: RequestKind, message: &impl prost::Message) {
+        let id = self.member.raft.ids.next();
+        self.next_batch.push((id, raft_request::encode_message(id, kind, message)));
     }
 
     /// Whether this member knows the leader.
@@ -93,7 +93,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     pub(super) fn propose(&mut self) -> Result<(), Fatal> {
-        if self.node.leader() != 0 && self.shared.leader() == 0 {
+        if self.node.leader() != 0 && self.member.leader() == 0 {
             self.end_wait_for_leader();
         }
         self.propose_forwarded();
@@ -102,7 +102,7 @@ impl<D: Disk> RaftThread<D> {
             self.drop_abandoned_changes();
             return Ok(());
         }
-        if self.shared.disk_is_full() {
+        if self.member.disk_is_full() {
             self.refuse_new_data();
         }
         if self.has_space_for_data() {
@@ -115,7 +115,7 @@ impl<D: Disk> RaftThread<D> {
         if self.next_batch.is_empty() {
             return Ok(());
         }
-        self.shared.timings.taken(&self.next_batch);
+        self.member.timings.taken(&self.next_batch);
         if self.node.syncs_inline() {
             self.node.propose(self.next_batch.drain(..).map(|(_, data)| data))?;
         } else if !self.propose_batch()? {
@@ -132,8 +132,8 @@ impl<D: Disk> RaftThread<D> {
     /// A write that has seen no leader times out with [`Error::DeadlineExceeded`], and Go's client then sends it again.
     /// So it must never be proposed. From here on, a timeout has another error.
     fn end_wait_for_leader(&mut self) {
-        let now = self.shared.now().as_nanos() as u64;
-        self.shared.raft.status.leader_elected_at.store(now, Ordering::Release);
+        let now = self.member.now().as_nanos() as u64;
+        self.member.raft.status.leader_elected_at.store(now, Ordering::Release);
         // With the fence in `timeout_error`: the client's thread sees this time, or this thread sees that it has left.
         fence(Ordering::SeqCst);
         self.drop_abandoned();
@@ -160,17 +160,17 @@ impl<D: Disk> RaftThread<D> {
 
     /// Bytes of the committed changes that are not in the store's file yet.
     pub(super) fn unstored_bytes(&self) -> usize {
-        self.shared.unstored_bytes()
+        self.member.unstored_bytes()
     }
 
     /// Bytes of records that may still be added to those that wait for the flusher.
     pub(super) fn memory_left(&self) -> usize {
-        self.shared.unstored_bytes_max().saturating_sub(self.unstored_bytes())
+        self.member.unstored_bytes_max().saturating_sub(self.unstored_bytes())
     }
 
     /// Whether so much waits for apply and the flusher that this member takes no entries of other members.
     fn store_is_behind(&self) -> bool {
-        self.unstored_bytes() >= PEER_ENTRIES_MEMORY_FACTOR * self.shared.unstored_bytes_max()
+        self.unstored_bytes() >= PEER_ENTRIES_MEMORY_FACTOR * self.member.unstored_bytes_max()
     }
 
     /// Whether this member takes the entries of a leader's message now.
@@ -180,14 +180,14 @@ impl<D: Disk> RaftThread<D> {
     /// count, because their commit may need a further entry.
     pub(super) fn accepts_entries(&self, message: &raftpb::Message) -> bool {
         let Some(last) = message.entries.last() else { return true };
-        let flush = &self.shared.store.flush;
+        let flush = &self.member.store.flush;
         let fits = || {
             let committed = self.node.commit().saturating_sub(self.applied) as usize;
             let bytes: usize = self.node.unapplied().take(committed).map(|data| data.len()).sum();
             // No quorum waits for entries that are committed already.
             let times =
                 if last.index() <= message.commit() { 1 } else { PEER_ENTRIES_MEMORY_FACTOR };
-            bytes + self.shared.reader.memory_bytes()
+            bytes + self.member.reader.memory_bytes()
                 < flush.disk_capacity_bytes().saturating_mul(times)
         };
         !self.store_is_behind() && (!flush.has_little_space() || fits())
@@ -222,7 +222,7 @@ impl<D: Disk> RaftThread<D> {
         }
         // After a pause, the message may have waited since the pause began.
         let since = self.leadership_check.map_or_else(clock::now, |check| check.since);
-        if !self.forwarded.hold(message, since, self.shared.raft.budgets.held_proposals) {
+        if !self.forwarded.hold(message, since, self.member.raft.budgets.held_proposals) {
             self.dropped.count(Reason::TooManyHeld);
         }
     }
@@ -241,7 +241,7 @@ impl<D: Disk> RaftThread<D> {
         if self.forwarded.is_empty() || !self.accepts_forwarded() {
             return;
         }
-        let timeout = self.shared.config.request_timeout();
+        let timeout = self.member.config.request_timeout();
         for message in self.forwarded.take_all(clock::now(), timeout) {
             self.step_proposal(message);
         }
@@ -250,7 +250,7 @@ impl<D: Disk> RaftThread<D> {
     fn step_proposal(&mut self, message: raftpb::Message) {
         let changes = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
         if !self.node.accepts_conf_changes() && message.entries.iter().any(changes) {
-            let bytes_max = self.shared.raft.budgets.held_proposals;
+            let bytes_max = self.member.raft.budgets.held_proposals;
             if !self.forwarded_changes.hold(message, clock::now(), bytes_max) {
                 self.dropped.count(Reason::TooManyHeld);
             }
@@ -262,7 +262,7 @@ impl<D: Disk> RaftThread<D> {
     fn propose_changes(&mut self) -> Result<(), Fatal> {
         // A change must not be made long after its client has seen a timeout.
         self.drop_abandoned_changes();
-        let timeout = self.shared.config.request_timeout();
+        let timeout = self.member.config.request_timeout();
         while self.node.accepts_conf_changes()
             && !self.forwarded_changes.is_empty()
             && let Some(message) = self.forwarded_changes.pop(clock::now(), timeout)

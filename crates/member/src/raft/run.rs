@@ -22,12 +22,12 @@ impl<D: Disk> RaftThread<D> {
     /// # Errors
     /// [`Fatal`]: the process must stop.
     pub fn run(mut self) -> Result<(), Fatal> {
-        let shared = Arc::clone(&self.shared);
-        let queued_bytes_max = shared.raft.budgets.peer_messages;
+        let member = Arc::clone(&self.member);
+        let queued_bytes_max = member.raft.budgets.peer_messages;
         self.node
-            .set_spill(Box::new(LogSpill::new(shared.config.paths().member, queued_bytes_max)));
+            .set_spill(Box::new(LogSpill::new(member.config.paths().member, queued_bytes_max)));
         let served = self.serve();
-        shared.raft.inbox.close();
+        member.raft.inbox.close();
         let Some(Self { apply, log, .. }) = served? else { return Ok(()) };
         apply.close();
         Ok(log.close()?)
@@ -40,7 +40,7 @@ impl<D: Disk> RaftThread<D> {
             if !self.node.syncs_inline() {
                 self.log.start_thread();
                 self.apply.start();
-                if let Some(runtime) = self.shared.peers.network.runtime().cloned() {
+                if let Some(runtime) = self.member.peers.network.runtime().cloned() {
                     match runtime.block_on(runtime.spawn(self.serve_clustered())) {
                         Ok(served) => self = served?,
                         Err(error) if error.is_panic() => return Err(Fatal::Panic("raft")),
@@ -49,8 +49,8 @@ impl<D: Disk> RaftThread<D> {
                     continue;
                 }
             }
-            self.shared.raft.inbox.wait(self.next_deadline());
-            self.shared.raft.inbox.take(&mut events);
+            self.member.raft.inbox.wait(self.next_deadline());
+            self.member.raft.inbox.take(&mut events);
             self.handle_events(&mut events)?;
         }
         Ok(Some(self))
@@ -62,14 +62,14 @@ impl<D: Disk> RaftThread<D> {
         let mut timer = pin!(sleep_until(Instant::now()));
         // One turn in each poll. Between two turns, the transport sends the messages of the first one.
         poll_fn(|context| {
-            self.shared.raft.inbox.take(&mut events);
+            self.member.raft.inbox.take(&mut events);
             if let Err(error) = self.handle_events(&mut events) {
                 return Poll::Ready(Err(error));
             }
             if self.stopping || self.node.syncs_inline() {
                 return Poll::Ready(Ok(()));
             }
-            self.shared.raft.inbox.wake_on_event(context.waker());
+            self.member.raft.inbox.wake_on_event(context.waker());
             let Some(deadline) = self.next_deadline() else { return Poll::Pending };
             // A timer that goes off too early only costs an idle turn. So it is not moved for each later deadline.
             if timer.is_elapsed() || deadline < timer.deadline().into_std() {

@@ -74,22 +74,22 @@ impl LogSpill {
 
 impl Spill for LogSpill {
     fn push(&mut self, entry: Entry) -> bool {
-        let shared = self.open.get_or_insert_with(|| start(self.directory.clone(), entry.index));
-        let mut state = shared.state.lock();
+        let member = self.open.get_or_insert_with(|| start(self.directory.clone(), entry.index));
+        let mut state = member.state.lock();
         if state.queued_bytes > self.queued_bytes_max {
             state.fail(&io::Error::other("the disk is slower than the writes"));
         }
         state.queued_bytes += memory_bytes(&entry);
         state.queue.push_back(entry);
         if state.queued_bytes >= CHUNK_BYTES {
-            shared.has_work.notify_one();
+            member.has_work.notify_one();
         }
         !state.is_closed
     }
 
     fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>> {
-        let Some(shared) = &self.open else { return Poll::Ready(None) };
-        let mut state = shared.state.lock();
+        let Some(member) = &self.open else { return Poll::Ready(None) };
+        let mut state = member.state.lock();
         if state.is_closed {
             return Poll::Ready(None);
         }
@@ -101,7 +101,7 @@ impl Spill for LogSpill {
         for next in (position..state.chunks.len()).take(READ_AHEAD_CHUNKS) {
             if state.cached(next).is_none() && !state.wanted.contains(&next) {
                 state.wanted.push_back(next);
-                shared.has_work.notify_one();
+                member.has_work.notify_one();
             }
         }
         let skipped = (index - state.chunks[position].first_index) as usize;
@@ -109,9 +109,9 @@ impl Spill for LogSpill {
     }
 
     fn clear(&mut self) {
-        if let Some(shared) = self.open.take() {
-            shared.state.lock().close();
-            shared.has_work.notify_one();
+        if let Some(member) = self.open.take() {
+            member.state.lock().close();
+            member.has_work.notify_one();
         }
     }
 }
@@ -155,8 +155,8 @@ fn start(directory: PathBuf, index: u64) -> Arc<Shared> {
         index,
         "the entries after a snapshot exceed their memory; keeping them in a file"
     );
-    let shared = Arc::<Shared>::default();
-    let for_thread = Arc::clone(&shared);
+    let member = Arc::<Shared>::default();
+    let for_thread = Arc::clone(&member);
     let run = move || {
         let fail = |error: io::Error| for_thread.state.lock().fail(&error);
         if let Ok(file) =
@@ -168,9 +168,9 @@ fn start(directory: PathBuf, index: u64) -> Arc<Shared> {
         }
     };
     if let Err(error) = std::thread::Builder::new().name("log-spill".to_owned()).spawn(run) {
-        shared.state.lock().fail(&error);
+        member.state.lock().fail(&error);
     }
-    shared
+    member
 }
 
 impl Shared {
@@ -294,13 +294,13 @@ mod tests {
     /// A spill with the entries 10 to 70, and without a thread.
     fn queued() -> (LogSpill, Arc<Shared>, File) {
         let mut spill = LogSpill::new(PathBuf::new(), usize::MAX);
-        let shared = Arc::clone(spill.open.get_or_insert_default());
+        let member = Arc::clone(spill.open.get_or_insert_default());
         assert!((10..=70).all(|index| spill.push(entry(index))));
-        (spill, shared, tempfile::tempfile().unwrap())
+        (spill, member, tempfile::tempfile().unwrap())
     }
 
-    fn write_all(shared: &Shared, file: &File) {
-        let mut state = shared.state.lock();
+    fn write_all(member: &Shared, file: &File) {
+        let mut state = member.state.lock();
         while state.queued_bytes >= CHUNK_BYTES {
             write_next(&mut state, file, &|| u64::MAX).unwrap();
         }
@@ -308,10 +308,10 @@ mod tests {
 
     #[test]
     fn each_entry_comes_back_from_the_file_or_the_queue() {
-        let (spill, shared, file) = queued();
-        write_all(&shared, &file);
+        let (spill, member, file) = queued();
+        write_all(&member, &file);
         assert!(spill.read(10).is_pending() && spill.read(70).is_ready());
-        let thread = std::thread::spawn(move || shared.serve(&file, &|| u64::MAX));
+        let thread = std::thread::spawn(move || member.serve(&file, &|| u64::MAX));
         for index in (10..=70).chain(10..12) {
             let entries = loop {
                 match spill.read(index) {
@@ -328,27 +328,27 @@ mod tests {
 
     #[test]
     fn a_damaged_chunk_is_not_sent() {
-        let (spill, shared, file) = queued();
-        write_all(&shared, &file);
+        let (spill, member, file) = queued();
+        write_all(&member, &file);
         file.write_all_at(b"x", 100).unwrap();
         assert!(spill.read(10).is_pending());
-        let error = shared.serve(&file, &|| u64::MAX).unwrap_err();
-        shared.state.lock().fail(&error);
+        let error = member.serve(&file, &|| u64::MAX).unwrap_err();
+        member.state.lock().fail(&error);
         assert_eq!(spill.read(10), Poll::Ready(None));
     }
 
     #[test]
     fn a_nearly_full_volume_gets_no_entries() {
-        let (_spill, shared, file) = queued();
-        assert!(shared.serve(&file, &|| FREE_BYTES_MIN - 1).is_err());
+        let (_spill, member, file) = queued();
+        assert!(member.serve(&file, &|| FREE_BYTES_MIN - 1).is_err());
         assert_eq!(file.metadata().unwrap().len(), 0);
     }
 
     #[test]
     fn entries_do_not_pile_up_behind_a_hanging_disk() {
-        let (mut spill, shared, _) = queued();
+        let (mut spill, member, _) = queued();
         spill.queued_bytes_max = 1 << 20;
         assert!(!spill.push(entry(71)));
-        assert!(shared.state.lock().queued_bytes < 1 << 20);
+        assert!(member.state.lock().queued_bytes < 1 << 20);
     }
 }

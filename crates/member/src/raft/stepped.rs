@@ -42,7 +42,7 @@ pub enum Thread {
 
 /// The parts of a member, run by a test.
 pub struct SteppedMember<D: Disk> {
-    pub shared: Arc<MemberState>,
+    pub state: Arc<MemberState>,
     pub catch_up: CatchUp,
     pub(super) raft_thread: RaftThread<D>,
     flusher: Flusher,
@@ -80,12 +80,19 @@ impl<D: Disk> SteppedMember<D> {
     }
 
     fn from_parts(booted: MemberParts<D>) -> Self {
-        let MemberParts { shared, raft_thread, flusher, catch_up } = booted;
-        shared.lifecycle.threads.join();
-        *shared.lifecycle.threads.deferred.lock() = Some(Vec::new());
+        let MemberParts { state: member, raft_thread, flusher, catch_up } = booted;
+        member.lifecycle.threads.join();
+        *member.lifecycle.threads.deferred.lock() = Some(Vec::new());
         let flusher = flusher.expect("nobody took it");
-        let _jobs = DeferredJobs(Arc::clone(&shared));
-        Self { shared, catch_up, settles_at: raft_thread.next_tick, raft_thread, flusher, _jobs }
+        let _jobs = DeferredJobs(Arc::clone(&member));
+        Self {
+            state: member,
+            catch_up,
+            settles_at: raft_thread.next_tick,
+            raft_thread,
+            flusher,
+            _jobs,
+        }
     }
 
     /// Whether a thread would be awake now.
@@ -94,14 +101,13 @@ impl<D: Disk> SteppedMember<D> {
         match thread {
             Thread::Raft => {
                 let is_due = |at| at <= clock::now();
-                !self.shared.raft.inbox.is_empty()
-                    || raft_thread.next_deadline().is_some_and(is_due)
+                !self.state.raft.inbox.is_empty() || raft_thread.next_deadline().is_some_and(is_due)
             }
             Thread::Log => raft_thread.log.has_work(),
             Thread::Apply => raft_thread.apply.has_work(),
             Thread::Flusher => self.flusher.has_work(),
             Thread::Jobs => {
-                self.shared.lifecycle.threads.deferred.lock().iter().any(|jobs| !jobs.is_empty())
+                self.state.lifecycle.threads.deferred.lock().iter().any(|jobs| !jobs.is_empty())
             }
         }
     }
@@ -111,16 +117,16 @@ impl<D: Disk> SteppedMember<D> {
         match thread {
             Thread::Raft => {
                 let mut events = Vec::new();
-                self.shared.raft.inbox.take(&mut events);
+                self.state.raft.inbox.take(&mut events);
                 self.raft_thread.handle_events(&mut events)?;
             }
             Thread::Log => self.raft_thread.log.run_once()?,
             Thread::Apply => self.raft_thread.apply.drain()?.apply.sweep_if_due()?,
             Thread::Flusher => {
-                _ = self.flusher.write_next_step(Some(self.shared.lifecycle.started))?
+                _ = self.flusher.write_next_step(Some(self.state.lifecycle.started))?
             }
             Thread::Jobs => {
-                let jobs = self.shared.lifecycle.threads.deferred.lock().replace(Vec::new());
+                let jobs = self.state.lifecycle.threads.deferred.lock().replace(Vec::new());
                 for job in jobs.into_iter().flatten() {
                     // On a thread of its own, because a job may lower the priority of its thread.
                     let ended = std::thread::spawn(job).join();
@@ -143,21 +149,21 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Receives a message of another member, and settles.
     pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
-        crate::peers::receive(&self.shared, message)?;
+        crate::peers::receive(&self.state, message)?;
         self.settle()
     }
 
     /// Proposes a request of a client if this member leads, and settles. Nobody gets the response.
-    pub fn propose(&mut self, field: RequestKind, request: &impl Message) -> Result<(), Error> {
-        let id = self.shared.raft.ids.next();
-        let data = raft_request::encode_message(id, field, request);
-        self.shared.raft.inbox.push(Event::Propose { id, data, waiter: None });
+    pub fn propose(&mut self, kind: RequestKind, request: &impl Message) -> Result<(), Error> {
+        let id = self.state.raft.ids.next();
+        let data = raft_request::encode_message(id, kind, request);
+        self.state.raft.inbox.push(Event::Propose { id, data, waiter: None });
         self.settle()
     }
 
     /// Index of the last entry that is applied.
     pub fn applied(&self) -> u64 {
-        self.shared.raft.status.applied.load(std::sync::atomic::Ordering::Acquire)
+        self.state.raft.status.applied.load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// Whether it has installed a snapshot, and has to restart on it.
@@ -192,13 +198,13 @@ impl<D: Disk> SteppedMember<D> {
     pub fn copy_store(&mut self) -> Result<(), Error> {
         /// Some of the records.
         const STEP_BYTES: usize = 1000;
-        let shared = Arc::clone(&self.shared);
-        let mut copy = shared.store.storage.begin_defragment()?;
+        let member = Arc::clone(&self.state);
+        let mut copy = member.store.storage.begin_defragment()?;
         copy.step(STEP_BYTES)?;
         self.run_once(Thread::Flusher)?;
         while copy.step(STEP_BYTES)? {}
         let mut old =
-            copy.finish(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
+            copy.finish(|| member.store.sync_commit(member.store.storage.applied().index))?;
         while !old.has_readers() && old.shrink(u64::MAX) {}
         Ok(())
     }
@@ -212,11 +218,11 @@ impl<D: Disk> SteppedMember<D> {
     /// Saves the key index in small blocks. Between its commits, a compaction and the flusher go on.
     pub fn save_index(&mut self) -> Result<(), Error> {
         const BLOCK_BYTES: usize = 40;
-        let shared = Arc::clone(&self.shared);
+        let member = Arc::clone(&self.state);
         let mut others = Ok(());
         let saved = index::run_job(
-            &shared.store,
-            &shared.reader,
+            &member.store,
+            &member.reader,
             index::Job::Save,
             BLOCK_BYTES,
             &mut || {
@@ -230,7 +236,7 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Stops the member without a crash.
     pub fn stop(mut self) -> Result<(), Error> {
-        self.shared.store.flush.stop();
+        self.state.store.flush.stop();
         while !self.must_restart() && self.flusher.write_next_step(None)? {}
         Ok(self.raft_thread.log.close()?)
     }
@@ -253,7 +259,7 @@ impl<D: Disk> SteppedMember<D> {
             }
             drop(self.raft_thread.apply.drain()?);
             self.run_once(Thread::Jobs)?;
-            if self.shared.raft.inbox.is_empty() && self.raft_thread.applied == self.applied() {
+            if self.state.raft.inbox.is_empty() && self.raft_thread.applied == self.applied() {
                 return Ok(());
             }
         }
@@ -262,7 +268,7 @@ impl<D: Disk> SteppedMember<D> {
     /// One turn of the raft thread at this time.
     pub(super) fn run_raft_once_at(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut events = Vec::new();
-        self.shared.raft.inbox.take(&mut events);
+        self.state.raft.inbox.take(&mut events);
         self.raft_thread.sync_apply_progress();
         for event in events {
             self.raft_thread.on_event(event)?;

@@ -47,15 +47,15 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn transfer_if_store_stalls(&mut self, now: Instant) {
         let apply = self.store_stall.apply.stalled_for(self.applied, self.last_committed, now);
         let flusher = self.store_stall.flusher.stalled_for(self.stored, self.applied, now);
-        let network = longest_network_stall(&self.shared.leases, &self.shared.lifecycle);
+        let network = longest_network_stall(&self.member.leases, &self.member.lifecycle);
         // One entry may take seconds on every member. So apply gets as much time as a client waits.
-        let timeout = self.shared.config.request_timeout();
+        let timeout = self.member.config.request_timeout();
         let what = if apply >= timeout {
             "apply"
         } else if network >= timeout {
             // It waits for the store's file, and no lease expires until it runs again.
             "a network thread"
-        } else if flusher >= DISK_STALL_MAX && self.shared.flusher_is_behind() {
+        } else if flusher >= DISK_STALL_MAX && self.member.flusher_is_behind() {
             "the store's disk"
         } else {
             return;

@@ -27,11 +27,11 @@ fn member() -> RaftThread<SimDisk> {
 
 fn propose(
     raft_thread: &mut RaftThread<SimDisk>,
-    field: RequestKind,
+    kind: RequestKind,
     message: &impl prost::Message,
 ) {
-    let id = raft_thread.shared.raft.ids.next();
-    let data = raft_request::encode_message(id, field, message);
+    let id = raft_thread.member.raft.ids.next();
+    let data = raft_request::encode_message(id, kind, message);
     raft_thread.on_event(Event::Propose { id, data, waiter: None }).expect("a working disk");
 }
 
@@ -56,7 +56,7 @@ fn call(
 ) -> oneshot::Receiver<Outcome> {
     let is_learner = kind == ConfChangeKind::AddLearnerNode;
     let context = Member { id: node_id, is_learner, ..Member::default() }.json();
-    let change = ConfChange { id: raft_thread.shared.raft.ids.next(), kind, node_id, context };
+    let change = ConfChange { id: raft_thread.member.raft.ids.next(), kind, node_id, context };
     let (sender, response) = oneshot::channel();
     let waiter = Waiter { thread: 0, sender };
     raft_thread.on_event(Event::Reconfigure { change, waiter }).expect("a working disk");
@@ -67,7 +67,7 @@ fn call(
 fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
     let mut events = Vec::new();
     raft_thread.log.run_once().expect("a working disk");
-    raft_thread.shared.raft.inbox.take(&mut events);
+    raft_thread.member.raft.inbox.take(&mut events);
     events
         .into_iter()
         .rfind(|event| matches!(event, Event::Persisted(_)))
@@ -106,12 +106,12 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
     let until = now + MINUTE;
     while now < until {
         raft_thread.advance(now).expect("a working disk");
-        now += raft_thread.shared.config.heartbeat_interval;
+        now += raft_thread.member.config.heartbeat_interval;
     }
     assert!(!raft_thread.node.is_leader(), "nobody answers it");
     assert!(raft_thread.node.disk_wait_time() > MINUTE / 2);
-    let mut lessor = raft_thread.shared.leases.lessor.lock();
-    let now = now.duration_since(raft_thread.shared.lifecycle.started);
+    let mut lessor = raft_thread.member.leases.lessor.lock();
+    let now = now.duration_since(raft_thread.member.lifecycle.started);
     lessor.promote(now, Duration::ZERO);
     assert_eq!(lessor.expired(now + Duration::from_secs(4), 10), [0; 0]);
     assert_eq!(lessor.expired(now + Duration::from_secs(6), 10), [7]);
@@ -135,13 +135,13 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
     raft_thread.advance(now).expect("a working disk");
     // Both leases expire before these requests are on disk.
-    let later = raft_thread.shared.now() + Duration::from_millis(2500);
-    assert_eq!(raft_thread.shared.leases.lessor.lock().expired(later, 0), [0; 0]);
+    let later = raft_thread.member.now() + Duration::from_millis(2500);
+    assert_eq!(raft_thread.member.leases.lessor.lock().expired(later, 0), [0; 0]);
     raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
-    raft_thread.shared.leases.lessor.lock().leases()
+    raft_thread.member.leases.lessor.lock().leases()
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
     let parts = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
     let mut raft_thread = parts.raft_thread;
     let now = clock::now();
-    let shared = Arc::clone(&raft_thread.shared);
+    let member = Arc::clone(&raft_thread.member);
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     propose(&mut raft_thread, RequestKind::LeaseGrant, &grant);
     raft_thread.advance(now).expect("a working disk");
@@ -169,13 +169,13 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
     propose(&mut raft_thread, RequestKind::LeaseGrant, &grant);
     raft_thread.advance(now).expect("a working disk");
     // The old lease has 100 seconds left, and is due for a checkpoint before these requests are on disk.
-    shared.leases.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
-    shared.leases.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
+    member.leases.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
+    member.leases.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
     raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
-    let mut lessor = shared.leases.lessor.lock();
+    let mut lessor = member.leases.lessor.lock();
     lessor.promote(Duration::ZERO, Duration::ZERO);
     let lease = lessor.time_to_live(7, Duration::ZERO, false).expect("the new lease");
     assert!(lease.remaining > Some(500), "{:?}", lease.remaining);
@@ -245,10 +245,10 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(clock::now()).expect("a working disk");
     drop(raft_thread.apply.drain().expect("a working disk"));
-    let shared = Arc::clone(&raft_thread.shared);
-    shared.leases.lessor.lock().promote(shared.now(), Duration::ZERO);
-    let runs_out = shared.leases.lessor.lock().next_due().expect("it has a second");
-    tokio::time::advance(runs_out + shared.config.election_timeout).await;
+    let state = Arc::clone(&raft_thread.member);
+    state.leases.lessor.lock().promote(state.now(), Duration::ZERO);
+    let runs_out = state.leases.lessor.lock().next_due().expect("it has a second");
+    tokio::time::advance(runs_out + state.config.election_timeout).await;
     raft_thread.handle_events(&mut Vec::new()).expect("a working disk");
     assert!(raft_thread.node.is_leader() && raft_thread.leadership_check.is_some());
     assert!(raft_thread.next_batch.is_empty(), "the next leader would get its end");
@@ -265,15 +265,15 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     let MemberParts { mut raft_thread, .. } =
         testing::start_as(&SimDisk::new(), config).expect("an empty disk");
     let mut raises_with = |field, message: &dyn Fn() -> Vec<u8>| {
-        let id = raft_thread.shared.raft.ids.next();
+        let id = raft_thread.member.raft.ids.next();
         let body = message();
         let data = raft_request::encode(id, field, &body);
         let mut events = vec![Event::Propose { id, data, waiter: None }];
         raft_thread.handle_events(&mut events).expect("a working disk");
         // Its alarm comes back through its own inbox.
-        raft_thread.shared.raft.inbox.take(&mut events);
+        raft_thread.member.raft.inbox.take(&mut events);
         raft_thread.handle_events(&mut events).expect("a working disk");
-        raft_thread.shared.cluster.read().has_alarm(pb::AlarmType::Nospace)
+        raft_thread.member.cluster.read().has_alarm(pb::AlarmType::Nospace)
     };
     let value = Bytes::from(vec![b'v'; 1 << 20]);
     let put = || pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
@@ -309,14 +309,14 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     for node_id in [10, 11] {
-        let to = Some(raft_thread.shared.member_id);
+        let to = Some(raft_thread.member.member_id);
         let proposal = raftpb::Message { to, ..proposed_addition(9, node_id) };
         raft_thread.on_event(Event::Message(Box::new(proposal))).expect("a working disk");
     }
     raft_thread.advance(now).expect("a working disk");
     let end = raft_thread.applied + 10;
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= end);
-    let members = raft_thread.shared.cluster.read().members.keys().copied().collect::<Vec<_>>();
+    let members = raft_thread.member.cluster.read().members.keys().copied().collect::<Vec<_>>();
     assert!([9, 10, 11].iter().all(|id| members.contains(id)), "{members:?}");
 }
 
@@ -325,19 +325,19 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
 async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
     let mut raft_thread = member();
     let now = clock::now();
-    let shared = Arc::clone(&raft_thread.shared);
-    tokio::spawn(Arc::clone(&shared.raft.mailboxes[0]).complete_requests());
+    let state = Arc::clone(&raft_thread.member);
+    tokio::spawn(Arc::clone(&state.raft.mailboxes[0]).complete_requests());
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
     let _other = call(&mut raft_thread, ConfChangeKind::AddNode, 10);
-    let response = call(&mut raft_thread, ConfChangeKind::RemoveNode, shared.member_id);
+    let response = call(&mut raft_thread, ConfChangeKind::RemoveNode, state.member_id);
     raft_thread.advance(raft_thread.next_tick).expect("a working disk");
     assert_eq!(
         raft_thread.waiters.proposals.lock().len(),
         2,
         "nothing is committed without member 9"
     );
-    shared.stop_as_removed();
+    state.stop_as_removed();
     // The response does not wait for the next tick.
     raft_thread.advance(raft_thread.next_tick - Duration::from_millis(1)).expect("a working disk");
     assert_eq!(
@@ -408,7 +408,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
         propose(&mut raft_thread, RequestKind::Put, &put);
         raft_thread.advance(now).expect("a working disk");
         raft_thread.log.run_once().expect("a working disk");
-        if raft_thread.shared.store.disk.log_is_full() {
+        if raft_thread.member.store.disk.log_is_full() {
             break;
         }
         assert!(megabytes < 20, "the second file has less than 16 MiB left");
@@ -421,9 +421,9 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     let mut raft_thread = member();
     let mut now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
-    while raft_thread.shared.leader() != 0 {
+    while raft_thread.member.leader() != 0 {
         raft_thread.advance(now).expect("a working disk");
-        now += raft_thread.shared.config.heartbeat_interval;
+        now += raft_thread.member.config.heartbeat_interval;
     }
     let [timed_out, _waiting] = [1, 2].map(|id| {
         let data = raft_request::encode_message(id, RequestKind::Put, &pb::PutRequest::default());
@@ -437,7 +437,7 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     let heartbeat = raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgHeartbeat.into()),
         from: Some(9),
-        to: Some(raft_thread.shared.member_id),
+        to: Some(raft_thread.member.member_id),
         term: Some(raft_thread.node.term() + 1),
         ..Default::default()
     };

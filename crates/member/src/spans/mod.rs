@@ -291,9 +291,9 @@ pub fn watch_canceled(id: i64) {
 }
 
 /// A request begins that will be proposed.
-pub(crate) fn proposing(field: RequestKind, body: &[u8]) {
+pub(crate) fn proposing(kind: RequestKind, body: &[u8]) {
     with_current(|spans| {
-        if let Some(operation) = operations::proposed(field, body) {
+        if let Some(operation) = operations::proposed(kind, body) {
             spans.begin(operation);
         }
     });

@@ -21,8 +21,8 @@ pub(super) struct Operation {
 }
 
 /// The span for a request that is proposed. None if etcd has no span for it.
-pub(super) fn proposed(field: RequestKind, body: &[u8]) -> Option<Operation> {
-    let (name, attributes) = match field {
+pub(super) fn proposed(kind: RequestKind, body: &[u8]) -> Option<Operation> {
+    let (name, attributes) = match kind {
         RequestKind::Put => {
             let request = pb::PutRequest::decode(body).ok()?;
             ("put", vec![key("key", &request.key)])

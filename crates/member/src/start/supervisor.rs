@@ -50,7 +50,7 @@ pub trait Host {
         &self,
         config: &Config,
         received: &ReceivedSnapshots,
-        briefing: StartContext,
+        context: StartContext,
     ) -> impl Future<Output = Result<Self::Member, StartError>>;
 
     /// Returns when the member is stopping.
@@ -145,40 +145,40 @@ impl<'h, H: Host> Supervisor<'h, H> {
     }
 
     async fn serve(&mut self, mut member: H::Member) -> Result<Restart, Exit<H::Member>> {
-        let shared = self.host.serve(&mut member).await;
+        let state = self.host.serve(&mut member).await;
         let next =
-            match shared.lifecycle.phase().stop_reason().expect("it has served until its stop") {
+            match state.lifecycle.phase().stop_reason().expect("it has served until its stop") {
                 StopReason::Snapshot => {
                     tracing::info!("a leader sent a snapshot; starting anew on it");
                     self.host.stop(member, StopMode::Restart);
                     return Ok(Restart::OnSnapshot(Box::new(
-                        shared.peers.take_received_snapshots(),
+                        state.peers.take_received_snapshots(),
                     )));
                 }
                 StopReason::Failed => {
-                    let failure = shared.lifecycle.failure().expect("set before the phase");
-                    let Some(restart) = self.after_failure(&shared, failure) else {
+                    let failure = state.lifecycle.failure().expect("set before the phase");
+                    let Some(restart) = self.after_failure(&state, failure) else {
                         return Err(Exit::Failed(Box::new(member), failure.clone()));
                     };
                     Ok(restart)
                 }
-                StopReason::Removed if self.host.drive(standby::was_replaced(&shared)).await => {
+                StopReason::Removed if self.host.drive(standby::was_replaced(&state)).await => {
                     Ok(Restart::After(None))
                 }
                 StopReason::Removed => Err(Exit::Removed),
                 StopReason::Requested => Err(Exit::Stopped),
             };
-        drop(shared);
+        drop(state);
         self.host.stop(member, if next.is_ok() { StopMode::Abort } else { StopMode::Exit });
         next
     }
 
     fn after_failure(
         &mut self,
-        shared: &MemberState,
+        member: &MemberState,
         Failure { cause, message }: &Failure,
     ) -> Option<Restart> {
-        if shared.store.damage().is_some() {
+        if member.store.damage().is_some() {
             self.files.verify_at_next_start();
         }
         match cause {
@@ -188,7 +188,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
                 Some(Restart::After(Some(finding.clone())))
             }
             // If only the saved index is damaged, the start removes it. Only once, because it may not find this damage.
-            Cause::Data(_) if !self.has_checked_index && shared.store.may_have_damaged_index() => {
+            Cause::Data(_) if !self.has_checked_index && member.store.may_have_damaged_index() => {
                 tracing::error!(error = message, "the store is damaged; starting anew to check it");
                 self.has_checked_index = true;
                 Some(Restart::After(None))
@@ -246,11 +246,11 @@ async fn attempt<H: Host>(
     start: &mut Start<'_, H::Disk>,
     config: &Config,
 ) -> Result<H::Member, StartError> {
-    let briefing = match start.needs_peers() {
+    let context = match start.needs_peers() {
         true => host.prepare(start, config).await?,
         false => StartContext::default(),
     };
-    host.open(config, &ReceivedSnapshots::default(), briefing).await
+    host.open(config, &ReceivedSnapshots::default(), context).await
 }
 
 /// The last pause for space.

@@ -20,15 +20,15 @@ use crate::store::upkeep;
 /// Starts the tasks on one network thread. They run until `stop` is true.
 pub fn spawn<D: Disk>(
     local: &LocalSet,
-    shared: &Arc<MemberState>,
+    state: &Arc<MemberState>,
     disk: D,
     stop: &watch::Receiver<bool>,
 ) {
-    let member = || Arc::clone(shared);
-    if !shared.lifecycle.is_published() {
+    let member = || Arc::clone(state);
+    if !state.lifecycle.is_published() {
         local.spawn_local(publish::run(member(), stop.clone()));
     }
-    let files = RepairFiles::new(disk, &shared.config);
+    let files = RepairFiles::new(disk, &state.config);
     local.spawn_local(monitor::run(member(), files.clone(), stop.clone()));
     local.spawn_local(compare::run(member(), stop.clone()));
     local.spawn_local(promote::run(member(), stop.clone()));

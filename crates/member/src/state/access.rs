@@ -23,9 +23,9 @@ use crate::state::member::MemberState;
 
 impl MemberState {
     /// Proposes a request in the name of the server, at once and without a timeout.
-    pub fn propose_as_server(&self, field: RequestKind, body: &[u8]) -> oneshot::Receiver<Outcome> {
+    pub fn propose_as_server(&self, kind: RequestKind, body: &[u8]) -> oneshot::Receiver<Outcome> {
         let id = self.raft.next_id();
-        let data = raft_request::encode_with_caller(id, &self.auth.internal_caller(), field, body);
+        let data = raft_request::encode_with_caller(id, &self.auth.internal_caller(), kind, body);
         let (sender, outcome) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
         self.raft.inbox.push(Event::Propose { id, data, waiter });

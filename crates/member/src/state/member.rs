@@ -223,16 +223,16 @@ impl MemberState {
     pub async fn propose(
         &self,
         credentials: impl HasCredentials,
-        field: RequestKind,
+        kind: RequestKind,
         body: &[u8],
     ) -> Result<Outcome, Error> {
         let started = clock::now();
         let id = self.raft.ids.next();
-        spans::proposing(field, body);
+        spans::proposing(kind, body);
         let mut is_guarded = false;
         let data = match self.auth.is_enabled() {
             _ if self.checks_before_proposal() => {
-                match Box::pin(self.prepare_checked(id, credentials.credentials(), field, body))
+                match Box::pin(self.prepare_checked(id, credentials.credentials(), kind, body))
                     .await
                 {
                     Ok(Prepared::Entry { data, has_guard }) => {
@@ -250,9 +250,9 @@ impl MemberState {
             }
             // Boxed, because the future of a proposal should be small.
             true => {
-                Box::pin(self.encode_with_caller(id, credentials.credentials(), field, body)).await
+                Box::pin(self.encode_with_caller(id, credentials.credentials(), kind, body)).await
             }
-            false => Ok(raft_request::encode(id, field, body)),
+            false => Ok(raft_request::encode(id, kind, body)),
         };
         let data = match data {
             Ok(data) if data.len() <= self.config.max_request_bytes => data,
@@ -268,7 +268,7 @@ impl MemberState {
         self.raft.mailbox().send(Event::Propose { id, data, waiter });
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let cancelled = OnCancel(|| self.metrics.proposals_failed.inc());
-        let waited = match field {
+        let waited = match kind {
             // Boxed for the same reason.
             RequestKind::Compaction if is_physical(body) => {
                 Box::pin(self.wait_for_physical_compaction(receiver, deadline)).await
@@ -282,7 +282,7 @@ impl MemberState {
         }
         spans::record_outcome(&outcome);
         let success = outcome.as_ref().is_ok_and(|outcome| outcome.result.is_ok());
-        self.metrics.observe_request(TimedRequest::Proposal(field), success, clock::since(started));
+        self.metrics.observe_request(TimedRequest::Proposal(kind), success, clock::since(started));
         outcome
     }
 
@@ -394,11 +394,11 @@ impl MemberState {
         &self,
         id: u64,
         credentials: &Credentials,
-        field: RequestKind,
+        kind: RequestKind,
         body: &[u8],
     ) -> Result<Bytes, Error> {
         let caller = self.caller(credentials)?;
-        Ok(raft_request::encode_with_caller(id, &caller, field, body))
+        Ok(raft_request::encode_with_caller(id, &caller, kind, body))
     }
 
     /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.

@@ -20,13 +20,13 @@ use crate::state::member::MemberState;
 /// # Errors
 /// The errors of any proposal. An error of apply is inside the outcome.
 pub async fn propose(
-    shared: &MemberState,
+    member: &MemberState,
     credentials: impl HasCredentials,
     request: CompactionRequest,
 ) -> Result<Outcome, Error> {
-    let revision = safe_revision(shared, request.revision).await?;
+    let revision = safe_revision(member, request.revision).await?;
     let body = CompactionRequest { revision, ..request }.encode_to_vec();
-    let mut outcome = shared.propose(credentials, RequestKind::Compaction, &body).await?;
+    let mut outcome = member.propose(credentials, RequestKind::Compaction, &body).await?;
     if revision < request.revision && matches!(outcome.result, Err(Error::Compacted)) {
         // The last compaction removed everything that this one may remove.
         outcome.result = Ok(ApplyResponse::Done);
@@ -34,16 +34,16 @@ pub async fn propose(
     Ok(outcome)
 }
 
-async fn safe_revision(shared: &MemberState, revision: i64) -> Result<i64, Error> {
-    let alone = shared.cluster.read().members.len() < 2;
-    if alone || revision <= shared.reader.compact_revision() {
+async fn safe_revision(member: &MemberState, revision: i64) -> Result<i64, Error> {
+    let alone = member.cluster.read().members.len() < 2;
+    if alone || revision <= member.reader.compact_revision() {
         return Ok(revision);
     }
-    if revision > shared.reader.current_revision() {
+    if revision > member.reader.current_revision() {
         // Another member may be ahead.
-        shared.wait_for_linearizable_read().await?;
+        member.wait_for_linearizable_read().await?;
     }
-    let reader = shared.reader.clone();
+    let reader = member.reader.clone();
     let found =
         blocking::run(IfRefused::RunHere, move || match reader.safe_compact_revision(revision) {
             // No later revision is safe, or there was another compaction in between.

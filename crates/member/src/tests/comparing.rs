@@ -20,7 +20,7 @@ use crate::state::gate::Gate::SelfRepair;
 impl Running {
     async fn put(&self) -> i64 {
         let put = PutRequest { key: "key".into(), ..Default::default() };
-        crate::testing::propose(&self.shared, RequestKind::Put, &put).await.unwrap()
+        crate::testing::propose(&self.state, RequestKind::Put, &put).await.unwrap()
     }
 
     /// Writes a key, and returns the hash of the store.
@@ -32,9 +32,9 @@ impl Running {
 
     /// Begins to compare. The others answer that they have the same state.
     fn compare(&self) {
-        let hashes = self.shared.repair.hashes.lock();
+        let hashes = self.state.repair.hashes.lock();
         self.tell([hashes.get(hashes.last(), hashes.last()); 2], 1);
-        spawn_local(compare::run(Arc::clone(&self.shared), self.stop.subscribe()));
+        spawn_local(compare::run(Arc::clone(&self.state), self.stop.subscribe()));
     }
 
     fn tell(&self, hashes: [RollingHash; 2], nonce: u64) {
@@ -52,10 +52,10 @@ impl Running {
     /// Compares one more entry. The processes with this nonce have hashes of its changes that differ in these bits.
     async fn apply(&self, bits: [u32; 2], nonce: u64) {
         self.tell(Default::default(), nonce);
-        let from = self.shared.repair.hashes.lock().last();
+        let from = self.state.repair.hashes.lock().last();
         self.put().await;
         let RollingHash { state, changes, .. } =
-            self.shared.repair.hashes.lock().get(from, from + 1);
+            self.state.repair.hashes.lock().get(from, from + 1);
         self.tell(
             bits.map(|bits| RollingHash {
                 state,
@@ -68,11 +68,11 @@ impl Running {
     }
 
     fn verdict(&self) -> &'static str {
-        match self.shared.repair.fault.get() {
+        match self.state.repair.fault.get() {
             Some(DataFault::Damage(Damage { kind: DamageKind::Divergence, .. })) => "repair",
             Some(DataFault::Outvoted(_)) => "stop",
             Some(other) => panic!("{other}"),
-            None if self.shared.cluster().has_alarm(AlarmType::Corrupt) => "alarm",
+            None if self.state.cluster().has_alarm(AlarmType::Corrupt) => "alarm",
             None => "none",
         }
     }
@@ -167,8 +167,8 @@ fn an_idle_member_asks_only_to_learn_of_an_upgrade() {
 #[test]
 fn only_a_published_member_notes_what_others_have_applied() {
     with_member(&[], async |member| {
-        let repair = &member.shared.repair;
-        let lifecycle = &member.shared.lifecycle;
+        let repair = &member.state.repair;
+        let lifecycle = &member.state.lifecycle;
         lifecycle.unpublish();
         member.compare();
         pass(1000).await;
@@ -189,7 +189,7 @@ fn only_a_published_member_notes_what_others_have_applied() {
 #[test]
 fn a_member_that_is_behind_waits_shortly_for_the_entry() {
     with_member(&[], async |member| {
-        let hashes = &member.shared.repair.hashes;
+        let hashes = &member.state.repair.hashes;
         for (late, wanted) in [(100, Some(7)), (300, None)] {
             let from = hashes.lock().last();
             let request = RollingRequest { history: None, caller: caller(2), from, to: from + 1 };
@@ -232,7 +232,7 @@ fn a_store_is_compared_until_each_member_that_was_met_has_answered() {
 #[test]
 fn a_member_that_has_joined_without_data_is_repaired_without_earlier_agreement() {
     with_member(&[], async |member| {
-        member.shared.repair.history.lock().origin = None;
+        member.state.repair.history.lock().origin = None;
         member.put().await;
         member.compare();
         pass(1000).await;

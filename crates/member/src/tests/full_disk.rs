@@ -22,18 +22,18 @@ impl Running {
     async fn fill_disk_beside(&self, third: ClusterView) {
         self.others.run(view(2));
         self.others.run(third);
-        let shared = Arc::clone(&self.shared);
+        let member = Arc::clone(&self.state);
         let files = self.files.clone();
-        tokio::task::spawn_local(async move { full_member::run(&shared, &files).await });
+        tokio::task::spawn_local(async move { full_member::run(&member, &files).await });
         pass(100).await;
-        self.shared.store.disk.on_commit_no_space();
+        self.state.store.disk.on_commit_no_space();
         self.files.disk.set_store_free_bytes(Some(0));
-        self.shared.report_full_disk();
+        self.state.report_full_disk();
         pass(1000).await;
     }
 
     fn has_left_and_alarm(&self) -> (bool, bool) {
-        (self.shared.repair.fault.get().is_some(), self.shared.has_nospace_alarm())
+        (self.state.repair.fault.get().is_some(), self.state.has_nospace_alarm())
     }
 }
 
@@ -59,7 +59,7 @@ fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
 fn a_member_tells_that_it_is_short_of_space_before_it_is_full() {
     with_member(&[], async |member| {
         for (fitting, is_short) in [(16 << 20, false), ((16 << 20) - 1, true)] {
-            member.shared.store.flush.set_disk_capacity_bytes(fitting);
+            member.state.store.flush.set_disk_capacity_bytes(fitting);
             let status = member.json(STATUS, &StatusRequest::default()).await;
             assert!(
                 matches!(status, Ok(Status::Running(view)) if view.has_little_space == is_short)

@@ -35,7 +35,7 @@ fn store_request(member: &Running, id: u64) -> StoreRequest {
 /// The request of a process without data at the URL of this member.
 fn join_request(member: &Running, id: u64) -> JoinRequest {
     JoinRequest {
-        token: join::token_hash(&member.shared.config),
+        token: join::token_hash(&member.state.config),
         name: format!("m{id}"),
         peer_urls: urls(id),
         nonce: 5,
@@ -112,11 +112,11 @@ fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
             panic!("no store")
         };
         let mark = protocol::read_mark(rows.mark.as_bytes()).unwrap();
-        assert_eq!(mark.index, member.shared.raft.log_position().applied);
+        assert_eq!(mark.index, member.state.raft.log_position().applied);
         while let Some(part) = rows.chunks.recv().await {
             part.unwrap();
         }
-        assert_eq!(member.shared.peers_under_repair(), [2]);
+        assert_eq!(member.state.peers_under_repair(), [2]);
         member.expect_audit("member 2");
     });
 }
@@ -128,7 +128,7 @@ fn a_request_without_a_ticket_needs_an_older_release_its_address_and_a_quorum() 
         assert_eq!(member.post(STORE, &request).await.err(), Some(other_process(2)));
         member.others.wait(2, standby(None, 1));
         let body = serde_json::to_vec(&request).unwrap();
-        let refusal = serve::handle(&member.shared, None, STORE, &body).await.err();
+        let refusal = serve::handle(&member.state, None, STORE, &body).await.err();
         assert_eq!(refusal, Some(Refusal::OtherAddress(urls(2).concat())));
         assert_eq!(member.post(STORE, &request).await.err(), None);
         pass(100).await;
@@ -145,14 +145,14 @@ fn a_refused_joiner_changes_no_member() {
     with_member(&[AutoJoin], async |member| {
         let refusal = async |id, change: &dyn Fn(&mut JoinRequest)| {
             let mut request = join_request(member, id);
-            let before = member.shared.members();
+            let before = member.state.members();
             change(&mut request);
             let refusal = member.json::<Joined>(JOIN, &request).await.unwrap_err();
-            assert_eq!(member.shared.members(), before);
+            assert_eq!(member.state.members(), before);
             refusal
         };
         let proof = |secret, id| JoinSecret::new(secret).prove(&urls(id));
-        let mut config = member.shared.config.clone();
+        let mut config = member.state.config.clone();
         config.initial_cluster_token.push('2');
         let token = join::token_hash(&config);
         let stranger = Caller { cluster_id: 1, member_id: 2 };
@@ -197,7 +197,7 @@ fn a_refused_joiner_changes_no_member() {
 #[test]
 fn a_joiner_replaces_only_the_member_at_its_url() {
     let cases: [fn(&Running, &mut JoinRequest); 5] = [
-        |member, _| member.shared.repair.removals.lock().truncate(0),
+        |member, _| member.state.repair.removals.lock().truncate(0),
         |member, _| member.change(2, |old| old.is_learner = true),
         |_, request| request.always = true,
         |_, request| (request.has_log, request.former, request.token) = (true, Some(caller(2)), 0),
@@ -210,15 +210,15 @@ fn a_joiner_replaces_only_the_member_at_its_url() {
     ];
     for prepare in cases {
         with_member(&[AutoJoin], async |member| {
-            let shared = &member.shared;
+            let state = &member.state;
             let mut request = join_request(member, 2);
-            shared.repair.removals.lock().add(removal(3, Some(0)));
+            state.repair.removals.lock().add(removal(3, Some(0)));
             prepare(member, &mut request);
             let Joined { member_id, members, .. } = member.json(JOIN, &request).await.unwrap();
             let found: Vec<_> = members.iter().map(|of| (of.id, of.is_learner)).collect();
             assert_eq!(found, [(1, false), (3, false), (member_id, true)]);
             member.expect_audit(&format!("{member_id:x}"));
-            let next = shared.repair.removals.lock().check_quorum(3, &[&urls(1), &urls(2)], 1);
+            let next = state.repair.removals.lock().check_quorum(3, &[&urls(1), &urls(2)], 1);
             assert_eq!(next.is_ok(), request.has_log, "only a missing log counts");
             pass(1000).await;
             let again = member.json::<Joined>(JOIN, &request).await.unwrap();
@@ -251,7 +251,7 @@ fn a_client_can_promote_a_voter_only_if_that_has_promoted_itself() {
         with_member(gates, async |member| {
             member.others.run(ClusterView { promotes_itself, ..view(1) });
             assert_eq!(
-                promote::for_client(&member.shared, 1, None).await.map(|all| all.len()),
+                promote::for_client(&member.state, 1, None).await.map(|all| all.len()),
                 wanted
             );
         });
@@ -261,20 +261,20 @@ fn a_client_can_promote_a_voter_only_if_that_has_promoted_itself() {
 #[test]
 fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
     for gates in [&[AutoJoin][..], &[]] {
-        with_member(gates, async |Running { shared, others, stop, .. }| {
-            shared.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
-            shared.update_is_learner();
-            shared.lifecycle.unpublish();
-            let task = spawn_local(promote::run(Arc::clone(shared), stop.subscribe()));
+        with_member(gates, async |Running { state: member, others, stop, .. }| {
+            member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
+            member.update_is_learner();
+            member.lifecycle.unpublish();
+            let task = spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
             pass(1100).await;
             assert_eq!(others.asked(PROMOTE), [0; 0]);
-            shared.lifecycle.advance(Transition::Published);
+            member.lifecycle.advance(Transition::Published);
             pass(2000).await;
             assert_eq!(others.asked(PROMOTE), [2, 3].repeat(3 * gates.len()), "the pause doubles");
             others.set_response(2, PROMOTE, &());
             pass(2000).await;
             assert!(task.is_finished());
-            assert_eq!(shared.repair.promotes_itself.load(Ordering::Relaxed), !gates.is_empty());
+            assert_eq!(member.repair.promotes_itself.load(Ordering::Relaxed), !gates.is_empty());
         });
     }
 }
@@ -299,11 +299,11 @@ fn a_status_is_confirmed_only_by_a_quorum() {
 
 #[test]
 fn a_learner_asks_the_leader_first() {
-    with_member(&[AutoJoin], async |Running { shared, others, stop, .. }| {
-        shared.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
-        shared.update_is_learner();
-        shared.raft.status.leader.store(3, Ordering::Release);
-        spawn_local(promote::run(Arc::clone(shared), stop.subscribe()));
+    with_member(&[AutoJoin], async |Running { state: member, others, stop, .. }| {
+        member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
+        member.update_is_learner();
+        member.raft.status.leader.store(3, Ordering::Release);
+        spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
         pass(300).await;
         assert_eq!(others.asked(PROMOTE), [3, 2]);
     });

@@ -18,7 +18,7 @@ use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 impl Running {
     async fn monitor(&self) {
         spawn_local(monitor::run(
-            Arc::clone(&self.shared),
+            Arc::clone(&self.state),
             self.files.clone(),
             self.stop.subscribe(),
         ));
@@ -26,7 +26,7 @@ impl Running {
     }
 
     fn has_stopped(&self) -> bool {
-        self.shared.repair.fault.get().is_some()
+        self.state.repair.fault.get().is_some()
     }
 }
 
@@ -37,11 +37,11 @@ fn restored(id: u64) -> ClusterView {
 #[test]
 fn the_members_are_saved_when_they_change_unless_the_server_was_always_alone() {
     with_member(&[], async |member| {
-        member.shared.cluster.write().members.retain(|id, _| *id == 1);
+        member.state.cluster.write().members.retain(|id, _| *id == 1);
         member.monitor().await;
         assert_eq!(member.files.peers(), None);
         for (ids, saved) in [(&[1, 2][..], 2), (&[2, 3, 4], 2), (&[1], 1)] {
-            member.shared.cluster.write().members.clear();
+            member.state.cluster.write().members.clear();
             ids.iter().for_each(|id| member.change(*id, |_| ()));
             pass(1000).await;
             assert_eq!(member.files.peers().unwrap().members.len(), saved);
@@ -54,7 +54,7 @@ fn the_members_are_saved_when_they_change_unless_the_server_was_always_alone() {
 
 #[test]
 fn only_a_member_that_gets_nowhere_stops_for_another_history() {
-    let unpublish: fn(&Running) = |member| member.shared.lifecycle.unpublish();
+    let unpublish: fn(&Running) = |member| member.state.lifecycle.unpublish();
     for (gates, prepare, stops) in [
         (&[][..], unpublish, true),
         (&[], Running::lose_leader, true),
@@ -77,10 +77,10 @@ fn a_restored_member_that_gets_its_first_entry_during_a_survey_goes_on() {
         member.lose_leader();
         member.others.run(member.view(2));
         member.others.delay(500);
-        member.shared.repair.history.lock().restored = Some(1);
+        member.state.repair.history.lock().restored = Some(1);
         tokio::join!(member.monitor(), async {
             pass(200).await;
-            member.shared.repair.history.lock().restored = None;
+            member.state.repair.history.lock().restored = None;
         });
         assert!(!member.has_stopped());
     });
@@ -95,8 +95,8 @@ fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
         (&[], 5, false),
     ] {
         with_member(gates, async |member| {
-            member.shared.repair.history.lock().origin = Some(origin);
-            member.shared.repair.unknown_peers.add(&urls(4)[0]);
+            member.state.repair.history.lock().origin = Some(origin);
+            member.state.repair.unknown_peers.add(&urls(4)[0]);
             member.others.run(restored(4));
             member.monitor().await;
             assert_eq!(member.has_stopped(), stops);
@@ -108,19 +108,19 @@ fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
 fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
     for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
         with_member(&[], async |member| {
-            member.shared.repair.history.lock().origin = None;
-            let mut same = member.shared.history();
+            member.state.repair.history.lock().origin = None;
+            let mut same = member.state.history();
             let mut later = history(8, 20);
             same.origin = origin;
             later.record(30, 3, None);
             member.others.run(member.view(2));
             member.others.run(ClusterView { history: Some(later), ..view(3) });
             member.monitor().await;
-            assert_eq!(member.shared.history().origin, None);
+            assert_eq!(member.state.history().origin, None);
             assert_eq!(member.others.asked(STATUS), [2, 3].repeat(3), "the pause doubles");
             member.others.run(ClusterView { history: Some(same), ..view(3) });
             pass(10_000).await;
-            assert_eq!(member.shared.history().origin, Some(wanted));
+            assert_eq!(member.state.history().origin, Some(wanted));
             assert_eq!(member.others.asked(STATUS), [2, 3]);
         });
     }
@@ -133,7 +133,7 @@ fn a_removed_member_joins_again_only_if_it_was_replaced() {
             let mut other = member.view(2);
             other.removals.add(removal(1, replaced_at));
             member.others.run(other);
-            assert_eq!(was_replaced(&member.shared).await, replaced_at.is_some());
+            assert_eq!(was_replaced(&member.state).await, replaced_at.is_some());
         }
     });
 }
@@ -157,7 +157,7 @@ fn the_last_of_two_members_saves_that_it_is_alone() {
     let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
     let config = Config { initial_cluster: [1, 2].map(initial).into(), ..config(&[]) };
     with_config(config, async |member| {
-        member.shared.cluster.write().members.retain(|id, _| *id == 1);
+        member.state.cluster.write().members.retain(|id, _| *id == 1);
         member.monitor().await;
         assert_eq!(member.files.peers().unwrap().members.len(), 1);
     });

@@ -32,7 +32,7 @@ use crate::state::member::MemberState;
 pub(super) const SECRET: &[u8] = b"secret";
 
 pub(super) struct Running {
-    pub(super) shared: Arc<MemberState>,
+    pub(super) state: Arc<MemberState>,
     pub(super) others: Others,
     pub(super) files: RepairFiles<SimDisk>,
     audit: tempfile::NamedTempFile,
@@ -76,20 +76,20 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         .unwrap();
         parts.raft_thread.start().unwrap();
         let mut stepped = SteppedMember::new(parts).unwrap();
-        let shared = Arc::clone(&stepped.shared);
+        let state = Arc::clone(&stepped.state);
         let local = LocalSet::new();
-        shared.cluster.write().members.extend([1, 2, 3].map(|id| (id, member(id))));
-        shared.lifecycle.advance(Transition::Published);
-        network_thread::enter::enter(&local, &shared, 0);
+        state.cluster.write().members.extend([1, 2, 3].map(|id| (id, member(id))));
+        state.lifecycle.advance(Transition::Published);
+        network_thread::enter::enter(&local, &state, 0);
         local.spawn_local(async move {
-            while stepped.shared.repair.fault.get().is_none() {
+            while stepped.state.repair.fault.get().is_none() {
                 for thread in [Thread::Raft, Thread::Jobs, Thread::Flusher] {
-                    if stepped.shared.raft.status.is_sole_leader.load(Ordering::Acquire)
+                    if stepped.state.raft.status.is_sole_leader.load(Ordering::Acquire)
                         && stepped.has_work(thread)
                     {
                         stepped.run_once(thread).and_then(|()| stepped.settle()).unwrap();
                         // This stands for the quorum, also after a learner has joined.
-                        stepped.shared.raft.status.is_sole_leader.store(true, Ordering::Release);
+                        stepped.state.raft.status.is_sole_leader.store(true, Ordering::Release);
                     }
                 }
                 pass(50).await;
@@ -97,7 +97,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         });
         local
             .run_until(test(&Running {
-                shared,
+                state,
                 others,
                 files,
                 audit,
@@ -131,7 +131,7 @@ impl Running {
         body: &impl Serialize,
     ) -> Result<RepairResponse, Refusal> {
         let body = serde_json::to_vec(body).unwrap();
-        serve::handle(&self.shared, "127.0.0.1:1".parse().ok(), path, &body).await
+        serve::handle(&self.state, "127.0.0.1:1".parse().ok(), path, &body).await
     }
 
     pub(super) async fn json<T: serde::de::DeserializeOwned>(
@@ -148,32 +148,32 @@ impl Running {
     /// Waits until the audit log has this text.
     pub(super) fn expect_audit(&self, text: &str) {
         let is_written = (0..10).any(|_| {
-            self.shared.audit.as_ref().unwrap().flush();
+            self.state.audit.as_ref().unwrap().flush();
             std::fs::read_to_string(&self.audit).unwrap().contains(text)
         });
         assert!(is_written, "the audit log lacks {text}");
     }
 
     pub(super) fn lose_quorum(&self) {
-        self.shared.raft.status.is_sole_leader.store(false, Ordering::Release);
+        self.state.raft.status.is_sole_leader.store(false, Ordering::Release);
     }
 
     pub(super) fn lose_leader(&self) {
         self.lose_quorum();
-        self.shared.raft.status.leader.store(0, Ordering::Release);
+        self.state.raft.status.leader.store(0, Ordering::Release);
     }
 
     /// Lets the alarm CORRUPT name only this member.
     pub(super) fn accuse(&self, id: u64) {
-        self.shared.cluster.write().alarms = [(id, AlarmType::Corrupt as i32)].into();
+        self.state.cluster.write().alarms = [(id, AlarmType::Corrupt as i32)].into();
     }
 
     pub(super) fn change(&self, id: u64, change: impl FnOnce(&mut etched_cluster::member::Member)) {
-        change(self.shared.cluster.write().members.entry(id).or_insert_with(|| member(id)));
+        change(self.state.cluster.write().members.entry(id).or_insert_with(|| member(id)));
     }
 
     /// The view of another member with the same log.
     pub(super) fn view(&self, id: u64) -> ClusterView {
-        ClusterView { history: Some(self.shared.history()), ..others::view(id) }
+        ClusterView { history: Some(self.state.history()), ..others::view(id) }
     }
 }

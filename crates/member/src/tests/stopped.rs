@@ -140,7 +140,7 @@ impl Stopped {
     pub(super) async fn prepare(&self, start: &mut Start<'_, SimDisk>) -> String {
         self.began.replace(clock::now());
         self.pages.take();
-        match start.prepare(self).await.map(|briefing| briefing.joined) {
+        match start.prepare(self).await.map(|context| context.joined) {
             Ok(None) => "starts".to_owned(),
             Ok(Some(joined)) => format!("joins as {}", joined.member_id),
             Err(error) => error.to_string(),

@@ -28,21 +28,21 @@ pub struct Unreadable(etched_mvcc::RecordsError);
 ///
 /// # Errors
 /// The store cannot be read. Then all streams are ended, because a watcher must not miss an event.
-pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), Unreadable> {
+pub fn run(mut catch_up: CatchUp, member: &MemberState) -> Result<(), Unreadable> {
     let budget = Budget::default();
-    let mut writes = WriteActivity::new(&shared.raft.status);
+    let mut writes = WriteActivity::new(&member.raft.status);
     while catch_up.wait() {
         loop {
             let began = Instant::now();
-            let round = catch_up.run(&shared.reader, &budget).map_err(|error| {
-                shared.hub.close();
+            let round = catch_up.run(&member.reader, &budget).map_err(|error| {
+                member.hub.close();
                 Unreadable(error)
             })?;
-            shared.wakes.wake_and_wait(round.wakes, PAUSE_MAX);
+            member.wakes.wake_and_wait(round.wakes, PAUSE_MAX);
             if !round.more {
                 break;
             }
-            if writes.are_recent(&shared.raft.status) && !round.is_urgent {
+            if writes.are_recent(&member.raft.status) && !round.is_urgent {
                 std::thread::sleep(began.elapsed().min(PAUSE_MAX));
             }
         }

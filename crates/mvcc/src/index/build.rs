@@ -119,7 +119,7 @@ impl BuiltIndex {
             part.close_leaf();
             leaves.append(&mut part.leaves);
             leases.append(&mut part.leases);
-            changes = changes + part.changes;
+            changes += part.changes;
             last = last.max(part.last);
         }
         Self { tree: Tree { root: build_inner_nodes(leaves) }, leases, changes, last }

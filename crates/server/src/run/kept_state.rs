@@ -23,19 +23,19 @@ pub(crate) struct KeptState {
 
 impl KeptState {
     /// Takes the state of a member whose threads have ended.
-    pub(super) fn take(shared: &MemberState, held_keys: Arc<HeldKeys>) -> Self {
-        let tokens = shared.auth.take_tokens();
-        let is_published = shared.lifecycle.is_published();
-        Self { tokens, held_keys, is_published, taken_at: Instant::now(), uptime: shared.now() }
+    pub(super) fn take(member: &MemberState, held_keys: Arc<HeldKeys>) -> Self {
+        let tokens = member.auth.take_tokens();
+        let is_published = member.lifecycle.is_published();
+        Self { tokens, held_keys, is_published, taken_at: Instant::now(), uptime: member.now() }
     }
 
     /// Gives the state to a member that has replayed its log, and whose raft thread does not run yet. Returns the keys
     /// for its services.
-    pub(super) fn restore(self, shared: &MemberState) -> Arc<HeldKeys> {
-        let later = (self.uptime + self.taken_at.elapsed()).saturating_sub(shared.now());
-        shared.auth.restore_tokens(self.tokens, later);
+    pub(super) fn restore(self, member: &MemberState) -> Arc<HeldKeys> {
+        let later = (self.uptime + self.taken_at.elapsed()).saturating_sub(member.now());
+        member.auth.restore_tokens(self.tokens, later);
         if self.is_published {
-            shared.lifecycle.advance(Transition::Published);
+            member.lifecycle.advance(Transition::Published);
         }
         self.held_keys
     }

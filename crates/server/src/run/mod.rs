@@ -90,7 +90,7 @@ pub(crate) struct ExtraConfig {
 
 /// A member's threads.
 pub(crate) struct RunningMember {
-    pub(crate) shared: Arc<MemberState>,
+    pub(crate) state: Arc<MemberState>,
     stop: watch::Sender<bool>,
     /// See [`Api::locking`].
     locking: watch::Sender<()>,
@@ -256,7 +256,7 @@ pub(crate) fn start_on<D: Disk>(
     disk: D,
     ports: &Ports,
     received: &ReceivedSnapshots,
-    briefing: StartContext,
+    context: StartContext,
     ExtraConfig { audit, join_secret, memory_limit }: ExtraConfig,
     kept: Option<KeptState>,
 ) -> Result<RunningMember, StartError> {
@@ -284,7 +284,7 @@ pub(crate) fn start_on<D: Disk>(
         PeerClient::new(dialer.clone()).with_fd_limit(etched_net::descriptors::open_files_limit());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
     // which start together do not wait for each other's responses.
-    let StartContext { joined, survey } = briefing;
+    let StartContext { joined, survey } = context;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let asked = first.block_on(refuse_running_cluster(&config, &peer_client));
         asked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
@@ -326,34 +326,34 @@ pub(crate) fn start_on<D: Disk>(
         bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
     // The log is locked now.
     drop(etcd_lock);
-    let shared = Arc::clone(&booted.shared);
+    let member = Arc::clone(&booted.state);
     first.block_on(standby::check_opened(&booted, &survey, initialized))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::peers::connect(&shared, &remotes);
+    etched_member::peers::connect(&member, &remotes);
     let flusher = booted.flusher.take().expect("taken once");
-    let flusher = spawn_critical("flusher", &shared, move |_| flusher.run());
+    let flusher = spawn_critical("flusher", &member, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {
         return Err(process::after_failed_replay(booted, flusher, failure));
     }
-    let held_keys = kept.map(|kept| kept.restore(&shared)).unwrap_or_default();
-    join_cluster::warn_if_peer_urls_differ(&shared);
-    join_cluster::warn_if_separate_cluster(&shared);
+    let held_keys = kept.map(|kept| kept.restore(&member)).unwrap_or_default();
+    join_cluster::warn_if_peer_urls_differ(&member);
+    join_cluster::warn_if_separate_cluster(&member);
     let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up =
-        spawn_critical("watch-catch-up", &shared, |shared| catch_up::run(catch_up, shared));
-    let raft_thread = spawn_critical("raft", &shared, move |_| raft_thread.run());
+        spawn_critical("watch-catch-up", &member, |member| catch_up::run(catch_up, member));
+    let raft_thread = spawn_critical("raft", &member, move |_| raft_thread.run());
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
     let addresses = bound.iter().map(address).collect();
     let is_peers = |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Peer);
     let (for_peers, bound) = bound.into_iter().partition(is_peers);
-    let mut api = Api::new(Arc::clone(&shared)).with_certificates(move || tls.expiries());
+    let mut api = Api::new(Arc::clone(&member)).with_certificates(move || tls.expiries());
     api.held_keys = Arc::clone(&held_keys);
     let api = Arc::new(api);
     let peers = spawn_peers(&api, peers, for_peers, threads, peers_stopped);
     let network = spawn_network(&api, first, bound, threads, &stopped, (disk, initialized));
     Ok(RunningMember {
-        shared,
+        state: member,
         stop,
         locking: api.locking.clone(),
         held_keys,
@@ -377,7 +377,7 @@ impl RunningMember {
     /// Waits until the member serves clients.
     #[cfg(test)]
     pub(crate) async fn ready(&self) {
-        self.shared.lifecycle.published().await;
+        self.state.lifecycle.published().await;
     }
 
     /// Stops the member: it hands over its leadership, ends open streams, finishes requests, and writes everything to
@@ -386,22 +386,22 @@ impl RunningMember {
         self.transfer_leadership();
         let _ = self.stop.send(true);
         self.wait_for_locks();
-        self.shared.hub.close();
+        self.state.hub.close();
         join(self.network);
         join(self.catch_up);
         // The flusher's last checkpoint needs the log, so the raft thread ends after it.
-        self.shared.store.stop_flusher();
+        self.state.store.stop_flusher();
         join(self.flusher);
-        self.shared.raft.send(Event::Stop);
+        self.state.raft.send(Event::Stop);
         join(self.raft_thread);
-        if let Some(transport) = self.shared.peers.transport() {
+        if let Some(transport) = self.state.peers.transport() {
             transport.stop();
         }
         // If a snapshot is being received, it ends with its connection.
         let _ = self.stop_peers.send(true);
         join(self.peers);
-        self.shared.join_threads();
-        self.shared.audit.as_ref().inspect(|audit| audit.flush());
+        self.state.join_threads();
+        self.state.audit.as_ref().inspect(|audit| audit.flush());
         if let Some(spans) = self.spans {
             spans.stop();
         }
@@ -410,25 +410,25 @@ impl RunningMember {
     /// Most locks are held briefly, and clients do not repeat a failed Lock. An election is held for long, so Campaign delays
     /// no stop. This member takes no new calls, so an Unlock can come only through another leader.
     fn wait_for_locks(&self) {
-        let shared = &self.shared;
+        let member = &self.state;
         let deadline = Instant::now() + LOCKS_TIMEOUT;
         while !self.locking.is_closed()
-            && shared.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
-            && ![0, shared.member_id].contains(&shared.leader())
+            && member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
+            && ![0, member.member_id].contains(&member.leader())
             && Instant::now() < deadline
         {
-            std::thread::sleep(shared.config.heartbeat_interval / 10);
+            std::thread::sleep(member.config.heartbeat_interval / 10);
         }
     }
 
     /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
     fn abandon(&self) {
         let _ = self.stop.send(true);
-        self.shared.hub.close();
+        self.state.hub.close();
         // A last checkpoint is not needed: the next start applies the log again.
-        self.shared.raft.send(Event::Stop);
-        self.shared.store.stop_flusher();
-        if let Some(transport) = self.shared.peers.transport() {
+        self.state.raft.send(Event::Stop);
+        self.state.store.stop_flusher();
+        if let Some(transport) = self.state.peers.transport() {
             transport.stop();
         }
         let _ = self.stop_peers.send(true);
@@ -436,24 +436,24 @@ impl RunningMember {
 
     /// If this member leads and there is another voter, hands over the leadership.
     fn transfer_leadership(&self) {
-        let shared = &self.shared;
-        let reason = shared.lifecycle.phase().stop_reason();
-        if !shared.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot))
+        let member = &self.state;
+        let reason = member.lifecycle.phase().stop_reason();
+        if !member.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot))
         {
             return;
         }
-        let Some(to) = etched_member::peers::longest_connected(shared) else { return };
-        let deadline = Instant::now() + shared.config.request_timeout();
-        shared.raft.send(Event::Resign(to));
-        while [0, shared.member_id].contains(&shared.leader()) {
+        let Some(to) = etched_member::peers::longest_connected(member) else { return };
+        let deadline = Instant::now() + member.config.request_timeout();
+        member.raft.send(Event::Resign(to));
+        while [0, member.member_id].contains(&member.leader()) {
             // When all members are stopped together, nobody is left to lead.
             if Instant::now() >= deadline
-                || etched_member::peers::longest_connected(shared).is_none()
+                || etched_member::peers::longest_connected(member).is_none()
             {
                 tracing::warn!("leadership transfer failed");
                 return;
             }
-            std::thread::sleep(shared.config.heartbeat_interval / 10);
+            std::thread::sleep(member.config.heartbeat_interval / 10);
         }
     }
 }
@@ -478,15 +478,15 @@ fn runtime() -> std::io::Result<Runtime> {
 /// member may go on after a panic.
 fn spawn_critical<E: std::fmt::Display>(
     name: &'static str,
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     work: impl FnOnce(&MemberState) -> Result<(), E> + Send + 'static,
 ) -> JoinHandle<()> {
-    let shared = Arc::clone(shared);
+    let member = Arc::clone(member);
     spawn(name, move || {
-        match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&shared))) {
+        match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&member))) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => shared.fail(&error),
-            Err(_) => shared.fail(&format!("the thread {name} panicked")),
+            Ok(Err(error)) => member.fail(&error),
+            Err(_) => member.fail(&format!("the thread {name} panicked")),
         }
     })
 }
@@ -514,13 +514,13 @@ fn address(bound: &Listener) -> String {
     }
 }
 
-fn log_serving(shared: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
+fn log_serving(member: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
     tracing::info!(
-        "local-member-id" = %format!("{:x}", shared.member_id),
-        "cluster-id" = %format!("{:x}", shared.cluster_id),
+        "local-member-id" = %format!("{:x}", member.member_id),
+        "cluster-id" = %format!("{:x}", member.cluster_id),
         "published local member to cluster through raft"
     );
-    root_user::report(shared);
+    root_user::report(member);
     tracing::info!("ready to serve client requests");
     for (address, endpoint) in served {
         let traffic = match endpoint.service {
@@ -559,10 +559,10 @@ fn spawn_peers(
     let api = Arc::clone(api);
     spawn("peers", move || {
         let local = LocalSet::new();
-        let shared = &api.member;
+        let member = &api.member;
         let blocking = Pool::enter(BLOCKING_THREADS);
-        network_thread::enter::enter(&local, shared, number);
-        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
+        network_thread::enter::enter(&local, member, number);
+        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(member), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
@@ -585,21 +585,21 @@ fn spawn_network<D: Disk>(
     let read_threads = ReadThreads::new(api.member.raft.budgets.limit);
     spawn("network-0", move || {
         let local = LocalSet::new();
-        let shared = &api.member;
+        let member = &api.member;
         let reads = read_threads.pool();
         let blocking = Pool::enter(BLOCKING_THREADS);
-        network_thread::enter::enter(&local, shared, 0);
+        network_thread::enter::enter(&local, member, 0);
         reads.enter();
-        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), 0));
+        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(member), 0));
         let (sender, accepted) = mpsc::unbounded_channel();
-        let published = Arc::clone(shared);
+        let published = Arc::clone(member);
         let stopped_too = stopped.clone();
         local.spawn_local(async move {
             accept_clients(&published, bound, &[sender], stopped_too, is_restart).await;
         });
         resume_cleanups(&local, &api);
-        tasks::spawn(&local, shared, disk, &stopped);
-        local.spawn_local(memory_limit::monitor_key_memory(Arc::clone(shared), stopped.clone()));
+        tasks::spawn(&local, member, disk, &stopped);
+        local.spawn_local(memory_limit::monitor_key_memory(Arc::clone(member), stopped.clone()));
         let (first, receiver) = connection_queue(&runtime);
         let serving = serve_connections(Arc::clone(&api), receiver, stopped.clone());
         let distributing = local.spawn_local(async move {
@@ -632,11 +632,11 @@ fn spawn_further_network(
     let handle = thread_builder(&format!("network-{number}")).spawn(move || {
         let Ok((runtime, receiver)) = started.recv() else { return };
         let local = LocalSet::new();
-        let shared = &api.member;
+        let member = &api.member;
         let blocking = Pool::enter(BLOCKING_THREADS);
-        network_thread::enter::enter(&local, shared, number);
+        network_thread::enter::enter(&local, member, number);
         reads.enter();
-        local.spawn_local(etched_member::leases::pulse::run_on_demand(Arc::clone(shared), number));
+        local.spawn_local(etched_member::leases::pulse::run_on_demand(Arc::clone(member), number));
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
         runtime.shutdown_timeout(THREADS_TIMEOUT);
         blocking.stop(THREADS_TIMEOUT);
@@ -665,7 +665,7 @@ type AcceptedConnection<Permit = OwnedSemaphorePermit> =
 /// Accepts clients as soon as the cluster knows this member. A member with data that hears no leader accepts them a moment
 /// later, for what needs no quorum; [`visibility`] decides whether gRPC clients see it then. The ports for metrics are open at once.
 async fn accept_clients(
-    shared: &MemberState,
+    member: &MemberState,
     bound: Vec<Listener>,
     senders: &[mpsc::UnboundedSender<AcceptedConnection>],
     stopped: watch::Receiver<bool>,
@@ -677,8 +677,8 @@ async fn accept_clients(
     let local = LocalSet::new();
     spawn_accept(&local, metrics, senders, &stopped);
     let open = async {
-        let lifecycle = &shared.lifecycle;
-        let may_serve_alone = is_restart && publish::may_serve_without_quorum(shared);
+        let lifecycle = &member.lifecycle;
+        let may_serve_alone = is_restart && publish::may_serve_without_quorum(member);
         lifecycle.wait_while_joining(QUORUM_WAIT).await;
         if may_serve_alone {
             lifecycle.advance(Transition::Set(Impairment::Unpublished, true));
@@ -686,12 +686,12 @@ async fn accept_clients(
         lifecycle.wait_for(Phase::accepts_clients).await;
         if lifecycle.is_published() {
             // After a snapshot, raft has not heard its leader yet. Calls that require one would fail for good.
-            let has_leader = shared.raft.until_leader_is_not(0);
-            let _ = tokio::time::timeout(shared.config.request_timeout(), has_leader).await;
+            let has_leader = member.raft.until_leader_is_not(0);
+            let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
         }
         spawn_accept(&local, clients, senders, &stopped);
-        visibility::run(shared).await;
-        log_serving(shared, &served);
+        visibility::run(member).await;
+        log_serving(member, &served);
     };
     let mut stop = stopped.clone();
     tokio::select! {
@@ -774,16 +774,16 @@ mod tests {
         let directory = tempfile::tempdir().expect("a folder");
         let (member, client) = crate::stop_tests::with_a_slow_client(&directory);
         drop(client);
-        member.shared.stop_as_removed();
+        member.state.stop_as_removed();
         runtime().expect("a runtime").block_on(async {
             let mut end = std::pin::pin!(until_stopping(
-                &member.shared.lifecycle,
+                &member.state.lifecycle,
                 std::future::pending(),
                 || {}
             ));
             let _ = tokio::time::timeout(Duration::ZERO, &mut end).await;
-            let shared = Arc::clone(&member.shared);
-            let told = tokio::task::spawn_blocking(move || shared.stop_as_removed());
+            let state = Arc::clone(&member.state);
+            let told = tokio::task::spawn_blocking(move || state.stop_as_removed());
             assert!(tokio::time::timeout(Duration::from_secs(60), told).await.is_ok());
         });
         member.stop();
@@ -793,11 +793,11 @@ mod tests {
     fn a_panic_of_a_vital_thread_is_a_failure_of_the_member() {
         let directory = tempfile::tempdir().expect("a folder");
         let (member, _) = crate::stop_tests::with_a_slow_client(&directory);
-        join(spawn_critical::<String>("raft", &member.shared, |_| panic!("a broken invariant")));
+        join(spawn_critical::<String>("raft", &member.state, |_| panic!("a broken invariant")));
         let failure =
             Failure { cause: Cause::Other, message: "the thread raft panicked".to_owned() };
-        assert_eq!(member.shared.lifecycle.failure(), Some(&failure));
-        assert_eq!(member.shared.lifecycle.phase().stop_reason(), Some(StopReason::Failed));
+        assert_eq!(member.state.lifecycle.failure(), Some(&failure));
+        assert_eq!(member.state.lifecycle.phase().stop_reason(), Some(StopReason::Failed));
         member.stop();
     }
 }

@@ -131,11 +131,11 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         &self,
         config: &Config,
         received: &ReceivedSnapshots,
-        briefing: StartContext,
+        context: StartContext,
     ) -> Result<RunningMember, StartError> {
         let extras = self.extras.clone();
         let kept = self.kept.take();
-        start_on(config.clone(), RealDisk, &self.ports, received, briefing, extras, kept)
+        start_on(config.clone(), RealDisk, &self.ports, received, context, extras, kept)
     }
 
     async fn serve(&self, running: &mut RunningMember) -> Arc<MemberState> {
@@ -143,11 +143,11 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         (self.notify)(Progress::Started(running));
         let ready = || (self.notify)(Progress::Ready);
         self.runtime.block_on(until_stopping(
-            &running.shared.lifecycle,
+            &running.state.lifecycle,
             self.stop_requested(),
             ready,
         ));
-        Arc::clone(&running.shared)
+        Arc::clone(&running.state)
     }
 
     fn stop(&self, mut running: RunningMember, mode: StopMode) {
@@ -163,10 +163,10 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
             StopMode::Restart => {
                 // Dropped at the end: the last spans are sent, but the next start does not wait for the collector.
                 let _spans = running.spans.take();
-                let shared = Arc::clone(&running.shared);
+                let member = Arc::clone(&running.state);
                 let held_keys = Arc::clone(&running.held_keys);
                 running.stop();
-                self.kept.set(Some(KeptState::take(&shared, held_keys)));
+                self.kept.set(Some(KeptState::take(&member, held_keys)));
             }
             StopMode::Abort => abort(running, &self.ports),
         }
@@ -193,12 +193,13 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
 
 /// Ends all responses at once. Then waits for the threads, so that none of them touches the files during the repair.
 fn abort(running: RunningMember, ports: &Ports) {
-    let has_led = running.shared.is_leader();
+    let has_led = running.state.is_leader();
     ports.release();
     running.abandon();
-    let RunningMember { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
+    let RunningMember { state: member, network, peers, catch_up, flusher, raft_thread, .. } =
+        running;
     [network, peers, catch_up, flusher, raft_thread].into_iter().for_each(join);
-    shared.join_threads();
+    member.join_threads();
     if has_led {
         std::thread::sleep(FAILOVER_DELAY);
     }
@@ -210,15 +211,15 @@ pub(super) fn after_failed_replay<D: Disk>(
     flusher: JoinHandle<()>,
     failure: impl Into<StartError>,
 ) -> StartError {
-    let MemberParts { shared, raft_thread, .. } = booted;
+    let MemberParts { state: member, raft_thread, .. } = booted;
     drop(raft_thread);
-    shared.peers.transport().inspect(|transport| transport.stop());
-    shared.store.stop_flusher();
+    member.peers.transport().inspect(|transport| transport.stop());
+    member.store.stop_flusher();
     join(flusher);
-    shared.join_threads();
-    match shared.store.damage() {
+    member.join_threads();
+    match member.store.damage() {
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
-        None if shared.store.has_failed_for_space() => StartError::Io {
+        None if member.store.has_failed_for_space() => StartError::Io {
             action: "write the log or the store".to_owned(),
             source: std::io::Error::from_raw_os_error(ENOSPC),
         },

@@ -19,7 +19,7 @@ async fn lock(client: &mut Client, lease: i64) -> Call {
 
 /// The keys of the lock, in order.
 fn keys(member: &Member) -> Vec<String> {
-    let reader = &member.shared.reader;
+    let reader = &member.state.reader;
     // All that begin with `n/`.
     let all = pb::RangeRequest { key: "n/".into(), range_end: "n0".into(), ..Default::default() };
     let (found, _) = reader.range(&all).expect("a range");
@@ -69,16 +69,16 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
 
 /// Disables authentication by a request of the server itself, because no user could do it.
 fn disable_auth(member: &mut Member) {
-    let id = member.shared.raft.next_id();
-    let caller = member.shared.auth.internal_caller();
+    let id = member.state.raft.next_id();
+    let caller = member.state.auth.internal_caller();
     let data = raft_request::encode_with_caller(id, &caller, RequestKind::AuthDisable, &[]);
     member.round(&mut vec![Event::Propose { id, data, waiter: None }]);
-    assert!(!member.shared.auth.is_enabled());
+    assert!(!member.state.auth.is_enabled());
 }
 
 /// Waits until this many calls wait in the queue. Each of them watches its own key and the one before it.
 async fn until_waiting(member: &Member, calls: usize) {
-    while member.shared.hub.counters().watchers < 2 * calls {
+    while member.state.hub.counters().watchers < 2 * calls {
         tokio::task::yield_now().await;
     }
 }

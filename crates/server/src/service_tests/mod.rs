@@ -14,7 +14,7 @@ fn a_lease_whose_id_the_server_chooses_is_a_new_one_also_when_the_clock_was_set_
     const BEFORE: i64 = 20;
     with_member(async |member, client| {
         // Each of these requests takes an id as well.
-        let first = member.shared.raft.next_lease_id() + BEFORE + 1;
+        let first = member.state.raft.next_lease_id() + BEFORE + 1;
         let grant = |id| pb::LeaseGrantRequest { id, ttl: 60 };
         member.load(RequestKind::LeaseGrant, (first..first + BEFORE).map(grant));
         let asked = client.ask("/etcdserverpb.Lease/LeaseGrant", &grant(0)).await;
@@ -43,6 +43,6 @@ fn no_password_is_hashed_for_those_who_may_not_change_users() {
         let change = pb::AuthUserChangePasswordRequest { name, password, hashed_password };
         let changed = client.ask("/etcdserverpb.Auth/UserChangePassword", &change).await;
         assert_eq!(changed.refusal().await, INVALID_ARGUMENT);
-        assert!(member.shared.auth.passwords.are_unused());
+        assert!(member.state.auth.passwords.are_unused());
     });
 }

@@ -29,9 +29,9 @@ async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     let hour = 3600;
     let leases = [(ENDING, hour), (LIVING, DAY)];
     member.load(RequestKind::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
-    let shared = &member.shared;
-    let later = shared.now() + Duration::from_secs(2 * hour as u64);
-    assert_eq!(shared.internals().lessor.lock().expired(later, 2), [ENDING]);
+    let state = &member.state;
+    let later = state.now() + Duration::from_secs(2 * hour as u64);
+    assert_eq!(state.internals().lessor.lock().expired(later, 2), [ENDING]);
     let mut stream = client.open(KEEP_ALIVE).await;
     let mut asked = 0;
     for id in [ENDING, LIVING] {
@@ -39,7 +39,7 @@ async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
         asked += request.encoded_len() as u64;
         stream.send(&request);
     }
-    while shared.metrics.received_bytes.get() < asked {
+    while state.metrics.received_bytes.get() < asked {
         yield_now().await;
     }
     stream

@@ -45,7 +45,7 @@ async fn send(
     request: &impl Message,
     count: usize,
 ) -> Vec<Call> {
-    let received = || member.shared.metrics.received_bytes.get();
+    let received = || member.state.metrics.received_bytes.get();
     let all = received() + (count * request.encoded_len()) as u64;
     let mut calls = Vec::new();
     for _ in 0..count {
@@ -103,7 +103,7 @@ fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
     for gives_up in [false, true] {
         with_member(async |member, busy| {
             load_values(member);
-            let before = member.shared.reader.current_revision();
+            let before = member.state.reader.current_revision();
             let mut quiet = member.connect().await;
             let mut flood = send(member, busy, TXN, &long_txn(), 20).await;
             while gives_up && !flood.is_empty() {

@@ -52,13 +52,13 @@ impl Live {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime");
         let local = LocalSet::new();
-        etched_member::network_thread::enter::enter(&local, &member.shared, 0);
+        etched_member::network_thread::enter::enter(&local, &member.state, 0);
         let (own, other) = UnixStream::pair().expect("two sockets");
         for socket in [&own, &other] {
             socket.set_nonblocking(true).expect("a socket");
         }
         let (stop, stopped) = watch::channel(false);
-        let api = Arc::new(Api::new(Arc::clone(&member.shared)));
+        let api = Arc::new(Api::new(Arc::clone(&member.state)));
         let endpoint = Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None });
         local.spawn_local(listen::serve(api, endpoint, AcceptedStream::Unix(own), stopped));
         let client = local.block_on(&runtime, async {

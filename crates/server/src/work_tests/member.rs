@@ -39,7 +39,7 @@ const LOAD_BATCH: usize = 1000;
 const TURNS_TO_REST: usize = 50;
 
 pub(crate) struct Member {
-    pub(crate) shared: Arc<MemberState>,
+    pub(crate) state: Arc<MemberState>,
     api: Arc<Api>,
     raft_thread: RaftThread<CountedDisk>,
     flusher: Flusher,
@@ -72,10 +72,10 @@ impl Member {
         let process = Environment::new(PeerClient::default(), 1);
         let booted = boot(config(), begins.as_ref(), process, CountedDisk(disk), found, tokens);
         let booted = booted.expect("a fresh member");
-        let MemberParts { shared, mut raft_thread, flusher, .. } = booted;
+        let MemberParts { state: member, mut raft_thread, flusher, .. } = booted;
         raft_thread.start().expect("a fresh member");
-        let api = Arc::new(Api::new(Arc::clone(&shared)));
-        Self { shared, api, raft_thread, flusher: flusher.expect("nobody took it") }
+        let api = Arc::new(Api::new(Arc::clone(&member)));
+        Self { state: member, api, raft_thread, flusher: flusher.expect("nobody took it") }
     }
 
     /// Waits until that many proposals wait for the raft thread, then lets it take them as one batch.
@@ -89,7 +89,7 @@ impl Member {
         let mut events = Vec::new();
         let mut taken = Vec::new();
         while events.len() < proposals {
-            self.shared.internals().inbox.take(&mut taken);
+            self.state.internals().inbox.take(&mut taken);
             events.append(&mut taken);
             yield_now().await;
         }
@@ -100,14 +100,14 @@ impl Member {
     /// Replicates requests for which nobody waits.
     pub(crate) fn load(
         &mut self,
-        field: RequestKind,
+        kind: RequestKind,
         requests: impl IntoIterator<Item = impl Message>,
     ) {
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() {
             let batch = requests.by_ref().take(LOAD_BATCH).map(|request| {
-                let id = self.shared.raft.next_id();
-                let data = raft_request::encode_message(id, field, &request);
+                let id = self.state.raft.next_id();
+                let data = raft_request::encode_message(id, kind, &request);
                 Event::Propose { id, data, waiter: None }
             });
             let mut batch = batch.collect();
@@ -144,14 +144,14 @@ impl Member {
     pub(super) fn flush(&mut self) {
         self.flusher.commit_waiting().expect("a working disk");
         let mut events = Vec::new();
-        self.shared.internals().inbox.take(&mut events);
+        self.state.internals().inbox.take(&mut events);
         self.round(&mut events);
     }
 
     /// Lets the raft thread handle all waiting events.
     pub(crate) fn turn(&mut self) {
         let mut events = Vec::new();
-        self.shared.internals().inbox.take(&mut events);
+        self.state.internals().inbox.take(&mut events);
         if !events.is_empty() {
             self.round(&mut events);
         }
@@ -179,7 +179,7 @@ pub(crate) fn with_member<T>(work: impl AsyncFnOnce(&mut Member, &mut Client) ->
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
     let local = LocalSet::new();
-    etched_member::network_thread::enter::enter(&local, &member.shared, 0);
+    etched_member::network_thread::enter::enter(&local, &member.state, 0);
     let (own, other) = UnixStream::pair().expect("two sockets");
     for socket in [&own, &other] {
         socket.set_nonblocking(true).expect("a socket");

@@ -180,7 +180,7 @@ fn load_keys(member: &mut Member) {
         member.load(RequestKind::Put, keys);
         member.flush();
     }
-    assert_eq!(member.shared.reader.key_count(), 100_000);
+    assert_eq!(member.state.reader.key_count(), 100_000);
 }
 
 #[test]

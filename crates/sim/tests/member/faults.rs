@@ -41,16 +41,16 @@ impl Fault {
 }
 
 /// Clears the alarm that a full disk has raised.
-async fn there_is_space(shared: &MemberState) {
+async fn there_is_space(member: &MemberState) {
     let action = pb::alarm_request::AlarmAction::Deactivate;
     let alarm = pb::AlarmType::Nospace;
     let request = pb::AlarmRequest {
         action: action as i32,
-        member_id: shared.member_id,
+        member_id: member.member_id,
         alarm: alarm as i32,
     };
     // The disk may crash first.
-    let _ = shared.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
+    let _ = member.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
 }
 
 fn fault_case(seed: u64) {
@@ -63,21 +63,21 @@ fn fault_case(seed: u64) {
         let case = format!("seed {seed}, round {round}, {fault:?}, {loss:?}");
         fault.begin(&disk);
         if let Ok(booted) = start(&disk) {
-            check(&booted.shared, &done, &case);
-            with_member(booted, async |shared, end| write(shared, end, &mut rng, &mut done).await);
+            check(&booted.state, &done, &case);
+            with_member(booted, async |member, end| write(member, end, &mut rng, &mut done).await);
         }
         disk.restart(Loss::Process);
         Fault::end(&disk);
         let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-        check(&booted.shared, &done, &case);
+        check(&booted.state, &done, &case);
         disk.crash_after(rng.below_u64(400));
-        with_member(booted, async |shared, end| {
-            there_is_space(&shared).await;
-            write(shared, end, &mut rng, &mut done).await;
+        with_member(booted, async |member, end| {
+            there_is_space(&member).await;
+            write(member, end, &mut rng, &mut done).await;
         });
         disk.restart(loss);
         let booted = start(&disk).unwrap_or_else(|error| panic!("{case}, then a crash: {error}"));
-        check(&booted.shared, &done, &case);
+        check(&booted.state, &done, &case);
         restart_cleanly(&disk, booted, &case);
     }
 }

@@ -77,13 +77,13 @@ struct Acknowledged {
 
 /// Puts, compacts and defragments until the disk crashes or enough is done.
 async fn write(
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     end: watch::Receiver<bool>,
     rng: &mut Rng,
     done: &mut Acknowledged,
 ) {
     let mut copies = Vec::new();
-    write_concurrently(&shared, end, rng, done, &mut copies).await;
+    write_concurrently(&member, end, rng, done, &mut copies).await;
     for copy in copies {
         // Refused or not, it must have left the disk before the next start.
         let _ = copy.await.expect("a defragmentation does not panic");
@@ -91,7 +91,7 @@ async fn write(
 }
 
 async fn write_concurrently(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     mut end: watch::Receiver<bool>,
     rng: &mut Rng,
     done: &mut Acknowledged,
@@ -101,14 +101,14 @@ async fn write_concurrently(
 ) {
     for number in 0..120 {
         if number % 40 == 30 {
-            let copy = etched_member::store::flush::defragment::run(Arc::clone(shared));
+            let copy = etched_member::store::flush::defragment::run(Arc::clone(member));
             copies.push(tokio::task::spawn_local(copy));
         }
-        let revision = shared.reader.current_revision();
+        let revision = member.reader.current_revision();
         if number % 25 == 24 && revision > done.compacted + 10 {
             let target = revision - 5;
             let request = pb::CompactionRequest { revision: target, physical: number % 2 == 0 };
-            let compact = propose(shared, RequestKind::Compaction, &request);
+            let compact = propose(member, RequestKind::Compaction, &request);
             let outcome = tokio::select! {
                 outcome = compact => outcome,
                 _ = end.wait_for(|ended| *ended) => return,
@@ -122,7 +122,7 @@ async fn write_concurrently(
             done.role_names += 1;
             let name = format!("role{}", done.role_names);
             let request = pb::AuthRoleAddRequest { name: name.clone() };
-            let added = propose(shared, RequestKind::AuthRoleAdd, &request);
+            let added = propose(member, RequestKind::AuthRoleAdd, &request);
             let outcome = tokio::select! {
                 outcome = added => outcome,
                 _ = end.wait_for(|ended| *ended) => return,
@@ -137,7 +137,7 @@ async fn write_concurrently(
             value: value.clone().into(),
             ..Default::default()
         };
-        let put = propose(shared, RequestKind::Put, &put);
+        let put = propose(member, RequestKind::Put, &put);
         let outcome = tokio::select! {
             outcome = put => outcome,
             _ = end.wait_for(|ended| *ended) => return,
@@ -148,18 +148,18 @@ async fn write_concurrently(
 }
 
 /// Adds a learner, who need not come, or removes it.
-async fn change_member(shared: &MemberState, kind: ConfChangeKind, node_id: u64) {
+async fn change_member(state: &MemberState, kind: ConfChangeKind, node_id: u64) {
     let member = Member { id: node_id, is_learner: true, ..Member::default() };
-    let change = ConfChange { id: shared.raft.next_id(), kind, node_id, context: member.json() };
+    let change = ConfChange { id: state.raft.next_id(), kind, node_id, context: member.json() };
     let (sender, response) = oneshot::channel();
-    shared.raft.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
+    state.raft.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
     response.await.expect("a working disk").result.expect("a change that can be");
 }
 
 /// Everything acknowledged is there, under its revision, unless compacted.
-fn check(shared: &MemberState, done: &Acknowledged, case: &str) {
-    let floor = shared.reader.compact_revision();
-    let current = shared.reader.current_revision();
+fn check(member: &MemberState, done: &Acknowledged, case: &str) {
+    let floor = member.reader.compact_revision();
+    let current = member.reader.current_revision();
     assert!(
         done.compacted == 0 || floor >= done.compacted,
         "{case}: an acknowledged compaction is gone"
@@ -167,11 +167,11 @@ fn check(shared: &MemberState, done: &Acknowledged, case: &str) {
     if let Some((last, _)) = done.puts.last_key_value() {
         assert!(current >= *last, "{case}: revision {current} is below an acknowledged {last}");
     }
-    let roles = roles(shared);
+    let roles = roles(member);
     for role in &done.roles {
         assert!(roles.contains(role), "{case}: the acknowledged {role} is gone");
     }
-    let changes = shared.auth.revision() - 1;
+    let changes = member.auth.revision() - 1;
     assert_eq!(
         changes,
         roles.len() as u64,
@@ -181,7 +181,7 @@ fn check(shared: &MemberState, done: &Acknowledged, case: &str) {
         if *revision < floor {
             continue;
         }
-        let found = shared.reader.kv_at(key.as_bytes(), *revision).expect("a readable revision");
+        let found = member.reader.kv_at(key.as_bytes(), *revision).expect("a readable revision");
         let found = found.expect("an acknowledged put is there");
         let found = KeyValue::decode(found).expect("a KeyValue");
         assert_eq!(found.value, value.as_bytes(), "{case}: {key} at {revision}");
@@ -189,9 +189,9 @@ fn check(shared: &MemberState, done: &Acknowledged, case: &str) {
     }
 }
 
-fn roles(shared: &MemberState) -> Vec<String> {
+fn roles(member: &MemberState) -> Vec<String> {
     let list = AuthRequest::AuthRoleList(pb::AuthRoleListRequest::default());
-    match shared.auth.users().read(&list) {
+    match member.auth.users().read(&list) {
         Ok(AuthResponse::Names(names)) => names,
         other => panic!("{other:?}"),
     }
@@ -216,26 +216,26 @@ fn crash_case(seed: u64) {
         let case = format!("seed {seed}, round {round}, crash after {crash_at}, {loss:?}");
         disk.crash_after(crash_at);
         if let Ok(booted) = start(&disk) {
-            check(&booted.shared, &done, &case);
-            with_member(booted, async |shared, end| write(shared, end, &mut rng, &mut done).await);
+            check(&booted.state, &done, &case);
+            with_member(booted, async |member, end| write(member, end, &mut rng, &mut done).await);
         }
         disk.restart(loss);
         let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-        check(&booted.shared, &done, &case);
+        check(&booted.state, &done, &case);
         restart_cleanly(&disk, booted, &case);
     }
 }
 
 /// A clean end and start give the same keys, revision and hash.
 fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
-    let state = |shared: &MemberState| {
-        let (hash, revision) = shared.reader.hash_kv(0).expect("the current revision");
-        (hash.hash, revision, shared.reader.key_count())
+    let state = |member: &MemberState| {
+        let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
+        (hash.hash, revision, member.reader.key_count())
     };
-    let before = with_member(booted, async |shared, _| state(&shared));
+    let before = with_member(booted, async |member, _| state(&member));
     disk.restart(Loss::Unsynced);
     let again = start(disk).unwrap_or_else(|error| panic!("{case}, clean restart: {error}"));
-    assert_eq!(state(&again.shared), before, "{case}: a clean restart changed the store");
+    assert_eq!(state(&again.state), before, "{case}: a clean restart changed the store");
     with_member(again, async |_, _| ());
     disk.restart(Loss::Process);
 }
@@ -252,12 +252,12 @@ fn a_crash_at_any_step_loses_no_acknowledged_write() {
 fn a_file_whose_defragmentation_was_killed_before_its_name_was_durable_is_not_lost_by_a_power_cut()
 {
     let disk = SimDisk::new();
-    let puts = async |shared: Arc<MemberState>, _| {
+    let puts = async |member: Arc<MemberState>, _| {
         for number in 0..200 {
             let key = format!("key{number}").into();
             let value = vec![b'v'; 200].into();
             let put = pb::PutRequest { key, value, ..Default::default() };
-            propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
+            propose(&member, RequestKind::Put, &put).await.expect("a working disk");
         }
     };
     with_member(start(&disk).expect("a fresh member"), puts);
@@ -268,7 +268,7 @@ fn a_file_whose_defragmentation_was_killed_before_its_name_was_durable_is_not_lo
     with_member(start(&disk).expect("the copy is whole"), puts);
     disk.restart(Loss::Unsynced);
     let booted = start(&disk).unwrap_or_else(|error| panic!("after the power cut: {error}"));
-    assert_eq!(booted.shared.reader.current_revision(), 401);
+    assert_eq!(booted.state.reader.current_revision(), 401);
 }
 
 #[test]
@@ -277,16 +277,16 @@ fn a_full_disk_under_the_log_ends_the_member_and_loses_nothing() {
     let booted = start(&disk).expect("a fresh member");
     let mut done = Acknowledged::default();
     let mut rng = Rng::new(1);
-    with_member(booted, async |shared, end| {
-        write(Arc::clone(&shared), end.clone(), &mut rng, &mut done).await;
+    with_member(booted, async |member, end| {
+        write(Arc::clone(&member), end.clone(), &mut rng, &mut done).await;
         disk.set_read_only(true);
-        write(shared, end, &mut rng, &mut done).await;
+        write(member, end, &mut rng, &mut done).await;
     });
     assert!(done.puts.len() > 50);
     disk.set_read_only(false);
     disk.restart(Loss::Unsynced);
     let booted = start(&disk).expect("the disk works again");
-    check(&booted.shared, &done, "read-only disk");
+    check(&booted.state, &done, "read-only disk");
 }
 
 #[test]
@@ -299,10 +299,10 @@ fn a_crash_at_any_step_of_the_first_start_leaves_a_member_that_knows_itself() {
             disk.restart(loss);
             let case = format!("crash after {crash_at}, {loss:?}");
             let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-            let cluster = booted.shared.cluster().clone();
+            let cluster = booted.state.cluster().clone();
             let names: Vec<&str> = cluster.members.values().map(|own| own.name.as_str()).collect();
             assert_eq!(names, ["default"], "{case}");
-            assert!(cluster.members.contains_key(&booted.shared.member_id), "{case}");
+            assert!(cluster.members.contains_key(&booted.state.member_id), "{case}");
             if whole {
                 break;
             }
@@ -314,11 +314,11 @@ fn a_crash_at_any_step_of_the_first_start_leaves_a_member_that_knows_itself() {
 fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
     let disk = SimDisk::new();
     let booted = start(&disk).expect("a fresh member");
-    with_member(booted, async |shared, _| {
+    with_member(booted, async |member, _| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        propose(&shared, RequestKind::Put, &put).await.expect("the disk works");
-        shared.internals().flush.commit_now().await.expect("the flusher writes all");
-        etched_member::store::flush::defragment::run(Arc::clone(&shared))
+        propose(&member, RequestKind::Put, &put).await.expect("the disk works");
+        member.internals().flush.commit_now().await.expect("the flusher writes all");
+        etched_member::store::flush::defragment::run(Arc::clone(&member))
             .await
             .expect("there is room");
         disk.crash_after(0);
@@ -338,44 +338,44 @@ fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
 #[test]
 fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
     let disk = SimDisk::new();
-    let caller = |shared: &MemberState, token: &str| {
+    let caller = |member: &MemberState, token: &str| {
         let token = http::HeaderValue::from_str(token).expect("letters");
-        shared.caller(&Credentials::new(Some(&token), None, false))
+        member.caller(&Credentials::new(Some(&token), None, false))
     };
-    let token = with_member(start(&disk).expect("a fresh member"), async |shared, _| {
+    let token = with_member(start(&disk).expect("a fresh member"), async |member, _| {
         let name = || etched_auth_store::ROOT.to_owned();
         let hashed_password = "aGFzaA==".to_owned();
         let user = pb::AuthUserAddRequest { name: name(), hashed_password, ..Default::default() };
-        propose(&shared, RequestKind::AuthUserAdd, &user).await.expect("a working disk");
+        propose(&member, RequestKind::AuthUserAdd, &user).await.expect("a working disk");
         let role = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
-        propose(&shared, RequestKind::AuthUserGrantRole, &role).await.expect("a working disk");
+        propose(&member, RequestKind::AuthUserGrantRole, &role).await.expect("a working disk");
         let enable = pb::AuthEnableRequest {};
-        propose(&shared, RequestKind::AuthEnable, &enable).await.expect("a working disk");
-        let simple_token = shared.auth.generate_token_prefix();
+        propose(&member, RequestKind::AuthEnable, &enable).await.expect("a working disk");
+        let simple_token = member.auth.generate_token_prefix();
         let login =
             pb::InternalAuthenticateRequest { name: name(), simple_token, ..Default::default() };
         let body = login.encode_to_vec();
-        let outcome = shared
+        let outcome = member
             .propose(NoCredentials, RequestKind::Authenticate, &body)
             .await
             .expect("an answer");
         let Ok(ApplyResponse::Auth(response)) = outcome.result else { panic!("{outcome:?}") };
         let AuthResponse::Token { assigned, .. } = *response else { panic!("{response:?}") };
-        assert!(caller(&shared, &assigned).is_ok());
+        assert!(caller(&member, &assigned).is_ok());
         // No later batch says that this one is committed.
         disk.crash_after(0);
         assigned
     });
     disk.restart(Loss::Unsynced);
     let again = start(&disk).expect("a whole log");
-    assert!(again.shared.auth.is_enabled());
-    assert!(caller(&again.shared, &token).is_err());
+    assert!(again.state.auth.is_enabled());
+    assert!(caller(&again.state, &token).is_err());
 }
 
-async fn set_alarm(shared: &MemberState, action: pb::alarm_request::AlarmAction) {
+async fn set_alarm(member: &MemberState, action: pb::alarm_request::AlarmAction) {
     let alarm = pb::AlarmType::Nospace as i32;
     let request = pb::AlarmRequest { action: action as i32, member_id: 7, alarm };
-    let outcome = shared.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
+    let outcome = member.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
     assert!(outcome.is_ok_and(|outcome| outcome.result.is_ok()), "{action:?}");
 }
 
@@ -385,9 +385,9 @@ fn a_clean_end_gives_back_the_space_reserved_for_the_log() {
     let names = || disk.list("/data/member/wal".as_ref()).expect("a folder");
     for _ in 0..2 {
         let booted = start(&disk).expect("a member");
-        with_member(booted, async |shared, _| {
+        with_member(booted, async |member, _| {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-            assert!(propose(&shared, RequestKind::Put, &put).await.is_some());
+            assert!(propose(&member, RequestKind::Put, &put).await.is_some());
         });
         let names = names();
         assert!(names.iter().all(|name| name.ends_with(".wal")), "{names:?}");
@@ -398,11 +398,12 @@ fn a_clean_end_gives_back_the_space_reserved_for_the_log() {
 fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotten() {
     use pb::alarm_request::AlarmAction;
     let disk = SimDisk::new();
-    let MemberParts { shared, raft_thread, flusher, .. } = start(&disk).expect("a fresh member");
+    let MemberParts { state: member, raft_thread, flusher, .. } =
+        start(&disk).expect("a fresh member");
     let raft_thread = std::thread::spawn(move || raft_thread.run());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let local = LocalSet::new();
-    etched_member::network_thread::enter::enter(&local, &shared, 0);
+    etched_member::network_thread::enter::enter(&local, &member, 0);
     local.block_on(&runtime.expect("a runtime without network"), async {
         let put = |length: usize| {
             let key = "k".into();
@@ -410,34 +411,34 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
             pb::PutRequest { key, value, ..Default::default() }.encode_to_vec()
         };
         let large = put(1 << 20);
-        while shared.reader.memory_bytes()
+        while member.reader.memory_bytes()
             < etched_member::store::database::flush_queue::MEMORY_TABLE_BYTES_MAX
         {
-            shared.propose(NoCredentials, RequestKind::Put, &large).await.expect("there is memory");
+            member.propose(NoCredentials, RequestKind::Put, &large).await.expect("there is memory");
         }
-        let last = shared.reader.current_revision();
+        let last = member.reader.current_revision();
         tokio::select! {
             biased;
-            _ = shared.propose(NoCredentials, RequestKind::Put, &large) => panic!("a put found memory"),
-            () = set_alarm(&shared, AlarmAction::Activate) => {}
+            _ = member.propose(NoCredentials, RequestKind::Put, &large) => panic!("a put found memory"),
+            () = set_alarm(&member, AlarmAction::Activate) => {}
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let deleted = propose(&shared, RequestKind::DeleteRange, &delete).await;
+        let deleted = propose(&member, RequestKind::DeleteRange, &delete).await;
         assert_eq!(deleted, Some(last + 1), "what makes room passes");
         // The put has been given up; with the next event that is found out.
-        set_alarm(&shared, AlarmAction::Deactivate).await;
+        set_alarm(&member, AlarmAction::Deactivate).await;
         let flusher = flusher.expect("nobody took it");
         let flusher = std::thread::spawn(move || flusher.run());
-        shared.internals().flush.commit_now().await.expect("the flusher writes all");
-        let outcome = shared
+        member.internals().flush.commit_now().await.expect("the flusher writes all");
+        let outcome = member
             .propose(NoCredentials, RequestKind::Put, &put(1))
             .await
             .expect("there is memory again");
         assert_eq!(outcome.revision, last + 2, "the abandoned put is not carried out");
-        shared.store.stop_flusher();
+        member.store.stop_flusher();
         flusher.join().expect("no panic").expect("the flusher writes all");
     });
-    shared.raft.send(Event::Stop);
+    member.raft.send(Event::Stop);
     raft_thread.join().expect("no panic").expect("a clean end");
 }
 
@@ -448,15 +449,15 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
     // a slow machine is no checkpoint: one would give space back, and rightly end the alarm's reason.
     let config = Config { commit_bytes: usize::MAX, checkpoint_log_bytes: u64::MAX, ..config() };
     let booted = start_as(&disk, config).expect("a fresh member");
-    with_member(booted, async |shared, _| {
+    with_member(booted, async |member, _| {
         disk.set_capacity(Some(disk.reserved_bytes()));
         let put =
             pb::PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() };
         let mut puts = 0;
         let body = put.encode_to_vec();
-        while shared.check_quota(1).is_ok() {
+        while member.check_quota(1).is_ok() {
             // The alarm may come between the question and the put.
-            shared
+            member
                 .propose(NoCredentials, RequestKind::Put, &body)
                 .await
                 .expect("the log takes what was let in");
@@ -465,9 +466,9 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let deleted =
-            shared.propose(NoCredentials, RequestKind::DeleteRange, &delete.encode_to_vec()).await;
+            member.propose(NoCredentials, RequestKind::DeleteRange, &delete.encode_to_vec()).await;
         assert!(deleted.is_ok_and(|deleted| deleted.result.is_ok()), "a delete is still taken");
-        assert!(shared.cluster().has_alarm(pb::AlarmType::Nospace));
+        assert!(member.cluster().has_alarm(pb::AlarmType::Nospace));
         disk.set_capacity(None);
     });
 }
@@ -476,29 +477,29 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
 fn above_the_quota_what_adds_nothing_is_let_in() {
     let config = Config { quota_bytes: Some(1), ..config() };
     let booted = start_as(&SimDisk::new(), config).expect("a fresh member");
-    assert!(booted.shared.check_quota(0).is_ok());
-    assert!(booted.shared.check_quota(1).is_err());
+    assert!(booted.state.check_quota(0).is_ok());
+    assert!(booted.state.check_quota(1).is_err());
 }
 
 #[test]
 fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
-    let put = async |shared: &MemberState| {
+    let put = async |member: &MemberState| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        propose(shared, RequestKind::Put, &put).await.expect("a working disk");
+        propose(member, RequestKind::Put, &put).await.expect("a working disk");
     };
     let disk = SimDisk::new();
     // Killed before anything but the log was written.
     let booted = start(&disk).expect("a fresh member");
-    with_member(booted, async |shared, _| {
-        put(&shared).await;
+    with_member(booted, async |member, _| {
+        put(&member).await;
         disk.crash_after(0);
     });
     disk.restart(Loss::Process);
     disk.remove(Path::new(MAIN)).expect("it was there");
     let booted = start(&disk).expect("the log has everything");
-    assert_eq!(booted.shared.reader.current_revision(), 2);
+    assert_eq!(booted.state.reader.current_revision(), 2);
     // A clean end marks in the log where the store stands.
-    with_member(booted, async |shared, _| put(&shared).await);
+    with_member(booted, async |member, _| put(&member).await);
     disk.restart(Loss::Process);
     disk.remove(Path::new(MAIN)).expect("it was there");
     let Err(error) = start(&disk) else { panic!("an empty store in place of one with keys") };

@@ -42,43 +42,43 @@ struct State {
     cluster: Cluster,
 }
 
-fn state(shared: &MemberState) -> State {
-    let (hash, revision) = shared.reader.hash_kv(0).expect("the current revision");
-    let lessor = shared.lessor();
+fn state(member: &MemberState) -> State {
+    let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
+    let lessor = member.lessor();
     let mut ids = lessor.leases();
     ids.sort_unstable();
     let lease = |id| {
-        let lease = lessor.time_to_live(id, shared.now(), true).expect("it is in the list");
+        let lease = lessor.time_to_live(id, member.now(), true).expect("it is in the list");
         (id, lease.granted, lease.keys)
     };
     let leases = ids.into_iter().map(lease).collect();
-    let cluster = shared.cluster().clone();
-    State { hash: hash.hash, revision, leases, roles: roles(shared), cluster }
+    let cluster = member.cluster().clone();
+    State { hash: hash.hash, revision, leases, roles: roles(member), cluster }
 }
 
-async fn put(shared: &MemberState, number: u32) {
+async fn put(member: &MemberState, number: u32) {
     let key = format!("key{}", number % 17).into();
     let value = vec![b'v'; 150].into();
     let put = pb::PutRequest { key, value, ..Default::default() };
-    propose(shared, RequestKind::Put, &put).await.expect("a working disk");
+    propose(member, RequestKind::Put, &put).await.expect("a working disk");
 }
 
 /// Something in each table of a store.
-async fn fill(shared: &MemberState) {
+async fn fill(member: &MemberState) {
     for (id, ttl) in [(7, 600), (8, 700)] {
         let grant = pb::LeaseGrantRequest { id, ttl }.encode_to_vec();
-        let granted = shared.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await;
+        let granted = member.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await;
         assert!(granted.is_ok_and(|outcome| outcome.result.is_ok()));
     }
     let put = pb::PutRequest { key: "leased".into(), lease: 7, ..Default::default() };
-    propose(shared, RequestKind::Put, &put).await.expect("a working disk");
+    propose(member, RequestKind::Put, &put).await.expect("a working disk");
     let role = pb::AuthRoleAddRequest { name: "role".to_owned() };
-    propose(shared, RequestKind::AuthRoleAdd, &role).await.expect("a working disk");
+    propose(member, RequestKind::AuthRoleAdd, &role).await.expect("a working disk");
     for kind in [ConfChangeKind::AddLearnerNode, ConfChangeKind::RemoveNode] {
-        change_member(shared, kind, 9).await;
+        change_member(member, kind, 9).await;
     }
     // The last: nothing can be put from here on.
-    set_alarm(shared, AlarmAction::Activate).await;
+    set_alarm(member, AlarmAction::Activate).await;
 }
 
 /// Puts `numbers` into a member that starts on `disk` and ends in order.
@@ -88,12 +88,12 @@ fn live<T>(
     look: impl AsyncFn(&MemberState) -> T,
 ) -> (State, T) {
     let booted = start_as(disk, config()).expect("a whole directory");
-    let seen = with_member(booted, async |shared, _| {
+    let seen = with_member(booted, async |member, _| {
         for number in numbers {
-            put(&shared, number).await;
+            put(&member, number).await;
         }
-        let seen = look(&shared).await;
-        (state(&shared), seen)
+        let seen = look(&member).await;
+        (state(&member), seen)
     });
     disk.restart(Loss::Process);
     seen
@@ -113,9 +113,9 @@ pub(crate) struct Body {
     bytes: Bytes,
 }
 
-async fn snapshot(shared: &MemberState) -> (SnapshotMark, [Body; 2]) {
-    shared.internals().flush.commit_now().await.expect("the flusher writes all");
-    sent(&shared.store.view())
+async fn snapshot(member: &MemberState) -> (SnapshotMark, [Body; 2]) {
+    member.internals().flush.commit_now().await.expect("the flusher writes all");
+    sent(&member.store.view())
 }
 
 /// The snapshot of a store.
@@ -143,9 +143,9 @@ pub(crate) fn sent(view: &View) -> (SnapshotMark, [Body; 2]) {
 fn laggard() -> (SimDisk, State, [Sent; 2]) {
     let ahead = SimDisk::new();
     live(&ahead, 0..60, async |_| ());
-    let (state, (mark, bodies)) = live(&ahead, 60..90, async |shared| {
-        fill(shared).await;
-        snapshot(shared).await
+    let (state, (mark, bodies)) = live(&ahead, 60..90, async |member| {
+        fill(member).await;
+        snapshot(member).await
     });
     let behind = SimDisk::new();
     let (old, ()) = live(&behind, 0..30, async |_| ());
@@ -245,7 +245,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
     let received_by = disk.operations() - begin;
     let booted = start_after(&disk, config(), &announced).expect("a whole directory");
     assert!(announced.take_prepared(sent.mark.index).is_none(), "the start has used it");
-    assert_eq!(state(&booted.shared), sent.state);
+    assert_eq!(state(&booted.state), sent.state);
     drop(booted);
     let all = disk.operations() - begin;
     assert!(received_by > 50 && all > received_by + 40, "{received_by} of {all}");
@@ -270,7 +270,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
         assert_eq!(left(&disk), [""; 0], "{case}");
         if step == never {
             assert!(started == Some(true) && !crashed, "{case}");
-            live(&disk, 0..0, async |shared| set_alarm(shared, AlarmAction::Deactivate).await);
+            live(&disk, 0..0, async |member| set_alarm(member, AlarmAction::Deactivate).await);
             let (more, ()) = live(&disk, 200..205, async |_| ());
             assert_eq!(more.revision, sent.state.revision + 5, "it goes on");
         }
@@ -326,7 +326,7 @@ fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
     storage.commit(&commit, Durability::Checkpoint).expect("a working disk");
     drop(storage);
     let booted = start_after(&disk, config(), &announced).expect("a whole directory");
-    assert_eq!(booted.shared.reader.current_revision(), main);
+    assert_eq!(booted.state.reader.current_revision(), main);
 }
 
 /// The log would have its mark, and no start would come past that.
@@ -388,7 +388,7 @@ fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_o
     assert_eq!(after, old);
     let announced = receive(&disk, &database).expect("the leader has caught up");
     let booted = start_after(&disk, config(), &announced).expect("a whole directory");
-    assert_eq!(state(&booted.shared), database.state);
+    assert_eq!(state(&booted.state), database.state);
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn restore_on(disk: &SimDisk, plan: &Restore, snapshot: &[u8]) -> Result<(), Res
 /// The hash that a member of the default place says of itself, its revision and its last compaction.
 fn served(disk: &SimDisk, wal_dir: Option<&str>) -> Result<(u32, i64, i64), String> {
     let booted = start_with_log(disk, wal_dir)?;
-    let reader = &booted.shared.reader;
+    let reader = &booted.state.reader;
     let (hash, revision) = reader.hash_kv(0).expect("the current revision");
     Ok((hash.hash, revision, reader.compact_revision()))
 }

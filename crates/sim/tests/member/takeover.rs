@@ -38,22 +38,22 @@ struct Etcds {
 /// Hash, revision and keys of a store.
 type State = (u32, i64, usize);
 
-fn state(shared: &MemberState) -> State {
-    let (hash, revision) = shared.reader.hash_kv(0).expect("the current revision");
-    (hash.hash, revision, shared.reader.key_count())
+fn state(member: &MemberState) -> State {
+    let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
+    (hash.hash, revision, member.reader.key_count())
 }
 
-async fn put(shared: &MemberState, number: u32) {
+async fn put(member: &MemberState, number: u32) {
     let key = format!("key{}", number % 17).into();
     let value = vec![b'v'; 150].into();
     let put = pb::PutRequest { key, value, ..Default::default() };
-    propose(shared, RequestKind::Put, &put).await.expect("a working disk");
+    propose(member, RequestKind::Put, &put).await.expect("a working disk");
 }
 
 /// The bytes of etcd's database that the store makes of itself.
-fn database_of(shared: &MemberState) -> Vec<u8> {
+fn database_of(member: &MemberState) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let written = etched_datadir::snapshot::write(&shared.store.view(), |part| {
+    let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
         bytes.extend_from_slice(&part.bytes);
         Ok(())
     });
@@ -65,33 +65,33 @@ impl Etcds {
     fn new() -> Self {
         let disk = SimDisk::new();
         // With a mark in the log and its beginning gone.
-        with_member(start_as(&disk, config()).expect("a fresh member"), async |shared, _| {
+        with_member(start_as(&disk, config()).expect("a fresh member"), async |member, _| {
             for number in 0..120 {
-                put(&shared, number).await;
+                put(&member, number).await;
             }
             let request = pb::CompactionRequest { revision: 60, physical: true };
-            propose(&shared, RequestKind::Compaction, &request).await.expect("a working disk");
+            propose(&member, RequestKind::Compaction, &request).await.expect("a working disk");
         });
         disk.restart(Loss::Process);
         let config = Config { checkpoint_log_bytes: u64::MAX, ..config() };
         let mut found = None;
-        with_member(start_as(&disk, config).expect("a clean end"), async |shared, _| {
+        with_member(start_as(&disk, config).expect("a clean end"), async |member, _| {
             for number in 0..20 {
-                put(&shared, number).await;
+                put(&member, number).await;
             }
             let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-            let granted = shared
+            let granted = member
                 .propose(NoCredentials, RequestKind::LeaseGrant, &grant.encode_to_vec())
                 .await;
             granted.expect("a working disk").result.expect("it is granted");
             let role = pb::AuthRoleAddRequest { name: "role".to_owned() };
-            propose(&shared, RequestKind::AuthRoleAdd, &role).await.expect("a working disk");
-            shared.internals().flush.commit_now().await.expect("the flusher writes all");
-            let database = database_of(&shared);
+            propose(&member, RequestKind::AuthRoleAdd, &role).await.expect("a working disk");
+            member.internals().flush.commit_now().await.expect("the flusher writes all");
+            let database = database_of(&member);
             for number in 0..10 {
-                put(&shared, number).await;
+                put(&member, number).await;
             }
-            found = Some((database, state(&shared)));
+            found = Some((database, state(&member)));
             disk.crash_after(0);
         });
         disk.restart(Loss::Process);
@@ -180,18 +180,18 @@ fn a_directory_is_taken_over_with_what_its_log_has_behind_the_database() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let booted = start(&disk).expect("a whole directory");
-    assert_eq!(state(&booted.shared), etcds.state);
-    assert!(booted.shared.lessor().exists(7));
-    assert_eq!(booted.shared.auth.revision(), 2);
+    assert_eq!(state(&booted.state), etcds.state);
+    assert!(booted.state.lessor().exists(7));
+    assert_eq!(booted.state.auth.revision(), 2);
     assert_eq!(disk.read(Path::new(KEPT)).expect("kept"), etcds.database);
     assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);
-    let last = with_member(booted, async |shared, _| {
-        put(&shared, 1).await;
-        state(&shared)
+    let last = with_member(booted, async |member, _| {
+        put(&member, 1).await;
+        state(&member)
     });
     disk.restart(Loss::Unsynced);
     let again = start(&disk).expect("ours by now");
-    assert_eq!(state(&again.shared), last);
+    assert_eq!(state(&again.state), last);
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
                 assert!(log_of(&disk) == etcds.segments, "{case}: its log was changed");
             }
             let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-            assert_eq!(state(&booted.shared), etcds.state, "{case}");
+            assert_eq!(state(&booted.state), etcds.state, "{case}");
             assert_eq!(names(&disk), ["db", "db.etcd-3.7"], "{case}");
             assert!(disk.read(Path::new(KEPT)).expect("kept") == etcds.database, "{case}");
             if whole {
@@ -266,7 +266,7 @@ fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
         disk.restart(Loss::Unsynced);
         if disk.read(Path::new(MAIN)).expect("there").starts_with(b"redb") {
             let booted = start(&disk).unwrap_or_else(|error| panic!("after {crash_at}: {error}"));
-            assert_eq!(state(&booted.shared), etcds.state, "after {crash_at}");
+            assert_eq!(state(&booted.state), etcds.state, "after {crash_at}");
         }
         if whole {
             break;
@@ -288,7 +288,7 @@ fn a_failed_sync_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
             disk.restart(loss);
             let case = format!("sync {syncs}, {loss:?}");
             let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-            assert_eq!(state(&booted.shared), etcds.state, "{case}");
+            assert_eq!(state(&booted.state), etcds.state, "{case}");
         }
         if !has_failed {
             assert!(syncs > 10, "only {syncs} syncs");
@@ -417,7 +417,7 @@ fn a_directory_with_a_log_in_each_of_two_places_is_refused() {
     );
     assert!(disk.read(Path::new(MAIN)).expect("there") == etcds.database);
     disk.remove_dir(Path::new(LOG)).expect("a working disk");
-    assert_eq!(state(&elsewhere().expect("a whole directory").shared), etcds.state);
+    assert_eq!(state(&elsewhere().expect("a whole directory").state), etcds.state);
 }
 
 /// Writes the log anew, from its newest mark on, with what `change` makes of its hard state and entries.
@@ -466,9 +466,9 @@ fn a_member_of_a_cluster_is_taken_over_and_waits_for_the_others() {
     let change = conf_change(ConfChangeKind::AddNode, 0xabc, other);
     append(&disk, EntryKind::ConfChange, change);
     let booted = start(&disk).expect("a member");
-    assert_eq!(booted.shared.cluster().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
-    assert_eq!(state(&booted.shared), etcds.state);
-    assert!(!booted.shared.is_leader() && !booted.shared.lifecycle.is_published());
+    assert_eq!(booted.state.cluster().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
+    assert_eq!(state(&booted.state), etcds.state);
+    assert!(!booted.state.is_leader() && !booted.state.lifecycle.is_published());
 }
 
 #[test]
@@ -495,18 +495,18 @@ fn a_change_of_members_that_etcd_refused_is_none() {
         hard_state.commit = entries.last().expect("one entry at least").index;
     });
     let booted = start(&disk).expect("a lone member");
-    let before = booted.shared.cluster().clone();
+    let before = booted.state.cluster().clone();
     assert_eq!(before.members.keys().collect::<Vec<_>>(), [&OWN]);
     assert!(before.removed.is_empty());
-    assert_eq!(state(&booted.shared), etcds.state);
-    let last = with_member(booted, async |shared, _| {
-        put(&shared, 1).await;
-        state(&shared)
+    assert_eq!(state(&booted.state), etcds.state);
+    let last = with_member(booted, async |member, _| {
+        put(&member, 1).await;
+        state(&member)
     });
     disk.restart(Loss::Unsynced);
     let again = start(&disk).expect("ours by now");
-    assert_eq!(state(&again.shared), last);
-    assert_eq!(*again.shared.cluster(), before);
+    assert_eq!(state(&again.state), last);
+    assert_eq!(*again.state.cluster(), before);
 }
 
 #[test]
@@ -528,7 +528,7 @@ fn a_log_with_more_learners_than_etcds_default_is_taken_over_where_as_many_are_a
     learners(&disk);
     let two = Config { max_learners: 2, ..config() };
     let booted = start_as(&disk, two).expect("a member");
-    let cluster = booted.shared.cluster().clone();
+    let cluster = booted.state.cluster().clone();
     assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&0xabc, &0xdef, &OWN]);
     assert!(!cluster.members[&0xdef].is_learner);
 }
@@ -570,7 +570,7 @@ fn the_commit_of_a_log_may_be_behind_its_database() {
     let mark = marks.last().expect("a mark").index;
     rewrite(&disk, |hard_state, _| hard_state.commit = mark);
     let booted = start(&disk).expect("a whole directory");
-    assert_eq!(state(&booted.shared), etcds.state);
+    assert_eq!(state(&booted.state), etcds.state);
 }
 
 /// An entry that sets the cluster's version.
@@ -604,9 +604,9 @@ fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_ser
         ("storageVersion3.7.0", "storageVersion3.8.0"),
         ("clusterVersion3.7.0", "clusterVersion3.8.0"),
     ]);
-    let shared = start(&disk).expect("a whole directory").shared;
-    assert_eq!(shared.cluster().version, "3.7.0");
-    assert_eq!(state(&shared), etcds.state);
+    let member = start(&disk).expect("a whole directory").state;
+    assert_eq!(member.cluster().version, "3.7.0");
+    assert_eq!(state(&member), etcds.state);
 }
 
 #[test]
@@ -642,8 +642,8 @@ fn what_a_lease_has_left_is_heeded_where_only_the_end_of_the_log_says_it() {
         hard_state.commit = entries.last().expect("an entry").index;
         push(entries, EntryKind::Normal, entry);
     });
-    let shared = start(&disk).expect("a whole directory").shared;
-    let lease = shared.lessor().time_to_live(7, shared.now(), false).expect("it is there");
+    let member = start(&disk).expect("a whole directory").state;
+    let lease = member.lessor().time_to_live(7, member.now(), false).expect("it is there");
     let remaining = lease.remaining.expect("this member leads");
     assert!((1..=6).contains(&remaining), "{remaining} of {}", lease.granted);
 }

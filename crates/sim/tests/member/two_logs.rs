@@ -16,13 +16,13 @@ const OLD: &str = "/old";
 
 /// Puts this many keys into a member with its log in this place, or in the usual one; the last revision.
 fn live(disk: &SimDisk, wal_dir: Option<&str>, puts: i64) -> Result<i64, String> {
-    let revision = with_member(start_with_log(disk, wal_dir)?, async |shared, _| {
+    let revision = with_member(start_with_log(disk, wal_dir)?, async |member, _| {
         for number in 0..puts {
             let key = format!("key{number}").into();
             let put = pb::PutRequest { key, ..Default::default() };
-            propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
+            propose(&member, RequestKind::Put, &put).await.expect("a working disk");
         }
-        shared.reader.current_revision()
+        member.reader.current_revision()
     });
     disk.restart(Loss::Process);
     Ok(revision)

@@ -17,9 +17,9 @@ fn config() -> Config {
 }
 
 /// A write is answered when the member leads, and all that its log had is applied.
-async fn settle(shared: &MemberState, done: &mut Acknowledged) {
+async fn settle(member: &MemberState, done: &mut Acknowledged) {
     let put = pb::PutRequest { key: "settled".into(), ..Default::default() };
-    let revision = propose(shared, RequestKind::Put, &put).await.expect("a working disk");
+    let revision = propose(member, RequestKind::Put, &put).await.expect("a working disk");
     done.puts.insert(revision, ("settled".to_owned(), String::new()));
 }
 
@@ -28,8 +28,8 @@ fn crash_case(seed: u64) {
     let disk = SimDisk::new();
     let mut done = Acknowledged::default();
     let first = start_as(&disk, config()).expect("an empty disk");
-    with_member(first, async |shared, _| {
-        change_member(&shared, ConfChangeKind::AddLearnerNode, LEARNER).await;
+    with_member(first, async |member, _| {
+        change_member(&member, ConfChangeKind::AddLearnerNode, LEARNER).await;
     });
     disk.restart(Loss::Process);
     for round in 0..4 {
@@ -38,14 +38,14 @@ fn crash_case(seed: u64) {
         let case = format!("seed {seed}, round {round}, crash after {crash_at}, {loss:?}");
         disk.crash_after(crash_at);
         if let Ok(booted) = start_as(&disk, config()) {
-            with_member(booted, async |shared, end| write(shared, end, &mut rng, &mut done).await);
+            with_member(booted, async |member, end| write(member, end, &mut rng, &mut done).await);
         }
         disk.restart(loss);
         let booted = start_as(&disk, config()).unwrap_or_else(|error| panic!("{case}: {error}"));
-        with_member(booted, async |shared, _| {
-            settle(&shared, &mut done).await;
-            check(&shared, &done, &case);
-            assert!(shared.cluster().members.contains_key(&LEARNER), "{case}");
+        with_member(booted, async |member, _| {
+            settle(&member, &mut done).await;
+            check(&member, &done, &case);
+            assert!(member.cluster().members.contains_key(&LEARNER), "{case}");
         });
         disk.restart(Loss::Process);
     }

@@ -24,14 +24,14 @@ impl Running {
     }
 
     fn send_event(&self, event: impl FnOnce(Waiter) -> Event, world: &World) {
-        let shared = Arc::clone(&self.member.shared);
+        let member = Arc::clone(&self.member.state);
         let observer = world.observer.clone();
         let (sender, outcome) = oneshot::channel::<Outcome>();
-        shared.raft.mailbox().send(event(Waiter { thread: 0, sender }));
+        member.raft.mailbox().send(event(Waiter { thread: 0, sender }));
         self.tasks.spawn_local(async move {
-            let waited = tokio::time::timeout(shared.config.request_timeout(), outcome).await;
+            let waited = tokio::time::timeout(member.config.request_timeout(), outcome).await;
             if let Ok(Ok(outcome)) = waited {
-                let index = shared.raft.log_position().applied;
+                let index = member.raft.log_position().applied;
                 observer.checks.borrow_mut().answered(index, outcome.revision);
             }
         });
@@ -39,26 +39,26 @@ impl Running {
 
     /// A linearizable read.
     pub(crate) fn read(&self, world: &World) {
-        let shared = Arc::clone(&self.member.shared);
+        let member = Arc::clone(&self.member.state);
         let observer = world.observer.clone();
         let must_see = world.checks().seen;
         self.tasks.spawn_local(async move {
-            if shared.wait_for_linearizable_read().await.is_ok() {
-                let revision = shared.reader.current_revision();
-                observer.checks.borrow_mut().read(shared.member_id, must_see, revision);
+            if member.wait_for_linearizable_read().await.is_ok() {
+                let revision = member.reader.current_revision();
+                observer.checks.borrow_mut().read(member.member_id, must_see, revision);
             }
         });
     }
 
     /// Renews all leases in one stream.
     pub(crate) fn renew(&self, world: &World) {
-        let shared = Arc::clone(&self.member.shared);
+        let member = Arc::clone(&self.member.state);
         let observer = world.observer.clone();
         let ids: Vec<i64> = (1..=LEASES).collect();
         let sent: Vec<_> =
             ids.iter().map(|id| world.checks().send_renewal(*id, world.now())).collect();
         self.tasks.spawn_local(async move {
-            let mut renewals = Renewals::new(shared);
+            let mut renewals = Renewals::new(member);
             let mut responses = Vec::new();
             renewals.add(&ids);
             while !renewals.is_empty() && renewals.next(&mut responses).await.is_ok() {

@@ -120,7 +120,7 @@ impl<'r> Cluster<'r> {
             match awake(from).filter(|_| due <= step && awake(to).is_some()) {
                 _ if is_lost || late > world.config.election_timeout => {}
                 Some(up) => {
-                    up.member.shared.raft.send(Event::Probed(to, Some(world.round_trip() + late)))
+                    up.member.state.raft.send(Event::Probed(to, Some(world.round_trip() + late)))
                 }
                 None => world.probes.push((due, from, to)),
             }
@@ -134,7 +134,7 @@ impl<'r> Cluster<'r> {
         for down in self.hosts.iter().filter(is_known) {
             for host in self.hosts.iter().filter(|host| network.is_connected(host.id, down.id)) {
                 if let Some(up) = host.awake(*step) {
-                    up.member.shared.raft.send(Event::Down(down.id));
+                    up.member.state.raft.send(Event::Down(down.id));
                 }
             }
         }
@@ -259,13 +259,13 @@ impl<'r> Cluster<'r> {
     }
 
     fn disturb_leader(&mut self, kind: Kind, rng: &mut Rng) {
-        let Some(leader) = self.leader().map(|up| up.member.shared.member_id) else { return };
+        let Some(leader) = self.leader().map(|up| up.member.state.member_id) else { return };
         if kind == Kind::KillLeader {
             return self.hosts[leader as usize - 1].crash(0, &self.world);
         }
-        for up in self.running().filter(|up| up.member.shared.member_id != leader) {
+        for up in self.running().filter(|up| up.member.state.member_id != leader) {
             let event = if rng.chance(60) { Event::Down } else { Event::Connected };
-            up.member.shared.raft.send(event(leader));
+            up.member.state.raft.send(event(leader));
         }
     }
 
@@ -290,7 +290,7 @@ impl<'r> Cluster<'r> {
     fn connect(&mut self, place: usize, at: usize, outbox_bytes: usize) {
         let host = &self.hosts[at];
         if let Some(up) = host.awake(self.world.step) {
-            self.watches[place].connect(host.id, host.lives, &up.member.shared.hub, outbox_bytes);
+            self.watches[place].connect(host.id, host.lives, &up.member.state.hub, outbox_bytes);
         }
     }
 
@@ -389,7 +389,7 @@ impl<'r> Cluster<'r> {
         leader.node().committed_in_term()
             && leader.node().last_index() == index
             && index >= checks.acknowledged
-            && leader.shared.cluster().members.keys().all(has_all)
+            && leader.state.cluster().members.keys().all(has_all)
             && checks.overdue(repaired).is_empty()
     }
 
@@ -413,7 +413,7 @@ impl<'r> Cluster<'r> {
 
     /// All watches get the rest of their events, and end.
     fn check_watches(&mut self) {
-        let leader = &self.leader().expect("the cluster works").member.shared;
+        let leader = &self.leader().expect("the cluster works").member.state;
         let at = leader.member_id as usize - 1;
         let members = leader.cluster().members.clone();
         for watch in &mut self.watches {
@@ -445,7 +445,7 @@ impl<'r> Cluster<'r> {
     pub(crate) fn propose_as_root(&mut self, request: pb::InternalRaftRequest) {
         let id = self.world.next_request(1);
         let Some(up) = self.leader() else { return };
-        let caller = up.member.shared.auth.internal_caller();
+        let caller = up.member.state.auth.internal_caller();
         let header =
             pb::RequestHeader { id, username: caller.username, auth_revision: caller.revision };
         let entry = pb::InternalRaftRequest { header: Some(header), ..request };
@@ -454,11 +454,11 @@ impl<'r> Cluster<'r> {
 }
 
 pub(crate) fn has_left(up: &Running, id: u64) -> bool {
-    up.member.shared.cluster().removed.contains(&id)
+    up.member.state.cluster().removed.contains(&id)
 }
 
 pub(crate) fn is_voter(up: &Running, id: u64) -> bool {
-    up.member.shared.cluster().members.get(&id).is_some_and(|member| !member.is_learner)
+    up.member.state.cluster().members.get(&id).is_some_and(|member| !member.is_learner)
 }
 
 /// Makes the disk of the log or that of the store slow, hang or full.
@@ -479,7 +479,7 @@ fn disk_fault(host: &mut Host, rng: &mut Rng, world: &World) {
 
 /// Reads old events for watchers that are behind. Returns whether there was anything to do.
 fn catch_up(up: &mut Running, budget: &Budget) -> Result<bool, Failed> {
-    let round = up.member.catch_up.run(&up.member.shared.reader, budget)?;
+    let round = up.member.catch_up.run(&up.member.state.reader, budget)?;
     round.wakes.wake_all();
     Ok(round.worked)
 }
@@ -489,7 +489,7 @@ fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Res
     match kind {
         Kind::Propose => {
             let id = world.next_request(1);
-            up.propose(id, requests::any(rng, id, &up.member.shared), world);
+            up.propose(id, requests::any(rng, id, &up.member.state), world);
         }
         Kind::EnableAuth => {
             let first = world.next_request(requests::ENABLE_AUTH);
@@ -507,12 +507,12 @@ fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Res
             catch_up(up, &budget)?;
         }
         // A copy is refused on a full disk.
-        Kind::Defragment if up.member.shared.internals().storage.available_bytes() > 1 << 30 => {
+        Kind::Defragment if up.member.state.internals().storage.available_bytes() > 1 << 30 => {
             up.member.copy_store()?;
             world.checks().outcome.defragmentations += 1;
         }
         Kind::TransferLeader => {
-            up.member.shared.raft.send(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
+            up.member.state.raft.send(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
         }
         _ => {}
     }

@@ -26,7 +26,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
     let mut clients = Vec::new();
     for up in cluster.running() {
         for pause in [world.step_time(), config.heartbeat_interval] {
-            clients.push(spawn(up, |shared| write_and_read(shared, pause, bound, until)));
+            clients.push(spawn(up, |member| write_and_read(member, pause, bound, until)));
         }
     }
     (0..4 + rng.below(8)).for_each(|_| cluster.step());
@@ -34,8 +34,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
         cluster.run_until(limit, "nobody leads", |cluster| cluster.leader().is_some());
         // A leader that no follower has heard of is not missed.
         (0..=cluster.world.distance + rng.below_u64(3)).for_each(|_| cluster.step());
-        let at =
-            cluster.leader().expect("it was just elected").member.shared.member_id as usize - 1;
+        let at = cluster.leader().expect("it was just elected").member.state.member_id as usize - 1;
         clients.retain_mut(|client| !has_ended(client));
         cluster.hosts[at].crash(0, &cluster.world);
     }
@@ -46,7 +45,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
 }
 
 async fn write_and_read(
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     pause: Duration,
     bound: Duration,
     until: Instant,
@@ -55,8 +54,8 @@ async fn write_and_read(
     while Instant::now() < until {
         let began = Instant::now();
         let (written, read) = tokio::join!(
-            shared.propose(NoCredentials, RequestKind::Put, &put),
-            shared.wait_for_linearizable_read()
+            member.propose(NoCredentials, RequestKind::Put, &put),
+            member.wait_for_linearizable_read()
         );
         let error = written.err().or(read.err());
         let took = began.elapsed();

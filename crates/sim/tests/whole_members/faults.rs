@@ -61,7 +61,7 @@ fn reads_are_answered_when_a_round_takes_longer_than_a_second() {
 #[test]
 fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
     run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
-        let leader = |cluster: &Cluster<'_>| cluster.leader().map(|up| up.member.shared.member_id);
+        let leader = |cluster: &Cluster<'_>| cluster.leader().map(|up| up.member.state.member_id);
         let old = leader(cluster).unwrap();
         let limit = cluster.world.config.request_timeout();
         let at = old as usize - 1;
@@ -87,7 +87,7 @@ fn a_renewal_does_not_wait_for_entries_that_the_leader_cannot_apply_yet() {
         cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
         cluster
             .run_until(second, "no lease", |cluster| cluster.world.checks().outcome.responses > 0);
-        let at = cluster.leader().unwrap().member.shared.member_id as usize - 1;
+        let at = cluster.leader().unwrap().member.state.member_id as usize - 1;
         cluster.hosts[at].delays.log = 3 * second;
         membership::put(cluster);
         let is_behind = |cluster: &mut Cluster<'_>| {
@@ -154,7 +154,7 @@ fn the_leader_stays_if_no_other_member_would_do_better() {
     ];
     for (number, trouble) in troubles.into_iter().enumerate() {
         run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
-            let leader = cluster.leader().expect("the cluster works").member.shared.member_id;
+            let leader = cluster.leader().expect("the cluster works").member.state.member_id;
             let before = term(cluster);
             let until = cluster.world.now() + Duration::from_secs(30);
             trouble(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
@@ -208,7 +208,7 @@ fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quor
         cluster.run_until(limit, "the lease does not near its end", |cluster| {
             cluster.world.checks().overdue(cluster.world.now() + Duration::from_millis(500)) == [7]
         });
-        let leader = cluster.leader().unwrap().member.shared.member_id;
+        let leader = cluster.leader().unwrap().member.state.member_id;
         for follower in cluster.hosts.iter_mut().filter(|host| host.id != leader) {
             follower.sleeps_until = cluster.world.step + 200;
         }
@@ -229,7 +229,7 @@ fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quor
         });
         assert!(cluster.world.now() > due, "the leader has stepped down before the lease was due");
         cluster.run_until(3 * limit, "the lease does not expire", |cluster| {
-            cluster.running().all(|up| !up.member.shared.lessor().exists(7))
+            cluster.running().all(|up| !up.member.state.lessor().exists(7))
         });
         assert_eq!(cluster.world.checks().outcome.expired, 1);
     });

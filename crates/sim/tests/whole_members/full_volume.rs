@@ -27,39 +27,39 @@ const KEYS_PER_TXN: usize = 50;
 /// For a cluster of one member. Unless `is_revoked`, the lease expires.
 pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
     let up = cluster.leader().expect("the cluster works");
-    let shared = Arc::clone(&up.member.shared);
-    cluster.hosts[shared.member_id as usize - 1].disk.set_store_volume(VOLUME_BYTES);
-    let mut client = spawn(up, |shared| fill(shared, seed));
+    let member = Arc::clone(&up.member.state);
+    cluster.hosts[member.member_id as usize - 1].disk.set_store_volume(VOLUME_BYTES);
+    let mut client = spawn(up, |member| fill(member, seed));
     cluster.run_until(TTL, "a volume does not get full", |_| has_ended(&mut client));
     if is_revoked {
         let lease_revoke = Some(pb::LeaseRevokeRequest { id: LEASE });
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
     }
     cluster.run_until(2 * TTL, "a lease does not end on a full volume", |_| {
-        !shared.lessor().exists(LEASE)
+        !member.lessor().exists(LEASE)
     });
     let mut client = spawn(cluster.leader().expect("it is alone"), compact);
     cluster.run_until(10 * TTL, "a compaction hangs on a full volume", |_| has_ended(&mut client));
     cluster.run_until(TTL, "a full volume stays full", |cluster| {
-        let alarms = shared.cluster().alarms.clone();
+        let alarms = member.cluster().alarms.clone();
         alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
-        alarms.is_empty() && shared.check_quota(1).is_ok()
+        alarms.is_empty() && member.check_quota(1).is_ok()
     });
 }
 
 async fn propose(
-    shared: &MemberState,
-    field: RequestKind,
+    member: &MemberState,
+    kind: RequestKind,
     request: impl Message,
 ) -> Result<(), Error> {
-    shared.propose(NoCredentials, field, &request.encode_to_vec()).await?.result.map(drop)
+    member.propose(NoCredentials, kind, &request.encode_to_vec()).await?.result.map(drop)
 }
 
 /// Puts keys of one lease until that is refused.
-async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
+async fn fill(member: Arc<MemberState>, seed: u64) -> Result<(), String> {
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl: TTL.as_secs() as i64 };
     let mut rng = Rng::new(seed);
-    let mut result = propose(&shared, RequestKind::LeaseGrant, grant).await;
+    let mut result = propose(&member, RequestKind::LeaseGrant, grant).await;
     while result.is_ok() {
         let mut put = || pb::PutRequest {
             key: rng.bytes(KEY_BYTES).into(),
@@ -70,27 +70,27 @@ async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
         let op = |_| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put())) };
         let txn =
             pb::TxnRequest { success: (0..KEYS_PER_TXN).map(op).collect(), ..Default::default() };
-        result = match shared.check_quota(1) {
-            Ok(()) => propose(&shared, RequestKind::Txn, txn).await,
+        result = match member.check_quota(1) {
+            Ok(()) => propose(&member, RequestKind::Txn, txn).await,
             refused => refused,
         };
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    shared.wait_for_nospace_alarm().await;
+    member.wait_for_nospace_alarm().await;
     match result {
-        Err(Error::NoSpace) if !shared.cluster().alarms.is_empty() => Ok(()),
+        Err(Error::NoSpace) if !member.cluster().alarms.is_empty() => Ok(()),
         other => Err(format!("a full volume raises no alarm: {other:?}")),
     }
 }
 
 /// Removes all history.
-async fn compact(shared: Arc<MemberState>) -> Result<(), String> {
-    let revision = shared.reader.current_revision();
-    if revision == shared.reader.compact_revision() {
+async fn compact(member: Arc<MemberState>) -> Result<(), String> {
+    let revision = member.reader.current_revision();
+    if revision == member.reader.compact_revision() {
         return Ok(());
     }
     let compaction = pb::CompactionRequest { revision, physical: true };
-    let compacted = propose(&shared, RequestKind::Compaction, compaction).await;
+    let compacted = propose(&member, RequestKind::Compaction, compaction).await;
     compacted.map_err(|error| format!("a compaction fails on a full volume: {error:?}"))
 }
 
@@ -107,8 +107,8 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
         } else if fault == 1 && cluster.hosts.len() > 1 {
             cluster.hosts[at].crash(seed, &cluster.world);
         }
-        finish(cluster, "a volume does not get full", |shared| fill_at_random(shared, lease, seed));
-        let keys = cluster.leader().expect("it has answered").member.shared.reader.key_count();
+        finish(cluster, "a volume does not get full", |member| fill_at_random(member, lease, seed));
+        let keys = cluster.leader().expect("it has answered").member.state.reader.key_count();
         if fault == 2 {
             cluster.hosts[at].crash(seed, &cluster.world);
         }
@@ -116,20 +116,20 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
         if cluster.hosts[at].up.is_none() {
             cluster.hosts[at].start(&mut cluster.world);
         }
-        finish(cluster, "a full volume cannot be freed", |shared| free(shared, keys));
+        finish(cluster, "a full volume cannot be freed", |member| free(member, keys));
         let lease_revoke = Some(pb::LeaseRevokeRequest { id: lease });
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
         cluster.run_until(TTL, "a lease is not revoked", |cluster| {
-            cluster.leader().is_some_and(|up| !up.member.shared.lessor().exists(lease))
+            cluster.leader().is_some_and(|up| !up.member.state.lessor().exists(lease))
         });
         finish(cluster, "a compaction hangs", compact);
         cluster.run_until(2 * TTL, "a full volume stays full", |cluster| {
             let Some(leader) = cluster.leader().map(|up| &up.member) else { return false };
             let mut members = cluster.hosts.iter().flat_map(|host| &host.up).map(|up| &up.member);
-            let alarms = leader.shared.cluster().alarms.clone();
+            let alarms = leader.state.cluster().alarms.clone();
             let is_free = alarms.is_empty()
                 && members.all(|one| {
-                    one.applied() == leader.applied() && one.shared.check_quota(1).is_ok()
+                    one.applied() == leader.applied() && one.state.check_quota(1).is_ok()
                 });
             alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
             is_free
@@ -157,11 +157,11 @@ where
 }
 
 /// Puts keys until that is refused. Their first bytes take turns: 0 stays, 1 has the lease, and 2 is deleted.
-async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<(), String> {
+async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let mut groups = [0, 1, 2, 1, 2].into_iter().cycle();
     let mut result =
-        propose(&shared, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl: 3600 }).await;
+        propose(&member, RequestKind::LeaseGrant, pb::LeaseGrantRequest { id, ttl: 3600 }).await;
     let sizes = [rng.pick(&[100, 1400, 2100, 3900]), rng.pick(&[3900, 20_000, 100_000, 1 << 20])];
     while result.is_ok() {
         let key_bytes = rng.pick(&[16, 16, KEY_BYTES]);
@@ -175,9 +175,9 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
         };
         let success =
             groups.by_ref().take((400_000 / value_bytes).clamp(1, 100)).map(put).collect();
-        result = match shared.check_quota(1) {
+        result = match member.check_quota(1) {
             Ok(()) => {
-                propose(&shared, RequestKind::Txn, pb::TxnRequest { success, ..Default::default() })
+                propose(&member, RequestKind::Txn, pb::TxnRequest { success, ..Default::default() })
                     .await
             }
             refused => refused,
@@ -191,19 +191,19 @@ async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<
 }
 
 /// Deletes group 2 of a store that had this many `keys`, in parts.
-async fn free(shared: Arc<MemberState>, keys: usize) -> Result<(), String> {
+async fn free(member: Arc<MemberState>, keys: usize) -> Result<(), String> {
     let failed = |error| format!("a request fails on a full volume: {error:?}");
-    shared.wait_for_raft_thread().await.map_err(failed)?;
-    assert_eq!(shared.reader.key_count(), keys, "acknowledged keys are lost");
+    member.wait_for_raft_thread().await.map_err(failed)?;
+    assert_eq!(member.reader.key_count(), keys, "acknowledged keys are lost");
     for part in 1..=4 {
-        while shared.admit_tombstones().is_err() {
+        while member.admit_tombstones().is_err() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let range_end = if part < 4 { vec![2, part * 64] } else { vec![3] }.into();
         let deletion =
             pb::DeleteRangeRequest { key: vec![2].into(), range_end, ..Default::default() };
-        propose(&shared, RequestKind::DeleteRange, deletion).await.map_err(failed)?;
-        compact(Arc::clone(&shared)).await?;
+        propose(&member, RequestKind::DeleteRange, deletion).await.map_err(failed)?;
+        compact(Arc::clone(&member)).await?;
     }
     Ok(())
 }

@@ -176,15 +176,15 @@ impl Host {
         let config = world.config.clone();
         let begins = Some(&self.begins);
         let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
-        let shared = Arc::clone(&parts.shared);
+        let state = Arc::clone(&parts.state);
         let mut member = SteppedMember::start(parts)?;
         world.checks().applied(self.id, member.take_journal(), world.now());
         let tasks = LocalSet::new();
         let stop = watch::Sender::new(false);
-        network_thread::enter::enter(&tasks, &shared, 0);
-        tasks.spawn_local(leases::pulse::run(Arc::clone(&shared), 0));
-        if !shared.lifecycle.is_published() {
-            tasks.spawn_local(publish::run(shared, stop.subscribe()));
+        network_thread::enter::enter(&tasks, &state, 0);
+        tasks.spawn_local(leases::pulse::run(Arc::clone(&state), 0));
+        if !state.lifecycle.is_published() {
+            tasks.spawn_local(publish::run(state, stop.subscribe()));
         }
         Ok(Running {
             tasks,
@@ -232,21 +232,21 @@ impl Host {
     }
 
     pub(crate) fn receive(&mut self, packet: Packet<Body>, world: &mut World) {
-        let Some(shared) = self.up.as_ref().map(|up| &up.member.shared) else { return };
+        let Some(member) = self.up.as_ref().map(|up| &up.member.state) else { return };
         let Packet { message, state } = packet;
         if let Some(body) = state {
             let mark = announced_mark(&message).expect("it comes with a snapshot");
-            match snapshots::take(&self.disk, shared.internals().received, &mark, &body) {
+            match snapshots::take(&self.disk, member.internals().received, &mark, &body) {
                 Ok(()) => {}
                 // The leader sends another one, also if the disk is too full for this one.
                 Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
                     return;
                 }
-                Err(_) if shared.internals().storage.available_bytes() < 1 << 30 => return,
+                Err(_) if member.internals().storage.available_bytes() < 1 << 30 => return,
                 Err(error) => return self.failed("it does not take a snapshot", &error, world),
             }
         }
-        peers::receive(shared, message).expect("few messages wait");
+        peers::receive(member, message).expect("few messages wait");
     }
 
     /// Runs the member until all of its threads sleep. Returns its HTTP requests and responses.
@@ -269,7 +269,7 @@ impl Host {
     /// The member restarts on a received snapshot, in the same process.
     fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
         let Running { tasks, member, .. } = self.up.take().expect("it runs");
-        let received = member.shared.peers.take_received_snapshots();
+        let received = member.state.peers.take_received_snapshots();
         drop(tasks);
         member.stop()?;
         self.disk.restart(Loss::Process);
@@ -297,7 +297,7 @@ impl Running {
                 return Ok(());
             }
         }
-        panic!("a member never sleeps: {}", self.member.shared.member_id);
+        panic!("a member never sleeps: {}", self.member.state.member_id);
     }
 
     /// Gives a thread a turn, if it can have one. Returns whether it had one.
@@ -340,7 +340,7 @@ impl Running {
 
     /// Compares what the last turn has applied with the other members.
     fn check(&mut self, thread: Thread, world: &World) -> Result<(), Failed> {
-        let id = self.member.shared.member_id;
+        let id = self.member.state.member_id;
         let journal = self.member.take_journal();
         let is_eighth =
             journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));
@@ -353,7 +353,7 @@ impl Running {
             checks.state(id, self.member.applied(), state::sum(&self.member)?);
         }
         if thread == Thread::Jobs {
-            for hash in self.member.shared.reader.compaction_hashes() {
+            for hash in self.member.state.reader.compaction_hashes() {
                 checks.compaction_hash(id, &hash);
             }
         }

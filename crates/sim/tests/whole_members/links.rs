@@ -108,12 +108,12 @@ impl Running {
                 Sent::Call(call) => calls.push(*call),
                 Sent::Probe(to) => {
                     let answered = world.step + 2 * world.distance;
-                    world.probes.push((answered, self.member.shared.member_id, to));
+                    world.probes.push((answered, self.member.state.member_id, to));
                 }
             }
         }
         for (_, to, arrived) in self.snapshots_sent.extract_if(.., |(at, ..)| *at <= world.step) {
-            self.member.shared.raft.send(Event::SnapshotSent(to, arrived));
+            self.member.state.raft.send(Event::SnapshotSent(to, arrived));
         }
         Ok(calls)
     }
@@ -135,7 +135,7 @@ impl Running {
         if world.network.send(packet, world.step, takes, &mut rng).is_none() {
             world.checks().outcome.lost_messages += 1;
             if rng.chance(30) {
-                self.member.shared.raft.send(Event::Unreachable(to));
+                self.member.state.raft.send(Event::Unreachable(to));
             }
         }
     }
@@ -174,10 +174,10 @@ impl Running {
             let first = LeaseKeepAliveRequest::decode(body).expect("etcd can read the request");
             body = first.encode_to_vec().into();
         }
-        let shared = Arc::clone(&self.member.shared);
+        let member = Arc::clone(&self.member.state);
         let outbox = self.outbox.clone();
         self.tasks.spawn_local(async move {
-            let (status, body) = match forward::handle(&shared, body).await {
+            let (status, body) = match forward::handle(&member, body).await {
                 Ok(response) => (StatusCode::OK, response.into()),
                 Err((status, reason)) => (status, reason.into()),
             };

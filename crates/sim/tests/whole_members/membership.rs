@@ -98,7 +98,7 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     };
     // Those that have applied their own removal.
     let aware = |cluster: &Cluster<'_>| {
-        cluster.running().filter(|up| has_left(up, up.member.shared.member_id)).count()
+        cluster.running().filter(|up| has_left(up, up.member.state.member_id)).count()
     };
     for host in &mut cluster.hosts {
         host.delays.log = cluster.world.step_time() * rng.pick(&[0, 0, 4]);
@@ -134,7 +134,7 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
 
 /// The member that is left must have the last write.
 fn force_one(cluster: &mut Cluster<'_>, rng: &mut Rng) {
-    let leader = &cluster.leader().expect("the cluster works").member.shared;
+    let leader = &cluster.leader().expect("the cluster works").member.state;
     let members = leader.members();
     let revision = leader.reader.current_revision() + 1;
     put(cluster);
@@ -148,7 +148,7 @@ fn force_one(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     host.crash(rng.next_u64(), &cluster.world);
     cluster.world.config.force_new_cluster = true;
     host.start(&mut cluster.world);
-    let forced = &host.up.as_ref().expect("it starts").member.shared;
+    let forced = &host.up.as_ref().expect("it starts").member.state;
     assert!(forced.is_leader() && forced.members().len() == 1, "the forced member is not alone");
     assert_eq!(forced.reader.current_revision(), revision, "the forced member lacks a write");
 }

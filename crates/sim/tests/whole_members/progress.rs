@@ -109,7 +109,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.world.checks().compares_states = false;
     let leader = cluster.leader().expect("the cluster works");
     let voters = cluster.hosts.iter().filter(|host| is_voter(leader, host.id)).count();
-    if leader.member.shared.cluster().members.len() == 1 && rng.chance(30) {
+    if leader.member.state.cluster().members.len() == 1 && rng.chance(30) {
         full_volume::check(cluster, rng.chance(50), rng.next_u64());
     } else {
         let fault = rng.pick(&[
@@ -133,18 +133,18 @@ fn prepare(cluster: &mut Cluster<'_>) {
     let began = cluster.world.now();
     let quiet_at = began + config.request_timeout();
     cluster.run_until(10 * config.request_timeout(), "an alarm stays", |cluster| {
-        let Some(shared) = cluster.leader().map(|up| Arc::clone(&up.member.shared)) else {
+        let Some(member) = cluster.leader().map(|up| Arc::clone(&up.member.state)) else {
             return false;
         };
-        let alarms = shared.cluster().alarms.clone();
+        let alarms = member.cluster().alarms.clone();
         if cluster.world.step.is_multiple_of(20) {
-            if shared.auth.is_enabled() {
+            if member.auth.is_enabled() {
                 let auth_disable = Some(pb::AuthDisableRequest {});
                 cluster.propose_as_root(InternalRaftRequest { auth_disable, ..Default::default() });
             }
             alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
         }
-        alarms.is_empty() && !shared.auth.is_enabled() && cluster.world.now() >= quiet_at
+        alarms.is_empty() && !member.auth.is_enabled() && cluster.world.now() >= quiet_at
     });
     cluster.calm();
 }
@@ -158,8 +158,8 @@ pub(crate) fn disarm(cluster: &mut Cluster<'_>, member_id: u64, alarm: i32) {
 pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member;
     let term = leader.node().term();
-    let members = leader.shared.cluster().members.clone();
-    let leader = leader.shared.member_id;
+    let members = leader.state.cluster().members.clone();
+    let leader = leader.state.member_id;
     let all = members.into_keys().collect::<Vec<_>>();
     let follower = all.iter().copied().find(|id| *id != leader).unwrap_or(leader);
     let faulty = match fault {
@@ -176,10 +176,10 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     // A slow leader renews the leases of its own clients too.
     let is_slow = matches!(fault, Fault::SlowLeaderLog | Fault::SlowLeaderStore);
     let keeper = up(rng.pick(if is_slow { &all } else { &healthy }));
-    let mut clients = vec![spawn(keeper, |shared| keep_alive(shared, bounds.clone()))];
+    let mut clients = vec![spawn(keeper, |member| keep_alive(member, bounds.clone()))];
     for id in &healthy {
         let seed = rng.next_u64();
-        clients.push(spawn(up(*id), |shared| write_and_read(shared, bounds.clone(), seed)));
+        clients.push(spawn(up(*id), |member| write_and_read(member, bounds.clone(), seed)));
     }
     begin(cluster, fault, leader, follower);
     if fault == Fault::FollowerReturns {
@@ -251,7 +251,7 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
             .as_ref()
             .expect("it runs")
             .member
-            .shared
+            .state
             .internals()
             .flush
             .limit_memory(MEMORY_BYTES);
@@ -285,7 +285,7 @@ fn grant_leases(cluster: &mut Cluster<'_>) {
         cluster.propose_as_root(InternalRaftRequest { lease_grant, ..Default::default() });
     }
     cluster.run_until(cluster.world.config.request_timeout(), "no lease is granted", |cluster| {
-        cluster.leader().is_some_and(|up| up.member.shared.lessor().exists(EXPIRING.end - 1))
+        cluster.leader().is_some_and(|up| up.member.state.lessor().exists(EXPIRING.end - 1))
     });
 }
 
@@ -293,7 +293,7 @@ pub(crate) fn spawn<F>(up: &Running, client: impl FnOnce(Arc<MemberState>) -> F)
 where
     F: Future<Output = Result<(), String>> + 'static,
 {
-    up.tasks.spawn_local(client(Arc::clone(&up.member.shared)))
+    up.tasks.spawn_local(client(Arc::clone(&up.member.state)))
 }
 
 /// Whether a client has ended.
@@ -315,7 +315,7 @@ pub(crate) fn has_ended(client: &mut Client) -> bool {
 /// A watch as Kubernetes has it. Apply reads the previous value of each key for it.
 fn watch(up: &Running) -> Stream {
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
-    let stream = up.member.shared.hub.open_stream(limits);
+    let stream = up.member.state.hub.open_stream(limits);
     let key = "load/".into();
     let range_end = "load0".into();
     let request = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
@@ -329,40 +329,40 @@ fn drop_events(stream: &Stream) {
     let _ = stream.poll_responses(&context, &header, usize::MAX, &mut Vec::new());
 }
 
-async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> Result<(), String> {
+async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     while bounds.goes_on() {
         let key = format!("load/{}", rng.below(20)).into();
         let value = rng.bytes(VALUE_BYTES).into();
         let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
         let write = async {
-            let outcome = shared.propose(NoCredentials, RequestKind::Put, &put).await?;
+            let outcome = member.propose(NoCredentials, RequestKind::Put, &put).await?;
             outcome.result.map(|_| outcome.revision)
         };
         if let Some(revision) = bounds.check("write", write).await? {
             bounds.observer.checks.borrow_mut().answered(0, revision);
         }
         let must_see = bounds.observer.checks.borrow().seen;
-        if bounds.check("read", shared.wait_for_linearizable_read()).await?.is_some() {
-            let revision = shared.reader.current_revision();
-            bounds.observer.checks.borrow_mut().read(shared.member_id, must_see, revision);
+        if bounds.check("read", member.wait_for_linearizable_read()).await?.is_some() {
+            let revision = member.reader.current_revision();
+            bounds.observer.checks.borrow_mut().read(member.member_id, must_see, revision);
         }
-        sleep(2 * shared.config.heartbeat_interval).await;
+        sleep(2 * member.config.heartbeat_interval).await;
     }
     Ok(())
 }
 
 /// Keeps leases alive as etcd's client does: after a third of the TTL, it sends a renewal until that is answered.
-async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
+async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
     let observer = &bounds.observer;
     let ttl = Duration::from_secs(KEPT_TTL as u64);
     // The response for a lease with a checkpoint waits for the disk. In a real cluster, such a lease lasts for minutes.
-    let gives_up = shared.config.lease_checkpoint_interval >= ttl;
+    let gives_up = member.config.lease_checkpoint_interval >= ttl;
     let began = observer.now();
     // When each lease was last renewed.
     let mut renewed: BTreeMap<i64, Duration> = KEPT.map(|id| (id, began)).collect();
     let mut expire_at = Some(began + Duration::from_secs(observer.checks.borrow().min_ttl as u64));
-    let mut renewals = Renewals::new(Arc::clone(&shared));
+    let mut renewals = Renewals::new(Arc::clone(&member));
     let mut responses = Vec::new();
     while bounds.goes_on() {
         let now = observer.now();
@@ -394,7 +394,7 @@ async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
             ended?;
             // The stream has ended with an error. The client opens another one.
             sleep(RESEND).await;
-            renewals = Renewals::new(Arc::clone(&shared));
+            renewals = Renewals::new(Arc::clone(&member));
         }
     }
     Ok(())

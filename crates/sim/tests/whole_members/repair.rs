@@ -16,10 +16,10 @@ use crate::snapshots::{self, Body};
 /// one has acknowledged, or be far ahead. The machine may crash during the repair.
 pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng) {
     let Some(up) = &cluster.hosts[at].up else { return };
-    let id = up.member.shared.member_id;
+    let id = up.member.state.member_id;
     let commit = up.member.node().commit();
-    let views = cluster.running().filter(|other| other.member.shared.member_id != id);
-    let views: Vec<_> = views.map(|other| other.member.shared.store.view()).collect();
+    let views = cluster.running().filter(|other| other.member.state.member_id != id);
+    let views: Vec<_> = views.map(|other| other.member.state.store.view()).collect();
     let has_both =
         |of: &etched_proto::raftpb::ConfState| of.voters.contains(&id) && of.voters.len() > 1;
     let fits = |view: &&std::sync::Arc<etched_storage::View>| {

@@ -9,20 +9,20 @@ use crate::sum::Sum;
 
 /// Equal in all members at the same index.
 pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
-    let shared = &member.shared;
-    let now = shared.reader.hash_now(&|| true)?.expect("nothing cuts it short");
+    let state = &member.state;
+    let now = state.reader.hash_now(&|| true)?.expect("nothing cuts it short");
     let (KvHash { hash, revision, compact_revision }, is_comparable) = now;
     // Without a key, etcd's hash depends on the progress of the last compaction.
     let hash = if is_comparable { hash } else { 0 };
     let mut sum = Sum::new(&[u64::from(hash), revision as u64, compact_revision as u64]);
-    let lessor = shared.lessor();
+    let lessor = state.lessor();
     let mut leases = lessor.leases();
     leases.sort_unstable();
     for id in leases {
         let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
         sum.number(id as u64).number(lease.granted as u64).text(&lease.keys);
     }
-    sum.number(shared.auth.revision()).number(u64::from(shared.auth.is_enabled()));
-    sum.text(&*shared.cluster()).text(&member.node().conf_state());
+    sum.number(state.auth.revision()).number(u64::from(state.auth.is_enabled()));
+    sum.text(&*state.cluster()).text(&member.node().conf_state());
     Ok(sum.value())
 }

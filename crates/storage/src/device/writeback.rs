@@ -138,7 +138,7 @@ fn pieces(dirty: &BTreeSet<u64>) -> Vec<Piece> {
             Some(piece) if piece.runs < PIECE_RUNS_MAX && piece.blocks < PIECE_BLOCKS_MAX => {
                 piece.runs += u32::from(piece.span.end != block);
                 piece.span.end = block + 1;
-                piece.blocks = piece.blocks + 1;
+                piece.blocks += 1;
             }
             _ => pieces.push(Piece { span: block..block + 1, runs: 1, blocks: 1 }),
         }

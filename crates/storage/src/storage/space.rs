@@ -217,7 +217,7 @@ impl SpaceManager<'_> {
             (retries, gained) = if waiting < before { (0, gained) } else { (retries + 1, 0) };
             let bytes = first.max(gained / 4).next_multiple_of(PAGE_BYTES) + retries * PAGE_BYTES;
             before = waiting;
-            gained = gained + bytes;
+            gained += bytes;
             if retries == RETRIES_MAX {
                 return Ok(false);
             }

@@ -367,7 +367,7 @@ impl ActiveRound {
         while active == 0
             && let Some(from) = self.start_of(reached).filter(|from| *from < end)
         {
-            reached = reached + 1;
+            reached += 1;
             active = 1;
             history.scan(from, end, &mut |revision, record| {
                 if revision.main != main {
@@ -377,8 +377,8 @@ impl ActiveRound {
                     }
                     main = revision.main;
                     while self.start_of(reached).is_some_and(|start| start <= main) {
-                        reached = reached + 1;
-                        active = active + 1;
+                        reached += 1;
+                        active += 1;
                     }
                 }
                 seen += 1;

@@ -37,7 +37,7 @@ const MESSAGES_MIN: usize = 10;
 pub(crate) struct RequestMemory(Option<Box<State>>);
 
 enum State {
-    Queued { share: Pin<Box<dyn Future<Output = MemoryPermit> + Send>>, timer: Pin<Box<Sleep>> },
+    Queued { permit: Pin<Box<dyn Future<Output = MemoryPermit> + Send>>, timer: Pin<Box<Sleep>> },
     Admitted(Admitted),
     Unqueued(MemoryPermit),
 }
@@ -82,9 +82,9 @@ impl RequestMemory {
         };
         loop {
             match state {
-                State::Queued { share, timer } => {
-                    if let Poll::Ready(share) = share.as_mut().poll(cx) {
-                        *state = State::admitted(share);
+                State::Queued { permit, timer } => {
+                    if let Poll::Ready(permit) = permit.as_mut().poll(cx) {
+                        *state = State::admitted(permit);
                     } else {
                         ready!(timer.as_mut().poll(cx));
                         timer.as_mut().reset(api.writes.deadline(origin)?);
@@ -101,8 +101,8 @@ impl RequestMemory {
                     *state =
                         State::Unqueued(api.memory.unqueued.force_acquire(origin.caller, bytes));
                 }
-                State::Unqueued(share) => {
-                    return Poll::Ready(grow(api, share, arrival.received));
+                State::Unqueued(permit) => {
+                    return Poll::Ready(grow(api, permit, arrival.received));
                 }
             }
         }
@@ -121,8 +121,8 @@ impl State {
         let caller = origin.caller;
         if !is_queued {
             Ok(Self::Unqueued(unqueued.force_acquire(caller, 0)))
-        } else if let Some(share) = queued.try_acquire(caller, expected) {
-            Ok(Self::admitted(share))
+        } else if let Some(permit) = queued.try_acquire(caller, expected) {
+            Ok(Self::admitted(permit))
         } else if expected <= UNQUEUED_BYTES_MAX && unqueued.used(caller).total < unqueued.bytes / 4
         {
             Ok(Self::Unqueued(unqueued.force_acquire(caller, expected)))
@@ -130,14 +130,14 @@ impl State {
             Err(too_many_requests())
         } else {
             let timer = Box::pin(sleep_until(api.writes.deadline(origin)?));
-            Ok(Self::Queued { share: Box::pin(queued.acquire(caller, expected)), timer })
+            Ok(Self::Queued { permit: Box::pin(queued.acquire(caller, expected)), timer })
         }
     }
 
-    fn admitted(mut share: MemoryPermit) -> Self {
-        share.set_ttl(ARRIVAL_TIME_MAX);
+    fn admitted(mut permit: MemoryPermit) -> Self {
+        permit.set_ttl(ARRIVAL_TIME_MAX);
         Self::Admitted(Admitted {
-            permit: share,
+            permit,
             received: 0,
             ticks: 0,
             silent_ticks: 0,
@@ -182,17 +182,17 @@ impl Admitted {
 
 /// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that hold little, so that
 /// the client that causes the overload is the one that is rejected.
-fn grow(api: &Api, share: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
-    let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
+fn grow(api: &Api, permit: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
+    let Some(more @ 1..) = bytes.checked_sub(permit.bytes()) else { return Ok(()) };
     let pool = &api.memory.unqueued;
-    let used = pool.used(share.caller());
+    let used = pool.used(permit.caller());
     let largest = api.member.config.message_limit();
     let all = unqueued_bytes_max(api);
     let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
     if used.total + more > allowed {
         return Err(too_many_requests());
     }
-    share.resize(bytes);
+    permit.resize(bytes);
     Ok(())
 }
 

@@ -74,7 +74,7 @@ pub(super) async fn stopped(connection: ConnectionRef) {
 
 /// A gRPC call in progress.
 pub(super) struct Call {
-    pub(super) shared: Arc<Api>,
+    pub(super) api: Arc<Api>,
     pub(super) connection: ConnectionRef,
     pub(super) origin: CallContext,
     pub(super) method: Method,
@@ -90,9 +90,9 @@ impl Call {
     pub(super) fn with_credentials(mut self, credentials: &Credentials) -> Self {
         // These streams need no permits.
         if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
-            && self.shared.member.auth.is_enabled()
+            && self.api.member.auth.is_enabled()
         {
-            let name = || self.shared.member.caller(credentials).ok().map(|user| user.username);
+            let name = || self.api.member.caller(credentials).ok().map(|user| user.username);
             let user = || name().filter(|name| !name.is_empty());
             self.origin.caller = self.connection.origins.caller(credentials, user);
         }
@@ -110,9 +110,9 @@ impl Call {
         F: Future<Output = Result<Framed, Status>> + 'static,
     {
         let method = self.method;
-        self.unary_bytes(request, move |shared, origin, body| async move {
+        self.unary_bytes(request, move |api, origin, body| async move {
             let (message, body) = decode(method, body)?;
-            handler(shared, origin, message, body).await
+            handler(api, origin, message, body).await
         })
     }
 
@@ -147,7 +147,7 @@ impl Call {
             Box::pin(redirect::admit(self, &body)).await?;
         }
         let request = PendingRequest::begin(body.clone());
-        let result = match handler(Arc::clone(&self.shared), origin, body).await {
+        let result = match handler(Arc::clone(&self.api), origin, body).await {
             Err(status) if status.code() == Code::ResourceExhausted => {
                 Box::pin(self.refuse_after_alarm(status)).await
             }
@@ -165,14 +165,14 @@ impl Call {
 
     /// A response counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
-        let _unsent = self.shared.memory.unsent.force_acquire(self.origin.caller, message.len());
+        let _unsent = self.api.memory.unsent.force_acquire(self.origin.caller, message.len());
         on_read_pool(self.origin.caller, move || message.gzip()).await
     }
 
     /// A client that is refused for lack of space must find the alarm.
     async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
         if status.message() == Error::NoSpace.status().1 {
-            self.shared.member.wait_for_nospace_alarm().await;
+            self.api.member.wait_for_nospace_alarm().await;
         }
         Err(status)
     }
@@ -183,11 +183,11 @@ impl Call {
         request: PendingRequest,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
-        let shared = &*self.shared.member;
+        let member = &*self.api.member;
         let method = self.method;
         let remote = self.connection.remote;
-        if let Some((took, asked)) = request.slower_than(shared.config.slow_request_time()) {
-            SlowRequest { shared, method, remote, request: asked, took, result: &result }.report();
+        if let Some((took, asked)) = request.slower_than(member.config.slow_request_time()) {
+            SlowRequest { member, method, remote, request: asked, took, result: &result }.report();
         }
         self.guard.on_response(&result);
         result
@@ -209,12 +209,12 @@ impl Call {
         request: Request<GrpcRequestBody>,
     ) -> Result<M, Status> {
         let mut reader = self.reader(request);
-        let body = intake::next(&self.shared, self.origin, &mut reader)
+        let body = intake::next(&self.api, self.origin, &mut reader)
             .await?
             .ok_or_else(|| Status::internal("unexpected EOF"))?;
         self.guard.on_request(&body);
         let message = decode_streamed(self.method, body.clone())?;
-        if intake::next(&self.shared, self.origin, &mut reader).await?.is_some() {
+        if intake::next(&self.api, self.origin, &mut reader).await?.is_some() {
             return Err(Status::internal(
                 "cardinality violation: received multiple request messages for \
                  non-client-streaming RPC",
@@ -234,7 +234,7 @@ impl Call {
         let mut intake = RequestMemory::default();
         let mut origin = self.origin;
         let next = reader.next_with_capacity(|cx, arrival| {
-            intake.poll(cx, &self.shared, &mut origin, intake::is_queued(self.method), arrival)
+            intake.poll(cx, &self.api, &mut origin, intake::is_queued(self.method), arrival)
         });
         let body = match next.await {
             Ok(Some(body)) => body,
@@ -248,18 +248,18 @@ impl Call {
     }
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {
-        let limit = self.shared.member.config.message_limit();
+        let limit = self.api.member.config.message_limit();
         MessageReader::new(request.into_body(), self.encoding, limit)
     }
 
     pub(super) fn finish(self, result: Result<Framed, Status>) -> Response<Body> {
         match result {
             Ok(message) => {
-                self.shared.record_sent(self.method, 1, message.len());
+                self.api.record_sent(self.method, 1, message.len());
                 self.guard.finish(Code::Ok);
                 let message = match message {
                     Framed::Whole(bytes) => {
-                        self.shared.memory.count_unsent(self.origin.caller, bytes).into()
+                        self.api.memory.count_unsent(self.origin.caller, bytes).into()
                     }
                     // It has a permit already.
                     large @ Framed::Large(_) => large,

@@ -113,7 +113,7 @@ impl Redirects {
 
 /// Whether this member would rather not serve `call` now.
 pub(super) fn applies(call: &Call) -> bool {
-    let phase = call.shared.member.lifecycle.phase();
+    let phase = call.api.member.lifecycle.phase();
     match call.client {
         Client::Probe => phase.is_unfit(),
         _ => !phase.is_published() || is_redirected(call, phase),
@@ -130,7 +130,7 @@ fn is_redirected(call: &Call, phase: Phase) -> bool {
         Method::LeaseKeepAlive => phase.lacks_quorum() || phase.has(Impairment::Unpublished),
         _ => phase.is_unfit(),
     };
-    is_unfit && call.client == Client::Go && call.shared.member.config.has(Gate::RedirectClients)
+    is_unfit && call.client == Client::Go && call.api.member.config.has(Gate::RedirectClients)
 }
 
 /// The phases in which a watch should move. One that requires a leader gets etcd's error if there is none.
@@ -145,7 +145,7 @@ fn misses_events(call: &Call) -> fn(Phase) -> bool {
 
 /// Ends when a call that waits for this member to apply the entry of its token should go elsewhere.
 pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
-    let member = &call.shared.member;
+    let member = &call.api.member;
     let is_repeated = call.client == Client::Go
         && !matches!(call.method, Method::RangeStream | Method::Observe | Method::Snapshot);
     let can_redirect = is_repeated && member.config.has(Gate::RedirectClients);
@@ -160,7 +160,7 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
 /// elsewhere only while this member has no ready connection.
 pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<Body>) {
     use Method::{LeaseKeepAlive, Observe, RangeStream, Watch};
-    let member = &call.shared.member;
+    let member = &call.api.member;
     let is_go = call.client == Client::Go;
     let is_stream = matches!(call.method, Watch | LeaseKeepAlive | RangeStream | Observe);
     if (is_stream || !is_go) && status.message() == Error::Redirect.status().1 {
@@ -216,10 +216,10 @@ pub(in crate::v3rpc) type WatchMove = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// With the gate, moves a Go client's stream if all its watchers have set `progress_notify`. They are told the revision
 /// first. Any other watcher would resume at its last event, which may be compacted.
 pub(in crate::v3rpc) fn watch_move(call: &Call, stream: &Arc<Stream>) -> Option<WatchMove> {
-    if call.client != Client::Go || !call.shared.member.config.has(Gate::RedirectClients) {
+    if call.client != Client::Go || !call.api.member.config.has(Gate::RedirectClients) {
         return None;
     }
-    let member = Arc::clone(&call.shared.member);
+    let member = Arc::clone(&call.api.member);
     let stream = Arc::clone(stream);
     let should_move = misses_events(call);
     Some(Box::pin(async move {
@@ -245,7 +245,7 @@ async fn until_lasting(lifecycle: &Lifecycle, matches: fn(Phase) -> bool, lastin
 
 /// Refuses a call that the gate redirects, unless the member recovers within [`HOLD`].
 async fn refuse_if_redirected(call: &Call) -> Result<(), Status> {
-    let lifecycle = &call.shared.member.lifecycle;
+    let lifecycle = &call.api.member.lifecycle;
     if !is_redirected(call, lifecycle.phase()) {
         return Ok(());
     }
@@ -255,7 +255,7 @@ async fn refuse_if_redirected(call: &Call) -> Result<(), Status> {
 
 /// A client of etcd waits for its connection during this time, without the server's request timeout.
 async fn wait_until_published(call: &Call) -> Result<(), Status> {
-    let lifecycle = &call.shared.member.lifecycle;
+    let lifecycle = &call.api.member.lifecycle;
     if lifecycle.is_published() {
         return Ok(());
     }

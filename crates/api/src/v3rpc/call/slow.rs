@@ -73,7 +73,7 @@ impl Drop for PendingRequest {
 
 /// A slow request to log.
 pub(crate) struct SlowRequest<'a> {
-    pub(crate) shared: &'a MemberState,
+    pub(crate) member: &'a MemberState,
     pub(crate) method: Method,
     /// The address of the client. None for a unix socket.
     pub(crate) remote: Option<SocketAddr>,
@@ -98,7 +98,7 @@ impl SlowRequest<'_> {
     /// Logs the lines whose time limits are exceeded.
     #[cold]
     pub(crate) fn report(&self) {
-        let config = &self.shared.config;
+        let config = &self.member.config;
         if self.took > config.warning_apply {
             self.report_read(config.warning_apply);
         }
@@ -117,14 +117,14 @@ impl SlowRequest<'_> {
         let response = match self.result {
             Ok(response) => {
                 // As in etcd, the size includes the revision in the header, and not the other fields of the header.
-                let filled = self.shared.header(0).encoded_len();
+                let filled = self.member.header(0).encoded_len();
                 let size = (response.len() - PREFIX_LEN).saturating_sub(filled);
                 format!("{}size:{size}", self.format_range_counts())
             }
             Err(_) => String::new(),
         };
         let error = self.result.as_ref().err().map(|status| status.message().to_owned());
-        self.shared.metrics.slow_apply.inc();
+        self.member.metrics.slow_apply.inc();
         tracing::warn!(
             took = ?self.took,
             "expected-duration" = ?expected,
@@ -232,6 +232,6 @@ impl SlowRequest<'_> {
         }
         let mut request = pb::RangeRequest::decode(self.request.clone()).unwrap_or_default();
         request.count_only = true;
-        self.shared.reader.range(&request).map_or(-1, |(response, _)| response.count)
+        self.member.reader.range(&request).map_or(-1, |(response, _)| response.count)
     }
 }

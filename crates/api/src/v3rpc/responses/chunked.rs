@@ -68,10 +68,10 @@ impl Sender {
     pub(crate) async fn send_with_permit(
         &self,
         data: &mut Bytes,
-        share: &MemoryPermit,
+        permit: &MemoryPermit,
     ) -> Result<(), Status> {
         let should_stop =
-            |ticks| share.must_release() || ticks >= STALL_TICKS && share.has_waiters();
+            |ticks| permit.must_release() || ticks >= STALL_TICKS && permit.has_waiters();
         self.send_until(data, should_stop).await
     }
 
@@ -200,16 +200,16 @@ mod tests {
             let pool = MemoryPool::new(1);
             let (pieces, from) = mpsc::channel(1);
             let to = Sender { pieces, senders: Weak::new(), pool_bytes: 0 };
-            let share = pool.acquire(CALLER, 1).await;
+            let permit = pool.acquire(CALLER, 1).await;
             let mut data = Bytes::from(vec![0; 3 * SMALL_BYTES]);
             let sending =
-                tokio::time::timeout(2 * PERMIT_TTL, to.send_with_permit(&mut data, &share));
+                tokio::time::timeout(2 * PERMIT_TTL, to.send_with_permit(&mut data, &permit));
             assert!(sending.await.is_err(), "nobody waits");
             let mut other = pin!(pool.acquire(CALLER, 1));
             assert!(tokio::time::timeout(POLL_INTERVAL, other.as_mut()).await.is_err());
-            to.send_with_permit(&mut data, &share).await.expect("a client");
+            to.send_with_permit(&mut data, &permit).await.expect("a client");
             assert_eq!(data.len(), 2 * SMALL_BYTES);
-            drop(share);
+            drop(permit);
             other.await;
             drop(from);
             assert!(to.ready().await.is_err(), "the client has gone");

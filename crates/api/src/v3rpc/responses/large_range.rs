@@ -72,8 +72,8 @@ pub(crate) async fn stream_in_chunks(
     let start = start.freeze();
     let end = end.freeze();
     if origin.compresses {
-        let (message, share) = response.compress(start, end).await?;
-        return whole_response::send_message(api, share, message).await;
+        let (message, permit) = response.compress(start, end).await?;
+        return whole_response::send_message(api, permit, message).await;
     }
     chunked::message(&api.memory, |to| async move { response.send(&to, start, end).await }).await
 }
@@ -97,11 +97,11 @@ impl WindowedRange {
     async fn send(&mut self, to: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
         let mut start = Some(start);
         while !self.range.is_done() {
-            let (window, share) = self.read(to).await?;
+            let (window, permit) = self.read(to).await?;
             if let Some(start) = start.take() {
                 to.send(start).await?;
             }
-            if !self.send_window(to, window, share).await? {
+            if !self.send_window(to, window, permit).await? {
                 // The rest is read again only when the client continues to read.
                 self.wait_with_pin_timeout(to.ready()).await?;
             }
@@ -115,7 +115,7 @@ impl WindowedRange {
         let api = Arc::clone(&self.api);
         let bytes = self.left.min(self.default_window_bytes());
         let caller = self.caller;
-        let mut share =
+        let mut permit =
             self.wait_with_pin_timeout(api.memory.reads.acquire(caller, self.left + bytes)).await;
         let mut gzip = GzipMessage::default().push(&start[PREFIX_LEN..])?;
         while !self.range.is_done() {
@@ -126,11 +126,11 @@ impl WindowedRange {
                 let window = window.expect("scattered records are accepted");
                 self.range_mut().advance(&window);
                 let gzip = window.blocks.iter().try_fold(gzip, |gzip, block| gzip.push(block))?;
-                Ok((self, gzip, share))
+                Ok((self, gzip, permit))
             };
-            (self, gzip, share) = on_read_pool_with_cost(caller, bytes, step).await?;
+            (self, gzip, permit) = on_read_pool_with_cost(caller, bytes, step).await?;
         }
-        Ok((gzip.push(&end)?.finish()?.into_bytes(), share))
+        Ok((gzip.push(&end)?.finish()?.into_bytes(), permit))
     }
 
     fn default_window_bytes(&self) -> usize {
@@ -142,11 +142,11 @@ impl WindowedRange {
         &mut self,
         to: &Sender,
         mut window: Window,
-        mut share: MemoryPermit,
+        mut permit: MemoryPermit,
     ) -> Result<bool, Status> {
         // A single record may be larger than the window.
-        share.resize(window.blocks.iter().map(Bytes::len).sum());
-        share.set_ttl(PERMIT_TTL);
+        permit.resize(window.blocks.iter().map(Bytes::len).sum());
+        permit.set_ttl(PERMIT_TTL);
         let mut at = 0;
         let sent_before = self.sent;
         for mut block in std::mem::take(&mut window.blocks) {
@@ -154,20 +154,20 @@ impl WindowedRange {
             block.advance(length.min(self.sent - at));
             at += length;
             if !block.is_empty() {
-                self.wait_with_pin_timeout(to.send_with_permit(&mut block, &share)).await?;
+                self.wait_with_pin_timeout(to.send_with_permit(&mut block, &permit)).await?;
                 self.sent = at - block.len();
             }
             if !block.is_empty() {
                 self.window_max = (self.sent - sent_before).max(LARGE_BYTES);
                 return Ok(false);
             }
-            share.resize(share.bytes().saturating_sub(length));
+            permit.resize(permit.bytes().saturating_sub(length));
         }
-        if !share.is_expired() {
+        if !permit.is_expired() {
             self.window_max = self.window_max.saturating_mul(2);
         }
-        self.left = self.left - at;
-        self.sent = self.sent - at;
+        self.left -= at;
+        self.sent -= at;
         self.range_mut().advance(&window);
         Ok(true)
     }
@@ -186,13 +186,13 @@ impl WindowedRange {
                 Some(size / 2)
             });
             let mut sizes = sizes.take_while(|size| self.scattered && *size > usual);
-            let share = match sizes.find_map(|size| pool.try_acquire(self.caller, size)) {
+            let permit = match sizes.find_map(|size| pool.try_acquire(self.caller, size)) {
                 Some(large) => large,
                 None => self.wait_with_pin_timeout(pool.acquire(self.caller, usual)).await,
             };
             // A larger window would not help for the last part.
-            match self.window(self.scattered || usual == most, share).await? {
-                (Some(window), share) => return Ok((window, share)),
+            match self.window(self.scattered || usual == most, permit).await? {
+                (Some(window), permit) => return Ok((window, permit)),
                 (None, _) => self.scattered = true,
             }
         }
@@ -212,14 +212,14 @@ impl WindowedRange {
     async fn window(
         &self,
         scattered: bool,
-        share: MemoryPermit,
+        permit: MemoryPermit,
     ) -> Result<(Option<Window>, MemoryPermit), Status> {
         let range = Arc::clone(&self.range);
-        on_read_pool_with_cost(self.caller, share.bytes(), move || {
-            let window = range.window(share.bytes(), scattered);
+        on_read_pool_with_cost(self.caller, permit.bytes(), move || {
+            let window = range.window(permit.bytes(), scattered);
             // Dropped before the response is returned, because the caller expects to be its only owner.
             drop(range);
-            Ok((window.map_err(read_error)?, share))
+            Ok((window.map_err(read_error)?, permit))
         })
         .await
     }

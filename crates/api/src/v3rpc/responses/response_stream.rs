@@ -20,7 +20,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 /// The body of the stream: chunks, and then possibly a status that ends it.
 pub(crate) struct ResponseStream {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     method: Method,
     receiver: mpsc::Receiver<Result<Chunk, Status>>,
 }
@@ -43,10 +43,10 @@ pub(crate) struct Disconnected;
 
 impl ResponseStream {
     /// Makes the two ends of a stream: for the task, and for the response.
-    pub(crate) fn new(shared: Arc<Api>, method: Method) -> (Sender, Self) {
+    pub(crate) fn new(api: Arc<Api>, method: Method) -> (Sender, Self) {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         let sender = Sender { sender, chunk: Chunk::default() };
-        (sender, Self { shared, method, receiver })
+        (sender, Self { api, method, receiver })
     }
 }
 
@@ -102,7 +102,7 @@ impl ChunkSource for ResponseStream {
         let next = ready!(self.receiver.poll_recv(cx));
         Poll::Ready(next.map(|next| {
             next.map(|chunk| {
-                self.shared.record_sent(self.method, chunk.messages, chunk.framed.len());
+                self.api.record_sent(self.method, chunk.messages, chunk.framed.len());
                 chunk.framed.freeze()
             })
         }))

@@ -66,9 +66,9 @@ impl Reservation {
     pub(crate) fn into_permit(self, api: &Api, caller: CallerId, bytes: usize) -> MemoryPermit {
         match self {
             Self::Whole(_) => api.memory.reads.force_acquire(caller, bytes),
-            Self::Chunked(mut share) => {
-                share.resize(bytes);
-                share
+            Self::Chunked(mut permit) => {
+                permit.resize(bytes);
+                permit
             }
         }
     }
@@ -119,36 +119,36 @@ pub(crate) async fn send(
     mut reserved: Reservation,
     response: impl Wire + Send + 'static,
 ) -> Result<Framed, Status> {
-    if let Reservation::Whole(share) = &mut reserved {
+    if let Reservation::Whole(permit) = &mut reserved {
         // From here on, the actual response is counted instead of the reservation.
-        *share = None;
+        *permit = None;
     }
     let bytes = response.wire_len();
     let CallContext { caller, compresses, .. } = origin;
     if bytes <= SMALL_BYTES || bytes <= api.memory.unchunked_bytes_max(caller) {
         return respond(&response);
     }
-    let share = reserved.into_permit(&api, caller, 2 * bytes);
+    let permit = reserved.into_permit(&api, caller, 2 * bytes);
     let encode = move || {
         let message = respond(&response)?;
         drop(response);
-        Ok((if compresses { message.gzip()? } else { message }, share))
+        Ok((if compresses { message.gzip()? } else { message }, permit))
     };
-    let (message, share) = on_read_pool_with_cost(caller, bytes, encode).await?;
-    send_message(api, share, message.into_bytes()).await
+    let (message, permit) = on_read_pool_with_cost(caller, bytes, encode).await?;
+    send_message(api, permit, message.into_bytes()).await
 }
 
 /// Sends a framed message. The result is always [`Framed::Large`], which is not compressed again.
 pub(crate) async fn send_message(
     api: Arc<Api>,
-    share: MemoryPermit,
+    permit: MemoryPermit,
     mut message: Bytes,
 ) -> Result<Framed, Status> {
     let sending = Arc::clone(&api);
     let send = |to: Sender| async move {
         to.send(Bytes::copy_from_slice(&message[..PREFIX_LEN])).await?;
         message.advance(PREFIX_LEN);
-        send_all(&sending, &to, share, message).await
+        send_all(&sending, &to, permit, message).await
     };
     chunked::message(&api.memory, send).await
 }
@@ -160,14 +160,14 @@ pub(crate) async fn send_message(
 pub(crate) async fn send_all(
     api: &Arc<Api>,
     to: &Sender,
-    share: MemoryPermit,
+    permit: MemoryPermit,
     data: Bytes,
 ) -> Result<(), Status> {
-    let Some((mut rest, mut share)) = send_or_spill(api, to, share, data).await? else {
+    let Some((mut rest, mut permit)) = send_or_spill(api, to, permit, data).await? else {
         return Ok(());
     };
-    share.set_ttl(GRACE_PERIOD);
-    to.send_until(&mut rest, |_| share.must_release()).await?;
+    permit.set_ttl(GRACE_PERIOD);
+    to.send_until(&mut rest, |_| permit.must_release()).await?;
     if rest.is_empty() {
         return Ok(());
     }
@@ -183,28 +183,28 @@ pub(crate) async fn send_all(
 pub(crate) async fn send_or_spill(
     api: &Arc<Api>,
     to: &Sender,
-    mut share: MemoryPermit,
+    mut permit: MemoryPermit,
     mut data: Bytes,
 ) -> Result<Option<(Bytes, MemoryPermit)>, Status> {
-    share.resize(data.len());
-    share.set_ttl(PERMIT_TTL);
-    to.send_with_permit(&mut data, &share).await?;
+    permit.resize(data.len());
+    permit.set_ttl(PERMIT_TTL);
+    to.send_with_permit(&mut data, &permit).await?;
     if data.is_empty() {
         return Ok(None);
     }
     let spill = api.spill.clone();
     let rest = data.clone();
     let bytes = data.len();
-    let caller = share.caller();
+    let caller = permit.caller();
     let write = move || Ok(spill.write(bytes, &|at| rest.slice(at)));
     match on_read_pool_with_cost(caller, bytes, write).await? {
         Ok(spilled) => {
-            drop((data, share));
+            drop((data, permit));
             send_spilled(to, caller, spilled.into(), bytes).await.map(|()| None)
         }
         Err(error) => {
             tracing::debug!(%error, "cannot move a large answer to the disk");
-            Ok(Some((data, share)))
+            Ok(Some((data, permit)))
         }
     }
 }

@@ -46,14 +46,14 @@ impl AuthService {
     async fn propose(
         &self,
         credentials: &Credentials,
-        field: RequestKind,
+        kind: RequestKind,
         body: &[u8],
     ) -> Result<(Header, AuthResponse), Status> {
         if self.member.auth.is_enabled() && self.member.may_lose_authentication(credentials) {
             // Apply checks only the name of the caller. A new password may have ended its token.
             self.member.catch_up_for_proposal().await?;
         }
-        let outcome = self.writes.propose(self.origin, credentials, field, body, 0).await?;
+        let outcome = self.writes.propose(self.origin, credentials, kind, body, 0).await?;
         match outcome.result? {
             ApplyResponse::Auth(response) => {
                 Ok((Some(self.member.header(outcome.revision)), *response))
@@ -63,13 +63,13 @@ impl AuthService {
     }
 
     /// Proposes the request of the client, whose response has only a header.
-    async fn forward(&self, field: RequestKind) -> Result<Header, Status> {
-        Ok(self.propose(&self.credentials, field, &self.body).await?.0)
+    async fn forward(&self, kind: RequestKind) -> Result<Header, Status> {
+        Ok(self.propose(&self.credentials, kind, &self.body).await?.0)
     }
 
     /// Proposes the request of the client, which asks for names.
-    async fn propose_for_names(&self, field: RequestKind) -> Result<(Header, Vec<String>), Status> {
-        match self.propose(&self.credentials, field, &self.body).await? {
+    async fn propose_for_names(&self, kind: RequestKind) -> Result<(Header, Vec<String>), Status> {
+        match self.propose(&self.credentials, kind, &self.body).await? {
             (header, AuthResponse::Names(names)) => Ok((header, names)),
             _ => Err(mismatch()),
         }

@@ -63,15 +63,15 @@ fn serving_status(phase: Phase) -> i32 {
     }
 }
 
-pub(crate) async fn check(shared: Arc<Api>, request: CheckRequest) -> Result<Framed, Status> {
+pub(crate) async fn check(api: Arc<Api>, request: CheckRequest) -> Result<Framed, Status> {
     if request.service.is_empty() {
-        return respond(&CheckResponse { status: serving_status(shared.member.lifecycle.phase()) });
+        return respond(&CheckResponse { status: serving_status(api.member.lifecycle.phase()) });
     }
     Err(Status::not_found("unknown service"))
 }
 
-pub(crate) async fn list(shared: Arc<Api>, _: HealthListRequest) -> Result<Framed, Status> {
-    let whole = CheckResponse { status: serving_status(shared.member.lifecycle.phase()) };
+pub(crate) async fn list(api: Arc<Api>, _: HealthListRequest) -> Result<Framed, Status> {
+    let whole = CheckResponse { status: serving_status(api.member.lifecycle.phase()) };
     let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
     respond(&ListResponse { statuses })
 }
@@ -84,8 +84,8 @@ pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
         Err(status) => return call.finish(Err(status)),
     };
     let (sender, states) = mpsc::channel(1);
-    let Call { shared, connection, encoding, deadline, guard: ending, .. } = call;
-    let phase = shared.member.lifecycle.subscribe();
+    let Call { api, connection, encoding, deadline, guard: ending, .. } = call;
+    let phase = api.member.lifecycle.subscribe();
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = crate::v3rpc::call::stopped(connection) => {}
@@ -93,7 +93,7 @@ pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
             () = send_status_changes(&sender, phase, known) => {}
         }
     });
-    ending.stream(State { shared, states }, encoding, deadline)
+    ending.stream(State { api, states }, encoding, deadline)
 }
 
 /// Sends each change of the state until the client leaves.
@@ -115,7 +115,7 @@ async fn send_status_changes(
 }
 
 struct State {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     states: mpsc::Receiver<i32>,
 }
 
@@ -126,7 +126,7 @@ impl ChunkSource for State {
     ) -> Poll<Option<Result<Bytes, Status>>> {
         if let Some(status) = ready!(self.states.poll_recv(cx)) {
             let message = frame(&CheckResponse { status }).into_bytes();
-            self.shared.record_sent(Method::HealthWatch, 1, message.len());
+            self.api.record_sent(Method::HealthWatch, 1, message.len());
             return Poll::Ready(Some(Ok(message)));
         }
         Poll::Ready(Some(Err(Error::Stopped.into())))

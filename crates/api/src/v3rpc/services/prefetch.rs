@@ -26,31 +26,31 @@ static FOR_WRITES: Semaphore = Semaphore::const_new(16);
 /// The same for Gets, so that a flood of them holds up no write.
 static FOR_RANGES: Semaphore = Semaphore::const_new(8);
 
-pub(crate) async fn run(shared: &Api, request: &pb::TxnRequest) {
+pub(crate) async fn run(api: &Api, request: &pb::TxnRequest) {
     let mut keys = Vec::new();
-    collect_keys(request, &|key| shared.member.hub.wants_previous(key), &mut keys);
-    let current = shared.member.reader.current_revision();
+    collect_keys(request, &|key| api.member.hub.wants_previous(key), &mut keys);
+    let current = api.member.reader.current_revision();
     let revisions: Vec<Revision> =
-        keys.iter().filter_map(|key| shared.member.reader.stored_revision(key, current)).collect();
+        keys.iter().filter_map(|key| api.member.reader.stored_revision(key, current)).collect();
     if !revisions.is_empty() {
-        let reader = shared.member.reader.clone();
+        let reader = api.member.reader.clone();
         run_limited(&FOR_WRITES, move || reader.prefetch(&revisions)).await;
     }
 }
 
 /// The same for a range of one key. It would otherwise wait for the disk on one of the few threads of the read pool.
-pub(crate) async fn for_range(shared: &Arc<Api>, request: &pb::RangeRequest) {
-    let reader = &shared.member.reader;
+pub(crate) async fn for_range(api: &Arc<Api>, request: &pb::RangeRequest) {
+    let reader = &api.member.reader;
     if request.range_end.is_empty()
         && !(request.count_only || request.keys_only)
         && reader.is_cold()
         && let Some(revision) = reader.stored_revision(&request.key, request.revision)
     {
-        let shared = Arc::clone(shared);
+        let api = Arc::clone(api);
         let read = move || {
             let started = Instant::now();
-            shared.member.reader.prefetch(&[revision]);
-            shared.slow_reads.record_with_cache(started, || true);
+            api.member.reader.prefetch(&[revision]);
+            api.slow_reads.record_with_cache(started, || true);
         };
         run_limited(&FOR_RANGES, read).await;
     }

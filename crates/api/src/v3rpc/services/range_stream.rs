@@ -44,11 +44,11 @@ pub(crate) async fn range_stream(
         check::range_stream(&message).map_err(status)?;
         spans::range_stream(&message);
         if !message.serializable {
-            call.shared.member.wait_for_linearizable_read().await?;
+            call.api.member.wait_for_linearizable_read().await?;
         }
-        let allowed = call.shared.member.authorize(&credentials, Action::Range(&message))?;
-        call.shared.member.metrics.mvcc_range.inc();
-        let api = Arc::clone(&call.shared);
+        let allowed = call.api.member.authorize(&credentials, Action::Range(&message))?;
+        call.api.member.metrics.mvcc_range.inc();
+        let api = Arc::clone(&call.api);
         let origin = call.origin;
         let messages = if message.sort_target == 0 {
             let stream =
@@ -56,17 +56,17 @@ pub(crate) async fn range_stream(
             let stream = stream.map_err(read_error)?;
             let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
             let expected = Estimator::quick(&api.member.reader).range(&first).response_bytes;
-            chunked::spawn(&call.shared.memory, |to| send_chunks(api, origin, stream, expected, to))
+            chunked::spawn(&call.api.memory, |to| send_chunks(api, origin, stream, expected, to))
         } else {
             stream_sorted(api, origin, message).await?
         };
         // All chunks are read at one revision, so this check is enough.
-        call.shared.member.check_auth_revision(allowed)?;
+        call.api.member.check_auth_revision(allowed)?;
         Ok(messages)
     };
     match call.with_deadline(open).await {
         Ok(messages) => {
-            let Call { shared: api, encoding, deadline, guard: ending, .. } = call;
+            let Call { api, encoding, deadline, guard: ending, .. } = call;
             let position = MessagePosition::default();
             ending.stream(Messages { api, messages, position }, encoding, deadline)
         }
@@ -112,9 +112,9 @@ async fn send_chunks(
             to.send(memory.count_unsent(caller, message)).await?;
         } else {
             message.advance(sent);
-            let share = reserved.into_permit(&api, caller, length);
+            let permit = reserved.into_permit(&api, caller, length);
             if let Some((rest, _)) =
-                whole_response::send_or_spill(&api, &to, share, message).await?
+                whole_response::send_or_spill(&api, &to, permit, message).await?
             {
                 sent = length - rest.len();
                 continue;
@@ -158,14 +158,14 @@ async fn stream_sorted(
     request: pb::RangeRequest,
 ) -> Result<Receiver, Status> {
     let (whole, reserved) = read_whole(&api, origin.caller, request).await?;
-    let share = reserved.into_permit(&api, origin.caller, 2 * whole.wire_len());
+    let permit = reserved.into_permit(&api, origin.caller, 2 * whole.wire_len());
     let bytes = api.member.config.max_request_bytes;
     let compresses = origin.compresses;
-    let (messages, share) =
-        on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, share))).await?;
+    let (messages, permit) =
+        on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, permit))).await?;
     let sending = Arc::clone(&api);
     Ok(chunked::spawn(&api.memory, |to| async move {
-        whole_response::send_all(&sending, &to, share, messages).await?;
+        whole_response::send_all(&sending, &to, permit, messages).await?;
         to.send(END).await
     }))
 }

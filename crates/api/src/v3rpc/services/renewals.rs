@@ -45,11 +45,11 @@ pub(crate) fn keep_alive(
     credentials: Credentials,
 ) -> Response<Body> {
     let reader = call.reader(request);
-    let Call { shared, connection, origin, encoding, deadline, guard: ending, client, .. } = call;
-    let (sender, responses) = ResponseStream::new(Arc::clone(&shared), Method::LeaseKeepAlive);
+    let Call { api, connection, origin, encoding, deadline, guard: ending, client, .. } = call;
+    let (sender, responses) = ResponseStream::new(Arc::clone(&api), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |responses: &mut response_stream::Sender| {
-            run(&shared, origin, &credentials, reader, responses, &connection, client).await
+            run(&api, origin, &credentials, reader, responses, &connection, client).await
         };
         response_stream::run(work, sender, std::future::pending()).await;
     });
@@ -58,7 +58,7 @@ pub(crate) fn keep_alive(
 
 /// Serves a stream. Its end comes after the responses to all earlier renewals.
 async fn run(
-    shared: &Api,
+    api: &Api,
     origin: CallContext,
     credentials: &Credentials,
     mut reader: MessageReader,
@@ -66,19 +66,19 @@ async fn run(
     connection: &ConnectionRef,
     client: Client,
 ) -> Result<(), Status> {
-    let mut renewals = Renewals::new(Arc::clone(&shared.member));
+    let mut renewals = Renewals::new(Arc::clone(&api.member));
     let mut ids = Vec::new();
     let mut renewed = Vec::new();
     let mut end = None;
-    let mut must_catch_up = shared.member.may_have_auth();
+    let mut must_catch_up = api.member.may_have_auth();
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
         sleep(STOP_GRACE).await;
         // A Lock on this very connection may prolong the stop.
-        shared.locking.closed().await;
+        api.locking.closed().await;
         // A slow client prolongs the stop, and a client without another endpoint must not lose its lease meanwhile.
         connection.drain_guard.take();
-        shared.draining.closed().await;
+        api.draining.closed().await;
     });
     while end.is_none() || !renewals.is_empty() {
         let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
@@ -98,17 +98,17 @@ async fn run(
                 if renewals.is_empty() {
                     spans::renewed();
                 }
-                if send(&shared.member, &mut renewed, responses).await.is_err() {
+                if send(&api.member, &mut renewed, responses).await.is_err() {
                     return Ok(());
                 }
             }
-            Some(error) = give_up(&shared.member, waits_since) => return Err(error.into()),
-            ended = read(shared, origin, &mut reader, &mut ids, most), if most > 0 => {
+            Some(error) = give_up(&api.member, waits_since) => return Err(error.into()),
+            ended = read(api, origin, &mut reader, &mut ids, most), if most > 0 => {
                 spans::renew(&ids);
                 if std::mem::take(&mut must_catch_up) {
-                    Box::pin(catch_up(&shared.member, &ids)).await;
+                    Box::pin(catch_up(&api.member, &ids)).await;
                 }
-                let refused = remove_refused(&shared.member, credentials, &mut ids).await;
+                let refused = remove_refused(&api.member, credentials, &mut ids).await;
                 end = refused.map(|error| Err(error.into())).or(ended);
                 renewals.add(&ids);
                 if ids.len() == BATCH_MAX {
@@ -133,7 +133,7 @@ async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<E
 /// Waits for a request, and takes all others that have arrived too, up to `most`. Returns the end of the stream, if it
 /// has come. A call that is dropped has taken no request.
 async fn read(
-    shared: &Api,
+    api: &Api,
     origin: CallContext,
     reader: &mut MessageReader,
     ids: &mut Vec<i64>,
@@ -143,7 +143,7 @@ async fn read(
     while ids.len() < most {
         // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
         let polled = {
-            let mut next = pin!(unconstrained(intake::next(shared, origin, reader)));
+            let mut next = pin!(unconstrained(intake::next(api, origin, reader)));
             let waits = ids.is_empty();
             poll_fn(|cx| match next.as_mut().poll(cx) {
                 Poll::Pending if waits => Poll::Pending,
@@ -157,7 +157,7 @@ async fn read(
         };
         match next {
             Ok(Some(body)) => {
-                shared.record_received(Method::LeaseKeepAlive, body.len());
+                api.record_received(Method::LeaseKeepAlive, body.len());
                 match decode_streamed(Method::LeaseKeepAlive, body) {
                     Ok(pb::LeaseKeepAliveRequest { id }) => ids.push(id),
                     Err(status) => return Some(Err(status)),
@@ -165,7 +165,7 @@ async fn read(
             }
             Ok(None) => return Some(Ok(())),
             Err(status) => {
-                shared.member.metrics.stream_failed("receive", "lease-keepalive");
+                api.member.metrics.stream_failed("receive", "lease-keepalive");
                 return Some(Err(status));
             }
         }
@@ -175,12 +175,12 @@ async fn read(
 
 /// Sends the responses in `renewed`, and empties it.
 async fn send(
-    shared: &MemberState,
+    member: &MemberState,
     renewed: &mut Vec<Renewed>,
     responses: &mut response_stream::Sender,
 ) -> Result<(), Disconnected> {
     for Renewed { id, ttl, revision } in renewed.drain(..) {
-        let header = Some(shared.header(revision));
+        let header = Some(member.header(revision));
         responses.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
     responses.flush().await
@@ -188,31 +188,31 @@ async fn send(
 
 /// Waits for the revocations of rights from before this stream. But no lease may expire because this member lags or its
 /// disk hangs. So this waits for at most a tenth of the time of these leases, and half an election timeout.
-async fn catch_up(shared: &MemberState, ids: &[i64]) {
+async fn catch_up(member: &MemberState, ids: &[i64]) {
     let seconds = ids.iter().filter_map(|id| {
-        let lease = shared.lessor().time_to_live(*id, shared.now(), false)?;
+        let lease = member.lessor().time_to_live(*id, member.now(), false)?;
         Some(u64::try_from(lease.remaining.unwrap_or(lease.granted)).unwrap_or(0))
     });
     let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
-    let max_wait = (shortest / 10).min(shared.config.election_timeout / 2);
+    let max_wait = (shortest / 10).min(member.config.election_timeout / 2);
     // After that, the users of this member decide.
-    let _ = tokio::time::timeout(max_wait, shared.wait_for_linearizable_read()).await;
+    let _ = tokio::time::timeout(max_wait, member.wait_for_linearizable_read()).await;
 }
 
 /// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.
 async fn remove_refused(
-    shared: &MemberState,
+    member: &MemberState,
     credentials: &Credentials,
     ids: &mut Vec<i64>,
 ) -> Option<Error> {
-    if ids.is_empty() || !shared.auth.is_enabled() {
+    if ids.is_empty() || !member.auth.is_enabled() {
         return None;
     }
-    let mut refused = first_refused(shared, credentials, ids)?;
-    if shared.is_leader() {
+    let mut refused = first_refused(member, credentials, ids)?;
+    if member.is_leader() {
         // The caller may have got the permission through a member that has applied more.
-        refused = match shared.wait_for_linearizable_read().await {
-            Ok(()) => first_refused(shared, credentials, ids)?,
+        refused = match member.wait_for_linearizable_read().await {
+            Ok(()) => first_refused(member, credentials, ids)?,
             Err(error) => (refused.0, error),
         };
     }
@@ -223,15 +223,15 @@ async fn remove_refused(
 /// Finds the first lease that the caller may not renew, and the reason. The caller must be known, and must have the
 /// permission to write all keys of the lease.
 fn first_refused(
-    shared: &MemberState,
+    member: &MemberState,
     credentials: &Credentials,
     ids: &[i64],
 ) -> Option<(usize, Error)> {
-    let caller = match shared.caller(credentials) {
+    let caller = match member.caller(credentials) {
         Ok(caller) => caller,
         Err(error) => return Some((0, error)),
     };
-    let may = |asked| shared.auth.authorize(&caller, asked, shared);
+    let may = |asked| member.auth.authorize(&caller, asked, member);
     let refused = |(at, id): (usize, &i64)| {
         let allowed = may(Action::Authenticated).and_then(|()| may(Action::WriteLease(*id)));
         allowed.err().map(|error| (at, error))

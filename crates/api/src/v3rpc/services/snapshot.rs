@@ -55,17 +55,17 @@ pub(crate) async fn snapshot(
 ) -> Response<Body> {
     let open = async {
         let _: pb::SnapshotRequest = call.read_single_message(request).await?;
-        super::maintenance::require_root(&call.shared.member, &credentials).await?;
-        open(&call.shared).await
+        super::maintenance::require_root(&call.api.member, &credentials).await?;
+        open(&call.api).await
     };
     let (view, permit) = match call.with_deadline(open).await {
         Ok(opened) => opened,
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { shared, encoding, deadline, guard: ending, .. } = call;
+    let Call { api, encoding, deadline, guard: ending, .. } = call;
     let (to, chunks) = mpsc::channel(CHANNEL_CAPACITY);
-    let writer = Arc::clone(&shared);
-    let is_alone = shared.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
+    let writer = Arc::clone(&api);
+    let is_alone = api.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
     let work = move || {
         let _permit = permit;
         etched_system::lower_priority();
@@ -80,40 +80,40 @@ pub(crate) async fn snapshot(
         return grpc::error(&status);
     }
     let (out, parts) = mpsc::channel(1);
-    let member = Arc::clone(&shared.member);
-    let free = shared.member.recent_available_bytes();
+    let member = Arc::clone(&api.member);
+    let free = api.member.recent_available_bytes();
     let costs_space = move || member.recent_available_bytes() < free - free / 4;
     tokio::task::spawn_local(forward_chunks(chunks, out, costs_space));
-    ending.stream(SnapshotStream { shared, parts, ended: false }, encoding, deadline)
+    ending.stream(SnapshotStream { api, parts, ended: false }, encoding, deadline)
 }
 
 /// Opens a view of the store that has all acknowledged writes.
-async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
-    let permit = Arc::clone(&shared.snapshots).acquire_owned().await;
+async fn open(api: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
+    let permit = Arc::clone(&api.snapshots).acquire_owned().await;
     let permit = permit.map_err(|_| Error::Stopped)?;
-    super::commit::commit(&shared.member).await?;
-    Ok((shared.member.store.view(), permit))
+    super::commit::commit(&api.member).await?;
+    Ok((api.member.store.view(), permit))
 }
 
 /// Makes the messages, on a thread of its own.
 fn send(
-    shared: &MemberState,
+    member: &MemberState,
     view: &View,
     is_alone: bool,
     to: &mpsc::Sender<Messages>,
 ) -> Result<(), Status> {
     let started = Instant::now();
-    let version = shared.storage_version();
+    let version = member.storage_version();
     tracing::info!(storage_version = version, "sending database snapshot to client");
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let mut chunk = empty();
     let mut messages = 0;
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
     let shares = if is_alone { 1 } else { SNAPSHOTS_MAX };
-    let memory_max = shared.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
+    let memory_max = member.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
         MEASURING_BYTES_MAX.min(limit / MEASURING_MEMORY_DIVISOR / shares)
     });
-    let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {
+    let written = snapshot::write_with_index(view, &member.reader, memory_max, |part| {
         let remaining_bytes = part.remaining;
         let blob = part.bytes.into();
         let version = version.clone();
@@ -132,7 +132,7 @@ fn send(
     for chunk in [(chunk.freeze(), messages), END] {
         to.blocking_send(Ok(chunk)).map_err(|_| Error::Stopped)?;
     }
-    shared.metrics.backend_snapshot.observe(started.elapsed().as_secs_f64());
+    member.metrics.backend_snapshot.observe(started.elapsed().as_secs_f64());
     tracing::info!(
         total_bytes = total,
         took = ?started.elapsed(),
@@ -181,7 +181,7 @@ async fn forward_chunks(
 
 /// The body of the response. An end without [`END`] is an error.
 struct SnapshotStream {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     parts: mpsc::Receiver<Messages>,
     ended: bool,
 }
@@ -204,7 +204,7 @@ impl ChunkSource for SnapshotStream {
         match std::task::ready!(self.parts.poll_recv(cx)) {
             Some(Ok((_, 0))) => self.end(None),
             Some(Ok((chunk, messages))) => {
-                self.shared.record_sent(Method::Snapshot, messages, chunk.len());
+                self.api.record_sent(Method::Snapshot, messages, chunk.len());
                 Poll::Ready(Some(Ok(chunk)))
             }
             Some(Err(status)) => self.end(Some(status)),

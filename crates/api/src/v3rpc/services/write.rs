@@ -188,7 +188,7 @@ impl Write {
 
 /// Reads must not wait for the quorum of a write.
 async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
-    while borrowed.as_ref().is_some_and(|share| !share.must_release()) {
+    while borrowed.as_ref().is_some_and(|permit| !permit.must_release()) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     *borrowed = None;

@@ -60,7 +60,7 @@ impl Play {
                     troubles.push(verdict.reason);
                     if self.transfers_work {
                         self.leader = verdict.successor;
-                        self.term = self.term + 1;
+                        self.term += 1;
                     }
                 }
             }

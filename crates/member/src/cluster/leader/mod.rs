@@ -51,7 +51,7 @@ pub(crate) enum LeaderResponse<T> {
 /// # Errors
 /// [`Error::NoLeader`], [`Error::Timeout`].
 pub async fn time_to_live(
-    shared: &MemberState,
+    member: &MemberState,
     id: i64,
     keys: bool,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
@@ -60,8 +60,8 @@ pub async fn time_to_live(
     let mut peer_request = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
     peer_request.content_type = Some(PROTOBUF);
     peer_request.idempotent = true;
-    let deadline = Instant::now() + shared.config.request_timeout();
-    forward_to_leader(shared, &peer_request, deadline, |response| match response.status {
+    let deadline = Instant::now() + member.config.request_timeout();
+    forward_to_leader(member, &peer_request, deadline, |response| match response.status {
         StatusCode::OK => {
             let response = LeaseInternalResponse::decode(response.body).ok();
             let response = response.and_then(|response| response.lease_time_to_live_response);
@@ -81,14 +81,14 @@ pub async fn time_to_live(
 /// # Errors
 /// Why the leader refuses; [`Error::NoLeader`], [`Error::Timeout`].
 pub async fn promote(
-    shared: &MemberState,
+    member: &MemberState,
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
     let mut peer_request = PeerRequest::post(format!("{PROMOTE}{id}"), Bytes::new());
     peer_request.headers.extend(token.map(|token| (AUTHORIZATION, token)));
-    let deadline = Instant::now() + shared.config.request_timeout();
-    forward_to_leader(shared, &peer_request, deadline, parse_promote_response).await
+    let deadline = Instant::now() + member.config.request_timeout();
+    forward_to_leader(member, &peer_request, deadline, parse_promote_response).await
 }
 
 fn parse_promote_response(response: PeerResponse) -> LeaderResponse<Vec<Member>> {
@@ -114,25 +114,25 @@ fn parse_promote_response(response: PeerResponse) -> LeaderResponse<Vec<Member>>
 
 /// Sends `peer_request` to the leader until `classify` accepts a response.
 pub(crate) async fn forward_to_leader<T>(
-    shared: &MemberState,
+    member: &MemberState,
     peer_request: &PeerRequest,
     deadline: Instant,
     classify: impl Fn(PeerResponse) -> LeaderResponse<T>,
 ) -> Result<T, Error> {
     let mut backoff = BACKOFF_MIN;
     loop {
-        let leader = timeout_at(deadline, leader_other_than(shared, 0)).await;
+        let leader = timeout_at(deadline, leader_other_than(member, 0)).await;
         let leader = leader.map_err(|_| Error::NoLeader)?;
         if leader.peer_urls.is_empty() {
             return Err(Error::NoLeader);
         }
-        let client = shared.client_for(leader.id);
+        let client = member.client_for(leader.id);
         for url in &leader.peer_urls {
             let wait = deadline.saturating_duration_since(Instant::now());
             let response = tokio::select! {
                 biased;
                 // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
-                _ = leader_other_than(shared, leader.id), if peer_request.idempotent => break,
+                _ = leader_other_than(member, leader.id), if peer_request.idempotent => break,
                 response = client.request(url, peer_request.clone(), wait) => response.ok(),
             };
             if let Some(LeaderResponse::Done(answer)) = response.map(&classify) {
@@ -143,22 +143,22 @@ pub(crate) async fn forward_to_leader<T>(
             return Err(Error::Timeout);
         }
         // A new leader refuses until it has applied its first entry, which takes little time.
-        shared.raft.wait_for_leader(Instant::now() + backoff, |id| id != leader.id).await;
+        member.raft.wait_for_leader(Instant::now() + backoff, |id| id != leader.id).await;
         backoff =
-            if shared.leader() == leader.id { BACKOFF_MAX.min(2 * backoff) } else { BACKOFF_MIN };
+            if member.leader() == leader.id { BACKOFF_MAX.min(2 * backoff) } else { BACKOFF_MIN };
     }
 }
 
 /// Waits until there is a leader that is not `former`.
-async fn leader_other_than(shared: &MemberState, former: u64) -> Member {
+async fn leader_other_than(member: &MemberState, former: u64) -> Member {
     loop {
-        let changed = shared.raft.leader_changed.notified();
-        let id = shared.leader();
+        let changed = member.raft.leader_changed.notified();
+        let id = member.leader();
         if id == 0 || id == former {
             changed.await;
             continue;
         }
-        let known = shared.cluster.read().members.get(&id).cloned();
+        let known = member.cluster.read().members.get(&id).cloned();
         match known {
             Some(leader) => return leader,
             // This member has not applied the entry that adds the leader yet.

@@ -79,22 +79,22 @@ enum CheckError {
 ///
 /// # Errors
 /// [`StartError::NoHash`]: the store cannot be read; [`StartError::Inconsistent`].
-pub async fn initial_check(shared: &MemberState) -> Result<(), StartError> {
-    if !shared.config.has(Gate::InitialCorruptCheck) {
+pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
+    if !state.config.has(Gate::InitialCorruptCheck) {
         return Ok(());
     }
-    let own = format!("{:x}", shared.member_id);
-    let timeout = shared.config.request_timeout();
+    let own = format!("{:x}", state.member_id);
+    let timeout = state.config.request_timeout();
     tracing::info!("local-member-id" = own, ?timeout, "starting initial corruption check");
-    let (first, comparable) = hash_now(shared).map_err(|missed| StartError::NoHash {
+    let (first, comparable) = hash_now(state).map_err(|missed| StartError::NoHash {
         member: own.clone(),
         reason: match missed {
             CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
             CheckError::Stopping => "the member ends".to_owned(),
         },
     })?;
-    let results = peer_hashes::fetch_all(shared, first.revision).await;
-    let hashes = LocalHashes { id: shared.member_id, first, second: first, comparable };
+    let results = peer_hashes::fetch_all(state, first.revision).await;
+    let hashes = LocalHashes { id: state.member_id, first, second: first, comparable };
     if verdict::is_inconsistent(&hashes, &results) {
         return Err(StartError::Inconsistent { member: own });
     }
@@ -103,19 +103,19 @@ pub async fn initial_check(shared: &MemberState) -> Result<(), StartError> {
 }
 
 /// Checks every `--corrupt-check-time`, until the server ends.
-pub async fn run_periodic_checks(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let interval = shared.config.corrupt_check_time;
+pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    let interval = member.config.corrupt_check_time;
     if interval.is_zero() {
         return;
     }
-    let own = format!("{:x}", shared.member_id);
+    let own = format!("{:x}", member.member_id);
     tracing::info!("local-member-id" = own, ?interval, "enabled corruption checking");
     while crate::state::background::wait_unless_stopped(interval, &mut stop).await {
-        if !shared.is_leader() {
+        if !member.is_leader() {
             continue;
         }
         let checked = tokio::select! {
-            checked = check(&shared) => checked,
+            checked = check(&member) => checked,
             _ = stop.wait_for(|stop| *stop) => return,
         };
         match checked {
@@ -126,34 +126,34 @@ pub async fn run_periodic_checks(shared: Arc<MemberState>, mut stop: watch::Rece
             // The member ends, because further responses from this file could be wrong. That loses no acknowledged write:
             // either the log has it, or the damage has destroyed it already.
             Err(CheckError::Unreadable(reason)) => {
-                return shared.raft.inbox.push(Event::unreadable(reason));
+                return member.raft.inbox.push(Event::unreadable(reason));
             }
         }
     }
 }
 
 /// Checks after apply has refused an entry that a member of an older etcd may have applied. Runs until the server stops.
-pub async fn run_dispute_checks(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+pub async fn run_dispute_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let checks = async {
         loop {
-            shared.repair.disputed.notified().await;
-            shared.lifecycle.published().await;
+            member.repair.disputed.notified().await;
+            member.lifecycle.published().await;
             // The second check is for members that had not applied the entry at the first one.
-            for pause in [shared.config.election_timeout, DISPUTE_RECHECK_DELAY] {
+            for pause in [member.config.election_timeout, DISPUTE_RECHECK_DELAY] {
                 tokio::time::sleep(pause).await;
-                if shared.members().len() == 1 || shared.cluster().has_alarm(AlarmType::Corrupt) {
+                if member.members().len() == 1 || member.cluster().has_alarm(AlarmType::Corrupt) {
                     break;
                 }
                 tracing::info!(
                     "comparing hashes, because an older etcd may have applied a refused entry"
                 );
-                match check(&shared).await {
+                match check(&member).await {
                     Ok(()) | Err(CheckError::Stopping) => {}
                     Err(CheckError::Temporary(reason)) => {
                         tracing::warn!(error = reason, "failed to check hash KV");
                     }
                     Err(CheckError::Unreadable(reason)) => {
-                        return shared.raft.send(Event::unreadable(reason));
+                        return member.raft.send(Event::unreadable(reason));
                     }
                 }
             }
@@ -162,52 +162,52 @@ pub async fn run_dispute_checks(shared: Arc<MemberState>, mut stop: watch::Recei
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = checks, if shared.config.has(Gate::SelfRepair) => {}
+        () = checks, if member.config.has(Gate::SelfRepair) => {}
     }
 }
 
 /// Compares the hashes of compactions every `--compact-hash-check-time`, until the server ends.
-pub async fn run_compact_hash_checks(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    if !shared.config.has(Gate::CompactHashCheck) {
+pub async fn run_compact_hash_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    if !member.config.has(Gate::CompactHashCheck) {
         return;
     }
     let mut progress = CompactionProgress::default();
     while crate::state::background::wait_unless_stopped(
-        shared.config.compact_hash_check_time,
+        member.config.compact_hash_check_time,
         &mut stop,
     )
     .await
     {
-        if !shared.is_leader() {
+        if !member.is_leader() {
             continue;
         }
         tokio::select! {
-            () = check_compactions(&shared, &mut progress) => {}
+            () = check_compactions(&member, &mut progress) => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }
 }
 
 /// Compares the hashes of compactions, from the newest one down to one that all members know.
-async fn check_compactions(shared: &MemberState, progress: &mut CompactionProgress) {
-    let mut hashes = shared.reader.compaction_hashes();
+async fn check_compactions(member: &MemberState, progress: &mut CompactionProgress) {
+    let mut hashes = member.reader.compaction_hashes();
     hashes.retain(|hash| hash.revision > progress.checked);
     let Some(newest) = hashes.last().map(|hash| hash.revision) else { return };
     if progress.has_timed_out(newest, clock::now()) {
         return;
     }
-    let own = format!("{:x}", shared.member_id);
-    let timeout = shared.config.request_timeout();
+    let own = format!("{:x}", member.member_id);
+    let timeout = member.config.request_timeout();
     tracing::info!("local-member-id" = own, ?timeout, "starting compact hash check");
     let mut count = hashes.len();
     let mut alone = true;
     for (number, hash) in hashes.iter().rev().enumerate() {
-        let results = peer_hashes::fetch_all(shared, hash.revision).await;
+        let results = peer_hashes::fetch_all(member, hash.revision).await;
         if results.is_empty() {
             continue;
         }
         alone = false;
-        match verdict::compare(shared.member_id, hash, &results) {
+        match verdict::compare(member.member_id, hash, &results) {
             Comparison::Partial { checked: count, has_begun } => {
                 if has_begun {
                     progress.note_missing(hash.revision, clock::now());
@@ -232,7 +232,7 @@ async fn check_compactions(shared: &MemberState, progress: &mut CompactionProgre
             }
             Comparison::Corrupt(ids) => {
                 for id in ids {
-                    shared.raise_alarm_for(id, AlarmType::Corrupt);
+                    member.raise_alarm_for(id, AlarmType::Corrupt);
                 }
             }
         }
@@ -245,17 +245,17 @@ async fn check_compactions(shared: &MemberState, progress: &mut CompactionProgre
     tracing::info!("number-of-hashes-checked" = count, "finished compaction hash check");
 }
 
-async fn check(shared: &Arc<MemberState>) -> Result<(), CheckError> {
-    let (first, comparable) = hash_on_thread(shared).await?;
-    let results = peer_hashes::fetch_all(shared, first.revision).await;
+async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
+    let (first, comparable) = hash_on_thread(member).await?;
+    let results = peer_hashes::fetch_all(member, first.revision).await;
     // This goes through the raft thread even if this member is the only voter. After it, this member has applied
     // everything that a learner had applied when it answered.
-    let read = shared.raft.mailbox().read_index(shared.config.request_timeout()).await;
+    let read = member.raft.mailbox().read_index(member.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
-    let (second, _) = hash_on_thread(shared).await?;
-    let own = LocalHashes { id: shared.member_id, first, second, comparable };
+    let (second, _) = hash_on_thread(member).await?;
+    let own = LocalHashes { id: member.member_id, first, second, comparable };
     if let Some(accused) = verdict::find_corrupt_member(&own, &results) {
-        shared.raise_alarm_for(accused, AlarmType::Corrupt);
+        member.raise_alarm_for(accused, AlarmType::Corrupt);
     }
     let checked = results.iter().filter(|results| results.response.is_ok()).count();
     tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
@@ -263,25 +263,25 @@ async fn check(shared: &Arc<MemberState>) -> Result<(), CheckError> {
 }
 
 /// Computes the hash on a thread of its own with a low priority, because that can take long.
-async fn hash_on_thread(shared: &Arc<MemberState>) -> Result<(KvHash, bool), CheckError> {
+async fn hash_on_thread(state: &Arc<MemberState>) -> Result<(KvHash, bool), CheckError> {
     let (done, hash) = oneshot::channel();
-    let member = Arc::clone(shared);
+    let member = Arc::clone(state);
     let work = move || {
         etched_system::lower_priority();
         // The receiver may be gone.
         let _ = done.send(hash_now(&member));
     };
-    let spawned = shared.lifecycle.threads.spawn("corrupt-check", work);
+    let spawned = state.lifecycle.threads.spawn("corrupt-check", work);
     spawned.map_err(|error| CheckError::Temporary(error.to_string()))?;
     hash.await.map_err(|error| CheckError::Temporary(error.to_string()))?
 }
 
 /// Returns the hash, and whether other members' hashes of the same revision can be compared with it.
-fn hash_now(shared: &MemberState) -> Result<(KvHash, bool), CheckError> {
+fn hash_now(member: &MemberState) -> Result<(KvHash, bool), CheckError> {
     let started = Instant::now();
-    let hash = shared.reader.hash_now(&|| !shared.store.flush.is_stopping());
+    let hash = member.reader.hash_now(&|| !member.store.flush.is_stopping());
     let hash = hash.map_err(|error| CheckError::Unreadable(error.to_string()))?;
-    shared.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
+    member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
     hash.ok_or(CheckError::Stopping)
 }
 
@@ -298,11 +298,11 @@ mod tests {
     use crate::state::config::Config;
     use crate::testing;
 
-    async fn put(shared: &MemberState, key: &str, value: &[u8]) -> Result<(), Error> {
+    async fn put(member: &MemberState, key: &str, value: &[u8]) -> Result<(), Error> {
         let key = key.to_owned().into();
         let value = value.to_vec().into();
         let put = pb::PutRequest { key, value, ..Default::default() };
-        let outcome = shared.propose(NoCredentials, RequestKind::Put, &put.encode_to_vec()).await;
+        let outcome = member.propose(NoCredentials, RequestKind::Put, &put.encode_to_vec()).await;
         outcome.and_then(|outcome| outcome.result).map(drop)
     }
 
@@ -324,24 +324,24 @@ mod tests {
     fn hashes_that_contradict_each_other_raise_corrupt_and_then_nobody_writes() {
         let disk = SimDisk::new();
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |shared, _| {
-            put(&shared, "k", b"v").await.expect("no alarm");
-            check(&shared).await.expect("a sound store");
-            let (hash, comparable) = hash_now(&shared).expect("a sound store");
+        testing::with_member(booted, async |member, _| {
+            put(&member, "k", b"v").await.expect("no alarm");
+            check(&member).await.expect("a sound store");
+            let (hash, comparable) = hash_now(&member).expect("a sound store");
             assert!(comparable, "there is a key");
-            put(&shared, "k", b"v").await.expect("no alarm");
+            put(&member, "k", b"v").await.expect("no alarm");
             let second = KvHash { hash: !hash.hash, ..hash };
-            let own = LocalHashes { id: shared.member_id, first: hash, second, comparable: true };
+            let own = LocalHashes { id: member.member_id, first: hash, second, comparable: true };
             let accused = verdict::find_corrupt_member(&own, &[]);
-            shared.raise_alarm_for(accused.expect("a contradiction"), AlarmType::Corrupt);
+            member.raise_alarm_for(accused.expect("a contradiction"), AlarmType::Corrupt);
             // The alarm is in the log before this request.
-            let refused = put(&shared, "k", b"v").await;
+            let refused = put(&member, "k", b"v").await;
             assert!(matches!(refused, Err(Error::Corrupt)), "{refused:?}");
-            let alarm = (shared.member_id, AlarmType::Corrupt as i32);
-            assert!(shared.cluster.read().alarms.contains(&alarm));
+            let alarm = (member.member_id, AlarmType::Corrupt as i32);
+            assert!(member.cluster.read().alarms.contains(&alarm));
         });
-        let shared = testing::start_as(&disk, testing::config()).expect("a member").shared;
-        assert_eq!(shared.cluster.read().alarms.len(), 1, "it is there after a start");
+        let member = testing::start_as(&disk, testing::config()).expect("a member").state;
+        assert_eq!(member.cluster.read().alarms.len(), 1, "it is there after a start");
     }
 
     #[test]
@@ -356,15 +356,15 @@ mod tests {
             ..testing::config()
         };
         let member = || testing::start_as(&disk, config.clone()).expect("a member");
-        testing::with_member(member(), async |shared, _| {
+        testing::with_member(member(), async |state, _| {
             for key in 0..40_u64 {
                 let value = etched_sim::Rng::new(key).bytes(100_000);
-                put(&shared, &key.to_string(), &value).await.expect("no alarm");
+                put(&state, &key.to_string(), &value).await.expect("no alarm");
             }
         });
         let booted = member();
         // Else the flusher would count the pages, which finds out too.
-        booted.shared.store.count_pages().expect("a sound file");
+        booted.state.store.count_pages().expect("a sound file");
         let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
         for key in 0..40_u64 {
             // More than the cache holds, so that some of them are read again.
@@ -373,12 +373,12 @@ mod tests {
             bytes[at.expect("its value") + 50] ^= 1;
         }
         disk.put(DB.as_ref(), &bytes).expect("a working disk");
-        testing::with_member(booted, async |shared, mut end| {
+        testing::with_member(booted, async |state, mut end| {
             let (_stop, stopped) = watch::channel(false);
-            run_periodic_checks(Arc::clone(&shared), stopped).await;
+            run_periodic_checks(Arc::clone(&state), stopped).await;
             end.wait_for(|ended| *ended).await.expect("the raft thread says so");
             // Another hash would race with the stop.
-            let damage = shared.store.storage.damage();
+            let damage = state.store.storage.damage();
             assert!(damage.as_ref().is_some_and(|line| line.contains(DB)), "{damage:?}");
         });
     }

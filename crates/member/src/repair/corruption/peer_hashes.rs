@@ -115,39 +115,39 @@ pub(super) struct PeerResult {
 }
 
 /// Asks each other member for its hash at `revision`, in the order of their ids.
-pub(super) async fn fetch_all(shared: &MemberState, revision: i64) -> Vec<PeerResult> {
-    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
+pub(super) async fn fetch_all(member: &MemberState, revision: i64) -> Vec<PeerResult> {
+    let members: Vec<Member> = member.cluster.read().members.values().cloned().collect();
     let mut results = Vec::new();
     for Member { id, peer_urls: urls, .. } in members {
-        if id == shared.member_id || urls.is_empty() {
+        if id == member.member_id || urls.is_empty() {
             continue;
         }
-        let client = match shared.lifecycle.is_published() {
-            true => shared.client_for(id),
-            false => shared.peers.client.for_unverified_recipient(
-                shared.cluster_id,
+        let client = match member.lifecycle.is_published() {
+            true => member.client_for(id),
+            false => member.peers.client.for_unverified_recipient(
+                member.cluster_id,
                 id,
-                shared.history_header(),
+                member.history_header(),
             ),
         };
-        let response = fetch_from_member(shared, &client, &urls, revision).await;
+        let response = fetch_from_member(member, &client, &urls, revision).await;
         results.push(PeerResult { id, urls, response });
     }
     results
 }
 
 async fn fetch_from_member(
-    shared: &MemberState,
+    member: &MemberState,
     client: &PeerClient,
     urls: &[String],
     revision: i64,
 ) -> Result<PeerHash, PeerHashError> {
     let mut last = Err(PeerHashError::Failed(String::new()));
     for url in urls {
-        last = fetch(shared, client, url, revision).await;
+        last = fetch(member, client, url, revision).await;
         let Err(error) = &last else { break };
         tracing::warn!(
-            "local-member-id" = %format!("{:x}", shared.member_id),
+            "local-member-id" = %format!("{:x}", member.member_id),
             "requested-revision" = revision,
             "remote-peer-endpoint" = url,
             error = %error,
@@ -158,7 +158,7 @@ async fn fetch_from_member(
 }
 
 async fn fetch(
-    shared: &MemberState,
+    member: &MemberState,
     client: &PeerClient,
     url: &str,
     revision: i64,
@@ -167,9 +167,9 @@ async fn fetch(
     let mut peer_request = PeerRequest::get(HASH_KV);
     peer_request.body = Bytes::from(body);
     peer_request.content_type = Some("application/json");
-    let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
+    let id = HeaderValue::from_str(&format!("{:x}", member.cluster_id)).expect("hex digits");
     peer_request.headers.insert(CLUSTER_ID, id);
-    match client.request(url, peer_request, shared.config.request_timeout()).await {
+    match client.request(url, peer_request, member.config.request_timeout()).await {
         Ok(response) => parse_response(&response, revision),
         Err(etched_transport::Error::ClusterIdMismatch) => Err(PeerHashError::OtherCluster),
         Err(error) => Err(PeerHashError::Failed(error.to_string())),
@@ -209,17 +209,17 @@ fn parse_response(response: &PeerResponse, revision: i64) -> Result<PeerHash, Pe
 /// the work from the beginning. So with a low priority it might never get a response on a busy machine. A stored hash is
 /// returned at once.
 pub async fn hash_for_peer(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     revision: i64,
 ) -> Result<(KvHash, i64), HashError> {
-    match hash_with_permit(shared, &shared.peers.hash_permits, revision).await {
+    match hash_with_permit(member, &member.peers.hash_permits, revision).await {
         Some(Ok(hashed)) => Ok(hashed),
         None => Err(HashError::Stopping),
         Some(Err(Error::Compacted)) => Err(HashError::Compacted),
         Some(Err(Error::FutureRevision)) => Err(HashError::Future),
         Some(Err(error)) => {
             // As in a check of this member, further responses from this file could be wrong.
-            shared.raft.inbox.push(Event::unreadable(error.to_string()));
+            member.raft.inbox.push(Event::unreadable(error.to_string()));
             Err(HashError::Unreadable(error))
         }
     }
@@ -228,14 +228,14 @@ pub async fn hash_for_peer(
 /// Returns the hash at `revision` (0: the newest), and the current revision of the store. The work ends when nobody
 /// waits for it any more. None if the member ends.
 pub async fn hash_with_permit(
-    shared: &Arc<MemberState>,
+    state: &Arc<MemberState>,
     permits: &Arc<Semaphore>,
     revision: i64,
 ) -> Option<Result<(KvHash, i64), Error>> {
-    if let Some(kept) = shared.reader.cached_hash(revision) {
+    if let Some(kept) = state.reader.cached_hash(revision) {
         return Some(Ok(kept));
     }
-    let member = Arc::clone(shared);
+    let member = Arc::clone(state);
     let work = move |waits: &dyn Fn() -> bool| {
         let started = Instant::now();
         let should_continue = || waits() && !member.store.flush.is_stopping();
@@ -243,7 +243,7 @@ pub async fn hash_with_permit(
         member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
         hashed
     };
-    match spawn_with_permit(&shared.lifecycle, permits, work).await {
+    match spawn_with_permit(&state.lifecycle, permits, work).await {
         Ok(hashed) => hashed?.transpose(),
         Err(error) => {
             tracing::error!(%error, "cannot make a hash");
@@ -286,8 +286,8 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    async fn propose(shared: &MemberState, field: RequestKind, request: impl prost::Message) {
-        let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await;
+    async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
+        let outcome = member.propose(NoCredentials, kind, &request.encode_to_vec()).await;
         outcome.expect("a working disk").result.expect("applied");
     }
 
@@ -295,22 +295,22 @@ mod tests {
     fn a_hash_that_is_kept_is_told_while_all_turns_are_taken() {
         let disk = SimDisk::new();
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |shared, _| {
+        testing::with_member(booted, async |member, _| {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-            propose(&shared, RequestKind::Put, put.clone()).await;
+            propose(&member, RequestKind::Put, put.clone()).await;
             let compact = pb::CompactionRequest { revision: 2, physical: false };
-            propose(&shared, RequestKind::Compaction, compact).await;
+            propose(&member, RequestKind::Compaction, compact).await;
             let began = Instant::now();
-            while shared.reader.compaction_hashes().is_empty() {
+            while member.reader.compaction_hashes().is_empty() {
                 assert!(began.elapsed() < Duration::from_secs(60), "no hash is kept");
-                propose(&shared, RequestKind::Put, put.clone()).await;
+                propose(&member, RequestKind::Put, put.clone()).await;
             }
             let permits = u32::try_from(PEER_HASHES_MAX).expect("few");
-            let _turns = shared.peers.hash_permits.acquire_many(permits).await.expect("open");
+            let _turns = member.peers.hash_permits.acquire_many(permits).await.expect("open");
             let response =
-                tokio::time::timeout(Duration::from_secs(60), hash_for_peer(&shared, 2)).await;
+                tokio::time::timeout(Duration::from_secs(60), hash_for_peer(&member, 2)).await;
             let (hash, current) = response.expect("no turn is needed").expect("kept");
-            assert_eq!((hash.revision, current), (2, shared.reader.current_revision()));
+            assert_eq!((hash.revision, current), (2, member.reader.current_revision()));
         });
     }
 
@@ -318,7 +318,7 @@ mod tests {
     fn who_asks_and_hangs_up_leaves_its_turn_to_the_thread_that_still_works() {
         let disk = SimDisk::new();
         let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |shared, _| {
+        testing::with_member(booted, async |member, _| {
             let (begins, begun) = mpsc::channel();
             let (end, ends) = mpsc::channel();
             let work = move |waits: &dyn Fn() -> bool| {
@@ -329,14 +329,14 @@ mod tests {
             };
             let asks = tokio::time::timeout(
                 Duration::from_millis(1),
-                spawn_with_permit(&shared.lifecycle, &shared.peers.hash_permits, work),
+                spawn_with_permit(&member.lifecycle, &member.peers.hash_permits, work),
             );
             assert!(asks.await.is_err(), "it hangs");
             begun.recv().expect("a thread");
-            assert_eq!(shared.peers.hash_permits.available_permits(), PEER_HASHES_MAX - 1);
+            assert_eq!(member.peers.hash_permits.available_permits(), PEER_HASHES_MAX - 1);
             end.send(()).expect("the thread is there");
             begun.recv().expect("it saw that");
-            let all = shared.peers.hash_permits.acquire_many(PEER_HASHES_MAX as u32).await;
+            let all = member.peers.hash_permits.acquire_many(PEER_HASHES_MAX as u32).await;
             assert!(all.is_ok());
         });
     }

@@ -61,29 +61,29 @@ pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Ha
 /// # Errors
 /// Why there is no hash of that revision.
 pub(super) async fn store_hash(
-    shared: &Arc<MemberState>,
+    state: &Arc<MemberState>,
     revision: i64,
 ) -> Result<Hashed<StoreHash>, Refusal> {
-    let hashed = hash_in_background(shared, move |member, should_continue| {
+    let hashed = hash_in_background(state, move |member, should_continue| {
         member.reader.hash_kv_while(revision, should_continue)
     });
     let (KvHash { hash, compact_revision, .. }, _) = hashed.await?;
-    Ok(Hashed { hash: StoreHash { hash, compact_revision }, nonce: Some(shared.repair.nonce) })
+    Ok(Hashed { hash: StoreHash { hash, compact_revision }, nonce: Some(state.repair.nonce) })
 }
 
 /// Runs `hash` on a thread with a low priority.
 async fn hash_in_background<T: Send + 'static>(
-    shared: &Arc<MemberState>,
+    state: &Arc<MemberState>,
     hash: impl FnOnce(&MemberState, &dyn Fn() -> bool) -> Result<Option<T>, etched_mvcc::Error>
     + Send
     + 'static,
 ) -> Result<T, Refusal> {
-    let member = Arc::clone(shared);
+    let member = Arc::clone(state);
     let work = move |waits: &dyn Fn() -> bool| {
         etched_system::lower_priority();
         hash(&member, &|| waits() && !member.store.flush.is_stopping())
     };
-    let hashed = spawn_with_permit(&shared.lifecycle, &shared.repair.hash_permit, work)
+    let hashed = spawn_with_permit(&state.lifecycle, &state.repair.hash_permit, work)
         .await
         .map_err(|error| Refusal::Failed(error.to_string()))?
         .transpose();
@@ -94,13 +94,13 @@ async fn hash_in_background<T: Send + 'static>(
 }
 
 /// Compares until the member stops.
-pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    if !shared.config.has(Gate::SelfRepair) {
+pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    if !member.config.has(Gate::SelfRepair) {
         return;
     }
-    let has_joined = shared.raft.replayed == 0 && shared.history().origin.is_none();
+    let has_joined = member.raft.replayed == 0 && member.history().origin.is_none();
     let comparison = Comparison {
-        shared,
+        member,
         has_joined,
         seen_peers: watch::Sender::default(),
         agreed: RefCell::default(),
@@ -114,7 +114,7 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
 
 /// What both kinds of comparison know of the other members.
 struct Comparison {
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     /// Whether this process has joined without data. Then it has nothing that the others lack.
     has_joined: bool,
     /// The members that have answered since this start.
@@ -126,17 +126,17 @@ struct Comparison {
 
 impl Comparison {
     async fn run_entry_comparisons(&self) {
-        let shared = &self.shared;
-        let (mut from, mut unsupported) = (shared.repair.hashes.lock().last(), BTreeMap::new());
+        let member = &self.member;
+        let (mut from, mut unsupported) = (member.repair.hashes.lock().last(), BTreeMap::new());
         loop {
-            let to = shared.repair.hashes.lock().last();
+            let to = member.repair.hashes.lock().last();
             unsupported.retain(|_, since| clock::since(*since) < UNSUPPORTED_TTL);
             let is_known = |id: &u64| {
-                *id == shared.member_id
+                *id == member.member_id
                     || self.seen_peers.borrow().contains(id)
                     || unsupported.contains_key(id)
             };
-            let is_due = to > from || !shared.cluster().members.keys().all(is_known);
+            let is_due = to > from || !member.cluster().members.keys().all(is_known);
             let mut attempt = 1;
             // The range stays the same until the others have reached it.
             while is_due && !self.compare_range((from, to), attempt, &mut unsupported).await {
@@ -144,7 +144,7 @@ impl Comparison {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             from = to;
-            tokio::time::sleep_until(shared.job_ticker().next_tick()).await;
+            tokio::time::sleep_until(member.job_ticker().next_tick()).await;
         }
     }
 
@@ -155,18 +155,18 @@ impl Comparison {
         attempt: u32,
         unsupported: &mut BTreeMap<u64, Instant>,
     ) -> bool {
-        let shared = &self.shared;
+        let member = &self.member;
         // Until this member is published, a fork in the history may not be visible yet.
-        let is_published = shared.lifecycle.is_published();
-        let own = shared.repair.hashes.lock().get(from, to);
+        let is_published = member.lifecycle.is_published();
+        let own = member.repair.hashes.lock().get(from, to);
         let request = RollingRequest {
-            caller: shared.as_caller(),
-            history: Some(shared.history()),
+            caller: member.as_caller(),
+            history: Some(member.history()),
             from,
             to,
         };
-        let path = (ROLLING_HASH, shared.config.election_timeout + CATCH_UP_TIMEOUT);
-        let mut hashes = vec![(shared.member_id, Hashed { hash: own, nonce: None })];
+        let path = (ROLLING_HASH, member.config.election_timeout + CATCH_UP_TIMEOUT);
+        let mut hashes = vec![(member.member_id, Hashed { hash: own, nonce: None })];
         for (id, response) in self
             .request_hashes::<RollingHash>(|id| !unsupported.contains_key(&id), path, &request)
             .await
@@ -175,7 +175,7 @@ impl Comparison {
                 Ok(hashed) => {
                     self.seen_peers.send_if_modified(|met| met.insert(id));
                     if is_published && hashed.hash.state.is_some() {
-                        shared.repair.applied.lock().insert(id, to);
+                        member.repair.applied.lock().insert(id, to);
                     }
                     // Stores that were never written are equal. A member that has restarted must agree once more.
                     let was_equal =
@@ -204,7 +204,7 @@ impl Comparison {
     /// Compares the whole store whenever this member has met another one.
     async fn run_store_comparisons(&self) {
         let mut meetings = self.seen_peers.subscribe();
-        self.shared.lifecycle.published().await;
+        self.member.lifecycle.published().await;
         while meetings.changed().await.is_ok() {
             for attempt in 1..=ATTEMPTS {
                 let met = meetings.borrow_and_update().clone();
@@ -218,17 +218,17 @@ impl Comparison {
 
     /// Returns whether the comparison is over.
     async fn compare_store(&self, met: &BTreeSet<u64>, attempt: u32) -> bool {
-        let shared = &self.shared;
-        let own = hash_in_background(shared, |member, should_continue| {
+        let state = &self.member;
+        let own = hash_in_background(state, |member, should_continue| {
             member.reader.hash_now(should_continue)
         })
         .await;
         // Without a key, sound members can have different hashes.
         let Ok((own, true)) = own else { return true };
-        let caller = shared.as_caller();
-        let history = Some(shared.history());
+        let caller = state.as_caller();
+        let history = Some(state.history());
         let request = StoreHashRequest { caller, history, revision: own.revision };
-        let mut votes = vec![self.vote(shared.member_id, None, own.hash)];
+        let mut votes = vec![self.vote(state.member_id, None, own.hash)];
         for (id, response) in self
             .request_hashes::<StoreHash>(
                 |id| met.contains(&id),
@@ -258,8 +258,8 @@ impl Comparison {
 
     /// Judges this member, and acts on the verdict. Returns whether the comparison is over.
     fn conclude(&self, all: &[Vec<HashVote>], attempt: u32, what: &str) -> bool {
-        let shared = &self.shared;
-        let voters = shared.members().into_iter().filter(|member| !member.is_learner);
+        let state = &self.member;
+        let voters = state.members().into_iter().filter(|member| !member.is_learner);
         let voters = voters.map(|member| member.id).collect();
         let verdict =
             all.iter().map(|votes| tally(votes, &voters)).max().unwrap_or(HashVoteOutcome::Agreed);
@@ -272,14 +272,14 @@ impl Comparison {
             HashVoteOutcome::Agreed if !differing.is_empty() => {
                 tracing::warn!("peer-ids" = ?differing, "other members have different data {what}; a quorum agrees with this one");
             }
-            HashVoteOutcome::Outvoted => shared.stop_for(DataFault::Outvoted(reason())),
-            HashVoteOutcome::Diverged => shared.stop_for(DataFault::Damage(Damage {
+            HashVoteOutcome::Outvoted => state.stop_for(DataFault::Outvoted(reason())),
+            HashVoteOutcome::Diverged => state.stop_for(DataFault::Damage(Damage {
                 kind: DamageKind::Divergence,
                 reason: reason(),
             })),
             HashVoteOutcome::Split if attempt >= ATTEMPTS => {
                 tracing::error!("peer-ids" = ?differing, "members have different data {what}, and no quorum agrees");
-                shared.raise_alarm_for(0, AlarmType::Corrupt);
+                state.raise_alarm_for(0, AlarmType::Corrupt);
             }
             HashVoteOutcome::Split | HashVoteOutcome::Unknown => return attempt >= ATTEMPTS,
             HashVoteOutcome::Agreed => {}
@@ -294,14 +294,14 @@ impl Comparison {
         (path, wait): (&str, Duration),
         request: &impl Serialize,
     ) -> Vec<(u64, Result<Hashed<T>, CallError>)> {
-        let shared = &self.shared;
-        let mut members = self.shared.members();
-        members.retain(|member| member.id != shared.member_id && is_asked(member.id));
+        let state = &self.member;
+        let mut members = self.member.members();
+        members.retain(|member| member.id != state.member_id && is_asked(member.id));
         let asking = members.iter().map(|member| async {
             (
                 member.id,
                 protocol::call(
-                    &shared.client_for(member.id),
+                    &state.client_for(member.id),
                     &member.peer_urls,
                     path,
                     request,

@@ -30,17 +30,17 @@ pub struct StoreStream {
 
 /// Begins to send the store, if the request comes from the process at a member's peer URL.
 pub(super) async fn send(
-    shared: &Arc<MemberState>,
+    state: &Arc<MemberState>,
     request: StoreRequest,
     from: Option<SocketAddr>,
 ) -> Result<StoreStream, Refusal> {
     let id = request.caller.member_id;
     let audit = |user: String, outcome| {
         let origin = Origin { user, address: from };
-        let audit = shared.audit.as_ref();
+        let audit = state.audit.as_ref();
         audit.inspect(|audit| audit.on_call_end(&origin, "etched/StoreTransfer", None, outcome));
     };
-    let refusal = check_sender(shared, &request, from).await.err();
+    let refusal = check_sender(state, &request, from).await.err();
     let nothing = Bytes::new();
     let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
     if let Some(refusal) = refusal {
@@ -48,19 +48,19 @@ pub(super) async fn send(
         return Err(refusal);
     }
     let permit =
-        Arc::clone(&shared.repair.send_permit).try_acquire_owned().map_err(|_| Refusal::Busy)?;
+        Arc::clone(&state.repair.send_permit).try_acquire_owned().map_err(|_| Refusal::Busy)?;
     if request.ticket.is_none() {
         // The previous release has no history, and needs a store that is not behind its log.
-        shared.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
+        state.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
     }
-    check_no_corrupt_alarm(shared)?;
-    shared.commit_now().await?;
-    let view = shared.store.view();
+    check_no_corrupt_alarm(state)?;
+    state.commit_now().await?;
+    let view = state.store.view();
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
     audit(format!("member {id:x}"), Outcome::Done(&nothing));
     let (sender, parts) = mpsc::channel(CHANNEL_CAPACITY);
-    let member = Arc::clone(shared);
+    let member = Arc::clone(state);
     let work = move || {
         etched_system::lower_priority();
         let send = |part: Vec<u8>| {
@@ -73,7 +73,7 @@ pub(super) async fn send(
         }
         drop(permit);
     };
-    shared
+    state
         .lifecycle
         .threads
         .spawn("snapshot", work)
@@ -82,14 +82,14 @@ pub(super) async fn send(
 }
 
 async fn check_sender(
-    shared: &MemberState,
+    state: &MemberState,
     request: &StoreRequest,
     from: Option<SocketAddr>,
 ) -> Result<(), Refusal> {
     let id = request.caller.member_id;
-    let urls = shared.cluster().members.get(&id).map(|member| member.peer_urls.clone());
-    let urls = urls.filter(|_| id != shared.member_id).ok_or(Refusal::NoMember(id))?;
-    if sender::check_ticket(shared, &urls, request.ticket).await?.damage.is_none() {
+    let urls = state.cluster().members.get(&id).map(|member| member.peer_urls.clone());
+    let urls = urls.filter(|_| id != state.member_id).ok_or(Refusal::NoMember(id))?;
+    if sender::check_ticket(state, &urls, request.ticket).await?.damage.is_none() {
         return Err(Refusal::OtherProcess(urls.join(",")));
     }
     match request.ticket {
@@ -100,7 +100,7 @@ async fn check_sender(
 
 /// Fails while the alarm CORRUPT names this member or the whole cluster. A copy of its store would be a second vote for
 /// suspect data.
-pub(super) fn check_no_corrupt_alarm(shared: &MemberState) -> Result<(), Refusal> {
-    let is_accused = |id| shared.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
-    if is_accused(0) || is_accused(shared.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
+pub(super) fn check_no_corrupt_alarm(member: &MemberState) -> Result<(), Refusal> {
+    let is_accused = |id| member.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
+    if is_accused(0) || is_accused(member.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
 }

@@ -27,51 +27,51 @@ use crate::store::upkeep::alarm;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns when it has stopped the member.
-pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
-    let disk = &shared.store.disk;
-    while shared.config.has(Gate::SelfRepair) {
+pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
+    let disk = &member.store.disk;
+    while member.config.has(Gate::SelfRepair) {
         disk.defers_alarm.store(true, Ordering::Release);
         disk.found_full.notified().await;
         let mut has_waited = false;
         let mut free_bytes = u64::MAX;
         while disk.lacks_space() {
             free_bytes = free_bytes.min(files.free_bytes());
-            let members = shared.members();
-            let others = monitor::remote_peer_urls(shared);
-            let survey = monitor::survey_peers(shared, &others).await;
-            let found = FullDisk { own: shared.as_caller(), members, free_bytes };
+            let members = member.members();
+            let others = monitor::remote_peer_urls(member);
+            let survey = monitor::survey_peers(member, &others).await;
+            let found = FullDisk { own: member.as_caller(), members, free_bytes };
             let is_spared = survey.can_spare(&found);
             if !is_spared && disk.defers_alarm.load(Ordering::Acquire) {
                 // The member may restart before it can apply its alarm.
-                alarm::set_own_marker(&shared.lifecycle.threads, &files.paths, true).await;
+                alarm::set_own_marker(&member.lifecycle.threads, &files.paths, true).await;
             }
             disk.defers_alarm.store(is_spared, Ordering::Release);
             if !is_spared {
-                shared.raise_alarm(AlarmType::Nospace);
+                member.raise_alarm(AlarmType::Nospace);
             } else if disk.lacks_space()
-                && (has_waited || shared.is_leader())
-                && disarm_own_alarm(shared, &survey).await
+                && (has_waited || member.is_leader())
+                && disarm_own_alarm(member, &survey).await
             {
-                return shared.stop_for(DataFault::FullDisk(found));
+                return member.stop_for(DataFault::FullDisk(found));
             }
             has_waited = true;
             tokio::time::sleep(INTERVAL).await;
         }
         // Refused clients wait for an alarm that will not come.
-        shared.raft.alarm_raised.notify_waiters();
+        member.raft.alarm_raised.notify_waiters();
     }
 }
 
 /// Disarms this member's NOSPACE alarm, which it may not see itself while it accepts no entries. Returns false if the
 /// next survey has to confirm that the alarm is gone.
-async fn disarm_own_alarm(shared: &MemberState, survey: &Survey) -> bool {
-    if !shared.config.has(Gate::AutoDisarm) {
+async fn disarm_own_alarm(member: &MemberState, survey: &Survey) -> bool {
+    if !member.config.has(Gate::AutoDisarm) {
         return true;
     }
-    let member_id = shared.member_id;
+    let member_id = member.member_id;
     let alarm = AlarmType::Nospace as i32;
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
-    let outcome = shared.propose_as_server(RequestKind::Alarm, &request.encode_to_vec());
-    let _ = tokio::time::timeout(shared.config.election_timeout, outcome).await;
-    shared.leader() != 0 && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
+    let outcome = member.propose_as_server(RequestKind::Alarm, &request.encode_to_vec());
+    let _ = tokio::time::timeout(member.config.election_timeout, outcome).await;
+    member.leader() != 0 && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
 }

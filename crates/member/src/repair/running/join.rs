@@ -30,63 +30,63 @@ pub(crate) fn token_hash(config: &Config) -> u64 {
 }
 
 /// Answers a process that wants to join. It may ask again after any step.
-pub(super) async fn admit(shared: &MemberState, request: JoinRequest) -> Result<Joined, Refusal> {
+pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<Joined, Refusal> {
     let malformed = || Refusal::Malformed("the peer URLs are not valid".to_owned());
     let urls =
         peer_urls(&request.peer_urls).filter(|urls| !urls.is_empty()).ok_or_else(malformed)?;
-    check_sender(shared, &request, &urls).await?;
-    let _permit = shared.repair.join_permit.try_acquire().map_err(|_| Refusal::Busy)?;
-    monitor::learn_from_peers(shared).await.map_err(Refusal::NoQuorum)?;
-    donor::check_no_corrupt_alarm(shared)?;
-    let members = shared.members();
+    check_sender(state, &request, &urls).await?;
+    let _permit = state.repair.join_permit.try_acquire().map_err(|_| Refusal::Busy)?;
+    monitor::learn_from_peers(state).await.map_err(Refusal::NoQuorum)?;
+    donor::check_no_corrupt_alarm(state)?;
+    let members = state.members();
     let old = survey::find_by_urls(&members, &urls);
     let former = request.former.map(|of| of.member_id);
-    let joined = |member_id, members| Joined { cluster_id: shared.cluster_id, member_id, members };
+    let joined = |member_id, members| Joined { cluster_id: state.cluster_id, member_id, members };
     if let Some(old) = old.filter(|old| old.client_urls.is_empty() && Some(old.id) != former) {
         // It was added, and has never served.
         return Ok(joined(old.id, members.clone()));
     }
-    let replaced = Replaced { time: shared.unix_time().as_secs(), without_log: !request.has_log };
-    check_members(shared, &request, &members, old)?;
-    check_removals(&shared.repair, &request, &urls, &members, replaced.time)?;
+    let replaced = Replaced { time: state.unix_time().as_secs(), without_log: !request.has_log };
+    check_members(state, &request, &members, old)?;
+    check_removals(&state.repair, &request, &urls, &members, replaced.time)?;
     if let Some(old) = old {
-        assert_ne!(old.id, shared.member_id, "a running member is never replaced");
+        assert_ne!(old.id, state.member_id, "a running member is never replaced");
         tracing::warn!("removed-member-id" = %format!("{:x}", old.id), name = request.name, "replacing a member that has lost its data");
         let context = serde_json::to_vec(&replaced).expect("numbers always serialize");
-        member_changes::remove_with_context(shared, old.id, context.into()).await?;
-        audit(shared, "MemberRemove", &pb::MemberRemoveRequest { id: old.id }, &());
+        member_changes::remove_with_context(state, old.id, context.into()).await?;
+        audit(state, "MemberRemove", &pb::MemberRemoveRequest { id: old.id }, &());
     }
     let add = pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true };
-    let (added, members) = member_changes::add(shared, urls, true).await?;
+    let (added, members) = member_changes::add(state, urls, true).await?;
     let member = Some(pb::Member { id: added.id, ..pb::Member::default() });
-    audit(shared, "MemberAdd", &add, &pb::MemberAddResponse { member, ..Default::default() });
+    audit(state, "MemberAdd", &add, &pb::MemberAddResponse { member, ..Default::default() });
     tracing::info!("added-member-id" = %format!("{:x}", added.id), name = request.name, "added a learner that has asked to join");
     Ok(joined(added.id, members))
 }
 
 /// The sender must belong to this cluster, and be the process that the members reach at each of its URLs.
 async fn check_sender(
-    shared: &MemberState,
+    member: &MemberState,
     request: &JoinRequest,
     urls: &[String],
 ) -> Result<(), Refusal> {
-    let secret = shared.repair.secret.as_ref();
+    let secret = member.repair.secret.as_ref();
     if secret.is_some_and(|secret| !secret.accepts(&request.peer_urls, &request.proof)) {
         return Err(Refusal::OtherSecret);
     }
     // A member that an operator has added has no token. But ids are no secret, so they count only at their own URLs.
-    let is_listed = survey::find_by_urls(&shared.members(), urls).is_some();
-    let is_known = is_listed || shared.repair.removals.lock().expects_rejoin(urls);
+    let is_listed = survey::find_by_urls(&member.members(), urls).is_some();
+    let is_known = is_listed || member.repair.removals.lock().expects_rejoin(urls);
     match request.former {
-        Some(former) if former.cluster_id != shared.cluster_id => {
+        Some(former) if former.cluster_id != member.cluster_id => {
             return Err(Refusal::OtherCluster);
         }
         Some(_) if is_known => {}
-        _ if request.token != token_hash(&shared.config) => return Err(Refusal::OtherToken),
+        _ if request.token != token_hash(&member.config) => return Err(Refusal::OtherToken),
         _ => {}
     }
     for url in urls.chunks(1) {
-        if sender::check_ticket(shared, url, request.ticket).await?.nonce != request.nonce {
+        if sender::check_ticket(member, url, request.ticket).await?.nonce != request.nonce {
             return Err(Refusal::OtherProcess(url[0].clone()));
         }
     }
@@ -95,7 +95,7 @@ async fn check_sender(
 
 /// Refuses before anything is removed, if the learner could not be added afterwards.
 fn check_members(
-    shared: &MemberState,
+    state: &MemberState,
     request: &JoinRequest,
     members: &[Member],
     old: Option<&Member>,
@@ -108,11 +108,11 @@ fn check_members(
         return Err(Refusal::OtherUrls { id: *id, name: name.clone(), urls: peer_urls.join(",") });
     }
     if let Some(old) =
-        old.filter(|old| old.id == shared.member_id || shared.peers.active_since(old.id).is_some())
+        old.filter(|old| old.id == state.member_id || state.peers.active_since(old.id).is_some())
     {
         return Err(Refusal::StillConnected(old.id));
     }
-    if others().filter(|member| member.is_learner).count() >= shared.config.max_learners {
+    if others().filter(|member| member.is_learner).count() >= state.config.max_learners {
         return Err(Refusal::TooManyLearners);
     }
     Ok(())
@@ -143,12 +143,12 @@ fn check_removals(
 
 /// Logs a change of the members as the call that would have made it.
 pub(super) fn audit(
-    shared: &MemberState,
+    member: &MemberState,
     call: &str,
     request: &impl Message,
     response: &impl Message,
 ) {
-    if let Some(audit) = shared.audit.as_ref() {
+    if let Some(audit) = member.audit.as_ref() {
         let request = request.encode_to_vec().into();
         let response = response.encode_to_vec().into();
         let method = format!("etcdserverpb.Cluster/{call}");

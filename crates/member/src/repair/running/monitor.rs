@@ -26,15 +26,15 @@ const LEARN_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the member stops.
 pub(crate) async fn run<D: Disk>(
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     files: RepairFiles<D>,
     mut stop: watch::Receiver<bool>,
 ) {
     let work = async {
         tokio::join!(
-            maintain_peers_file(&shared, &files),
-            watch_histories(&shared),
-            learn_origin(&shared)
+            maintain_peers_file(&member, &files),
+            watch_histories(&member),
+            learn_origin(&member)
         )
     };
     tokio::select! {
@@ -44,12 +44,12 @@ pub(crate) async fn run<D: Disk>(
 }
 
 /// Also stops the member if any reader has found damage, because redb then refuses other reads too.
-async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
+async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
     let mut saved = files.peers();
     let mut writing = None::<oneshot::Receiver<()>>;
     loop {
-        if let Some(damage) = shared.store.damage() {
-            shared.raft.fail(Fatal::Unreadable(damage));
+        if let Some(damage) = member.store.damage() {
+            member.raft.fail(Fatal::Unreadable(damage));
         }
         if let Some(written) = &mut writing
             && timeout(INTERVAL, written).await.is_err()
@@ -58,13 +58,13 @@ async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<
         }
         writing = None;
         // A learner that replays the log passes through old configurations that do not include it.
-        let is_member = shared.cluster().members.contains_key(&shared.member_id);
+        let is_member = member.cluster().members.contains_key(&member.member_id);
         let was_always_alone = saved.is_none()
-            && shared.config.initial_cluster.len() < 2
-            && shared.cluster().members.len() == 1;
+            && member.config.initial_cluster.len() < 2
+            && member.cluster().members.len() == 1;
         if is_member
             && !was_always_alone
-            && let peers = current_peers(shared)
+            && let peers = current_peers(member)
             && saved.as_ref() != Some(&peers)
         {
             let files = files.clone();
@@ -72,59 +72,59 @@ async fn maintain_peers_file<D: Disk>(shared: &MemberState, files: &RepairFiles<
             saved = Some(peers.clone());
             writing = Some(written);
             // Without the file, a repair asks the members of `--initial-cluster`.
-            let _ = shared
+            let _ = member
                 .lifecycle
                 .threads
                 .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
         }
-        let _ = timeout_at(shared.job_ticker().next_tick(), shared.repair.changed.notified()).await;
+        let _ = timeout_at(member.job_ticker().next_tick(), member.repair.changed.notified()).await;
     }
 }
 
-fn current_peers(shared: &MemberState) -> PeersFile {
-    let members = shared.members();
-    let history = shared.history().to_persistent();
+fn current_peers(member: &MemberState) -> PeersFile {
+    let members = member.members();
+    let history = member.history().to_persistent();
     PeersFile {
-        cluster_id: shared.cluster_id,
-        member_id: shared.member_id,
+        cluster_id: member.cluster_id,
+        member_id: member.member_id,
         members,
         history,
-        wal_dir: shared.config.wal_dir.clone(),
-        promotes_itself: shared.repair.promotes_itself.load(Ordering::Relaxed),
-        removals: shared.repair.removals.lock().clone(),
+        wal_dir: member.config.wal_dir.clone(),
+        promotes_itself: member.repair.promotes_itself.load(Ordering::Relaxed),
+        removals: member.repair.removals.lock().clone(),
     }
 }
 
 /// Compares histories with the peers while this member has no leader or is not published, and with unknown callers.
-async fn watch_histories(shared: &MemberState) {
-    let config = &shared.config;
+async fn watch_histories(member: &MemberState) {
+    let config = &member.config;
     let mut reported = Vec::new();
     while config.has(Gate::SelfRepair) {
-        let mut others = shared.repair.unknown_peers.take();
+        let mut others = member.repair.unknown_peers.take();
         // A member that began empty may have lost its volume, and formed a second cluster. A restored one is meant to go on.
-        if shared.repair.history.lock().origin != Some(EMPTY_ORIGIN) {
+        if member.repair.history.lock().origin != Some(EMPTY_ORIGIN) {
             others.clear();
         }
-        if shared.leader() == 0 || !shared.lifecycle.is_published() {
-            others.extend(remote_peer_urls(shared));
+        if member.leader() == 0 || !member.lifecycle.is_published() {
+            others.extend(remote_peer_urls(member));
         }
         if others.is_empty() {
-            sleep_until(shared.job_ticker().last_tick_within(config.election_timeout)).await;
+            sleep_until(member.job_ticker().last_tick_within(config.election_timeout)).await;
             continue;
         }
-        let before = shared.history();
-        let survey = survey_peers(shared, &others).await;
+        let before = member.history();
+        let survey = survey_peers(member, &others).await;
         // Checks the history from both before and after the survey, because a restored member can get its first entry
         // at any moment.
-        let own = shared.as_caller();
-        let history = shared.history();
-        let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
+        let own = member.as_caller();
+        let history = member.history();
+        let urls = member.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
         let is_led = |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
         if is_led(&before) && is_led(&history) {
             tracing::error!(
                 "this member stops serving, because a cluster with another history runs at its peers' addresses"
             );
-            return shared.stop_for(DataFault::OtherHistory { history, others });
+            return member.stop_for(DataFault::OtherHistory { history, others });
         }
         let mut apart = survey.forked_peer_urls(own, &history);
         apart.retain(|urls| survey.forked_peer_urls(own, &before).contains(urls));
@@ -141,12 +141,12 @@ async fn watch_histories(shared: &MemberState) {
 }
 
 /// Asks the others once after each start, and then until the origin is known.
-async fn learn_origin(shared: &MemberState) {
-    shared.lifecycle.published().await;
+async fn learn_origin(member: &MemberState) {
+    member.lifecycle.published().await;
     let mut pause = INTERVAL;
-    while learn_from_peers(shared).await.is_err() || shared.history().origin.is_none() {
+    while learn_from_peers(member).await.is_err() || member.history().origin.is_none() {
         // A member that connects may just have been upgraded.
-        let _ = timeout(pause, shared.repair.peer_connected.notified()).await;
+        let _ = timeout(pause, member.repair.peer_connected.notified()).await;
         sleep(INTERVAL).await;
         pause = LEARN_BACKOFF_MAX.min(2 * pause);
     }
@@ -156,15 +156,15 @@ async fn learn_origin(shared: &MemberState) {
 ///
 /// # Errors
 /// This member has no quorum, so it may not be of their cluster.
-pub(super) async fn learn_from_peers(shared: &MemberState) -> Result<(), Error> {
-    shared.wait_for_linearizable_read().await?;
-    let others = remote_peer_urls(shared);
-    let survey = survey_peers(shared, &others).await;
-    let own = shared.history();
+pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> {
+    member.wait_for_linearizable_read().await?;
+    let others = remote_peer_urls(member);
+    let survey = survey_peers(member, &others).await;
+    let own = member.history();
     let mut without_origin = 0;
-    for view in survey.with_same_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
-        shared.repair.removals.lock().merge(&view.removals);
-        let mut history = shared.repair.history.lock();
+    for view in survey.with_same_history(member.as_caller(), &own).filter(|view| view.has_leader) {
+        member.repair.removals.lock().merge(&view.removals);
+        let mut history = member.repair.history.lock();
         // The same last term shows that it follows the same leader.
         let is_same =
             |other: &&LogHistory| other.last().1 == own.last().1 && !history.contradicts(other);
@@ -174,22 +174,22 @@ pub(super) async fn learn_from_peers(shared: &MemberState) -> Result<(), Error> 
         }
     }
     if without_origin == others.len() {
-        shared.repair.history.lock().origin.get_or_insert(UNRECORDED_ORIGIN);
+        member.repair.history.lock().origin.get_or_insert(UNRECORDED_ORIGIN);
     }
-    shared.repair.changed.notify_one();
+    member.repair.changed.notify_one();
     Ok(())
 }
 
-pub(crate) fn remote_peer_urls(shared: &MemberState) -> Vec<Vec<String>> {
-    let others = shared.members().into_iter().filter(|member| member.id != shared.member_id);
+pub(crate) fn remote_peer_urls(state: &MemberState) -> Vec<Vec<String>> {
+    let others = state.members().into_iter().filter(|member| member.id != state.member_id);
     others.map(|member| member.peer_urls).collect()
 }
 
-pub(crate) async fn survey_peers(shared: &MemberState, others: &[Vec<String>]) -> Survey {
-    let wait = 2 * shared.config.election_timeout;
+pub(crate) async fn survey_peers(member: &MemberState, others: &[Vec<String>]) -> Survey {
+    let wait = 2 * member.config.election_timeout;
     Survey::collect(
-        &shared.peers.client,
-        Some(shared.cluster_id),
+        &member.peers.client,
+        Some(member.cluster_id),
         others,
         &StatusRequest::default(),
         wait,

@@ -32,70 +32,70 @@ const BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// # Errors
 /// Why it is no voter, or was never a learner.
 pub async fn for_client(
-    shared: &MemberState,
+    member: &MemberState,
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    let promoted = promote_via_leader(shared, id, token).await;
+    let promoted = promote_via_leader(member, id, token).await;
     if promoted == Err(Error::MemberNotLearner)
-        && shared.config.has(Gate::AutoJoin)
-        && fetch_view(shared, id).await.is_ok_and(|view| view.promotes_itself)
+        && member.config.has(Gate::AutoJoin)
+        && fetch_view(member, id).await.is_ok_and(|view| view.promotes_itself)
     {
-        shared.wait_for_linearizable_read().await?;
-        return Ok(shared.members());
+        member.wait_for_linearizable_read().await?;
+        return Ok(member.members());
     }
     promoted
 }
 
 /// Promotes a learner without a login. Anybody can ask, so the learner must confirm that it would ask too.
-pub(super) async fn for_learner(shared: &MemberState, id: u64) -> Result<(), Refusal> {
-    if !fetch_view(shared, id).await?.admits {
+pub(super) async fn for_learner(member: &MemberState, id: u64) -> Result<(), Refusal> {
+    if !fetch_view(member, id).await?.admits {
         return Err(Error::PermissionDenied.into());
     }
-    promote_via_leader(shared, id, None).await?;
-    join::audit(shared, "MemberPromote", &pb::MemberPromoteRequest { id }, &());
+    promote_via_leader(member, id, None).await?;
+    join::audit(member, "MemberPromote", &pb::MemberPromoteRequest { id }, &());
     Ok(())
 }
 
 async fn promote_via_leader(
-    shared: &MemberState,
+    member: &MemberState,
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    match member_changes::promote(shared, id).await {
-        Err(Error::NotLeader) => leader::promote(shared, id, token).await,
+    match member_changes::promote(member, id).await {
+        Err(Error::NotLeader) => leader::promote(member, id, token).await,
         promoted => promoted,
     }
 }
 
-async fn fetch_view(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
-    let urls = shared.cluster().members.get(&id).map(|member| member.peer_urls.clone());
+async fn fetch_view(state: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
+    let urls = state.cluster().members.get(&id).map(|member| member.peer_urls.clone());
     let urls = urls.ok_or(Refusal::NoMember(id))?;
-    match sender::fetch_status(&shared.config, &shared.peers, &urls).await? {
+    match sender::fetch_status(&state.config, &state.peers, &urls).await? {
         Status::Running(view) if view.member_id == id => Ok(view),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }
 }
 
 /// Has this member promoted if it is a learner, as soon as it has caught up.
-pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let caller = shared.as_caller();
+pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    let caller = state.as_caller();
     let mut pause = BACKOFF_MIN;
-    let wait = shared.config.request_timeout();
-    while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
-        if !shared.lifecycle.is_published() || shared.wait_for_linearizable_read().await.is_err() {
+    let wait = state.config.request_timeout();
+    while state.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
+        if !state.lifecycle.is_published() || state.wait_for_linearizable_read().await.is_err() {
             continue;
         }
-        if !shared.raft.is_learner() {
+        if !state.raft.is_learner() {
             return;
         }
-        shared.repair.promotes_itself.store(true, Ordering::Relaxed);
-        let mut voters = shared.members();
+        state.repair.promotes_itself.store(true, Ordering::Relaxed);
+        let mut voters = state.members();
         voters.retain(|member| !member.is_learner);
-        voters.sort_by_key(|member| member.id != shared.leader());
+        voters.sort_by_key(|member| member.id != state.leader());
         let mut refusals = Vec::new();
         for voter in &voters {
-            let client = shared.client_for(voter.id);
+            let client = state.client_for(voter.id);
             match protocol::call::<()>(&client, &voter.peer_urls, PROMOTE, &caller, wait).await {
                 Ok(()) => return tracing::info!("this learner has caught up, and was promoted"),
                 Err(error) => refusals.push(format!("{}: {error}", voter.name)),
@@ -103,7 +103,7 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
         }
         let advice = format!(
             "if this goes on, run etcdctl member promote {:x} --endpoints=MEMBER_URL",
-            shared.member_id
+            state.member_id
         );
         tracing::warn!(?refusals, "what-to-do" = advice, "this learner is not promoted yet");
         pause = (2 * pause).min(wait);

@@ -25,13 +25,13 @@ pub(super) async fn fetch_status(
 /// Returns the status of the process at `urls`, if that has sent `ticket` to this member. The previous release has no
 /// tickets, and passes without one. So the caller must make another check if `ticket` is None.
 pub(super) async fn check_ticket(
-    shared: &MemberState,
+    member: &MemberState,
     urls: &[String],
     ticket: Option<Ticket>,
 ) -> Result<Standby, Refusal> {
-    let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
+    let own = member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone());
     let digest = ticket.map(|ticket| ticket.digest(&own.unwrap_or_default()));
-    match fetch_status(&shared.config, &shared.peers, urls).await? {
+    match fetch_status(&member.config, &member.peers, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }

@@ -35,88 +35,88 @@ pub enum RepairResponse {
 /// # Errors
 /// [`Refusal`].
 pub async fn handle(
-    shared: &Arc<MemberState>,
+    member: &Arc<MemberState>,
     from: Option<SocketAddr>,
     path: &str,
     body: &[u8],
 ) -> Result<RepairResponse, Refusal> {
-    let repairs = shared.config.has(Gate::SelfRepair);
-    let admits = shared.config.has(Gate::AutoJoin);
+    let repairs = member.config.has(Gate::SelfRepair);
+    let admits = member.config.has(Gate::AutoJoin);
     match path {
-        STATUS => encode(&status(shared, decode(body)?).await),
-        JOIN if admits => encode(&join::admit(shared, decode(body)?).await?),
+        STATUS => encode(&status(member, decode(body)?).await),
+        JOIN if admits => encode(&join::admit(member, decode(body)?).await?),
         PROMOTE if admits => {
             let learner = decode(body)?;
-            check_cluster(shared, learner, None)?;
-            encode(&promote::for_learner(shared, learner.member_id).await?)
+            check_cluster(member, learner, None)?;
+            encode(&promote::for_learner(member, learner.member_id).await?)
         }
         ROLLING_HASH if repairs => {
             let RollingRequest { caller, history, from, to } = decode(body)?;
-            check_cluster(shared, caller, history.as_ref())?;
-            encode(&compare::rolling_hash(&shared.repair, from, to).await)
+            check_cluster(member, caller, history.as_ref())?;
+            encode(&compare::rolling_hash(&member.repair, from, to).await)
         }
         STORE_HASH if repairs => {
             let StoreHashRequest { caller, history, revision } = decode(body)?;
-            check_cluster(shared, caller, history.as_ref())?;
-            encode(&compare::store_hash(shared, revision).await?)
+            check_cluster(member, caller, history.as_ref())?;
+            encode(&compare::store_hash(member, revision).await?)
         }
         STORE if repairs => {
             let request: StoreRequest = decode(body)?;
-            check_cluster(shared, request.caller, None)?;
-            donor::send(shared, request, from).await.map(RepairResponse::Store)
+            check_cluster(member, request.caller, None)?;
+            donor::send(member, request, from).await.map(RepairResponse::Store)
         }
         _ => Err(Refusal::NoSuchPath),
     }
 }
 
 fn check_cluster(
-    shared: &MemberState,
+    member: &MemberState,
     caller: Caller,
     history: Option<&LogHistory>,
 ) -> Result<(), Refusal> {
-    if caller.cluster_id != shared.cluster_id {
+    if caller.cluster_id != member.cluster_id {
         Err(Refusal::OtherCluster)
-    } else if history.is_some_and(|history| shared.history().contradicts(history)) {
+    } else if history.is_some_and(|history| member.history().contradicts(history)) {
         Err(Refusal::OtherHistory)
     } else {
         Ok(())
     }
 }
 
-async fn status(shared: &MemberState, request: StatusRequest) -> Status {
-    let config = &shared.config;
-    let repair = &shared.repair;
-    if let Some(member) = survey::find_by_urls(&shared.members(), &request.waiting) {
+async fn status(state: &MemberState, request: StatusRequest) -> Status {
+    let config = &state.config;
+    let repair = &state.repair;
+    if let Some(member) = survey::find_by_urls(&state.members(), &request.waiting) {
         repair.mark_under_repair(member.id);
     }
     if let Some((urls, reason)) = &request.standby
         && let Some(reason) = WaitReason::from_name(reason)
-        && let Some(member) = survey::find_by_urls(&shared.members(), urls)
+        && let Some(member) = survey::find_by_urls(&state.members(), urls)
     {
         repair.mark_waiting(member.id, reason.name());
     }
-    let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
-    let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
-    let members = shared.members();
-    let history = shared.history();
-    let alarms = shared.cluster().alarms.iter().copied().collect();
+    let read = tokio::time::timeout(config.election_timeout, state.wait_for_linearizable_read());
+    let is_confirmed = request.confirm && state.leader() != 0 && read.await == Ok(Ok(()));
+    let members = state.members();
+    let history = state.history();
+    let alarms = state.cluster().alarms.iter().copied().collect();
     let removals = repair.removals.lock().clone();
     Status::Running(ClusterView {
-        cluster_id: shared.cluster_id,
-        member_id: shared.member_id,
+        cluster_id: state.cluster_id,
+        member_id: state.member_id,
         members,
-        is_leader: shared.is_leader(),
-        has_leader: shared.leader() != 0 && shared.lifecycle.is_published(),
+        is_leader: state.is_leader(),
+        has_leader: state.leader() != 0 && state.lifecycle.is_published(),
         is_confirmed,
         sends_store: config.has(Gate::SelfRepair),
         admits: config.has(Gate::AutoJoin),
         promotes_itself: repair.promotes_itself.load(Ordering::Relaxed),
         history: config.has(Gate::SelfRepair).then_some(history),
-        last_index: shared.raft.replayed.max(shared.raft.log_position().commit),
+        last_index: state.raft.replayed.max(state.raft.log_position().commit),
         removals,
         alarms,
-        has_little_space: shared.store.flush.disk_capacity_bytes() < LOW_SPACE_CAPACITY_BYTES
-            || shared.store.disk.lacks_space(),
+        has_little_space: state.store.flush.disk_capacity_bytes() < LOW_SPACE_CAPACITY_BYTES
+            || state.store.disk.lacks_space(),
         applied: repair.applied.lock().clone(),
         is_applied_verified: true,
     })

@@ -207,7 +207,7 @@ pub async fn check_opened<D: Disk>(
     had_log: bool,
 ) -> Result<(), StartError> {
     parts.raft_thread.check_no_lost_entries(survey)?;
-    if had_log { corruption::initial_check(&parts.shared).await } else { Ok(()) }
+    if had_log { corruption::initial_check(&parts.state).await } else { Ok(()) }
 }
 
 /// A start finds other damage again by itself. But without `SelfRepair`, it compares nothing with the other members.
@@ -235,11 +235,11 @@ pub fn can_enter_standby<D: Disk>(
 }
 
 /// Whether a member that has just heard of its removal was replaced while its volume was missing. It then joins again.
-pub(crate) async fn was_replaced(shared: &MemberState) -> bool {
-    let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
-    let Some(urls) = own.filter(|_| shared.config.has(Gate::AutoJoin)) else { return false };
-    let survey = monitor::survey_peers(shared, &monitor::remote_peer_urls(shared)).await;
-    survey.has_replaced(shared.as_caller(), &urls, &shared.history())
+pub(crate) async fn was_replaced(member: &MemberState) -> bool {
+    let own = member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone());
+    let Some(urls) = own.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };
+    let survey = monitor::survey_peers(member, &monitor::remote_peer_urls(member)).await;
+    survey.has_replaced(member.as_caller(), &urls, &member.history())
 }
 
 /// The line with which a member exits that is not repaired.

@@ -255,19 +255,19 @@ mod tests {
         let disk = SimDisk::new();
         let with_others = Config { data_dir: "/data".into(), ..config("b") };
         let booted = testing::start_as(&disk, with_others.clone()).expect("a first start");
-        assert_eq!(booted.shared.cluster.read().members.len(), 3);
-        assert!(!booted.shared.lifecycle.is_published(), "without the others there is no leader");
-        let own = booted.shared.member_id;
+        assert_eq!(booted.state.cluster.read().members.len(), 3);
+        assert!(!booted.state.lifecycle.is_published(), "without the others there is no leader");
+        let own = booted.state.member_id;
         drop(booted);
         // What --force-new-cluster says.
         let forced = Config { force_new_cluster: true, ..with_others };
         let booted = testing::start_as(&disk, forced.clone()).expect("a forced start");
-        let shared = Arc::clone(&booted.shared);
-        let members: Vec<u64> = shared.cluster.read().members.keys().copied().collect();
-        assert_eq!((members, shared.cluster.read().removed.len()), (vec![own], 2));
-        assert!(shared.lifecycle.is_published() && shared.is_leader());
-        drop((booted, shared));
+        let member = Arc::clone(&booted.state);
+        let members: Vec<u64> = member.cluster.read().members.keys().copied().collect();
+        assert_eq!((members, member.cluster.read().removed.len()), (vec![own], 2));
+        assert!(member.lifecycle.is_published() && member.is_leader());
+        drop((booted, member));
         let again = testing::start_as(&disk, forced).expect("it may be asked for again");
-        assert_eq!(again.shared.cluster.read().members.len(), 1);
+        assert_eq!(again.state.cluster.read().members.len(), 1);
     }
 }

@@ -65,7 +65,7 @@ use crate::watch::wakes::StreamWakers;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
 pub struct MemberParts<D: Disk> {
-    pub shared: Arc<MemberState>,
+    pub state: Arc<MemberState>,
     pub raft_thread: RaftThread<D>,
     /// None once its thread runs.
     pub flusher: Option<Flusher>,
@@ -202,9 +202,9 @@ pub fn boot<D: Disk>(
     // The closure of `new_cyclic` cannot return an error.
     let mut linked = Ok(());
     let raft_log = Log::new(Writer::new(log.wal, log.start.hard_state), |checkpoint_log| {
-        Arc::new_cyclic(|shared| {
+        Arc::new_cyclic(|member| {
             let network = links
-                .open(&config, Caller { cluster_id, member_id }, shared)
+                .open(&config, Caller { cluster_id, member_id }, member)
                 .unwrap_or_else(|error| {
                     linked = Err(error);
                     Box::new(NoNetwork)
@@ -232,36 +232,36 @@ pub fn boot<D: Disk>(
         })
     });
     linked?;
-    let shared = raft_log.state();
-    shared.update_is_learner();
-    for feature in &shared.config.features {
-        shared.metrics.set_feature_gate(feature.name, feature.beta, feature.enabled);
+    let member = raft_log.state();
+    member.update_is_learner();
+    for feature in &member.config.features {
+        member.metrics.set_feature_gate(feature.name, feature.beta, feature.enabled);
     }
     if let Some(version) = version {
-        shared.metrics.set_cluster_version(None, &version.short());
+        member.metrics.set_cluster_version(None, &version.short());
     }
     let raft_config = RaftConfig {
-        id: shared.member_id,
-        election_ticks: shared.config.election_ticks() as usize,
-        pre_vote: shared.config.pre_vote,
-        fast_failover: shared.config.has(Gate::FastFailover),
-        avoids_leadership: shared.config.has(Gate::AvoidLeadership),
+        id: member.member_id,
+        election_ticks: member.config.election_ticks() as usize,
+        pre_vote: member.config.pre_vote,
+        fast_failover: member.config.has(Gate::FastFailover),
+        avoids_leadership: member.config.has(Gate::AvoidLeadership),
         boot,
-        catch_up_entries: shared.config.snapshot_catch_up_entries,
+        catch_up_entries: member.config.snapshot_catch_up_entries,
         flow,
         seed,
     };
     let conf_state = log.start.conf_state.clone();
     let mut node = Node::new(&raft_config, log.start)?;
-    node.set_backlog_bytes_max(shared.config.backlog_bytes_max());
+    node.set_backlog_bytes_max(member.config.backlog_bytes_max());
     let options = applier::Options {
-        persists_checkpoints: shared.config.has(Gate::LeaseCheckpointPersist),
-        max_learners: shared.config.max_learners,
+        persists_checkpoints: member.config.has(Gate::LeaseCheckpointPersist),
+        max_learners: member.config.max_learners,
     };
     let applier = Applier::new(store, state, options, unswept, first_rows);
     let raft_thread = RaftThread::new(node, disk, raft_log, applier, found.applied);
-    let flusher = Flusher::new(Arc::clone(&shared), found.applied, Some(conf_state));
-    Ok(MemberParts { shared, raft_thread, flusher: Some(flusher), catch_up })
+    let flusher = Flusher::new(Arc::clone(&member), found.applied, Some(conf_state));
+    Ok(MemberParts { state: member, raft_thread, flusher: Some(flusher), catch_up })
 }
 
 struct OpenLog<D: Disk> {
@@ -545,7 +545,7 @@ mod tests {
     #[test]
     fn the_size_of_the_file_is_known_before_its_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
-        assert!(booted.shared.store.file_sizes.for_quota() > 0);
+        assert!(booted.state.store.file_sizes.for_quota() > 0);
     }
 
     /// These may be two members whose ids share 16 bits, or one member whose clock was set back.
@@ -560,7 +560,7 @@ mod tests {
             let begins = InitialCluster::for_restart(&config());
             let parts =
                 open_member(&disk, &open, config(), &Default::default(), begins.as_ref(), process);
-            parts.expect("a member").shared
+            parts.expect("a member").state
         });
         assert_eq!(first.member_id, second.member_id);
         assert!(first.raft.next_id().abs_diff(second.raft.next_id()) > 100_000);
@@ -588,18 +588,18 @@ mod tests {
         wal.save_snapshot(&orphan).expect("a working disk");
         drop(wal);
         disk.restart(Loss::Process);
-        with_member(member(), async |shared, _| {
+        with_member(member(), async |state, _| {
             for _ in 0..60 {
                 let value = vec![b'v'; 1000].into();
                 let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
-                propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
+                propose(&state, RequestKind::Put, &put).await.expect("a working disk");
             }
-            shared.store.flush.commit_now().await.expect("the flusher writes all");
-            crate::store::flush::defragment::run(Arc::clone(&shared)).await.expect("there is room");
+            state.store.flush.commit_now().await.expect("the flusher writes all");
+            crate::store::flush::defragment::run(Arc::clone(&state)).await.expect("there is room");
             disk.crash_after(0);
         });
         disk.restart(Loss::Unsynced);
-        assert_eq!(member().shared.reader.current_revision(), 61);
+        assert_eq!(member().state.reader.current_revision(), 61);
     }
 
     /// In the log on disk, only the entry before the last one is committed.
@@ -607,16 +607,16 @@ mod tests {
     fn the_last_write_of_a_lone_member_that_was_killed_stays_when_it_is_forced() {
         let disk = SimDisk::new();
         let unflushed = Config { commit_bytes: usize::MAX, ..config() };
-        with_member(start_as(&disk, unflushed).expect("an empty disk"), async |shared, _| {
+        with_member(start_as(&disk, unflushed).expect("an empty disk"), async |member, _| {
             for key in ["first", "last"] {
                 let put = pb::PutRequest { key: key.into(), ..Default::default() };
-                propose(&shared, RequestKind::Put, &put).await.expect("a working disk");
+                propose(&member, RequestKind::Put, &put).await.expect("a working disk");
             }
             disk.crash_after(0);
         });
         disk.restart(Loss::Unsynced);
         let forced = Config { force_new_cluster: true, ..config() };
-        assert_eq!(start_as(&disk, forced).expect("a member").shared.reader.current_revision(), 3);
+        assert_eq!(start_as(&disk, forced).expect("a member").state.reader.current_revision(), 3);
     }
 
     #[test]
@@ -661,7 +661,7 @@ mod tests {
         wal.save(Some(&hard_state), &added, true).expect("a working disk");
         wal.close().expect("a working disk");
         let booted = start_as(&disk, config()).expect("a member");
-        assert_eq!(booted.shared.cluster().members.keys().collect::<Vec<_>>(), [&1, &2, &3, &4]);
+        assert_eq!(booted.state.cluster().members.keys().collect::<Vec<_>>(), [&1, &2, &3, &4]);
     }
 
     /// Entries of term 1 that change members.
@@ -692,11 +692,11 @@ mod tests {
         let forced = Config { force_new_cluster: true, ..config() };
         for (config, what) in [(forced, "forced"), (config(), "the start after it")] {
             let booted = start_as(&disk, config).expect("a member");
-            let cluster = booted.shared.cluster.read().clone();
+            let cluster = booted.state.cluster.read().clone();
             assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&1], "{what}");
             assert!(!cluster.members[&1].is_learner, "{what}");
             assert!(cluster.removed.contains(&9), "{what}");
-            assert!(booted.shared.is_leader(), "{what}");
+            assert!(booted.state.is_leader(), "{what}");
         }
     }
 }

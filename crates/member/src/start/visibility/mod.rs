@@ -72,43 +72,43 @@ impl Decision {
 }
 
 /// Keeps the visibility of an unpublished member up to date, and returns when the member is published.
-pub async fn run(shared: &MemberState) {
+pub async fn run(member: &MemberState) {
     tokio::select! {
         biased;
-        () = shared.lifecycle.published() => {}
-        () = follow_others(shared) => shared.lifecycle.published().await,
+        () = member.lifecycle.published() => {}
+        () = follow_others(member) => member.lifecycle.published().await,
     }
 }
 
-async fn follow_others(shared: &MemberState) {
-    if !shared.config.has(Gate::HideUnjoinedMember) {
-        return set_visible(shared, true);
+async fn follow_others(member: &MemberState) {
+    if !member.config.has(Gate::HideUnjoinedMember) {
+        return set_visible(member, true);
     }
-    let interval = shared.config.election_timeout;
+    let interval = member.config.election_timeout;
     let mut decision = Decision::default();
     loop {
-        let others = survey(shared).await;
+        let others = survey(member).await;
         let is_first = !decision.has_probed;
         if decision.update(others, clock::now(), PATIENCE_ELECTIONS * interval) || is_first {
-            set_visible(shared, decision.is_visible);
+            set_visible(member, decision.is_visible);
         }
         tokio::time::sleep(interval).await;
     }
 }
 
-async fn survey(shared: &MemberState) -> Others {
-    if shared.lifecycle.hears_leader() {
+async fn survey(state: &MemberState) -> Others {
+    if state.lifecycle.hears_leader() {
         return Others::Work;
     }
-    let members = shared.members();
+    let members = state.members();
     let voters = || members.iter().filter(|member| !member.is_learner);
-    let others = voters().filter(|voter| voter.id != shared.member_id);
-    let answers = join_all(others.map(|voter| probe::ask(shared, voter, &members))).await;
+    let others = voters().filter(|voter| voter.id != state.member_id);
+    let answers = join_all(others.map(|voter| probe::ask(state, voter, &members))).await;
     Others::judge(&answers, voters().count())
 }
 
-fn set_visible(shared: &MemberState, is_visible: bool) {
-    shared.lifecycle.set_visible(is_visible);
+fn set_visible(member: &MemberState, is_visible: bool) {
+    member.lifecycle.set_visible(is_visible);
     if is_visible {
         tracing::warn!("there is no quorum yet; serving serializable reads, status and snapshots");
     } else {

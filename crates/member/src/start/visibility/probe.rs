@@ -29,13 +29,13 @@ pub(super) enum Voter {
 }
 
 /// Asks `voter`, which is one of `members`.
-pub(super) async fn ask(shared: &MemberState, voter: &Member, members: &[Member]) -> Voter {
+pub(super) async fn ask(member: &MemberState, voter: &Member, members: &[Member]) -> Voter {
     let prober = Prober {
-        client: &shared.peers.client,
-        own: Caller { cluster_id: shared.cluster_id, member_id: shared.member_id },
+        client: &member.peers.client,
+        own: Caller { cluster_id: member.cluster_id, member_id: member.member_id },
         voter: voter.id,
         // As long as connecting may take.
-        timeout: shared.config.election_timeout + Duration::from_secs(1),
+        timeout: member.config.election_timeout + Duration::from_secs(1),
     };
     let at_peer_urls = best(voter.peer_urls.iter().map(|url| prober.ask_peer_url(url))).await;
     if at_peer_urls > Voter::Runs {

@@ -59,7 +59,7 @@ fn append(
     places: Range<usize>,
     committed: usize,
 ) -> raftpb::Message {
-    let to = member.shared.member_id;
+    let to = member.state.member_id;
     let index = MEMBERS + places.start as u64;
     let entry = |(index, data): (u64, &Bytes)| raftpb::Entry {
         term: Some(TERM),
@@ -86,7 +86,7 @@ fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize)
     let count = |member: &Member| (member.node().last_index() - MEMBERS) as usize;
     for place in count(member)..log.len() {
         let message = append(member, log, place..place + 1, committed(place));
-        crate::peers::receive(&member.shared, message).expect("a valid message");
+        crate::peers::receive(&member.state, message).expect("a valid message");
     }
     member.settle().expect("a working disk");
     count(member)
@@ -98,7 +98,7 @@ fn missed_entries_get_into_the_log_only_as_fast_as_the_store_takes_them() {
     let log = puts(0..16);
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
     assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
-    while member.shared.reader.memory_bytes() > 0 {
+    while member.state.reader.memory_bytes() > 0 {
         member.flush().expect("there is room");
     }
     assert_eq!(burst(&mut member, &log, |_| log.len()), 16);
@@ -163,7 +163,7 @@ fn store_until(member: &mut Member, done: impl Fn(&Member) -> bool) {
         }
         member.flush().expect("a full disk is no error");
     }
-    panic!("the file stays at {:?}", member.shared.store.storage.applied());
+    panic!("the file stays at {:?}", member.state.store.storage.applied());
 }
 
 #[test]
@@ -171,25 +171,23 @@ fn compactions_free_their_space_before_the_steps_that_need_it_also_after_a_crash
     let log = rounds();
     let outcome = |mut member: Member| {
         store_until(&mut member, |member| {
-            let shared = &member.shared;
+            let state = &member.state;
             !member.is_sweeping()
-                && !shared.store.flush.is_removing()
-                && shared.reader.memory_bytes() == 0
+                && !state.store.flush.is_removing()
+                && state.reader.memory_bytes() == 0
         });
-        let hash = member.shared.reader.hash_kv(0).expect("a whole store");
-        (hash, member.shared.store.storage.view().counts().records)
+        let hash = member.state.reader.hash_kv(0).expect("a whole store");
+        (hash, member.state.store.storage.view().counts().records)
     };
     let expected = outcome(apply_all(&SimDisk::new(), &log));
     let disk = volume(8 * MIB);
     let mut member = apply_all(&disk, &log);
-    store_until(&mut member, |member| member.shared.store.disk.file_is_full());
-    let storage = &member.shared.store.storage;
+    store_until(&mut member, |member| member.state.store.disk.file_is_full());
+    let storage = &member.state.store.storage;
     let stored = storage.applied();
     let records = storage.view().counts().records;
-    store_until(&mut member, |member| {
-        member.shared.store.storage.view().counts().records < records
-    });
-    assert!(stored.index < member.applied() && member.shared.reader.memory_bytes() > 0);
+    store_until(&mut member, |member| member.state.store.storage.view().counts().records < records);
+    assert!(stored.index < member.applied() && member.state.reader.memory_bytes() > 0);
     disk.restart(Loss::Unsynced);
     assert_eq!(outcome(start(&disk)), expected);
 }

@@ -60,19 +60,19 @@ pub enum Error {
 ///
 /// # Errors
 /// [`Error`].
-pub async fn run(shared: Arc<MemberState>) -> Result<(), Error> {
-    defragment(shared, true).await
+pub async fn run(member: Arc<MemberState>) -> Result<(), Error> {
+    defragment(member, true).await
 }
 
 /// As [`run`], when no operator has asked for it. The copy pauses for requests, and clients are not sent to other members.
-pub(crate) async fn run_automatic(shared: Arc<MemberState>) -> Result<(), Error> {
-    defragment(shared, false).await
+pub(crate) async fn run_automatic(member: Arc<MemberState>) -> Result<(), Error> {
+    defragment(member, false).await
 }
 
-async fn defragment(shared: Arc<MemberState>, is_manual: bool) -> Result<(), Error> {
-    let guard = Arc::clone(shared.store.flush.defragment_lock()).lock_owned().await;
+async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Error> {
+    let guard = Arc::clone(state.store.flush.defragment_lock()).lock_owned().await;
     let (done, wait) = oneshot::channel();
-    let member = Arc::clone(&shared);
+    let member = Arc::clone(&state);
     let work = move || {
         let (result, old) = match copy(&member, is_manual) {
             Ok(old) => (Ok(()), Some(old)),
@@ -86,15 +86,15 @@ async fn defragment(shared: Arc<MemberState>, is_manual: bool) -> Result<(), Err
             shrink(&member.raft, &member.store, old);
         }
     };
-    shared.lifecycle.threads.spawn("defragment", work)?;
+    state.lifecycle.threads.spawn("defragment", work)?;
     wait.await.map_err(|_| Error::Stopped)?
 }
 
-fn copy(shared: &MemberState, is_manual: bool) -> Result<RetiredFile, Error> {
-    let stops_serving = is_manual && shared.config.has(STOP_SERVING);
+fn copy(member: &MemberState, is_manual: bool) -> Result<RetiredFile, Error> {
+    let stops_serving = is_manual && member.config.has(STOP_SERVING);
     let started = Instant::now();
     tracing::info!("starting to defragment");
-    shared.metrics.defrag_inflight.set(1.0);
+    member.metrics.defrag_inflight.set(1.0);
     if stops_serving {
         tracing::warn!(
             service = "",
@@ -102,17 +102,17 @@ fn copy(shared: &MemberState, is_manual: bool) -> Result<RetiredFile, Error> {
             reason = "defrag is active",
             "grpc service status changed"
         );
-        shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, true));
+        member.lifecycle.advance(Transition::Set(Impairment::Defragmenting, true));
     }
-    let result = copy_in_steps(&shared.raft, &shared.store, is_manual);
+    let result = copy_in_steps(&member.raft, &member.store, is_manual);
     if stops_serving {
         tracing::info!(service = "", status = "SERVING", "grpc service status changed");
-        shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, false));
+        member.lifecycle.advance(Transition::Set(Impairment::Defragmenting, false));
     }
-    shared.metrics.defrag_inflight.set(0.0);
-    shared.metrics.defrag.observe(started.elapsed().as_secs_f64());
+    member.metrics.defrag_inflight.set(0.0);
+    member.metrics.defrag.observe(started.elapsed().as_secs_f64());
     let old = result?;
-    shared.store.measure_file();
+    member.store.measure_file();
     tracing::info!(took = ?started.elapsed(), "finished defragmenting directory");
     Ok(old)
 }
@@ -177,12 +177,12 @@ mod tests {
     #[test]
     fn a_second_call_waits_for_the_copy_and_not_for_the_space_of_the_old_file() {
         let booted = testing::start_as(&SimDisk::new(), testing::config()).expect("a fresh member");
-        testing::with_member(booted, async |shared, _| {
-            let reader = shared.store.storage.view();
+        testing::with_member(booted, async |member, _| {
+            let reader = member.store.storage.view();
             for _ in 0..3 {
-                run(Arc::clone(&shared)).await.expect("there is room");
+                run(Arc::clone(&member)).await.expect("there is room");
                 // The system frees nothing of the file while this reader exists.
-                assert!(shared.store.flush.defragment_lock().try_lock().is_ok());
+                assert!(member.store.flush.defragment_lock().try_lock().is_ok());
             }
             drop(reader);
         });

@@ -32,24 +32,24 @@ impl Flusher {
     /// Whether new records found no space in the file, and the alarm for that is not disarmed yet. Only this thread
     /// changes that.
     pub(super) fn was_full(&self) -> bool {
-        self.shared.store.disk.file() != FileState::Writable
+        self.member.store.disk.file() != FileState::Writable
     }
 
     /// Whether there is no space for new records now.
     pub(super) fn lacks_space(&self) -> bool {
-        self.shared.store.disk.file_is_full()
+        self.member.store.disk.file_is_full()
     }
 
     /// The space that a commit of `step` must leave free.
     pub(super) fn margin(&self, step: &FlushStep) -> Margin {
-        let is_short = self.lacks_space() || self.shared.has_nospace_alarm();
+        let is_short = self.lacks_space() || self.member.has_nospace_alarm();
         // Removals, or a compaction.
         let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
         if makes_space {
             Margin::None
         } else if !is_short {
             Margin::Data
-        } else if self.shared.store.disk.file() == FileState::Exhausted {
+        } else if self.member.store.disk.file() == FileState::Exhausted {
             Margin::LastDeletions
         } else {
             Margin::Deletions
@@ -62,7 +62,7 @@ impl Flusher {
         if self.free_space()? {
             return Ok(());
         }
-        match self.shared.store.disk.on_commit_no_space() {
+        match self.member.store.disk.on_commit_no_space() {
             FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
                 "what-to-do" = "make room on the disk of the data directory",
@@ -75,30 +75,30 @@ impl Flusher {
             }
             FileState::Exhausted => self.paused_until = Some(clock::now() + SPACE_CHECK_INTERVAL),
         }
-        self.shared.report_full_disk();
+        self.member.report_full_disk();
         Ok(())
     }
 
     /// Removes records that earlier steps made unnecessary, and makes checkpoints until they free nothing more. Returns
     /// whether anything was freed.
     fn free_space(&mut self) -> Result<bool, StorageError> {
-        self.shared.store.flush.take_dropped(&mut self.removals);
+        self.member.store.flush.take_dropped(&mut self.removals);
         let mut has_freed = false;
         while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
             let mut step = FlushStep::default();
             self.take_slice(&mut step.commit);
             self.unsynced_since.get_or_insert_with(clock::now);
             match self.commit(step, Durability::Checkpoint) {
-                Ok(true) if !self.shared.store.flush.is_stopping() => has_freed = true,
+                Ok(true) if !self.member.store.flush.is_stopping() => has_freed = true,
                 Err(error) if !error.is_no_space() => return Err(error),
                 // The next commit finds out that the raft thread is gone.
                 _ => break,
             }
         }
         // This gives free pages back to the volume, where the log can use them too.
-        self.shared.store.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
-        self.shared.store.measure_file();
-        if let Some(log) = self.shared.store.log() {
+        self.member.store.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
+        self.member.store.measure_file();
+        if let Some(log) = self.member.store.log() {
             log.free_space();
         }
         self.release_space_to_log()?;
@@ -107,7 +107,7 @@ impl Flusher {
 
     /// Gives a full log some of the space that the store owns.
     pub(super) fn release_space_to_log(&self) -> Result<(), StorageError> {
-        let store = &self.shared.store;
+        let store = &self.member.store;
         // Each search for free pages reads much, so this waits for the last removal.
         if store.disk.log_is_full()
             && !self.removals.has_next()
@@ -121,12 +121,12 @@ impl Flusher {
     /// Tells the raft thread how many tombstones fit into the file.
     pub(crate) fn measure_deletion_space(&self) -> Result<(), StorageError> {
         let space = self
-            .shared
+            .member
             .store
             .storage
-            .spare_bytes(self.shared.store.lease_reserve(), Margin::Deletions)?;
+            .spare_bytes(self.member.store.lease_reserve(), Margin::Deletions)?;
         let space = space.saturating_sub(etched_storage::COMMIT_BYTES);
-        self.shared.raft.status.deletion_space.store(space, Relaxed);
+        self.member.raft.status.deletion_space.store(space, Relaxed);
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl Flusher {
         // A client that waits for a physical compaction expects the freed space after it.
         let is_awaited = self.removals.is_due();
         let is_due = self.next_space_check <= clock::now() || is_awaited;
-        let log_is_full = is_awaited && self.shared.store.disk.log_is_full();
+        let log_is_full = is_awaited && self.member.store.disk.log_is_full();
         if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
             return Ok(());
         }
@@ -146,16 +146,16 @@ impl Flusher {
         if !self.was_full() {
             return Ok(());
         }
-        let storage = &self.shared.store.storage;
-        let disk = &self.shared.store.disk;
-        let needed = space::NEW_RECORDS_BYTES + self.shared.store.lease_reserve();
+        let storage = &self.member.store.storage;
+        let disk = &self.member.store.disk;
+        let needed = space::NEW_RECORDS_BYTES + self.member.store.lease_reserve();
         disk.set_records_fit(storage.has_space_for(needed, Margin::Data)?);
         if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
             disk.on_tombstones_fit();
         }
         if self.lacks_space() {
-            self.shared.report_full_disk();
-        } else if !self.shared.has_nospace_alarm() {
+            self.member.report_full_disk();
+        } else if !self.member.has_nospace_alarm() {
             disk.on_alarm_disarmed();
         }
         self.next_space_check = clock::now() + SPACE_CHECK_INTERVAL;

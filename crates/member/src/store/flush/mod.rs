@@ -56,7 +56,7 @@ const FULL_DISK_SLICE: usize = removals::SLICE / 8;
 
 /// The flusher thread.
 pub struct Flusher {
-    shared: Arc<MemberState>,
+    member: Arc<MemberState>,
     applied: Applied,
     conf_state: Option<ConfState>,
     /// Bytes that the log had at the last checkpoint.
@@ -84,11 +84,11 @@ pub struct Flusher {
 
 impl Flusher {
     /// Makes the flusher of a store that is at `applied`.
-    pub fn new(shared: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
-        shared.raft.status.stored.store(applied.index, Ordering::Release);
-        shared.store.flush.compaction_stored(shared.reader.compact_revision());
+    pub fn new(member: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
+        member.raft.status.stored.store(applied.index, Ordering::Release);
+        member.store.flush.compaction_stored(member.reader.compact_revision());
         let flusher = Self {
-            shared,
+            member,
             applied,
             conf_state,
             checkpoint_log_bytes: 0,
@@ -109,11 +109,11 @@ impl Flusher {
 
     /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
     fn limit_waiting_bytes(&self) -> u64 {
-        let reserve = deletions::lease_reserve(&self.shared.leases.lessor.lock());
-        self.shared.store.set_lease_reserve(reserve);
-        let left = space::available_bytes(&self.shared);
+        let reserve = deletions::lease_reserve(&self.member.leases.lessor.lock());
+        self.member.store.set_lease_reserve(reserve);
+        let left = space::available_bytes(&self.member);
         let for_data = left.saturating_sub(reserve);
-        self.shared.store.flush.set_disk_capacity_bytes(space::waiting_bytes_max(for_data));
+        self.member.store.flush.set_disk_capacity_bytes(space::waiting_bytes_max(for_data));
         left
     }
 
@@ -123,23 +123,23 @@ impl Flusher {
     /// The store's file failed: the process must stop. The log still holds everything.
     pub fn run(mut self) -> Result<(), StorageError> {
         let result = self.write_until_stopped();
-        self.shared.store.flush.close();
+        self.member.store.flush.close();
         result
     }
 
     fn write_until_stopped(&mut self) -> Result<(), StorageError> {
-        self.shared.store.count_pages()?;
+        self.member.store.count_pages()?;
         self.measure_deletion_space()?;
         while self.write_next_step(None)? {
             if self.paused_until.take().is_some() {
-                self.shared.store.flush.pause(full_disk::SPACE_CHECK_INTERVAL);
+                self.member.store.flush.pause(full_disk::SPACE_CHECK_INTERVAL);
             }
         }
         // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
-        let storage = &self.shared.store.storage;
+        let storage = &self.member.store.storage;
         match storage
             .index_writer()
-            .checkpoint(|| self.shared.store.sync_commit(storage.applied().index))
+            .checkpoint(|| self.member.store.sync_commit(storage.applied().index))
         {
             Err(StorageError::NoSpace { usable: true, .. }) => Ok(()),
             done => done,
@@ -147,7 +147,7 @@ impl Flusher {
     }
 
     fn checkpoint_at(&self) -> Option<Instant> {
-        let is_soon = self.has_backlog || self.shared.store.storage.uncounted_bytes() > 0;
+        let is_soon = self.has_backlog || self.member.store.storage.uncounted_bytes() > 0;
         Some(self.unsynced_since? + if is_soon { COUNT_DELAY } else { CHECKPOINT_DELAY })
     }
 
@@ -155,7 +155,7 @@ impl Flusher {
     fn next_deadline(&self) -> Option<Instant> {
         let removal_at = self.removals.is_due().then_some(self.next_removal);
         let watches_space = self.was_full()
-            || self.shared.store.lease_reserve() > deletions::GUARANTEED_TOMBSTONE_BYTES;
+            || self.member.store.lease_reserve() > deletions::GUARANTEED_TOMBSTONE_BYTES;
         let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_space_check);
         [self.checkpoint_at(), removal_at, look_at].into_iter().flatten().min()
     }
@@ -164,30 +164,30 @@ impl Flusher {
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn has_work(&mut self) -> bool {
         self.paused_until.take_if(|until| *until <= clock::now());
-        self.paused_until.is_none() && self.shared.store.flush.is_due(self.next_deadline())
+        self.paused_until.is_none() && self.member.store.flush.is_due(self.next_deadline())
     }
 
     /// Waits until a commit is due, or until `at_most`. Then writes the oldest waiting step. Returns false after the
     /// last step.
     pub fn write_next_step(&mut self, at_most: Option<Instant>) -> Result<bool, StorageError> {
         let wake_at = [self.next_deadline(), at_most].into_iter().flatten().min();
-        let (mut step, is_last) = self.shared.store.flush.next_step(wake_at);
+        let (mut step, is_last) = self.member.store.flush.next_step(wake_at);
         self.take_removals(&mut step, is_last);
         let logged = step.log_bytes.max(self.log_bytes);
         let left = self.limit_waiting_bytes();
         let due = logged.saturating_sub(self.checkpoint_log_bytes)
-            >= space::checkpoint_log_bytes(&self.shared.config, left)
+            >= space::checkpoint_log_bytes(&self.member.config, left)
             || self.removals_need_checkpoint()
             || self.frees_pages
             // A replay with a lower limit would refuse a learner that was added.
-            || step.commit.conf_state.is_some() && self.shared.config.max_learners > 1
+            || step.commit.conf_state.is_some() && self.member.config.max_learners > 1
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
         let should_continue = match self.commit(step, durability) {
             // The next start applies the log again.
             Err(StorageError::NoSpace { usable: true, .. })
-                if self.shared.store.flush.is_stopping() =>
+                if self.member.store.flush.is_stopping() =>
             {
                 false
             }
@@ -208,7 +208,7 @@ impl Flusher {
             }
         };
         if should_continue {
-            self.shared.store.count_pages()?;
+            self.member.store.count_pages()?;
             self.release_space_to_log()?;
             self.measure_deletion_space()?;
             if !self.was_full() {
@@ -216,7 +216,7 @@ impl Flusher {
             }
         }
         // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
-        self.shared.raft.status.stored.store(self.applied.index, Ordering::Release);
+        self.member.raft.status.stored.store(self.applied.index, Ordering::Release);
         self.notify_compaction_waiters();
         Ok(should_continue)
     }
@@ -227,8 +227,8 @@ impl Flusher {
         if self.removed == 0 {
             return false;
         }
-        let live_bytes = self.shared.store.file_sizes.measured().live_bytes;
-        let mean = live_bytes / self.shared.store.storage.view().counts().records.max(1);
+        let live_bytes = self.member.store.file_sizes.measured().live_bytes;
+        let mean = live_bytes / self.member.store.storage.view().counts().records.max(1);
         let bytes = mean.saturating_mul(self.removed as u64);
         self.removed >= CHECKPOINT_REMOVED
             || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_BYTES_DIVISOR)
@@ -237,7 +237,7 @@ impl Flusher {
     /// Writes the oldest waiting step on this thread.
     #[cfg(any(test, feature = "testing"))]
     pub fn commit_waiting(&mut self) -> Result<bool, StorageError> {
-        let (step, _) = self.shared.store.flush.next_step(Some(clock::now()));
+        let (step, _) = self.member.store.flush.next_step(Some(clock::now()));
         self.commit(step, Durability::Buffered)
     }
 
@@ -249,7 +249,7 @@ impl Flusher {
                 self.removals.add(std::mem::take(&mut step.dropped));
                 self.removals.fits_one_slice()
             }
-            false => self.next_removal <= clock::now() || self.shared.store.flush.is_behind(),
+            false => self.next_removal <= clock::now() || self.member.store.flush.is_behind(),
         };
         if due {
             self.take_slice(&mut step.commit);
@@ -258,7 +258,7 @@ impl Flusher {
 
     fn take_slice(&mut self, commit: &mut Commit) {
         // A member that catches up must remove records as fast as it adds them.
-        let added = if self.shared.store.flush.is_behind() { commit.records.len() } else { 0 };
+        let added = if self.member.store.flush.is_behind() { commit.records.len() } else { 0 };
         let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE + added };
         commit.removed = self.removals.take(most, &mut commit.rows);
     }
@@ -282,29 +282,29 @@ impl Flusher {
         }
         // For invariant 2. If the raft thread has ended, the next start applies the log again.
         if durability == Durability::Checkpoint
-            && !self.shared.store.sync_commit(step.commit.applied.index)
+            && !self.member.store.sync_commit(step.commit.applied.index)
         {
             return Ok(false);
         }
         assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
         step.commit.margin = self.margin(&step);
-        step.commit.reserved_bytes = self.shared.store.lease_reserve();
+        step.commit.reserved_bytes = self.member.store.lease_reserve();
         let started = clock::now();
-        let mut pace = Throttle::new(&self.shared.raft.status);
+        let mut pace = Throttle::new(&self.member.raft.status);
         failpoints::before(&step.commit);
-        if let Err(error) = self.shared.store.storage.commit(&step.commit, durability) {
+        if let Err(error) = self.member.store.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;
             self.removals.put_back(removed, rows);
-            self.shared.store.flush.put_back(step);
+            self.member.store.flush.put_back(step);
             return Err(error);
         }
         failpoints::after(&step.commit);
-        self.shared.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
+        self.member.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
         if !step.commit.removed.is_empty() {
-            self.next_removal = clock::now() + pace.next_delay(&self.shared.raft.status);
+            self.next_removal = clock::now() + pace.next_delay(&self.member.raft.status);
         }
         // For invariant 3.
-        self.has_backlog = self.shared.store.storage.has_backlog();
+        self.has_backlog = self.member.store.storage.has_backlog();
         self.after_commit(step, if self.has_backlog { Durability::Buffered } else { durability });
         Ok(true)
     }
@@ -315,18 +315,18 @@ impl Flusher {
         self.idle_checkpoints = if is_idle { self.idle_checkpoints + 1 } else { 0 };
         self.removals.add(dropped);
         if let Some(revision) = removals::compaction_in(&commit.rows) {
-            self.shared.store.flush.compaction_stored(revision);
+            self.member.store.flush.compaction_stored(revision);
         }
         self.applied = commit.applied;
         self.log_bytes = log_bytes;
         self.removed += commit.removed.len();
         self.conf_state = commit.conf_state.or(self.conf_state.take());
-        self.shared.store.measure_file();
+        self.member.store.measure_file();
         // Whoever sees that the removals are done must also see the size after them.
-        self.shared.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
+        self.member.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
         notify_committed(committed);
         if let Some((revision, _)) = commit.records.last() {
-            self.shared.raft.inbox.push(Event::Flushed(*revision));
+            self.member.raft.inbox.push(Event::Flushed(*revision));
         }
         if durability == Durability::Buffered {
             self.unsynced_since.get_or_insert_with(clock::now);
@@ -341,7 +341,7 @@ impl Flusher {
             term: self.applied.term,
             conf_state: self.conf_state.clone(),
         };
-        if let Some(log) = self.shared.store.log() {
+        if let Some(log) = self.member.store.log() {
             log.checkpointed(&mark);
         }
     }
@@ -350,7 +350,7 @@ impl Flusher {
     fn notify_compaction_waiters(&mut self) {
         let waiters = self.removals.take_waiters();
         if !waiters.is_empty() {
-            self.shared.raft.inbox.push(Event::RecordsRemoved(waiters));
+            self.member.raft.inbox.push(Event::RecordsRemoved(waiters));
         }
     }
 }

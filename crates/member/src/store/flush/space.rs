@@ -21,8 +21,8 @@ const WAITING_BYTES_MIN: u64 = 2 << 20;
 pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_MIN;
 
 /// Free bytes on the volume of the store or on that of the log, whichever has less.
-pub(super) fn available_bytes(shared: &MemberState) -> u64 {
-    available_in(&shared.store.storage, shared.config.wal_dir.as_deref())
+pub(super) fn available_bytes(member: &MemberState) -> u64 {
+    available_in(&member.store.storage, member.config.wal_dir.as_deref())
 }
 
 fn available_in(storage: &Storage, wal_dir: Option<&Path>) -> u64 {

@@ -50,7 +50,7 @@ fn all() -> pb::DeleteRangeRequest {
 }
 
 fn compact(member: &mut SteppedMember<SimDisk>) {
-    let revision = member.shared.reader.current_revision();
+    let revision = member.state.reader.current_revision();
     let request = pb::CompactionRequest { revision, ..Default::default() };
     member.propose(RequestKind::Compaction, &request).expect("a working disk");
     while member.is_sweeping() {
@@ -58,8 +58,8 @@ fn compact(member: &mut SteppedMember<SimDisk>) {
     }
 }
 
-fn removing(shared: &MemberState) -> usize {
-    shared.store.flush.removing.load(Ordering::Relaxed)
+fn removing(member: &MemberState) -> usize {
+    member.store.flush.removing.load(Ordering::Relaxed)
 }
 
 #[test]
@@ -70,21 +70,21 @@ fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_space
     put_many(&mut member, 2);
     compact(&mut member);
     member.flush().expect("there is room");
-    let dropped = removing(&member.shared);
+    let dropped = removing(&member.state);
     assert!(dropped > KEYS / 2, "all but one slice is there still");
     member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
     disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
     member.flush().expect("the flusher waits");
-    assert_eq!(removing(&member.shared), 0);
-    let shared = Arc::clone(&member.shared);
-    assert!(shared.reader.memory_bytes() > 0, "the tombstones have no room");
+    assert_eq!(removing(&member.state), 0);
+    let state = Arc::clone(&member.state);
+    assert!(state.reader.memory_bytes() > 0, "the tombstones have no room");
     disk.set_store_free_bytes(None);
     member.flush().expect("there is room");
-    assert_eq!(shared.reader.memory_bytes(), 0);
-    drop((member, shared));
+    assert_eq!(state.reader.memory_bytes(), 0);
+    drop((member, state));
     disk.restart(Loss::Unsynced);
     let again = start(&disk);
-    assert_eq!((again.shared.reader.key_count(), again.shared.reader.current_revision()), (0, 4));
+    assert_eq!((again.state.reader.key_count(), again.state.reader.current_revision()), (0, 4));
 }
 
 #[test]
@@ -93,14 +93,14 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
     let mut member = start(&disk);
     put_many(&mut member, 1);
     // Without a leader, the member cannot raise its alarm.
-    member.shared.raft.status.leader.store(0, Ordering::Relaxed);
+    member.state.raft.status.leader.store(0, Ordering::Relaxed);
     disk.set_store_free_bytes(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
-    while member.shared.reader.memory_bytes() > 0 {
-        assert_ne!(member.shared.store.disk.file(), FileState::Exhausted);
+    while member.state.reader.memory_bytes() > 0 {
+        assert_ne!(member.state.store.disk.file(), FileState::Exhausted);
         member.flush().expect("a working disk");
     }
-    assert_ne!(member.shared.store.disk.file(), FileState::Writable);
-    assert!(!member.shared.has_nospace_alarm());
+    assert_ne!(member.state.store.disk.file(), FileState::Writable);
+    assert!(!member.state.has_nospace_alarm());
 }
 
 #[test]
@@ -109,14 +109,14 @@ fn space_that_comes_from_outside_is_seen_at_the_next_look() {
     let mut member = start(&disk);
     disk.set_store_free_bytes(Some(0));
     put_many(&mut member, 1);
-    let is_full = |member: &SteppedMember<SimDisk>| member.shared.disk_is_full();
+    let is_full = |member: &SteppedMember<SimDisk>| member.state.disk_is_full();
     while !is_full(&member) {
         member.flush().expect("a working disk");
     }
     disk.set_store_free_bytes(None);
     member.flusher().next_space_check = Instant::now();
     member.flush().expect("there is room");
-    assert!(!member.shared.store.disk.file_is_full());
+    assert!(!member.state.store.disk.file_is_full());
 }
 
 #[test]
@@ -129,28 +129,28 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
         alarm: pb::AlarmType::Nospace as i32,
     };
     member.propose(RequestKind::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
-    let shared = Arc::clone(&member.shared);
+    let state = Arc::clone(&member.state);
     // The file was full before, and its own alarm is disarmed.
-    shared.store.disk.on_commit_no_space();
-    shared.store.disk.set_records_fit(true);
-    assert_eq!(shared.check_quota(1), Err(Error::NoSpace));
+    state.store.disk.on_commit_no_space();
+    state.store.disk.set_records_fit(true);
+    assert_eq!(state.check_quota(1), Err(Error::NoSpace));
     member.propose(RequestKind::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
-    assert!(!shared.has_nospace_alarm());
-    assert_eq!(shared.check_quota(1), Ok(()));
+    assert!(!state.has_nospace_alarm());
+    assert_eq!(state.check_quota(1), Ok(()));
 }
 
 #[test]
 fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
     let mut member = start(&SimDisk::new());
     put_many(&mut member, 1);
-    let shared = Arc::clone(&member.shared);
-    shared.store.disk.on_commit_no_space();
-    shared.store.flush.set_disk_capacity_bytes(0);
+    let state = Arc::clone(&member.state);
+    state.store.disk.on_commit_no_space();
+    state.store.flush.set_disk_capacity_bytes(0);
     let delete = pb::request_op::Request::RequestDeleteRange(all());
     let success = vec![pb::RequestOp { request: Some(delete) }];
     let txn = pb::TxnRequest { success, ..Default::default() };
     member.propose(RequestKind::Txn, &txn).expect("a working disk");
-    assert_eq!(shared.reader.key_count(), 0);
+    assert_eq!(state.reader.key_count(), 0);
 }
 
 #[test]
@@ -160,10 +160,10 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
     put_many(&mut member, 1);
     member.flush().expect("there is room");
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("no network");
-    let shared = Arc::clone(&member.shared);
-    let mut admit = |deletion: &pb::DeleteRangeRequest| match shared.admit_deletion(deletion)? {
+    let state = Arc::clone(&member.state);
+    let mut admit = |deletion: &pb::DeleteRangeRequest| match state.admit_deletion(deletion)? {
         true => {
-            let mut measured = std::pin::pin!(shared.measure_deletions(vec![deletion.clone()]));
+            let mut measured = std::pin::pin!(state.measure_deletions(vec![deletion.clone()]));
             let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
             assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
             member.flush().expect("nothing waits");
@@ -179,7 +179,7 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
     disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
     assert_eq!(admit(&some), Ok(()), "there is room for a few");
-    while shared.store.disk.on_commit_no_space() != FileState::Exhausted {}
+    while state.store.disk.on_commit_no_space() != FileState::Exhausted {}
     assert_eq!(admit(&some), Err(Error::NoSpace));
 }
 
@@ -187,15 +187,15 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
 async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() {
     let mut member = start(&SimDisk::new());
     member.propose(RequestKind::DeleteRange, &all()).expect("a working disk");
-    let shared = &member.shared;
+    let state = &member.state;
     let minute = Duration::from_secs(60);
-    let status = &shared.raft.status;
+    let status = &state.raft.status;
     // A flusher that has stopped answers at once.
-    shared.store.flush.stop();
-    assert_eq!(shared.commit_now().await, Err(Error::Stopped));
+    state.store.flush.stop();
+    assert_eq!(state.commit_now().await, Err(Error::Stopped));
     let in_batch = status.visible.fetch_add(1, Ordering::AcqRel) + 1;
     assert_eq!(in_batch, status.applied.load(Ordering::Acquire) + 1);
-    assert!(tokio::time::timeout(minute, shared.commit_now()).await.is_err());
+    assert!(tokio::time::timeout(minute, state.commit_now()).await.is_err());
 }
 
 /// Puts keys and values of these lengths that do not compress, and writes them to the file.
@@ -217,22 +217,22 @@ fn records_that_are_in_the_file_and_still_in_memory_count_once() {
     let value = etched_sim::Rng::new(1).bytes(1_000_000).into();
     let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
     member.propose(RequestKind::Put, &put).expect("a working disk");
-    let shared = Arc::clone(&member.shared);
+    let state = Arc::clone(&member.state);
     let check = |when| {
-        for bytes in [shared.store.live_bytes(), shared.store.sizes().1] {
+        for bytes in [state.store.live_bytes(), state.store.sizes().1] {
             assert!((1_000_000..1_100_000).contains(&bytes), "{bytes} bytes {when}");
         }
     };
     check("in memory");
-    while shared.store.storage.view().counts().records == 0 {
+    while state.store.storage.view().counts().records == 0 {
         member.flusher().commit_waiting().expect("a working disk");
     }
-    assert!(shared.reader.memory_bytes() > 0);
+    assert!(state.reader.memory_bytes() > 0);
     check("in both places");
     member.settle().expect("a working disk");
     check("in the file");
     member.copy_store().expect("a working disk");
-    shared.store.measure_file();
+    state.store.measure_file();
     check("in a copy");
 }
 
@@ -244,11 +244,11 @@ fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
     put_noise(&mut member, 1, 10, 1000);
     disk.set_hidden_usage(1 << 30);
     put_noise(&mut member, 2, 10, 10_000);
-    assert!(member.shared.store.storage.has_backlog());
+    assert!(member.state.store.storage.has_backlog());
     member.flush().expect("a full disk is no error");
-    assert!(member.shared.has_nospace_alarm());
+    assert!(member.state.has_nospace_alarm());
     disk.restart(Loss::Process);
-    assert_eq!(start(&disk).shared.reader.key_count(), 100);
+    assert_eq!(start(&disk).state.reader.key_count(), 100);
 }
 
 #[test]
@@ -256,10 +256,10 @@ fn an_index_that_would_be_too_large_is_not_written() {
     use crate::store::upkeep::index::{Job, run_job};
     let mut member = start(&SimDisk::new());
     put_noise(&mut member, 1, 8000, 8000);
-    let shared = &member.shared;
-    let mut between_steps = || assert_eq!(shared.store.storage.index_status().bytes, 0);
+    let state = &member.state;
+    let mut between_steps = || assert_eq!(state.store.storage.index_status().bytes, 0);
     assert!(
-        !run_job(&shared.store, &shared.reader, Job::Save, 1000, &mut between_steps)
+        !run_job(&state.store, &state.reader, Job::Save, 1000, &mut between_steps)
             .expect("a working disk")
     );
 }
@@ -274,12 +274,12 @@ fn a_second_learner_outlives_a_crash_and_a_start_with_a_lower_limit() {
         let change = ConfChange { id, kind: ConfChangeKind::AddLearnerNode, node_id: id, context };
         let (sender, _response) = tokio::sync::oneshot::channel();
         let waiter = Waiter { thread: 0, sender };
-        member.shared.raft.inbox.push(Event::Reconfigure { change, waiter });
+        member.state.raft.inbox.push(Event::Reconfigure { change, waiter });
         member.settle().expect("a working disk");
     }
-    assert_eq!(member.shared.members().len(), 3);
+    assert_eq!(member.state.members().len(), 3);
     member.flush().expect("a working disk");
     drop(member);
     disk.restart(Loss::Unsynced);
-    assert_eq!(start(&disk).shared.members().len(), 3);
+    assert_eq!(start(&disk).state.members().len(), 3);
 }

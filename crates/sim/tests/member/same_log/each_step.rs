@@ -59,7 +59,7 @@ fn start(disk: &SimDisk) -> Result<SteppedMember, Error> {
 fn hear(member: &mut SteppedMember, leader: &Leader, last: u64) -> Result<(), Error> {
     match member.applied() {
         applied if applied < last => {
-            member.receive(leader.append(member.shared.member_id, applied, last, last))
+            member.receive(leader.append(member.state.member_id, applied, last, last))
         }
         _ => Ok(()),
     }
@@ -73,7 +73,7 @@ fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> 
         member.flush()?;
     }
     member.flush()?;
-    Ok(facts::collect(&member.shared, true))
+    Ok(facts::collect(&member.state, true))
 }
 
 /// What a member has that lacks only the compaction.

@@ -90,16 +90,16 @@ impl Entries {
     }
 
     /// A request of somebody whose rights are those of today.
-    fn for_user(&mut self, user: &str, field: RequestKind, message: &impl Message) -> Entry {
+    fn for_user(&mut self, user: &str, kind: RequestKind, message: &impl Message) -> Entry {
         let caller = Caller { username: user.to_owned(), revision: 1 << 30 };
         let data =
-            raft_request::encode_with_caller(self.index, &caller, field, &message.encode_to_vec());
+            raft_request::encode_with_caller(self.index, &caller, kind, &message.encode_to_vec());
         self.entry(EntryKind::Normal, data)
     }
 
-    fn for_any_user(&mut self, field: RequestKind, message: &impl Message) -> Entry {
+    fn for_any_user(&mut self, kind: RequestKind, message: &impl Message) -> Entry {
         let user = self.pick(&USERS);
-        self.for_user(user, field, message)
+        self.for_user(user, kind, message)
     }
 
     /// Ends all alarms, and lets everybody in.

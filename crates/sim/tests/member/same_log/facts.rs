@@ -23,34 +23,34 @@ pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
 
 /// All that follows from the log alone. What waits has to be in the store's file; `is_swept` says that nothing is left there
 /// of what was compacted.
-pub(super) fn collect(shared: &MemberState, is_swept: bool) -> Facts {
+pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
-    buckets::write_to(&shared.store.view(), &mut rows).expect("a whole file");
+    buckets::write_to(&member.store.view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
-    collect_keys(shared, &mut facts);
-    check_snapshot(shared, is_swept);
-    let lessor = shared.lessor();
+    collect_keys(member, &mut facts);
+    check_snapshot(member, is_swept);
+    let lessor = member.lessor();
     for id in lessor.leases() {
         let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
         let mut keys = lease.keys;
         keys.sort_unstable();
         facts.insert(format!("lease {id}"), format!("{} s, {keys:?}", lease.granted).into());
     }
-    facts.insert("cluster".to_owned(), format!("{:?}", *shared.cluster()).into());
-    let auth = (shared.auth.is_enabled(), shared.auth.revision());
+    facts.insert("cluster".to_owned(), format!("{:?}", *member.cluster()).into());
+    let auth = (member.auth.is_enabled(), member.auth.revision());
     facts.insert("auth".to_owned(), format!("{auth:?}").into());
     facts
 }
 
 /// A snapshot is the same whether the index or the file measures it. Its last part is its hash.
-fn check_snapshot(shared: &MemberState, is_swept: bool) {
-    let view = shared.store.view();
+fn check_snapshot(member: &MemberState, is_swept: bool) {
+    let view = member.store.view();
     if is_swept && let Some(last) = view.last().expect("a whole file") {
-        assert!(shared.reader.record_sizes(last, view.counts().records as usize).is_some());
+        assert!(member.reader.record_sizes(last, view.counts().records as usize).is_some());
     }
     let [by_file, by_index] = [0, usize::MAX].map(|memory_max| {
         let mut last = Vec::new();
-        let written = snapshot::write_with_index(&view, &shared.reader, memory_max, |part| {
+        let written = snapshot::write_with_index(&view, &member.reader, memory_max, |part| {
             last = part.bytes;
             Ok(())
         });
@@ -60,8 +60,8 @@ fn check_snapshot(shared: &MemberState, is_swept: bool) {
 }
 
 /// What is read and hashed now, and at some of the older revisions that can be read.
-fn collect_keys(shared: &MemberState, facts: &mut Facts) {
-    let reader = &shared.reader;
+fn collect_keys(member: &MemberState, facts: &mut Facts) {
+    let reader = &member.reader;
     let floor = reader.compact_revision();
     let current = reader.current_revision();
     facts.insert(

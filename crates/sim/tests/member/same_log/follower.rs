@@ -106,7 +106,7 @@ impl Follower {
     }
 
     pub(super) fn floor_and_revision(&mut self) -> (i64, i64) {
-        let reader = &self.member().shared.reader;
+        let reader = &self.member().state.reader;
         (reader.compact_revision().max(0), reader.current_revision())
     }
 
@@ -122,7 +122,7 @@ impl Follower {
             let member = booted.map_err(Error::from).and_then(SteppedMember::new);
             match member {
                 Ok(member) if !self.disk.has_crashed() => {
-                    let index = member.shared.internals().storage.index_status();
+                    let index = member.state.internals().storage.index_status();
                     self.happened.from_saved_index += u64::from(index.changed_bytes.is_some());
                     self.member = Some(member);
                     return;
@@ -168,7 +168,7 @@ impl Follower {
     pub(super) fn follow(&mut self, leader: &Leader, last: u64) {
         loop {
             let index = self.applied();
-            let id = self.member().shared.member_id;
+            let id = self.member().state.member_id;
             if index >= last {
                 return;
             }
@@ -244,7 +244,7 @@ impl Follower {
     /// A snapshot of its state at `index`.
     pub(super) fn snapshot(&mut self, leader: &Leader, index: u64) -> Snapshot {
         self.stand(leader, index);
-        let (mark, bodies) = received::sent(&self.member().shared.store.view());
+        let (mark, bodies) = received::sent(&self.member().state.store.view());
         Snapshot { mark, bodies }
     }
 
@@ -255,7 +255,7 @@ impl Follower {
         while self.applied() < mark.index {
             let disk = self.disk.clone();
             let announced = ReceivedSnapshots::default();
-            let message = leader.announce(self.member().shared.member_id, mark);
+            let message = leader.announce(self.member().state.member_id, mark);
             let taken = self.survives(|member| {
                 received::take(&disk, &announced, mark, body)?;
                 member.receive(message)
@@ -271,7 +271,7 @@ impl Follower {
     /// What it holds when it has applied the whole log.
     pub(super) fn facts(&mut self, leader: &Leader) -> Facts {
         self.stand(leader, leader.last());
-        facts::collect(&self.member().shared, false)
+        facts::collect(&self.member().state, false)
     }
 
     /// The same when it has ended its compactions too.
@@ -285,6 +285,6 @@ impl Follower {
         for _ in 0..2 {
             self.survives(SteppedMember::flush);
         }
-        facts::collect(&self.member().shared, true)
+        facts::collect(&self.member().state, true)
     }
 }

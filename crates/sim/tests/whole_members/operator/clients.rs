@@ -25,13 +25,13 @@ pub(super) struct Record {
     pub(super) faults: Vec<String>,
 }
 
-pub(super) fn has(shared: &MemberState, key: &str) -> bool {
-    shared.reader.count(key.as_bytes(), b"") > 0
+pub(super) fn has(member: &MemberState, key: &str) -> bool {
+    member.reader.count(key.as_bytes(), b"") > 0
 }
 
-pub(super) async fn put(shared: &MemberState, key: &str) -> bool {
+pub(super) async fn put(member: &MemberState, key: &str) -> bool {
     let request = PutRequest { key: key.to_owned().into(), ..Default::default() }.encode_to_vec();
-    shared
+    member
         .propose(NoCredentials, RequestKind::Put, &request)
         .await
         .is_ok_and(|outcome| outcome.result.is_ok())
@@ -41,28 +41,28 @@ pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
     for number in 0_usize.. {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let mut members = wires.members();
-        members.retain(|peer| peer.shared.lifecycle.is_published());
+        members.retain(|peer| peer.state.lifecycle.is_published());
         if let Some(peer) = members.get(number % members.len().max(1)) {
-            spawn_local(write(Arc::clone(&peer.shared), number.to_string(), Rc::clone(&record)));
+            spawn_local(write(Arc::clone(&peer.state), number.to_string(), Rc::clone(&record)));
         }
     }
 }
 
 /// A store that acknowledges a write must have the one that was last acknowledged before. Otherwise there are two sides.
-async fn write(shared: Arc<MemberState>, key: String, record: Rc<RefCell<Record>>) {
+async fn write(member: Arc<MemberState>, key: String, record: Rc<RefCell<Record>>) {
     let before = record.borrow().kept.last().cloned();
-    if !put(&shared, &key).await || record.borrow().is_suspended {
+    if !put(&member, &key).await || record.borrow().is_suspended {
         return;
     }
     let mut record = record.borrow_mut();
     if let Some(before) =
-        before.filter(|before| record.kept.contains(before) && !has(&shared, before))
+        before.filter(|before| record.kept.contains(before) && !has(&member, before))
     {
         record
             .faults
-            .push(format!("{} has acknowledged {key} without {before}", shared.config.name));
+            .push(format!("{} has acknowledged {key} without {before}", member.config.name));
     }
-    if !record.mistakes.iter().any(|mistake| has(&shared, mistake)) {
+    if !record.mistakes.iter().any(|mistake| has(&member, mistake)) {
         record.kept.push(key);
     }
 }

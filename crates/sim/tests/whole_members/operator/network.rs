@@ -43,7 +43,7 @@ pub(super) enum Listener {
 
 /// One run of a member.
 pub(super) struct Peer {
-    pub(super) shared: Arc<MemberState>,
+    pub(super) state: Arc<MemberState>,
     pub(super) disk: SimDisk,
     pub(super) streams: Streams,
 }
@@ -167,11 +167,11 @@ impl Wires {
 
     /// Opens the streams that a member lacks, with the checks of the transport.
     pub(super) fn dial(&self, from: &Peer) {
-        let own = &from.shared;
-        let own_url = &from.shared.config.advertise_peer_urls[0];
+        let own = &from.state;
+        let own_url = &from.state.config.advertise_peer_urls[0];
         for member in own.members().into_iter().filter(|member| member.id != own.member_id) {
             let to = match self.listeners.borrow().get(&member.peer_urls[0]) {
-                Some(Listener::Member(to)) if to.shared.cluster_id == own.cluster_id => {
+                Some(Listener::Member(to)) if to.state.cluster_id == own.cluster_id => {
                     Rc::clone(to)
                 }
                 Some(Listener::Standby(pages)) => {
@@ -189,12 +189,12 @@ impl Wires {
                     &from.config.advertise_peer_urls[0],
                 )
             };
-            if to.shared.cluster().removed.contains(&own.member_id) {
+            if to.state.cluster().removed.contains(&own.member_id) {
                 own.stop_as_removed();
             } else if own.peers.active_since(member.id).is_none()
-                && accepts(&to.shared, own)
-                && accepts(own, &to.shared)
-                && to.shared.member_id == member.id
+                && accepts(&to.state, own)
+                && accepts(own, &to.state)
+                && to.state.member_id == member.id
             {
                 from.streams
                     .open
@@ -225,18 +225,18 @@ impl Wires {
         if addressed.is_empty() {
             return;
         }
-        let sender = Arc::clone(&from.shared);
+        let sender = Arc::clone(&from.state);
         let delay = self.delay;
         spawn_local(async move {
             sleep(delay).await;
             for (to, message, body) in addressed {
                 let mut to = to
                     .and_then(|to| to.upgrade())
-                    .filter(|to| !to.shared.cluster().removed.contains(&message.from()));
+                    .filter(|to| !to.state.cluster().removed.contains(&message.from()));
                 if let Some((body, mark)) = body.zip(announced_mark(&message)) {
                     to.take_if(|to| {
                         let disk = &to.disk;
-                        let received = to.shared.internals().received;
+                        let received = to.state.internals().received;
                         let take = || snapshots::take(disk, received, &mark, &body);
                         std::thread::scope(|scope| scope.spawn(take).join())
                             .expect("no panic")
@@ -245,7 +245,7 @@ impl Wires {
                     sender.raft.send(Event::SnapshotSent(message.to(), to.is_some()));
                 }
                 match to {
-                    Some(to) => drop(peers::receive(&to.shared, message)),
+                    Some(to) => drop(peers::receive(&to.state, message)),
                     None => sender.raft.send(Event::Unreachable(message.to())),
                 }
             }
@@ -261,10 +261,10 @@ impl Wires {
             }
             Listener::Standby(_) => return None,
             Listener::Member(peer) => {
-                let shared = Arc::clone(&peer.shared);
+                let member = Arc::clone(&peer.state);
                 let alive = Rc::downgrade(&peer);
                 drop(peer);
-                respond(&shared, request).await.filter(|_| alive.strong_count() > 0)?
+                respond(&member, request).await.filter(|_| alive.strong_count() > 0)?
             }
         };
         sleep(self.delay).await;
@@ -272,25 +272,25 @@ impl Wires {
     }
 }
 
-async fn respond(shared: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
-    let response = Response::builder().header(CLUSTER_ID, format!("{:x}", shared.cluster_id));
+async fn respond(member: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
+    let response = Response::builder().header(CLUSTER_ID, format!("{:x}", member.cluster_id));
     let path = request.uri().path();
     if let Some(id) = path.strip_prefix(PROMOTE) {
-        return match member_changes::promote(shared, id.parse().ok()?).await {
+        return match member_changes::promote(member, id.parse().ok()?).await {
             Ok(members) => response.body(serde_json::to_vec(&members).ok()?.into()).ok(),
             Err(error) => response.status(412).body(error.peer_text().into()).ok(),
         };
     }
     let response = match path {
-        "/members" => response.body(serde_json::to_vec(&shared.members()).ok()?.into()),
+        "/members" => response.body(serde_json::to_vec(&member.members()).ok()?.into()),
         "/version" => response.body(
             format!(
                 r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{}"}}"#,
-                shared.storage_version()
+                member.storage_version()
             )
             .into(),
         ),
-        _ => match serve::handle(shared, None, path, request.body()).await {
+        _ => match serve::handle(member, None, path, request.body()).await {
             Ok(RepairResponse::Json(json)) => response.body(json.into()),
             Ok(RepairResponse::Store(mut rows)) => {
                 let mut body = Vec::new();

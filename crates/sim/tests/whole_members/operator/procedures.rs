@@ -80,9 +80,9 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
 /// A snapshot, and the acknowledged keys that it surely has.
 async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
     let (kept, mut bytes) = (site.record.borrow().kept.clone(), Vec::new());
-    let shared = site.member(0).await;
-    shared.commit_now().await.expect("it runs");
-    let written = etched_datadir::snapshot::write(&shared.store.view(), |part| {
+    let member = site.member(0).await;
+    member.commit_now().await.expect("it runs");
+    let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
         bytes.extend_from_slice(&part.bytes);
         Ok(())
     });
@@ -93,8 +93,8 @@ async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
 /// Writes the key because of which the operator goes back to a state with the keys `kept`.
 async fn make_mistake(site: &Site, kept: &[String]) {
     let key = format!("mistake {}", site.record.borrow().mistakes.len());
-    site.repeat(0, "write", async |shared| {
-        (has(&shared, &key) || put(&shared, &key).await).then_some(())
+    site.repeat(0, "write", async |member| {
+        (has(&member, &key) || put(&member, &key).await).then_some(())
     })
     .await;
     sleep(Duration::from_secs(3)).await;
@@ -341,13 +341,13 @@ async fn diverge(site: &mut Site, order: &[usize]) {
     let before = victim.repair.past_repairs.len();
     victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
     let grant = LeaseGrantRequest { id, ttl: 9000 }.encode_to_vec();
-    site.repeat(order[1], "grant", async |shared| {
-        shared.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await.ok()
+    site.repeat(order[1], "grant", async |member| {
+        member.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await.ok()
     })
     .await;
     let repair = site
-        .repeat(order[0], "repair itself", async |shared| {
-            shared.repair.past_repairs.get(before).cloned()
+        .repeat(order[0], "repair itself", async |member| {
+            member.repair.past_repairs.get(before).cloned()
         })
         .await;
     assert_eq!(repair.kind, DamageKind::Divergence);

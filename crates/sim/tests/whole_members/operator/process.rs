@@ -85,9 +85,9 @@ impl Host for Process {
         start: &mut Start<'_, SimDisk>,
         _: &Config,
     ) -> Result<StartContext, StartError> {
-        let briefing = start.prepare(self).await;
+        let context = start.prepare(self).await;
         self.wires.close(self.url());
-        briefing
+        context
     }
 
     async fn open(
@@ -131,18 +131,18 @@ impl Host for Process {
     async fn serve(&self, (member, streams): &mut Self::Member) -> Arc<MemberState> {
         if let Err(error) = self.run(member, streams.clone()).await {
             self.say(&error.to_string());
-            member.shared.fail(&error);
+            member.state.fail(&error);
         }
-        Arc::clone(&member.shared)
+        Arc::clone(&member.state)
     }
 
     fn stop(&self, (member, _): Self::Member, mode: StopMode) {
         match mode {
             StopMode::Abort => drop(member),
             StopMode::Exit | StopMode::Restart => {
-                let shared = Arc::clone(&member.shared);
+                let state = Arc::clone(&member.state);
                 let ended = member.stop();
-                assert!(ended.is_ok() || shared.store.damage().is_some(), "{ended:?}");
+                assert!(ended.is_ok() || state.store.damage().is_some(), "{ended:?}");
             }
         }
         self.close();
@@ -198,12 +198,12 @@ impl Process {
 
     /// Returns when the member is stopped or removed, has got a snapshot, or fails.
     async fn run(&self, member: &mut Member, streams: Streams) -> Result<(), Failed> {
-        let shared = Arc::clone(&member.shared);
+        let state = Arc::clone(&member.state);
         let local = LocalSet::new();
-        network_thread::enter::enter(&local, &shared, 0);
-        local.spawn_local(leases::pulse::run(Arc::clone(&shared), 0));
-        tasks::spawn(&local, &shared, self.disk.clone(), &self.stop);
-        let peer = Rc::new(Peer { shared, disk: self.disk.clone(), streams });
+        network_thread::enter::enter(&local, &state, 0);
+        local.spawn_local(leases::pulse::run(Arc::clone(&state), 0));
+        tasks::spawn(&local, &state, self.disk.clone(), &self.stop);
+        let peer = Rc::new(Peer { state, disk: self.disk.clone(), streams });
         self.wires.listen(self.url(), Listener::Member(Rc::clone(&peer)));
         for step in 0_u64.. {
             local.run_until(sleep(STEP)).await;
@@ -217,9 +217,9 @@ impl Process {
             }
             self.wires.carry(&peer);
             if self.should_stop() {
-                peer.shared.lifecycle.advance(Transition::Stop(StopReason::Requested));
+                peer.state.lifecycle.advance(Transition::Stop(StopReason::Requested));
             }
-            if peer.shared.lifecycle.phase().stop_reason().is_some() {
+            if peer.state.lifecycle.phase().stop_reason().is_some() {
                 break;
             }
         }

@@ -131,10 +131,10 @@ impl Site {
 
     /// The member on a machine, if it answers a linearizable read as a voter.
     pub(super) async fn serving(&self, at: usize) -> Option<Arc<MemberState>> {
-        let shared = Arc::clone(&self.wires.member_at(&initial(at).peer_urls[0])?.shared);
-        let is_ready = shared.lifecycle.is_published() && !shared.raft.is_learner();
-        let read = timeout(Duration::from_secs(2), shared.wait_for_linearizable_read());
-        (is_ready && read.await == Ok(Ok(()))).then(|| Arc::clone(&shared))
+        let member = Arc::clone(&self.wires.member_at(&initial(at).peer_urls[0])?.state);
+        let is_ready = member.lifecycle.is_published() && !member.raft.is_learner();
+        let read = timeout(Duration::from_secs(2), member.wait_for_linearizable_read());
+        (is_ready && read.await == Ok(Ok(()))).then(|| Arc::clone(&member))
     }
 
     pub(super) async fn serves_soon(&self, at: usize) -> bool {
@@ -143,7 +143,7 @@ impl Site {
 
     /// Waits until the member on a machine serves.
     pub(super) async fn member(&self, at: usize) -> Arc<MemberState> {
-        self.repeat(at, "serve", async |shared| Some(shared)).await
+        self.repeat(at, "serve", async |member| Some(member)).await
     }
 
     /// Repeats a command at the member on a machine until it succeeds.
@@ -155,8 +155,8 @@ impl Site {
     ) -> T {
         let began = clock::now();
         loop {
-            if let Some(shared) = self.serving(at).await
-                && let Some(done) = command(shared).await
+            if let Some(member) = self.serving(at).await
+                && let Some(done) = command(member).await
             {
                 return done;
             }
@@ -168,8 +168,8 @@ impl Site {
     /// `etcdctl member remove`, at the machine `through`.
     pub(super) async fn remove(&self, at: usize, through: usize) {
         self.say(format_args!("remove m{at}"));
-        self.repeat(through, "remove a member", async |shared| match id_at(&shared, at) {
-            Some(id) => member_changes::remove(&shared, id).await.ok().map(drop),
+        self.repeat(through, "remove a member", async |member| match id_at(&member, at) {
+            Some(id) => member_changes::remove(&member, id).await.ok().map(drop),
             None => Some(()),
         })
         .await;
@@ -180,23 +180,23 @@ impl Site {
         self.stop(&[at]).await;
         let is_learner = self.rng.chance(50);
         self.say(format_args!("add m{at}; as a learner: {is_learner}"));
-        let shared = self
-            .repeat(through, "add a member", async |shared| {
-                let _ = member_changes::add(&shared, initial(at).peer_urls, is_learner).await;
-                id_at(&shared, at).map(|_| shared)
+        let member = self
+            .repeat(through, "add a member", async |member| {
+                let _ = member_changes::add(&member, initial(at).peer_urls, is_learner).await;
+                id_at(&member, at).map(|_| member)
             })
             .await;
         let listed =
-            (0..self.machines.len()).filter(|other| id_at(&shared, *other).is_some()).map(initial);
-        let id = id_at(&shared, at).expect("it was added");
+            (0..self.machines.len()).filter(|other| id_at(&member, *other).is_some()).map(initial);
+        let id = id_at(&member, at).expect("it was added");
         let machine = &mut self.machines[at];
         machine.config.initial_cluster = listed.collect();
         machine.config.initial_cluster_state = ClusterState::Existing;
         machine.disk = SimDisk::new();
         self.start_each(&[at]).await;
         if is_learner {
-            self.repeat(through, "promote a member", async |shared| {
-                promote::for_client(&shared, id, None).await.ok()
+            self.repeat(through, "promote a member", async |member| {
+                promote::for_client(&member, id, None).await.ok()
             })
             .await;
         }
@@ -219,22 +219,22 @@ impl Site {
         sleep(Duration::from_secs(3)).await;
         let kept = self.record.borrow().kept.clone();
         for at in 0..self.machines.len() {
-            let shared = self.member(at).await;
+            let member = self.member(at).await;
             let record = self.record.borrow();
             assert_eq!(record.faults, [""; 0]);
-            assert_eq!(kept.iter().find(|key| !has(&shared, key)), None, "m{at} has lost a write");
+            assert_eq!(kept.iter().find(|key| !has(&member, key)), None, "m{at} has lost a write");
             assert_eq!(
-                record.mistakes.iter().find(|key| has(&shared, key)),
+                record.mistakes.iter().find(|key| has(&member, key)),
                 None,
                 "m{at} has not gone back"
             );
             assert_eq!(
-                shared.reader.key_count() as i64 + 1,
-                shared.reader.current_revision(),
+                member.reader.key_count() as i64 + 1,
+                member.reader.current_revision(),
                 "m{at} has a write twice"
             );
             assert_eq!(
-                (shared.members().len(), shared.cluster().alarms.len()),
+                (member.members().len(), member.cluster().alarms.len()),
                 (self.machines.len(), 0)
             );
         }
@@ -246,8 +246,8 @@ impl Site {
     }
 }
 
-pub(super) fn id_at(shared: &MemberState, at: usize) -> Option<u64> {
-    shared
+pub(super) fn id_at(state: &MemberState, at: usize) -> Option<u64> {
+    state
         .members()
         .iter()
         .find(|member| member.peer_urls == initial(at).peer_urls)

@@ -37,9 +37,9 @@ impl AuditedCall {
         self.address
     }
 
-    pub(super) fn received(&mut self, shared: &MemberState, audit: &Audit, request: &Bytes) {
+    pub(super) fn received(&mut self, member: &MemberState, audit: &Audit, request: &Bytes) {
         if is_always_logged(self.method.path()) {
-            let origin = origin(shared, &self.credentials, self.address);
+            let origin = origin(member, &self.credentials, self.address);
             audit.on_call_start(&origin, self.method.path(), request);
             self.origin = Some(origin);
         }
@@ -49,7 +49,7 @@ impl AuditedCall {
     /// Logs the call, once. Without a result, the client has cancelled it.
     pub(super) fn end(
         &mut self,
-        shared: &MemberState,
+        member: &MemberState,
         audit: &Audit,
         result: Option<Result<&Bytes, &Status>>,
     ) {
@@ -68,7 +68,7 @@ impl AuditedCall {
         };
         let origin = self.origin.take();
         let origin =
-            origin.unwrap_or_else(|| self::origin(shared, &self.credentials, self.address));
+            origin.unwrap_or_else(|| self::origin(member, &self.credentials, self.address));
         audit.on_call_end(&origin, self.method.path(), self.request.as_ref(), outcome);
     }
 
@@ -83,11 +83,11 @@ impl AuditedCall {
 }
 
 pub(super) fn origin(
-    shared: &MemberState,
+    member: &MemberState,
     credentials: &Credentials,
     address: Option<SocketAddr>,
 ) -> Origin {
-    Origin { user: shared.auth.caller_name(credentials, || shared.now()), address }
+    Origin { user: member.auth.caller_name(credentials, || member.now()), address }
 }
 
 /// Whether a write that ends with this status may still be applied. Locks and elections give these errors another code.

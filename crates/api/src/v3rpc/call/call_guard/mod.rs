@@ -30,7 +30,7 @@ use audited::AuditedCall;
 
 /// Counts the end of a call once. If the call is dropped before its end, the client has cancelled it.
 pub(crate) struct CallGuard {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     method: Method,
     code: Code,
     client: ClientCounters,
@@ -50,27 +50,20 @@ struct Details {
 impl CallGuard {
     /// `sender` is called only if there is an audit log.
     pub(crate) fn new(
-        shared: &Arc<Api>,
+        api: &Arc<Api>,
         method: Method,
         wants_leader: bool,
         client: &ClientCounters,
         sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
-        let (shared, began, client) = (Arc::clone(shared), shared.stopwatch(), client.clone());
-        let audited = shared.member.audit.as_ref().map(|_| {
+        let (api, began, client) = (Arc::clone(api), api.stopwatch(), client.clone());
+        let audited = api.member.audit.as_ref().map(|_| {
             let (credentials, address) = sender();
             RefCell::new(AuditedCall::new(method, credentials, address))
         });
         let details =
             (began.is_some() || audited.is_some()).then(|| Box::new(Details { began, audited }));
-        Self {
-            shared,
-            method,
-            code: Code::Cancelled,
-            client,
-            details,
-            requires_leader: wants_leader,
-        }
+        Self { api, method, code: Code::Cancelled, client, details, requires_leader: wants_leader }
     }
 
     fn audited(&self) -> Option<&RefCell<AuditedCall>> {
@@ -79,17 +72,17 @@ impl CallGuard {
 
     /// Without a result, the client has cancelled the call. Only the first end is logged.
     fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
-        if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
-            call.borrow_mut().end(&self.shared.member, audit, result);
+        if let (Some(call), Some(audit)) = (self.audited(), self.api.member.audit.as_ref()) {
+            call.borrow_mut().end(&self.api.member, audit, result);
         }
     }
 
     /// Called with the only request of the call.
     pub(crate) fn on_request(&self, request: &Bytes) {
-        self.shared.record_received(self.method, request.len());
+        self.api.record_received(self.method, request.len());
         self.client.add_received(request.len());
-        if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
-            call.borrow_mut().received(&self.shared.member, audit, request);
+        if let (Some(call), Some(audit)) = (self.audited(), self.api.member.audit.as_ref()) {
+            call.borrow_mut().received(&self.api.member, audit, request);
         }
     }
 
@@ -134,7 +127,7 @@ impl CallGuard {
         if self.requires_leader {
             let lacks_leader = |phase: Phase| phase.has(Impairment::NoLeader);
             response =
-                end_when(&self.shared.member.lifecycle, lacks_leader, Error::NoLeader, response);
+                end_when(&self.api.member.lifecycle, lacks_leader, Error::NoLeader, response);
         }
         response.map(|body| match body {
             Body::Stream(source) => Body::Stream(Box::pin(GuardedStream { source, guard: self })),
@@ -147,7 +140,7 @@ impl Drop for CallGuard {
     fn drop(&mut self) {
         self.audit(None);
         let began = self.details.as_ref().and_then(|details| details.began);
-        self.shared.record_handled(self.method, self.code, began);
+        self.api.record_handled(self.method, self.code, began);
     }
 }
 
@@ -159,15 +152,15 @@ pub(crate) struct WatchAudit {
 impl WatchAudit {
     pub(crate) fn log_refusal(
         &self,
-        shared: &MemberState,
+        member: &MemberState,
         credentials: &Credentials,
         create: pb::WatchCreateRequest,
         error: Error,
     ) {
-        let Some(audit) = shared.audit.as_ref() else { return };
+        let Some(audit) = member.audit.as_ref() else { return };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let request = pb::WatchRequest { request_union }.encode_to_vec().into();
-        let origin = audited::origin(shared, credentials, self.address);
+        let origin = audited::origin(member, credentials, self.address);
         audit.on_call_end(
             &origin,
             Method::Watch.path(),

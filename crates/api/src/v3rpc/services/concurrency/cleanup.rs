@@ -96,22 +96,22 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
 
 impl Cleanup {
     /// Proposes the first deletion at once, because no task may run any more when the server stops.
-    pub(super) fn start(shared: &MemberState, key: AbandonedKey) -> Self {
-        Self::resume(shared, key, Instant::now() + shared.config.request_timeout())
+    pub(super) fn start(member: &MemberState, key: AbandonedKey) -> Self {
+        Self::resume(member, key, Instant::now() + member.config.request_timeout())
     }
 
-    fn resume(shared: &MemberState, key: AbandonedKey, late_at: Instant) -> Self {
+    fn resume(member: &MemberState, key: AbandonedKey, late_at: Instant) -> Self {
         let now = Instant::now();
         let is_late = now >= late_at;
-        let deadline = if is_late { now + shared.config.request_timeout() } else { late_at };
-        Self { outcome: key.propose_deletion(shared, is_late), key, deadline, is_late }
+        let deadline = if is_late { now + member.config.request_timeout() } else { late_at };
+        Self { outcome: key.propose_deletion(member, is_late), key, deadline, is_late }
     }
 
     /// Repeats the deletion until it is applied or the server stops.
-    pub(super) async fn finish(self, shared: &MemberState, held_keys: &HeldKeys) {
+    pub(super) async fn finish(self, member: &MemberState, held_keys: &HeldKeys) {
         let Self { key, mut outcome, mut deadline, mut is_late } = self;
         let mut pause = BACKOFF_MIN;
-        let restarts = || shared.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot);
+        let restarts = || member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot);
         loop {
             match timeout_at(deadline, outcome).await {
                 Ok(Ok(outcome)) if outcome.result.is_ok() => break,
@@ -124,9 +124,9 @@ impl Cleanup {
             pause = (pause * 2).min(BACKOFF_MAX);
             if Instant::now() >= deadline {
                 is_late = true;
-                deadline = Instant::now() + shared.config.request_timeout();
+                deadline = Instant::now() + member.config.request_timeout();
             }
-            outcome = key.propose_deletion(shared, is_late);
+            outcome = key.propose_deletion(member, is_late);
         }
         held_keys.finish_deletion(&key.key);
     }
@@ -134,7 +134,7 @@ impl Cleanup {
 
 impl AbandonedKey {
     /// Proposes in the name of the server, because the caller may have lost the permission.
-    fn propose_deletion(&self, shared: &MemberState, is_late: bool) -> oneshot::Receiver<Outcome> {
+    fn propose_deletion(&self, member: &MemberState, is_late: bool) -> oneshot::Receiver<Outcome> {
         let LastPut { created, precedes_win, .. } = self.last_put;
         let mut txn = delete_txn(&self.key, created);
         txn.compare.push(self.compare_unmodified());
@@ -145,7 +145,7 @@ impl AbandonedKey {
                 failure: vec![op(request_op::Request::RequestTxn(txn))],
             };
         }
-        shared.propose_as_server(RequestKind::Txn, &txn.encode_to_vec())
+        member.propose_as_server(RequestKind::Txn, &txn.encode_to_vec())
     }
 
     fn compare_unmodified(&self) -> pb::Compare {

@@ -54,10 +54,10 @@ impl Client {
     /// Proposes a request in turn. Returns its response and its revision.
     pub(super) async fn propose(
         &self,
-        field: RequestKind,
+        kind: RequestKind,
         body: &[u8],
     ) -> Result<(ApplyResponse, i64), Error> {
-        let outcome = self.writes.propose(self.origin, &*self.credentials, field, body, 0).await?;
+        let outcome = self.writes.propose(self.origin, &*self.credentials, kind, body, 0).await?;
         Ok((outcome.result?, outcome.revision))
     }
 }

@@ -68,8 +68,8 @@ impl Chunks {
                 out.put_u8(0);
                 out.put_u32(reply.wire_len() as u32);
                 reply.head.write(&mut out);
-                begun = begun + 1;
-                events = events + reply.events.len();
+                begun += 1;
+                events += reply.events.len();
                 self.events = std::mem::take(&mut reply.events).into_iter();
             } else {
                 break;

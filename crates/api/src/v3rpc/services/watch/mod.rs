@@ -67,12 +67,12 @@ pub(crate) fn watch(
     request: Request<GrpcRequestBody>,
     credentials: Credentials,
 ) -> Response<Body> {
-    let shared = Arc::clone(&call.shared);
-    let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
-    let outbox_bytes = shared.memory.limit.map_or(OUTBOX_BYTES, |_| shared.memory.events / streams);
-    let stream = Arc::new(shared.member.hub.open_stream_with_spill(Limits {
+    let member = Arc::clone(&call.api);
+    let streams = member.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
+    let outbox_bytes = member.memory.limit.map_or(OUTBOX_BYTES, |_| member.memory.events / streams);
+    let stream = Arc::new(member.member.hub.open_stream_with_spill(Limits {
         outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
-        fragment_bytes: shared.member.config.message_limit(),
+        fragment_bytes: member.member.config.message_limit(),
         group: network_thread::current(),
     }));
     let moving = redirect::watch_move(&call, &stream);
@@ -81,16 +81,16 @@ pub(crate) fn watch(
     let ordered_progress = request.headers().get(ORDERED_PROGRESS).cloned();
     let reader = call.reader(request);
     let watching = call.guard.on_watch_stream(&stream);
-    let api = Arc::clone(&shared);
+    let api = Arc::clone(&member);
     let own = Arc::clone(&stream);
-    let window = ProgressWindow::new(&shared, ordered_progress.is_some());
+    let window = ProgressWindow::new(&member, ordered_progress.is_some());
     let requests = handle_requests(api, call.origin, credentials, reader, own, watching, window);
-    let ticker = tick(Arc::clone(&shared.member), Arc::clone(&stream));
+    let ticker = tick(Arc::clone(&member.member), Arc::clone(&stream));
     let encoding = call.encoding;
     let deadline = call.deadline;
     let ending = call.guard;
     let replies = WatchResponses {
-        shared,
+        api: member,
         stream,
         requests: spans::spawn_local(requests),
         ticker: tokio::task::spawn_local(ticker),
@@ -112,7 +112,7 @@ pub(crate) fn watch(
 
 /// Handles the client's requests. If the client ends its side, the stream goes on.
 async fn handle_requests(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     origin: CallContext,
     credentials: Credentials,
     mut reader: MessageReader,
@@ -122,8 +122,8 @@ async fn handle_requests(
 ) -> Result<(), Status> {
     let mut has_caught_up = false;
     let mut compacted = CompactedTimer::new(&stream);
-    while let Some(body) = intake::next(&shared, origin, &mut reader).await? {
-        shared.record_received(Method::Watch, body.len());
+    while let Some(body) = intake::next(&api, origin, &mut reader).await? {
+        api.record_received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
@@ -132,18 +132,16 @@ async fn handle_requests(
                 if create.start_revision > 0 && !has_caught_up {
                     // Boxed, because an idle stream should be small. A member that lags delays the events, but fails no
                     // watch.
-                    while Box::pin(shared.member.catch_up_if_quorum()).await == Err(Error::Timeout)
-                    {
-                    }
+                    while Box::pin(api.member.catch_up_if_quorum()).await == Err(Error::Timeout) {}
                     has_caught_up = true;
                 }
-                let seen = shared.member.reader.current_revision();
-                match shared.member.create_watch(&stream, &credentials, seen, &create) {
+                let seen = api.member.reader.current_revision();
+                match api.member.create_watch(&stream, &credentials, seen, &create) {
                     Ok(Ok(id)) => spans::watch(id, &create),
                     // The response is in the stream.
                     Ok(Err(_)) => {}
                     Err(refused) => {
-                        watching.log_refusal(&shared.member, &credentials, create, refused);
+                        watching.log_refusal(&api.member, &credentials, create, refused);
                         stream.refuse(&watch_refusal(refused));
                     }
                 }
@@ -153,7 +151,7 @@ async fn handle_requests(
                 stream.cancel(cancel.watch_id);
                 spans::watch_canceled(cancel.watch_id);
             }
-            Some(RequestUnion::ProgressRequest(_)) => window.on_request(&shared, &stream),
+            Some(RequestUnion::ProgressRequest(_)) => window.on_request(&api, &stream),
             None => {}
         }
     }
@@ -162,9 +160,9 @@ async fn handle_requests(
 
 /// Sends progress notifications. Each interval is up to a tenth longer, so that streams do not all send at the same
 /// time.
-async fn tick(shared: Arc<MemberState>, stream: Arc<Stream>) {
-    let interval = shared.config.watch_progress_interval;
-    let jitter = interval / 10 * (shared.raft.next_id() % 11) as u32 / 10;
+async fn tick(member: Arc<MemberState>, stream: Arc<Stream>) {
+    let interval = member.config.watch_progress_interval;
+    let jitter = interval / 10 * (member.raft.next_id() % 11) as u32 / 10;
     let mut ticker = tokio::time::interval(interval + jitter);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticker.tick().await;
@@ -172,7 +170,7 @@ async fn tick(shared: Arc<MemberState>, stream: Arc<Stream>) {
         ticker.tick().await;
         let started = Instant::now();
         stream.progress_tick();
-        shared.metrics.watch_progress.observe(started.elapsed().as_secs_f64());
+        member.metrics.watch_progress.observe(started.elapsed().as_secs_f64());
     }
 }
 
@@ -182,7 +180,7 @@ const fn is_denial(reply: &RawWatchResponse) -> bool {
 }
 
 struct WatchResponses {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     stream: Arc<Stream>,
     requests: JoinHandle<Result<(), Status>>,
     ticker: JoinHandle<()>,
@@ -207,11 +205,11 @@ impl ChunkSource for WatchResponses {
         if !this.is_inside_message()
             && let Some(status) = this.poll_requests(cx)
         {
-            this.shared.member.metrics.stream_failed("receive", "watch");
+            this.api.member.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
         if this.chunks.is_empty() && this.spillable.is_none() {
-            let header = this.shared.member.header(0);
+            let header = this.api.member.header(0);
             let out = &mut this.chunks.replies;
             let mut last = None;
             let is_open = this.stream.poll_with_spill(cx, &header, CHUNK_BYTES, out, &mut last);
@@ -226,7 +224,7 @@ impl ChunkSource for WatchResponses {
             }
             if this.ignores_cancellations {
                 for reply in out.iter_mut().filter(|reply| is_denial(reply)) {
-                    reply.head.compact_revision = this.shared.member.reader.current_revision();
+                    reply.head.compact_revision = this.api.member.reader.current_revision();
                 }
             }
             this.spillable = last.map(|reply| Box::new(SpillableMessage::new(reply)));
@@ -268,7 +266,7 @@ impl WatchResponses {
 
     fn poll_encode(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let started = Instant::now();
-        let part = self.shared.memory.events / self.shared.watch_streams.load(Ordering::Relaxed);
+        let part = self.api.memory.events / self.api.watch_streams.load(Ordering::Relaxed);
         let bytes = part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
         let spillable = self.spillable.as_mut().filter(|_| self.chunks.is_empty());
         let compresses = self.encoding == Encoding::Gzip && spillable.is_none();
@@ -284,13 +282,13 @@ impl WatchResponses {
         if replies > 0 {
             self.observe_duration(started.elapsed().as_secs_f64(), events);
         }
-        self.shared.record_sent(Method::Watch, replies as u64, chunk.len());
+        self.api.record_sent(Method::Watch, replies as u64, chunk.len());
         Poll::Ready(if compresses { gzip_chunk(chunk) } else { Ok(chunk) })
     }
 
     /// Records the time that it took to encode a chunk with `events` events.
     fn observe_duration(&self, seconds: f64, events: usize) {
-        let metrics = &self.shared.member.metrics;
+        let metrics = &self.api.member.metrics;
         if events == 0 {
             metrics.watch_control.observe(seconds);
         } else {
@@ -302,7 +300,7 @@ impl WatchResponses {
 
 impl Drop for WatchResponses {
     fn drop(&mut self) {
-        self.shared.watch_streams.fetch_sub(1, Ordering::Relaxed);
+        self.api.watch_streams.fetch_sub(1, Ordering::Relaxed);
         self.requests.abort();
         self.ticker.abort();
     }
