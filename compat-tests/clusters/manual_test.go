@@ -21,7 +21,7 @@ import (
 func procedures(t *testing.T) map[string][]string {
 	t.Helper()
 	blocks, heading := map[string][]string{}, ""
-	for _, name := range strings.Fields("CLUSTERS CERTIFICATES MEMBERS RESTORE BACKUP TROUBLESHOOTING CLIENTS") {
+	for _, name := range strings.Fields("CLUSTERS CERTIFICATES RESTORE BACKUP TROUBLESHOOTING CLIENTS") {
 		text := manualPage(t, name)
 		if name == "CLIENTS" {
 			// The tests in Python run its other sections.
@@ -406,6 +406,23 @@ ssh n4 systemctl start etched
 refuses 'does not answer at http://10.0.0.4:2379' env ETCHED_WAIT=0 PATIENCE=1s sh @{Add TLS to a running cluster}
 grep 'client URLs http://127.0.0.1:2379' said
 grep ETCD_LISTEN_CLIENT_URLS said
+`)
+	})
+}
+
+func TestAServerOnLoopbackGetsTLSAndANetworkAddressAsPrinted(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+ssh store sh -e <<'END'
+systemctl start etched
+etchedutl status --wait
+etcdctl put /app/greeting hello
+. @{A server that listens on loopback}
+etcdctl member list | grep 'https://10.0.0.5:2380, https://10.0.0.5:2379'
+etcdctl get /app/greeting | grep hello
+END
 `)
 	})
 }
