@@ -32,7 +32,7 @@ func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {
 		// The next release of etched has another tag.
 		tag := regexp.MustCompile(`imageTag: (\S+)`).FindStringSubmatch(shown)[1]
 		next := tag + ".1"
-		first.shell(strings.ReplaceAll(commands(t, "MIGRATING_KUBEADM.md", "kubectl -n kube-system get configmap")[0], tag, next))
+		first.shell(strings.ReplaceAll(commands(t, "KUBERNETES.md", "kubectl -n kube-system get configmap")[0], tag, next))
 		first.upgrade()
 		second.kubeadm("upgrade", "node", "--skip-phases=preflight,kubelet-config,addon")
 		t.Logf("before the upgrade:\n%s\nafter it:\n%s", before, first.manifest())
@@ -54,8 +54,8 @@ func TestKubeadmUpgradeKeepsTheStoreThatTheDocumentMovesTo(t *testing.T) {
 		lower := func(commands string) string {
 			return regexp.MustCompile(`(imageTag: |`+dropIn+`)3\.\d+\.\d+`).ReplaceAllString(commands, "${1}3.6.1")
 		}
-		configure := commands(t, "MIGRATING_KUBEADM.md", "kubectl -n kube-system get configmap")
-		move := commands(t, "MIGRATING_KUBEADM.md", "mv /etc/kubernetes/manifests/etcd.yaml")
+		configure := commands(t, "KUBERNETES.md", "kubectl -n kube-system get configmap")
+		move := commands(t, "KUBERNETES.md", "mv /etc/kubernetes/manifests/etcd.yaml")
 		first.initialize("")
 		first.expectStore(harness.Etcd)
 

@@ -331,7 +331,7 @@ func (a *adm) tool(name string, args ...string) string {
 func TestTheStaticPodsStoreMovesToEtchedAndBackByTheCommandsOfTheDocument(t *testing.T) {
 	harness.NeedsEtched(t)
 	t.Parallel()
-	blocks := commands(t, "MIGRATING_KUBEADM.md", "mv /etc/kubernetes/manifests/etcd.yaml")
+	blocks := commands(t, "KUBERNETES.md", "mv /etc/kubernetes/manifests/etcd.yaml")
 	there, back := blocks[0], blocks[1]
 	a := controlPlane(t)
 	store := a.store(harness.Etcd)
