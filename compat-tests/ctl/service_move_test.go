@@ -92,7 +92,7 @@ func TestDebiansEtcdMovesToTheServiceAndBackAsPrinted(t *testing.T) {
 		m := newDebianMachine(t)
 		old := m.start(kind, "etcd/default")
 		old.Put("before", "1")
-		move := printedBlock(t, "INSTALL.md", "Existing data", 0)
+		move := printedBlock(t, "MIGRATING.md", "Move the data to etched's service", 0)
 		for _, script := range []string{printedBlock(t, "MIGRATING.md", "A single server", 0), move} {
 			_, err := m.run(strings.ReplaceAll(script, "etcd/default", "etcd"), old.Server)
 			require.Error(t, err)
@@ -109,7 +109,7 @@ func TestDebiansEtcdMovesToTheServiceAndBackAsPrinted(t *testing.T) {
 		m.must(unitCheck(t), own.Server)
 		own.Put("after", "2")
 		wayBack := map[harness.Kind]int{etcd35: 0, etcd34: 1}[kind]
-		m.must(printedBlock(t, "MIGRATING.md", "Back to the service of etcd", wayBack), own.Server)
+		m.must(printedBlock(t, "MIGRATING.md", "Back to etcd's service", wayBack), own.Server)
 		back := m.start(kind, "etcd/default")
 		all := harness.Call(back.Case, back.KV.Range, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		require.EqualValues(t, 3, all.Count, all)
