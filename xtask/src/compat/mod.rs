@@ -1,14 +1,15 @@
-//! `cargo xtask compat`: the tables of `docs/COMPAT.md`, written from `docs/compat.tsv`.
+//! `cargo xtask compat`: generates the tables of `docs/COMPAT.md` from `docs/compat.tsv`.
 //!
 //! ```text
-//! docs/compat.tsv ──> tables ──write──> docs/COMPAT.md, between the marks of each table
+//! docs/compat.tsv ──> tables ──write──> docs/COMPAT.md, between the markers of each table
 //!                       │
-//!                       └──check (tidy)──> tests that are named are there, and say the name of what they show
-//!                                          calls, routes, flags, gates and metrics of the sources all have a row
+//!                       └──check (tidy)──> the listed tests exist and mention the names in their row
+//!                                          every call, route, flag, gate and metric in the sources has a row
 //!                                          the document is up to date
 //! ```
-//! A row says for something of etcd in which state it is and which tests show it; one that says `yes` names a test.
-//! To change a row, change `docs/compat.tsv` and run the command. The differences are written by hand.
+//! Each row gives the state of an etcd feature in etched and the tests that cover it. The document omits rows whose
+//! state is a plain `yes` or `as in etcd`. To change a row, edit `docs/compat.tsv` and run the command. The text outside
+//! the markers is not generated.
 
 mod evidence;
 mod known;
@@ -33,7 +34,7 @@ pub(crate) fn run() -> Result<(), String> {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-/// Sentences about rows that do not hold, for tidy.
+/// Reports invalid rows and an outdated document, for tidy.
 pub(crate) fn check(files: &[TextFile]) -> Vec<String> {
     let tables = match tables(files) {
         Ok(tables) => tables,
@@ -70,17 +71,24 @@ fn text_of<'a>(files: &'a [TextFile], path: &str) -> Result<&'a str, String> {
     file.map(|file| file.text.as_str()).ok_or_else(|| format!("{path} is not there"))
 }
 
-/// The document with each table in its place.
+/// The document with each table between its markers. A table without rows to show needs no markers.
 fn render(document: &str, tables: &[Table]) -> Result<String, String> {
     tables.iter().try_fold(document.to_owned(), |text, table| {
-        replaced(&text, &table.name, &table.markdown())
-            .map_err(|error| format!("{DOCUMENT}: {error}"))
+        let markdown = table.markdown();
+        if markdown.is_empty() && !text.contains(&start_marker(&table.name)) {
+            return Ok(text);
+        }
+        replaced(&text, &table.name, &markdown).map_err(|error| format!("{DOCUMENT}: {error}"))
     })
 }
 
-/// A document with other text between the marks of one table.
+fn start_marker(name: &str) -> String {
+    format!("<!-- table {name} -->\n")
+}
+
+/// Replaces the text between the markers of the table `name`.
 pub(crate) fn replaced(document: &str, name: &str, table: &str) -> Result<String, String> {
-    let begin = format!("<!-- table {name} -->\n");
+    let begin = start_marker(name);
     let end = "<!-- end of table -->";
     let (before, rest) =
         document.split_once(&begin).ok_or_else(|| format!("there is no mark {begin:?}"))?;
@@ -109,19 +117,32 @@ mod tests {
     fn a_table_is_written_between_its_marks_and_only_there() {
         let tables = table::parse(DATA_TEXT).unwrap();
         let written = render(&document("old\n"), &tables).unwrap();
-        let table = "| service | call | state |\n| --- | --- | --- |\n| KV | Range, Put | yes |\n\
-                     | KV | Txn | part 5 |\n";
+        let table = "| service | call | state |\n| --- | --- | --- |\n| KV | Txn | part 5 |\n";
         assert_eq!(written, document(table));
         assert_eq!(render(&written, &tables), Ok(written));
         assert!(render("no marks", &tables).is_err());
     }
 
     #[test]
-    fn names_with_the_same_state_share_a_row_and_usual_metrics_have_none() {
-        let rows = "group | names | state | shown by\nG\ta\tyes\t\nG\tb\tno\t\nG\tc\tyes\t\n";
-        let shown = |name| table::parse(&format!("[{name}] {rows}")).unwrap()[0].markdown();
-        assert!(shown("flags").ends_with("--- |\n| G | a, c | yes |\n| G | b | no |\n"));
-        assert!(shown("metrics").ends_with("--- |\n| G | b | no |\n"));
+    fn plain_rows_are_omitted_and_rows_with_the_same_note_are_merged() {
+        let data = "[flags] group | flags | state | shown by\n\
+                    G\ta\tno\t\nG\tb\tyes\t\nG\tc\tas in etcd\t\nG\td\tyes: note\t\nG\te\tno\t\n";
+        let markdown = table::parse(data).unwrap()[0].markdown();
+        assert!(markdown.ends_with("--- |\n| G | a, e | no |\n| G | d | yes: note |\n"));
+    }
+
+    #[test]
+    fn metric_names_are_omitted() {
+        let data = "[metrics] group | metrics | state | shown by\nG\ta, b\tno\t\n";
+        let markdown = table::parse(data).unwrap()[0].markdown();
+        assert_eq!(markdown, "| group | state |\n| --- | --- |\n| G | no |\n");
+    }
+
+    #[test]
+    fn a_table_of_plain_rows_needs_no_markers_and_leaves_no_stale_rows() {
+        let tables = table::parse(&DATA_TEXT.replace("part 5", "yes")).unwrap();
+        assert_eq!(render("no markers", &tables).unwrap(), "no markers");
+        assert_eq!(render(&document("old\n"), &tables).unwrap(), document(""));
     }
 
     #[test]

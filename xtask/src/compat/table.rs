@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! [calls] service | call | state | shown by      a table with its columns; the last column names tests
-//! KV <tab> Range, Put <tab> yes <tab> TestA TestB  a row; names of one cell stand behind commas
-//! # ...                                           a remark
+//! KV <tab> Range, Put <tab> yes <tab> TestA TestB  a row; commas separate the names in a cell
+//! # ...                                           a comment
 //! ```
 
 /// One table.
@@ -17,14 +17,14 @@ pub(super) struct Table {
 /// One row.
 #[derive(Debug)]
 pub(super) struct Row {
-    /// All columns but the last, as they stand in the document.
+    /// The cells of all columns except the last.
     pub(super) cells: Vec<String>,
     /// Names of tests.
     pub(super) tests: Vec<String>,
 }
 
 impl Table {
-    /// Which cell of a row holds names, by the table's columns: the one before the state, or before the default.
+    /// The names in a row. They are in the column `name`, or else in the column before `state`.
     pub(super) fn names<'a>(&self, row: &'a Row) -> Vec<&'a str> {
         let state = self.columns.iter().position(|column| column == "state").unwrap_or(1);
         let place = self.columns.iter().position(|column| column == "name").unwrap_or(state - 1);
@@ -38,23 +38,32 @@ impl Table {
         state.map_or("", |place| row.cells[place].as_str())
     }
 
-    /// As it stands in the document: without the names of the tests, which readers do not need.
+    /// The table as the document shows it, or an empty string if no row differs from etcd.
+    ///
+    /// Test names and the long lists of metric names stay in the data file.
     pub(super) fn markdown(&self) -> String {
-        let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
-        let shown = &self.columns[..self.columns.len() - 1];
-        let mut text = line(shown);
-        text.push_str(&line(&vec!["---".to_owned(); shown.len()]));
-        text.extend(self.shown_rows().iter().map(|cells| line(cells)));
+        let rows = self.shown_rows();
+        if rows.is_empty() {
+            return String::new();
+        }
+        let titles = &self.columns[..self.columns.len() - 1];
+        let line = |cells: &[String]| {
+            let shown = cells.iter().zip(titles).filter(|(_, title)| *title != "metrics");
+            let shown: Vec<_> = shown.map(|(cell, _)| cell.as_str()).collect();
+            format!("| {} |\n", shown.join(" | "))
+        };
+        let mut text = line(titles);
+        text.push_str(&line(&vec!["---".to_owned(); titles.len()]));
+        text.extend(rows.iter().map(|cells| line(cells)));
         text
     }
 
-    /// Names of one group that have the same state share a row. Of etcd's many metrics, only those that differ are shown.
+    /// The rows that differ from etcd or carry a note. Rows with the same group and state are merged.
     fn shown_rows(&self) -> Vec<Vec<String>> {
         let has_groups = self.columns.len() == 4 && self.columns[0] != "name";
         let mut shown: Vec<Vec<String>> = Vec::new();
         for row in &self.rows {
-            let is_usual = matches!(self.state(row), "yes" | "as in etcd");
-            if self.name == "metrics" && is_usual && !row.cells[1].contains("etched_") {
+            if matches!(self.state(row), "yes" | "as in etcd") {
                 continue;
             }
             let cells = &row.cells;
@@ -73,7 +82,7 @@ impl Table {
 /// The tables of the data file.
 ///
 /// # Errors
-/// The line that is none.
+/// Names the first malformed line.
 pub(super) fn parse(text: &str) -> Result<Vec<Table>, String> {
     let mut tables: Vec<Table> = Vec::new();
     for (at, line) in text.lines().enumerate() {
