@@ -34,6 +34,8 @@ func damageFile(t *testing.T, server *Server, mark []byte) {
 }
 
 // A store of more than 256 MiB has a saved key index.
+//
+//test:long
 func TestALargeStoreStartsFromItsSavedIndexWithTheSameKeysAndFindsDamageLater(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()

@@ -43,6 +43,8 @@ func follow(c *Case, key string, events int64) func() error {
 
 // Each of 1,000 streams is to get 2 MiB, and half of them take nothing before all is written: what the server kept for
 // each of these by itself would be 1 GiB.
+//
+//test:long
 func TestAThousandStreamsOfLargeEventsOnOneConnectionStarveNobody(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		const streams, slow, writes, size = 1000, 500, 32, 64 << 10

@@ -28,6 +28,7 @@ func takesWrites(t *testing.T, kv pb.KVClient) bool {
 	return err == nil
 }
 
+//test:long
 func TestAfterADeletionAndACompactionWritesWorkAndTheFileShrinksWithoutACommand(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()

@@ -86,6 +86,8 @@ func disarm(ctx context.Context, t *testing.T, conn grpc.ClientConnInterface, me
 }
 
 // A deletion adds a tombstone for each key before a compaction gives room back. An etcd ends when its volume is full.
+//
+//test:long
 func TestADeletionOfManyKeysDoesNotBlockAStoreOnAFullVolume(t *testing.T) {
 	needsRoot(t)
 	const keys, each = 150_000, 5000

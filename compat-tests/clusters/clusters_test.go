@@ -287,6 +287,7 @@ func TestLeasesAreKeptAliveByWayOfAnyMember(t *testing.T) {
 	})
 }
 
+//test:long
 func TestMembersComeAndGo(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {

@@ -76,6 +76,7 @@ func change(ctx context.Context, c *clientv3.Client, random *rand.Rand, empties 
 	}
 }
 
+//test:long
 func TestChecksOfMembersNeverAccuseASoundOne(t *testing.T) {
 	t.Parallel()
 	seed := Seed(t)

@@ -142,6 +142,7 @@ func TestAScriptCanPromoteALearnerThatHasPromotedItself(t *testing.T) {
 	})
 }
 
+//test:long
 func TestARemovedMemberStaysOutUntilItIsAddedAgain(t *testing.T) {
 	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
 		members := u.start(t, 2, anyChange).Members
@@ -161,6 +162,7 @@ func TestARemovedMemberStaysOutUntilItIsAddedAgain(t *testing.T) {
 	})
 }
 
+//test:long
 func TestAWrongMountStopsBeforeAQuorumAndCanBeUndone(t *testing.T) {
 	inSetups(t, joiningAnywhere, func(t *testing.T, u setup) {
 		members := u.start(t, 3).Members

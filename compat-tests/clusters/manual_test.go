@@ -148,6 +148,7 @@ func administer(t *testing.T, server Kind, script string, after ...func(folder s
 	t.Fatalf("%v:\n%s", err, output[max(0, len(output)-3000):])
 }
 
+//test:long
 func TestTheProceduresForASecureClusterWorkAsPrinted(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)
@@ -227,6 +228,7 @@ serves 2
 	})
 }
 
+//test:long
 func TestRestoreAndRecoveryCheckFirstAndCanBeRepeated(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
@@ -311,6 +313,7 @@ etcdctl put below quota
 	})
 }
 
+//test:long
 func TestARunningClusterGetsTLSAsPrinted(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)
@@ -410,6 +413,7 @@ grep ETCD_LISTEN_CLIENT_URLS said
 	})
 }
 
+//test:long
 func TestAServerOnLoopbackGetsTLSAndANetworkAddressAsPrinted(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
@@ -427,6 +431,7 @@ END
 	})
 }
 
+//test:long
 func TestASharedCAIsSeparatedAsPrinted(t *testing.T) {
 	Needs(t, "curl")
 	NeedsEtched(t)

@@ -181,6 +181,7 @@ func TestAnAddedMemberThatIsStartedAsNewIsRefusedAndWritesNothing(t *testing.T) 
 	refused("etcd-cluster")
 }
 
+//test:long
 func TestAClusterOfEtchedBecomesOneOfEtcdByAddingAndRemoving(t *testing.T) {
 	t.Parallel()
 	cluster := StartCluster(t, []Kind{Etched, Etched, Etched})

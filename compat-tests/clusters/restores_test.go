@@ -31,6 +31,7 @@ func withLeaderAt(t *testing.T, members []*Server, place int) []*Server {
 	return slices.Insert(without(members, members[at]), place, members[at])
 }
 
+//test:long
 func TestARestoreMemberByMemberWithTheOldTokenServesTheSnapshot(t *testing.T) {
 	setups := []setup{{}, {joins: true, byEtcdutl: true}, {joins: true, secure: true, distant: true}}
 	inSetups(t, setups, func(t *testing.T, u setup) {
@@ -160,6 +161,7 @@ func TestAMemberThatWasFrozenDuringARestoreAnswersNoLinearizableRead(t *testing.
 	})
 }
 
+//test:long
 func TestEmptyMembersBesideARestoredOneTakeItsDataOrDoNotStart(t *testing.T) {
 	setups := []setup{{}, {joins: true}, {joins: true, byEtcdutl: true, secure: true, distant: true}}
 	inSetups(t, setups, func(t *testing.T, u setup) {

@@ -118,6 +118,8 @@ func held(t *testing.T, c *clientv3.Client, leases []clientv3.LeaseID) (all []st
 
 // Etcd issue 14571: a member that had its users by a snapshot refused what the others applied. Etcd issue 20271: what a
 // member was sent was no whole database.
+//
+//test:long
 func TestAMemberOfOneKindIsBroughtUpToDateByASnapshotOfTheOther(t *testing.T) {
 	t.Parallel()
 	for _, kinds := range [][]Kind{{Etched, Etcd, Etched}, {Etcd, Etched, Etcd}, {Etched, Etched, Etcd}} {
@@ -181,6 +183,7 @@ func leaveBehind(t *testing.T, lags *Server, writer *clientv3.Client) {
 	signal(t, lags, syscall.SIGCONT)
 }
 
+//test:long
 func TestWritesAndReadsGoOnWhileASnapshotIsUnderWay(t *testing.T) {
 	t.Parallel()
 	if Binary(string(Etched)) == Binary(string(Etcd)) {

@@ -140,6 +140,7 @@ func TestStatusNamesAMemberThatIsCutOffOrWhoseDiskHangs(t *testing.T) {
 	status.healthy()
 }
 
+//test:long
 func TestStatusChangesNothingAndItsAdviceCuresAFullStore(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd, "etcd-3.5", "etcd-3.6"}, func(t *testing.T, kind Kind) {
 		s := Start(t, kind, "--quota-backend-bytes=4000000")

@@ -209,6 +209,7 @@ func awaitRest(t *testing.T, s *Server, span time.Duration) {
 	})
 }
 
+//test:long
 func TestAVolumeWithScatteredFreePagesGetsFullAndFreeAgain(t *testing.T) {
 	u := onVolumes(t, []Kind{Etched}, volumeBytes, 1)
 	require.ErrorIs(t, u.write("ab", 0, 3900, volumeBytes), rpctypes.ErrNoSpace)
@@ -346,6 +347,7 @@ func TestAFullMemberKeepsItsAlarmOnlyWhileTheQuorumNeedsIt(t *testing.T) {
 	awaitCatchUp(t, u.members[0])
 }
 
+//test:long
 func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
 	t.Parallel()
 	steps, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_VOLUME_STEPS"), "6"))

@@ -151,6 +151,7 @@ func TestThePageWorksInABrowser(t *testing.T) {
 	})
 }
 
+//test:long
 func TestIncidentsAreSolvedFromThePage(t *testing.T) {
 	onClusters(t, map[Kind]int{Etcd: 3, Etched: 3}, func(t *testing.T, members []*Server) {
 		if len(members) < 3 {
@@ -161,12 +162,14 @@ func TestIncidentsAreSolvedFromThePage(t *testing.T) {
 	})
 }
 
+//test:long
 func TestABackupHasWhatIsCompacted(t *testing.T) {
 	onClusters(t, map[Kind]int{Etcd: GateOrAll(0, 1), Etched: 1}, func(t *testing.T, members []*Server) {
 		browse(t, "backup.mjs", members)
 	})
 }
 
+//test:long
 func TestTheConsoleHasTheRightsOfItsUser(t *testing.T) {
 	NeedsEtched(t)
 	needsBrowser(t)

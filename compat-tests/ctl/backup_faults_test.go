@@ -71,6 +71,7 @@ func putMegabytes(from *Case, count int) {
 	}
 }
 
+//test:long
 func TestABackupMissesNoRevisionThoughLeadersDieAndConnectionsBreak(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

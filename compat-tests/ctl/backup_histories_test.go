@@ -41,6 +41,8 @@ type backupHistory struct {
 }
 
 // BACKUP_HISTORIES is the number of histories for each server, and `run --seed` chooses the first seed.
+//
+//test:long
 func TestABackupInARandomHistoryFailsItsStatusOrHasTheHashOfTheCluster(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

@@ -17,6 +17,7 @@ import (
 
 // A backup must say what it lacks, and must not call it a loss if data is absent for a known reason.
 
+//test:long
 func TestABackupTellsALargeClusterFromOneThatDiffersInItsLastKey(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

@@ -30,6 +30,8 @@ const restoresOfARound = 20
 //	BACKUP_ROBUST=200 compat-tests/run --only TestABackupUnderTheFaultsOfRobust -v ctl
 //
 // BACKUP_ROBUST is the number of revisions that are restored for each kind. `--seed` repeats a run.
+//
+//test:long
 func TestABackupUnderTheFaultsOfRobustHasTheHashesOfTheServer(t *testing.T) {
 	wanted, _ := strconv.Atoi(os.Getenv("BACKUP_ROBUST"))
 	if wanted == 0 {

@@ -163,6 +163,7 @@ func TestABackupCommandOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
 	}
 }
 
+//test:long
 func TestABackupThatRunsOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
 	if !triesEachOperation {
 		t.Skip("[needs $BACKUP_EACH_OPERATION]")

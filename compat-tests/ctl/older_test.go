@@ -205,6 +205,7 @@ func TestADirectoryOfEtcd36WithoutAStorageVersionIsNotTakenForOneOfEtcd35(t *tes
 // flips is how many bits are turned, one at a time, in each file.
 var flips = harness.GateOrAll(15, 40)
 
+//test:long
 func TestADirectoryWithABitTurnedIsTakenOrRefusedInOneLine(t *testing.T) {
 	t.Parallel()
 	from := source(t)

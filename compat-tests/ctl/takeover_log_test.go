@@ -28,6 +28,7 @@ func peakMiB(t *testing.T, server *harness.Server) int {
 	return kib >> 10
 }
 
+//test:long
 func TestALogFarLargerThanItsDatabaseTakesNoMemoryOfWhoTakesItOver(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

@@ -42,6 +42,7 @@ func bitnamiVariables() []string {
 
 const peerAutoTLS = peerTLS + ",auth.peer.useAutoTLS=true"
 
+//test:long
 func TestHelmRefusesAMoveFromBitnamiThatWouldLoseMembersOrSettings(t *testing.T) {
 	harness.Needs(t, longMoves)
 	Plain.OnEtched(t, func(c *Case) {
@@ -122,6 +123,7 @@ func (p *pods) startBitnami(number int) {
 	p.running[number] = p.launch(podName(number), &process{program: harness.Binary(string(etcd35)), flags: []string{"--bcrypt-cost=4"}, env: variables})
 }
 
+//test:long
 func TestVolumesOfBitnamiWithEtcd35MoveToTheChartAndBackPodByPod(t *testing.T) {
 	harness.Needs(t, longMoves, string(etcd35))
 	withPods(t, func(p *pods) {
@@ -157,6 +159,8 @@ func TestVolumesOfBitnamiWithEtcd35MoveToTheChartAndBackPodByPod(t *testing.T) {
 }
 
 // BITNAMI_CHARTS has the paths of Bitnami's charts, with commas. Kubernetes's controllers replace the pods, which do not run.
+//
+//test:long
 func TestAReleaseOfBitnamiKeepsItsClaimsServiceAndPassword(t *testing.T) {
 	harness.Needs(t, "$BITNAMI_CHARTS")
 	t.Parallel()

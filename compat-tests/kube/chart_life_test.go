@@ -13,6 +13,8 @@ import (
 )
 
 // Here no controller makes pods and volumes: the test says which there are, and Helm asks the apiserver for them.
+//
+//test:long
 func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		c.helmDoes("install")

@@ -28,6 +28,7 @@ var restores = [][]string{
 		fromSnapshot, "restore.initContainers[0].name=first,restore.initContainers[0].image=given"},
 }
 
+//test:long
 func TestAStoreOfTheChartIsRestoredFromItsBackupAndFromASnapshot(t *testing.T) {
 	withPods(t, func(p *pods) {
 		values := []string{patient, "auth.rbac.rootPassword=secret", "backup.enabled=true"}
@@ -112,6 +113,7 @@ func (p *pods) expectKeys(wanted ...string) {
 	require.Equal(p, wanted, keys)
 }
 
+//test:long
 func TestHelmStartsMembersOnlyOnACompleteRestoreOrOnTheirOldData(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		const reuse = "--reuse-values"

@@ -73,6 +73,7 @@ func combinations() [][]string {
 	return rows
 }
 
+//test:long
 func TestChartIsAcceptedWithEachPairOfOptions(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		objects := map[string]Object{}

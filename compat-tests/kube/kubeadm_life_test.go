@@ -17,6 +17,7 @@ import (
 	"etched.local/compat-tests/support/harness"
 )
 
+//test:long
 func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {
 	withKubeadm(t, func(first *machine) {
 		shown := regexp.MustCompile("(?s)\netcd:\n  local:\n.*?```").FindString(document("KUBERNETES.md"))
@@ -48,6 +49,7 @@ func TestKubeadmKeepsEtchedThroughInitJoinUpgradeAndReset(t *testing.T) {
 	})
 }
 
+//test:long
 func TestKubeadmUpgradeKeepsTheStoreThatTheDocumentMovesTo(t *testing.T) {
 	withKubeadm(t, func(first *machine) {
 		// kubeadm does not touch a store whose tag is higher than that of its own etcd. This one is lower.

@@ -44,6 +44,7 @@ func (c *moving) move() {
 	c.tell("%s ended after %.2f s, %s served %.2f s later", from, ended.Sub(began).Seconds(), s.Kind, time.Since(ended).Seconds())
 }
 
+//test:long
 func TestAnApiserverGoesOnWhileItsStoreMovesToTheOtherServerAndBack(t *testing.T) {
 	harness.NeedsEtched(t)
 	options := Options{Flags: []string{"--request-timeout=10s"}}

@@ -43,6 +43,7 @@ func (c *Case) run(program string, args ...string) string {
 	return string(said)
 }
 
+//test:long
 func TestAnApiserverGoesOnWhileThreeMembersOfEtcd35MoveToEtchedAndBack(t *testing.T) {
 	moveInAndBack(t, etcd35, 3)
 }

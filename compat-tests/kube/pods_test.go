@@ -44,6 +44,7 @@ func TestAStoreOfTheChartGrowsFromOneMemberToThree(t *testing.T) {
 	})
 }
 
+//test:long
 func TestAStoreOfTheChartSurvivesAnUpgradeAndALostVolume(t *testing.T) {
 	withPods(t, func(p *pods) {
 		p.apply(patient, "auth.rbac.rootPassword=secret")
@@ -87,6 +88,7 @@ func TestAStoreOfTheChartSurvivesAnUpgradeAndALostVolume(t *testing.T) {
 	})
 }
 
+//test:long
 func TestAStoreOfTheChartShrinksAndGrowsAgain(t *testing.T) {
 	withPods(t, func(p *pods) {
 		values := []string{patient, "auth.rbac.rootPassword=secret", "replicaCount=2"}
@@ -120,6 +122,8 @@ func TestAStoreOfTheChartShrinksAndGrowsAgain(t *testing.T) {
 }
 
 // Argo CD and `helm template` check nothing, and do not change `new` to `existing`.
+//
+//test:long
 func TestMembersThatAreAddedByTheirNumberAloneMakeNoSecondStore(t *testing.T) {
 	withPods(t, func(p *pods) {
 		p.apply(patient, "auth.rbac.create=false", "replicaCount=1")

@@ -105,9 +105,9 @@ def command_of_gate(finder: str) -> list[str] | None:
         options = [word for word in command if word.startswith("--")]
         if test:
             sources = "".join(path.read_text(encoding="utf-8") for path in (TESTS / FOLDERS.get(part, part)).glob("*_test.go"))
-            marks = [mark for mark, name in re.findall(r"^(//test:timed\n)?func (Test\w+)", sources, re.MULTILINE)
+            marks = [mark for mark, name in re.findall(r"^(?://test:(timed|long)\n)?func (Test\w+)", sources, re.MULTILINE)
                      if re.search(test.split("/")[0], name)]
-            if not any(not mark or "--timed=skip" not in options for mark in marks):
+            if not any(not mark or (mark == "timed" and "--timed=skip" not in options) for mark in marks):
                 continue
             options.append(f"--only={test}")
         return ["./run", *options, part]
