@@ -37,7 +37,7 @@ pub fn config() -> Config {
     }
 }
 
-/// Starts a member as a server does. `open` opens the store's file on `disk`; `received` has the snapshots that this
+/// Starts a member as a server does. `open` opens the database file on `disk`; `received` has the snapshots that this
 /// process received before.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! The part of a compaction that follows its entry: its hash, and the removal of old history in slices.
+//! The work that follows a compaction entry: computing its hash, and removing old history in slices.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,19 +10,19 @@ use super::Apply;
 use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
 
-/// Pause of a compaction while a reader reads below the compact revision, or while it waits for the flusher.
+/// How long a sweep pauses while a reader is active below the compact revision, or while the flusher is behind.
 const BLOCKED_SWEEP_PAUSE: Duration = Duration::from_millis(50);
 
 /// Compactions whose old records are not all removed yet.
 #[derive(Default)]
 pub(super) struct PendingCompactions {
-    /// When the present compaction began.
+    /// When the current compaction began.
     began: Option<Instant>,
     /// The end of the pause after the last slice.
     pub(super) paused_until: Option<Instant>,
-    /// Clients that wait until its records are gone.
+    /// Clients that wait for the compacted records to be removed.
     waiters: Vec<Waiter>,
-    /// Clients whose compaction is swept. They are answered when its records are gone from the file.
+    /// Clients whose compaction has been swept. They get a response once the removal reaches the database file.
     swept_waiters: Vec<Waiter>,
 }
 
@@ -38,7 +38,7 @@ fn millis(started: Instant) -> f64 {
 }
 
 impl Apply {
-    /// Called when a compaction is applied. Returns its client, unless that one waits until the records are gone.
+    /// Called when a compaction is applied. Returns the waiter, unless it must wait for the physical removal.
     pub(super) fn begin_compaction(
         &mut self,
         began: Instant,
@@ -102,7 +102,8 @@ impl Apply {
         Ok(())
     }
 
-    /// Returns false while a reader still reads below the compact revision, or the file lacks the compaction.
+    /// Returns false while a reader is active below the compact revision, or the compaction is not in the database file
+    /// yet.
     fn sweep_slice(&mut self) -> bool {
         let started = clock::now();
         let limit = self.member.store.flush.begin_sweep(self.member.reader.compact_revision());

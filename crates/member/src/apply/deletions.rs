@@ -1,11 +1,11 @@
-//! Gives the audit log the deletions for which this process has no call. Their keys come from the records of a batch.
+//! Writes deletions that no local request caused to the audit log. The keys come from the records of a batch.
 
 use etched_audit::{Audit, Deletion};
 use etched_mvcc::{Record, Revision};
 use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
-/// `records` are those of the batch, in the order of their revisions.
+/// Logs one deletion. `records` are the records of the batch, in revision order.
 pub(super) fn log(audit: &Audit, deletion: &Deletion, records: &[(Revision, Record)]) {
     let from = &records[records.partition_point(|(at, _)| at.main < deletion.revision)..];
     let own = from.iter().take_while(|(at, _)| at.main == deletion.revision);

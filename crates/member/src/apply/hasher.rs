@@ -10,7 +10,7 @@ use crate::repair::evidence::repair_state::RepairState;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// The part of apply that makes the hashes.
+/// Computes the rolling hashes during apply.
 #[derive(Debug)]
 pub(crate) struct Hasher {
     is_enabled: bool,
@@ -18,14 +18,14 @@ pub(crate) struct Hasher {
     lease_sum: u64,
     /// The revision of users and roles; 0 while authentication is off.
     auth_revision: u64,
-    /// The revision and the state after each entry of the present batch.
+    /// The revision and the state after each entry of the current batch.
     batch: Vec<(i64, [u32; 2])>,
-    /// The term of the last entry, and whether the history has a request of it.
+    /// The term of the last entry, and whether the history contains a request from that term.
     term: (u64, bool),
 }
 
 impl Hasher {
-    /// The state is that after entry `applied`.
+    /// Creates a hasher for a store that has applied all entries up to `applied`.
     pub(crate) fn new(member: &MemberState, applied: u64) -> Self {
         let ids = member.leases.lessor.lock().listing().ids();
         let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
@@ -45,7 +45,7 @@ impl Hasher {
         hasher
     }
 
-    /// Follows the result of a request. `revoked` is the lease that it has asked to revoke.
+    /// Updates the hashed state with the result of a request. `revoked` is the lease that the request tried to revoke.
     pub(crate) fn on_result(
         &mut self,
         member: &MemberState,
@@ -121,7 +121,7 @@ impl Hasher {
         assert_eq!(hashes.last(), applied, "each entry has a hash");
     }
 
-    /// With the set of leases, and without it.
+    /// Returns two state hashes: one that covers the set of leases, and one that does not.
     fn state(&self, revision: i64) -> [u32; 2] {
         [self.lease_sum, 0].map(|leases| state(revision, self.auth_revision, leases))
     }

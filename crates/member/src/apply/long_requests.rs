@@ -1,4 +1,4 @@
-//! Recognizes requests that may take long to apply, so that earlier ones are answered first.
+//! Detects requests that may be slow to apply, so that the responses to earlier requests can be sent first.
 
 use etched_apply::raft_request::Request;
 use etched_proto::etcdserverpb::TxnRequest;
@@ -6,7 +6,7 @@ use etched_proto::etcdserverpb::request_op::Request as Op;
 
 use super::Apply;
 
-/// A range with more keys may take long. Few keys are enough for that if their values are large.
+/// A range with more keys than this counts as expensive. The limit is low, because a few large values are enough.
 const KEYS_MAX: usize = 16;
 
 impl Apply {

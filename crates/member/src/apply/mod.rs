@@ -5,7 +5,7 @@
 //!                ├──> events ──> watch streams
 //!                └──> outcomes ──> network threads
 //! ```
-//! [`Apply`] knows nothing of raft. It may read the store's file, so in a cluster it has a thread of its own
+//! [`Apply`] knows nothing of raft. It may read the database file, so in a cluster it has a thread of its own
 //! ([`thread`]).
 
 mod compactions;
@@ -43,7 +43,7 @@ use crate::state::clock;
 use crate::state::member::MemberState;
 use compactions::PendingCompactions;
 
-/// Most bytes of entries whose changes go to the flusher together. A start may have to apply the whole log.
+/// Maximum size of the entries in one batch for the flusher. At startup, the whole WAL may have to be applied.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// A batch ends after this time. Its clients then get their responses.
@@ -57,12 +57,12 @@ pub(crate) struct Apply {
     responses: ResponseBatch,
     compactions: PendingCompactions,
     hasher: Hasher,
-    /// The revisions of the present batch whose deletions the audit log must get.
+    /// Deletions in the current batch that still have to be written to the audit log.
     unaudited_deletions: Vec<Deletion>,
     /// Whether this member's quota was used up when the last batch was applied.
     quota_exceeded: bool,
     applied: Applied,
-    /// Bytes of the entries in the present batch.
+    /// Bytes of the entries in the current batch.
     batch_bytes: usize,
     /// Set if a test wants to know what is applied.
     #[cfg(any(test, feature = "testing"))]
@@ -104,9 +104,10 @@ impl Apply {
         }
     }
 
-    /// Applies entries that are no membership changes, and answers their clients. Early entries do not wait for slow
-    /// later ones: a batch ends after [`BATCH_TIME`], and before an entry that may take long. Once `should_stop` is true, no
-    /// further batch begins. `is_clustered` is false for a single member.
+    /// Applies normal entries (not membership changes) and responds to their clients.
+    ///
+    /// A batch ends after [`BATCH_TIME`] and before an expensive entry, so that slow entries do not delay earlier ones.
+    /// No new batch starts once `should_stop` returns true. `is_clustered` is false for a single member.
     pub(crate) fn apply(
         &mut self,
         entries: &[Entry],
@@ -145,8 +146,8 @@ impl Apply {
         Ok(())
     }
 
-    /// Applies a membership change. `in_raft` applies it in raft, unless it is refused. Returns the change and its
-    /// answer. The caller answers the client.
+    /// Applies a membership change. Unless the change is rejected, `in_raft` is called to apply it to the raft node.
+    /// Returns the change and its response, which the caller sends to the client.
     pub(crate) fn apply_conf_change(
         &mut self,
         entry: &Entry,
@@ -163,7 +164,7 @@ impl Apply {
                     let members = apply.applier.change_members(valid.clone(), conf_state);
                     Ok(Ok((valid, ApplyResponse::Members(members))))
                 }
-                // raft does not get this change, because its members stay the same too.
+                // The rejected change is not passed to raft, whose configuration must stay unchanged too.
                 Err(ConfChangeError::Refused(refusal)) => {
                     let error = refusal.to_string();
                     tracing::error!(error, "Validation on configuration change failed");
@@ -196,7 +197,7 @@ impl Apply {
         }
     }
 
-    /// Wakes watch streams, hands the changes of the batch to the flusher, and answers.
+    /// Wakes watch streams, passes the changes of the batch to the flusher, and sends the responses.
     fn finish_batch(&mut self) -> Result<(), Fatal> {
         let batch = self.applier.finish_batch(self.applied)?;
         let member = &self.member;
@@ -225,7 +226,7 @@ impl Apply {
         }
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
         assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");
-        // A client that has its response and asks for the status must find the index of its entry there.
+        // A Status request that follows a response must report at least the index of that response's entry.
         status.applied.store(self.applied.index, Ordering::Release);
         let log_bytes = status.wal_bytes.load(Ordering::Relaxed);
         let log_bytes = log_bytes.saturating_sub((unapplied - bytes) as u64);
@@ -278,8 +279,8 @@ impl Apply {
         let took = clock::since(started);
         self.member.timings.applied(id, entry.index, started, took);
         if exceeds_quota && response.is_ok() {
-            // A client of another member with a larger quota was not refused. One alarm for each batch is enough: it is
-            // applied in a later one.
+            // A member with a larger quota accepted the request. One alarm per batch is enough, because the alarm is
+            // applied in a later batch.
             self.quota_exceeded = false;
             self.member.raise_alarm(AlarmType::Nospace);
         }
@@ -333,8 +334,8 @@ impl Apply {
         }
     }
 
-    /// Called for the first entry of a leader's term. If this member leads in that term, leases expire here from now
-    /// on. All earlier entries are applied, and some of them may have the remaining time of leases.
+    /// Called for the first entry of a term. If the local member leads that term, it starts to expire leases. All
+    /// earlier entries, which may contain lease checkpoints, have been applied by now.
     fn promote_lessor(&self, term: u64) {
         let member = &self.member;
         // The raft thread changes the term before it takes this lock to demote the lessor. So a lessor is never
@@ -351,7 +352,7 @@ impl Apply {
         member.raft.became_leader.notify_one();
     }
 
-    /// The store's file has all records up to `upto`, so they leave the memory.
+    /// Evicts the records up to `upto` from memory, now that they are in the database file.
     fn flushed(&mut self, upto: etched_mvcc::Revision) {
         self.member.store.flush.free_later(self.applier.evict_flushed(upto));
     }

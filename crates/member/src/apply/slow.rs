@@ -53,7 +53,7 @@ impl AppliedEntry<'_> {
         );
     }
 
-    /// All members of a new cluster try to create the user root, and only one can be the first.
+    /// All members of a new cluster try to create the root user, and only one can be the first.
     fn repeats_creation_of_root(&self, error: &Error) -> bool {
         let steps =
             [RequestKind::AuthUserAdd, RequestKind::AuthUserGrantRole, RequestKind::AuthEnable];

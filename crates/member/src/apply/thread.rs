@@ -4,7 +4,7 @@
 //! alone:  raft thread ── entries ──> Apply, on the same thread
 //! others: raft thread ── Job ──> apply thread ──> Apply ──> RaftStatus::applied
 //! ```
-//! Apply may read the store's file, and one entry may take seconds. In a cluster neither may delay a heartbeat
+//! Apply may read the database file, and one entry may take seconds. In a cluster neither may delay a heartbeat
 //! (`docs/decisions/0090-apply-has-a-thread-in-a-cluster.md`).
 //!
 //! The apply thread does not wake the raft thread after each batch. The raft thread reads the applied index in its next
@@ -26,8 +26,8 @@ use crate::raft::interface::event::Event;
 use crate::raft::interface::inbox::Inbox;
 use crate::state::background::spawn_permanent;
 
-/// A compaction gets a slice after this many bytes of entries. Otherwise a member that catches up would remove nothing
-/// until it has applied all of them.
+/// A compaction slice runs after this many bytes of entries. Otherwise a member that is catching up would remove
+/// nothing until it had applied every entry.
 const SWEEP_AFTER_BYTES: usize = 1 << 20;
 
 /// A job of the apply thread.
@@ -40,7 +40,7 @@ pub(crate) enum Job {
     Sweep,
 }
 
-/// Apply, as the raft thread sees it.
+/// The raft thread's handle to apply.
 pub(crate) struct ApplyThread {
     queue: Arc<Queue>,
     thread: Option<JoinHandle<()>>,
@@ -58,7 +58,7 @@ struct Queue {
 /// Apply, and the jobs that were taken for it.
 pub(crate) struct State {
     pub(crate) apply: Apply,
-    /// Empty between two turns, and kept to use its memory again.
+    /// Empty between turns; kept to reuse its allocation.
     jobs: Vec<Job>,
 }
 
@@ -77,23 +77,23 @@ impl ApplyThread {
         self.queue.jobs.push(job);
     }
 
-    /// Does all waiting jobs on this thread, and returns apply. This may wait for the disk.
+    /// Runs all queued jobs on this thread and returns the locked apply state. May block on the disk.
     pub(crate) fn drain(&self) -> Result<MutexGuard<'_, State>, Fatal> {
         self.queue.run_jobs()
     }
 
-    /// Returns apply. If all entries are applied, this waits for no disk.
+    /// Locks the apply state. Does not block on the disk if all entries are applied.
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         self.queue.state.lock()
     }
 
-    /// Asks for [`Event::Wake`] after the next jobs. After this call, the caller must check again what it waits for.
+    /// Requests an [`Event::Wake`] after the next jobs. The caller must then check its wait condition again.
     pub(crate) fn request_wake(&self) {
         self.queue.wake_requested.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Starts the apply thread, unless it runs.
+    /// Starts the apply thread if it is not running yet.
     pub(crate) fn start(&mut self) {
         if self.thread.is_none() {
             let queue = Arc::clone(&self.queue);
@@ -121,7 +121,7 @@ impl ApplyThread {
 
 impl Drop for ApplyThread {
     fn drop(&mut self) {
-        // This does not wait for the thread, because the disk may not answer.
+        // Do not join the thread, because it may be blocked on the disk.
         self.queue.stop();
     }
 }

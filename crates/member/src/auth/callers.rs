@@ -10,8 +10,7 @@ use etched_authentication::Credentials;
 
 use crate::state::member::MemberState;
 
-/// Time between two checks whether this member has applied the index of a token. Followers are some milliseconds
-/// behind.
+/// Polling interval while waiting for a token's index to be applied. Followers lag by a few milliseconds.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl MemberState {
@@ -23,8 +22,8 @@ impl MemberState {
         self.auth.caller(credentials, || self.now())
     }
 
-    /// Whether the token of a caller may come from an entry that this member has not applied yet. Then this member does
-    /// not know whether the token is valid. A single member has applied all of its tokens.
+    /// Returns whether the caller's token may come from an entry that is not applied locally yet, so that its validity
+    /// is unknown. Always false for a single member.
     pub fn is_token_ahead(&self, credentials: &Credentials) -> bool {
         let status = &self.raft.status;
         let applied = status.applied.load(Ordering::Acquire);
@@ -60,11 +59,11 @@ impl MemberState {
         Ok(if caller.revision == 0 { revision } else { caller.revision })
     }
 
-    /// As [`Self::authorize`], for requests that etcd also serves with a token of an earlier revision. So this returns
-    /// the revision that the auth store had before the check, and not the revision of the token.
+    /// Like [`Self::authorize`], for requests that etcd also serves with a token from an earlier revision. Returns the
+    /// auth store's revision before the check, not the token's revision.
     ///
     /// # Errors
-    /// Why the caller has no permission.
+    /// The reason why permission is denied.
     pub fn authorize_at_store_revision(
         &self,
         credentials: &Credentials,

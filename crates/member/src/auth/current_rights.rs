@@ -1,9 +1,10 @@
-//! Lets this member catch up before it checks a permission, so that a call has no right that was revoked before it began.
+//! Catches up with the leader before a permission check, so that a request cannot use a permission that was revoked
+//! before it started.
 //!
-//! Apply checks the writes of keys, and a linearizable read waits for a read index anyway. This module is for the other
-//! calls. Those that need a quorum fail without a read index. Those that one member serves alone must also work at the
-//! last survivor of a cluster, so they use the local users if no quorum answers. They need not wait for a member that
-//! lags if the leader confirms the rights of their caller, see `cluster/leader/rights.rs`.
+//! Apply checks key writes, and a linearizable read waits for a read index anyway. This module covers the other
+//! requests. Requests that need a quorum fail without a read index. Requests that one member serves alone must also
+//! work on the last surviving member, so they fall back to the local users if no quorum responds. They do not have to
+//! wait for a lagging member if the leader confirms the caller's permissions; see `cluster/leader/rights.rs`.
 
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ use etched_authentication::{Credentials, TokenKind};
 use crate::state::clock;
 use crate::state::member::MemberState;
 
-/// A leader that no quorum confirms within this many election timeouts counts as lost. A learner never forgets its
+/// The leader counts as lost if no quorum confirms it within this many election timeouts. A learner never forgets its
 /// leader.
 const QUORUM_ELECTION_TIMEOUTS: u32 = 3;
-/// The longest such wait. It is below the timeouts of a read index and of etcdctl.
+/// Upper bound on the wait for a quorum. It is shorter than the timeouts of a read index and of etcdctl.
 const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
 
 impl MemberState {
-    /// Whether authentication is enabled, or one more entry could enable it. In other clusters, frequent calls do not
-    /// wait for a read index.
+    /// Returns whether authentication is enabled, or a single entry could enable it. Otherwise frequent requests skip
+    /// the wait for a read index.
     pub fn may_have_auth(&self) -> bool {
         self.auth.is_enabled() || self.auth.users().has_root()
     }

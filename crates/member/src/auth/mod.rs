@@ -1,4 +1,4 @@
-//! Authenticates callers, checks their permissions, and creates the user root.
+//! Authenticates callers, checks their permissions, and creates the root user.
 
 pub mod callers;
 mod current_rights;

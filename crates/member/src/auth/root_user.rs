@@ -1,4 +1,4 @@
-//! Creates the user root and enables authentication, before the member serves its first client.
+//! Creates the root user and enables authentication, before the member serves its first client.
 //!
 //! ```text
 //! name and URLs published ──> user root ──> its role root ──> authentication ──> clients
@@ -18,7 +18,7 @@ use prost::Message;
 use crate::state::config::{Config, RootPassword};
 use crate::state::member::MemberState;
 
-/// The name of the user and of its role; etcd's.
+/// The name of the root user and of its role, as in etcd.
 const ROOT: &str = "root";
 
 /// Checks the password of root, if there is one. Only a new store needs it.
@@ -50,7 +50,7 @@ pub(crate) fn is_missing(member: &MemberState) -> bool {
     is_unprotected(member) && member.reader.current_revision() <= FIRST_REVISION
 }
 
-/// Whether clients need no password, although there is one for root.
+/// Returns whether a root password is configured but authentication is disabled.
 fn is_unprotected(member: &MemberState) -> bool {
     member.config.root_password.is_some() && !member.auth.is_enabled()
 }
@@ -68,7 +68,8 @@ pub fn report(member: &MemberState) {
 pub(crate) async fn create(member: &MemberState) {
     while is_missing(member) {
         let error = match password(&member.config) {
-            // An earlier start with a password was interrupted. The member waits, because the store must not be open.
+            // An earlier start with a password was interrupted. Keep waiting, because clients must not reach an
+            // unprotected store.
             Err(reason) => reason.to_string(),
             Ok(password) => match enable(member, password).await {
                 Ok(()) => {
@@ -76,7 +77,7 @@ pub(crate) async fn create(member: &MemberState) {
                     continue;
                 }
                 Err(Error::Stopped) => return,
-                // Another member was faster.
+                // Another member enabled authentication first.
                 Err(_) if member.auth.is_enabled() => continue,
                 Err(error) => error.status().1.to_owned(),
             },

@@ -10,7 +10,7 @@ use prost::Message as _;
 use crate::cluster::own_version::cluster_and_target;
 use crate::state::member::MemberState;
 
-/// Checks that the cluster can be downgraded to `target`. Returns the present cluster version.
+/// Checks that the cluster can be downgraded to `target`. Returns the current cluster version.
 ///
 /// # Errors
 /// The same errors as etcd's.

@@ -28,7 +28,7 @@ use crate::state::member::MemberState;
 /// A member counts as healthy after it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// The part of the leader's log that a learner must have before it may vote, as in etcd.
+/// Fraction of the leader's log that a learner must have replicated before it can be promoted, as in etcd.
 const LEARNER_READY_RATIO: f64 = 0.9;
 
 /// Adds a member. Returns it, and all members after the change.
@@ -53,8 +53,8 @@ pub async fn add(
     Ok((member, members))
 }
 
-/// Keeps a learner beyond the limit out of the log. A member with another limit would apply that entry differently, also
-/// when it replays the log later.
+/// Rejects a learner that exceeds the limit before it is proposed. A member with a different limit would apply the
+/// entry differently, even during a later replay.
 async fn check_learner_limit(member: &MemberState, learner: &Member) -> Result<(), Error> {
     member.wait_for_linearizable_read().await?;
     // etcd 3.5 has no --max-learners.
@@ -96,7 +96,7 @@ pub(crate) async fn remove_with_context(
     propose(member, ConfChangeKind::RemoveNode, id, context).await
 }
 
-/// The member that takes over from a leader that is removed. It is this member, unless this member is removed itself.
+/// Chooses the successor of a leader that is being removed: the local member, unless it is the one being removed.
 fn next_leader(member: &MemberState, removed: u64) -> Option<u64> {
     let own = member.member_id;
     if own == removed { peers::longest_connected(member) } else { Some(own) }

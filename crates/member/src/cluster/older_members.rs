@@ -6,7 +6,7 @@
 //! entry of an older member ──> refused here, but perhaps not there ──> the members compare their hashes
 //!                          └──> the same for a change of users, which no hash covers ──> an error in the log
 //! ```
-//! This happens only at the cluster versions 3.5 and 3.6, and the first step also during alarm NOSPACE.
+//! This happens only at the cluster versions 3.5 and 3.6, and the first step also during the NOSPACE alarm.
 //! Apply itself never changes, and clients get the same responses.
 //! `docs/decisions/0150-entries-that-older-members-apply.md` has the reasons.
 
@@ -35,8 +35,8 @@ impl MemberState {
         matches!(self.cluster().version.as_bytes(), [b'3', b'.', b'5' | b'6', b'.', ..])
     }
 
-    /// Whether requests are checked before their proposal. During an alarm, refused requests would fill the logs, also
-    /// that of a member whose disk is full.
+    /// Returns whether requests are checked before they are proposed. During an alarm, rejected requests would
+    /// otherwise fill every WAL, even on a member whose disk is full.
     pub(crate) fn checks_before_proposal(&self) -> bool {
         self.allows_older_members() || self.has_nospace_alarm()
     }
@@ -149,7 +149,7 @@ const fn changes_users(request: &AuthRequest) -> bool {
     )
 }
 
-/// Whether the request needs a [`guard`], and does not end with it.
+/// Returns whether the request needs a [`guard`] but does not end with one.
 fn lacks_guard(request: &Request) -> bool {
     let (Request::Txn(txn), Some(guard)) = (request, guard(request)) else { return false };
     !(txn.success.ends_with(&guard.success) && txn.failure.ends_with(&guard.failure))

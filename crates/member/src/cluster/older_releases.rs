@@ -1,10 +1,10 @@
-//! Decides whether this member may enter a cluster in which another member runs an older release of etcd.
+//! Decides whether this member may enter a cluster in which a peer runs an older release of etcd.
 //!
-//! A conversion and a join ask here. A member that has already run never does, so no restart is refused.
+//! The check runs only for a conversion and for a join, so a restart is never refused.
 
 use etched_cluster::version::{OLDEST_MEMBER, Version};
 
-/// What is known of this member and of its cluster.
+/// The known conditions of the local member and its cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterConditions {
     /// Whether authentication is known to be enabled.
@@ -14,7 +14,7 @@ pub struct ClusterConditions {
     pub max_learners: usize,
 }
 
-/// Another member runs a release whose data could diverge from those of this one.
+/// A peer runs a release whose data could diverge from the local member's.
 #[derive(Debug, thiserror::Error)]
 #[error("member {name} runs etcd {release}, which {reason}, and then start etched on each")]
 pub struct UnsafeRelease {
@@ -58,7 +58,7 @@ pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), Un
     Ok(())
 }
 
-/// What [`check`] could refuse in a cluster of this version, if the releases of its members are not known.
+/// Describes what [`check`] might reject at this cluster version, for use when the members' releases are unknown.
 pub fn possible_refusal(cluster_version: &str, own: ClusterConditions) -> Option<String> {
     // A new cluster has no version, or 3.0, for some seconds.
     let oldest = Version::parse(cluster_version).filter(|version| !is_below(*version, "3.4.0"));

@@ -1,4 +1,4 @@
-//! The version that this member shows to others, and the one that it gives a cluster of its own.
+//! The server version reported to peers, and the initial version of a single-member cluster.
 
 use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held_version};
 use etched_proto::membershippb::ClusterVersionSetRequest;
@@ -15,10 +15,10 @@ pub fn initial_version(member: &MemberState) -> Option<ClusterVersionSetRequest>
     }
 }
 
-/// The version of this server, as the other members are to know it.
+/// Returns the server version that is reported to peers.
 pub fn for_peers(member: &MemberState) -> String {
     let (cluster, downgrade) = cluster_and_target(member);
-    // A downgrade holds the version by itself, and must see which members still have to be replaced.
+    // A downgrade already pins the cluster version, and it needs to see which members have not been replaced yet.
     let holds = member.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
     match cluster.and_then(held_version).filter(|_| holds) {
         Some(version) => format!("{version}+held"),

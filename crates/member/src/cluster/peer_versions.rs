@@ -34,9 +34,9 @@ pub async fn fetch_versions(
 /// What the other members run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerReleases {
-    /// Each one is an etched later than 0.1.1.
+    /// Every peer runs an etched release later than 0.1.1.
     AllRecent,
-    /// So is each one that responds, but some do not respond.
+    /// Every peer that responded runs such a release, but some peers did not respond.
     SomeUnreachable,
     /// At least one is etcd or an earlier release.
     SomeOlder,

@@ -1,4 +1,4 @@
-//! What a job may propose in the name of the server, and what it may know of the cluster for that.
+//! The proposals that background jobs may make on behalf of the server, and the cluster state that they may read.
 
 use std::ops::Deref;
 

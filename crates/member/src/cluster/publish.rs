@@ -1,6 +1,6 @@
-//! Tells the cluster this member's name and client URLs.
+//! Publishes this member's name and client URLs to the cluster.
 //!
-//! The server accepts clients after that, because then a leader and a quorum have answered.
+//! The server accepts clients only afterwards, because a successful proposal proves that a leader and a quorum exist.
 
 use std::sync::Arc;
 
@@ -27,16 +27,17 @@ pub fn attributes(member: &MemberState) -> ClusterMemberAttrSetRequest {
     }
 }
 
-/// Whether a member that is not published yet may answer from its own data. Not while it is still joining, or while
-/// clients would need no password.
+/// Returns whether an unpublished member may serve requests from its local data. It may not while it is still joining,
+/// or while the root user has yet to be created.
 pub fn may_serve_without_quorum(member: &MemberState) -> bool {
     member.cluster.read().members.contains_key(&member.member_id) && !root_user::is_missing(member)
 }
 
-/// Proposes the attributes until that succeeds or the server stops. If the user root is missing, it is created too.
+/// Proposes the attributes until that succeeds or the server stops. If the root user is missing, it is created too.
 pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     let request = attributes(&member).encode_to_vec();
-    // A member that has served and has no entry of a leader would look as if it had been restored since then.
+    // Wait for an entry from a leader. A member that served clients without one would later look as if it had been
+    // restored.
     while member.repair.history.lock().last() == (0, 0) {
         if !wait_unless_stopped(member.config.heartbeat_interval / 4, &mut stopped).await {
             return;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use crate::state::config::{Config, Listen};
 use crate::state::member::MemberState;
 
-/// The flags, without their dashes, of which the member warns at present.
+/// Returns the flags that currently cause a warning, without their leading dashes.
 pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
     let all = [
         ("initial-advertise-peer-urls", other_stored_peer_urls(member).is_some()),
@@ -22,7 +22,7 @@ fn stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone())
 }
 
-/// The peer URLs that the cluster has for this member, if its flags have others.
+/// Returns the peer URLs that the cluster stores for this member, if they differ from the configured ones.
 pub fn other_stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     let given = &member.config.advertise_peer_urls;
     let stored = stored_peer_urls(member)?;
@@ -30,14 +30,14 @@ pub fn other_stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     (!is_same && *given != Config::default().advertise_peer_urls).then_some(stored)
 }
 
-/// Whether the flags name other members, but the data are those of a cluster that has always had only this one.
+/// Returns whether the flags list other members, although the data belongs to a cluster that never had any.
 pub fn is_separate_cluster(member: &MemberState) -> bool {
     let cluster = member.cluster();
     let is_alone = cluster.members.keys().eq([&member.member_id]) && cluster.removed.is_empty();
     member.config.initial_cluster.len() > 1 && is_alone && member.is_leader()
 }
 
-/// The peer URLs that other members dial, if none is on loopback, and this member listens only there.
+/// Returns this member's peer URLs if it listens only on loopback and none of the URLs is a loopback address.
 pub fn unserved_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     let config = &member.config;
     let (urls, members) = match stored_peer_urls(member) {

@@ -42,7 +42,7 @@ async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, O
     let wait = config.request_timeout();
     let mut found = Vec::with_capacity(members.len());
     for member in members {
-        // New members start one after the other. The prober reports one that stays away.
+        // New members start one at a time. The prober reports any that remain unreachable.
         let has_served = !member.client_urls.is_empty();
         let version = if member.id == proposer.member_id() {
             proposer.own_version()

@@ -1,4 +1,5 @@
-//! `POST /leases`: a follower asks its leader to renew leases. This module has both sides.
+//! `POST /leases`: a follower forwards lease renewals to the leader. This module implements both the client and the
+//! server.
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -11,10 +12,10 @@ use crate::cluster::leader::{LEASES, LeaderResponse, PROTOBUF, forward_to_leader
 use crate::peers::links::client::PeerRequest;
 use crate::state::member::MemberState;
 
-/// etcd's text for a request about a lease that has waited too long.
+/// etcd's error text for a lease request that timed out while waiting for apply.
 pub const NOT_APPLIED: &str = "waiting for node to catch up its applied index has timed out\n";
 
-/// Stands for the TTL of a lease whose renewal is not certain yet.
+/// Placeholder TTL for a renewal whose result is not known yet.
 const UNCERTAIN: i64 = -1;
 
 /// Leases to renew in one request. Members that run etcd read it as a `LeaseKeepAliveRequest`: they ignore the last
@@ -45,7 +46,7 @@ struct RenewLeasesResponse {
     is_batch: bool,
 }
 
-/// What the leader has answered.
+/// The leader's response to forwarded renewals.
 pub(super) struct ForwardedRenewals {
     /// The results of all leases, or only of the first one.
     pub(super) renewed: Vec<RenewedTtl>,
@@ -83,10 +84,10 @@ pub(super) async fn renew_at_leader(
     .await
 }
 
-/// Answers the request of another member.
+/// Handles a renewal request from a peer.
 ///
 /// # Errors
-/// The status and the text of a refusal, as etcd has them.
+/// The HTTP status and text with which etcd would reject the request.
 pub async fn handle(
     member: &MemberState,
     body: Bytes,

@@ -15,7 +15,7 @@ use crate::lifecycle::Lifecycle;
 use crate::raft::interface::event::Event;
 use crate::state::member::MemberState;
 
-/// The longest pause before an uncertain renewal is made again.
+/// Maximum delay before an uncertain renewal is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Renews leases, and returns the result for each.
@@ -49,7 +49,7 @@ pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
     ids.iter().map(renew).collect()
 }
 
-/// Renews a lease, for a member that knows that it leads.
+/// Renews a lease on a member whose leadership is confirmed.
 ///
 /// # Errors
 /// [`Error::NotLeader`].
@@ -86,8 +86,8 @@ pub async fn renew_one(member: &MemberState, id: i64) -> Result<i64, Error> {
     }
 }
 
-/// Locks the lessor without blocking this thread for long, because it may have to send heartbeats. Apply holds the
-/// lessor for long while it revokes a lease with very many keys.
+/// Locks the lessor without blocking for long, because this thread may have to send heartbeats. Apply can hold the lock
+/// for a long time while it revokes a lease with many keys.
 pub(super) async fn lock_lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
     const WAIT: Duration = Duration::from_millis(1);
     loop {
@@ -98,8 +98,9 @@ pub(super) async fn lock_lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
     }
 }
 
-/// Proposes to clear the stored remaining time of leases. Otherwise, the next leader would expire them before the time
-/// that this one answers. These renewals are uncertain until that is applied; the others of the round do not wait.
+/// Proposes to clear the checkpoints of these leases. Otherwise the next leader would expire them earlier than the
+/// returned TTL promises. Their renewals stay uncertain until the entry is applied, but do not delay the rest of the
+/// round.
 fn clear_checkpoints(member: &MemberState, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
     let id = member.raft.ids.next();

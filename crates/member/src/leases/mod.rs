@@ -1,16 +1,17 @@
-//! Renews leases. Only the leader can do that.
+//! Renews leases. Only the leader can do this.
 //!
 //! ```text
 //! stream: order of one client's responses ──> queue, rounds: many leases together ──> do I lead? yes: local
 //!                                                                                          └── no: forward
 //! ```
-//! A renewal that arrives in time keeps its lease, whatever it waits for:
-//! 1. The leader extends a lease as soon as its renewal arrives. A former leader harms nobody with that.
-//! 2. It answers after a quorum has confirmed it. That needs no disk, and does not wait for apply.
-//! 3. No lease expires while its renewal may still be unread ([`pulse`]).
+//! A renewal that arrives in time keeps its lease alive, however long it then has to wait:
+//! 1. The leader extends a lease as soon as the renewal arrives. This is harmless even if it has been deposed.
+//! 2. The leader responds once a quorum has confirmed its leadership. This needs no disk I/O and does not wait for
+//!    apply.
+//! 3. No lease expires while a renewal for it may still be unread ([`pulse`]).
 //!
-//! A new leader cannot expire a renewed lease too early. It gives each lease its full time from the moment when it
-//! begins to lead, and that moment cannot be before the confirmation of this leader.
+//! A new leader cannot expire a renewed lease too early. It gives each lease its full TTL from the moment it takes
+//! over, which cannot precede the previous leader's confirmation.
 
 pub mod forward;
 pub mod local;

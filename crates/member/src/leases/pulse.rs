@@ -1,11 +1,13 @@
-//! Keeps leases from expiring while a network thread does not read its connections.
+//! Prevents leases from expiring while a network thread is not reading its connections.
 //!
-//! A network thread can wait for the store's file, and a whole process can be paused. Renewals that arrive in that time
-//! are unread. So each network thread of a leader shows regularly that it runs. Leases expire only up to a time at
-//! which all of these threads ran. If none of them ran for a while, the lessor gives that time back to the leases.
+//! A network thread can block on the database file, and the whole process can be paused. Renewals that arrive during
+//! that time stay unread. Each network thread of a leader therefore reports periodically that it is running (a pulse).
+//! Leases expire only up to a time at which all threads were running. If no thread ran for a while, the lessor extends
+//! the leases by that time.
 //!
-//! Further network threads rest while no lease is near its end, so that an idle server wakes no more often on many cores.
-//! Invariant: a thread that never rests sets their limits and wakes them before its own limit reaches the end of a lease.
+//! Additional network threads suspend their pulse while no lease is close to expiry, so that idle wakeups do not grow
+//! with the number of cores. Invariant: one thread never suspends its pulse. It sets the limits of the others and wakes
+//! them before its own limit reaches the expiry of a lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +20,7 @@ use crate::state::member::MemberState;
 
 /// Time between two pulses of a thread.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// No pulse rests if a lease is due within this time. No limit is that far ahead.
+/// No pulse is suspended while a lease is due within this time. Expiry limits are never this far in the future.
 const NEAR: Duration = EXPIRY_PASS_INTERVAL.saturating_add(INTERVAL.saturating_mul(5));
 
 /// Runs the pulse of network thread `number`, and never returns.

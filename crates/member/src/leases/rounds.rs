@@ -1,7 +1,8 @@
-//! Renews the leases of all streams together. A round is one confirmation of this leader, or one request to the leader.
+//! Renews the leases of all streams in batches. A round is one leadership confirmation on the leader, or one request
+//! from a follower to the leader.
 //!
-//! A round takes one or two round trips, however many leases it has. So the number of leases that a member can keep
-//! does not depend on the distance to the others, or on how many streams the leases come over.
+//! A round takes one or two round trips, regardless of its size. The number of leases that a member can keep alive
+//! therefore depends neither on peer latency nor on the number of streams.
 
 use std::sync::Arc;
 
@@ -14,14 +15,14 @@ use crate::leases::table::renewal_queue::{Renewal, RenewalQueue};
 use crate::raft::interface::handle::RaftHandle;
 use crate::state::member::MemberState;
 
-/// Most renewals in a round. Their request stays below the 64 KiB that etcd reads.
+/// Maximum number of renewals in a round. This keeps the request below the 64 KiB that etcd reads.
 const BATCH_MAX: usize = 2048;
-/// Most rounds at the same time. Further renewals collect for the next round.
+/// Maximum number of concurrent rounds. Further renewals are queued for the next round.
 const ROUNDS_MAX: usize = 4;
-/// The same with a leader that renews one lease in each request. Each of these rounds needs a connection.
+/// Maximum number of concurrent rounds if the leader renews only one lease per request. Each round needs a connection.
 const UNBATCHED_ROUNDS_MAX: usize = 56;
 
-/// Adds renewals to the queue. Repeated ones go first, because later responses of their stream wait for them.
+/// Queues renewals. Retries go to the front, because later responses on their stream wait for them.
 pub(super) fn submit(
     member: &Arc<MemberState>,
     renewals: impl DoubleEndedIterator<Item = Renewal>,
@@ -41,7 +42,7 @@ pub(super) fn submit(
     }
 }
 
-/// The most renewals in a round, and the most rounds, with the present leader.
+/// Returns the maximum batch size and the maximum number of concurrent rounds for the current leader.
 fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
     match queue.unbatched_leader == Some(raft.leader()) {
         true => (1, UNBATCHED_ROUNDS_MAX),
@@ -49,10 +50,10 @@ fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
     }
 }
 
-/// Makes rounds until no renewal waits.
+/// Runs rounds until the queue is empty.
 async fn run(member: Arc<MemberState>) {
     while let Some((ids, mut batch)) = next_batch(&member.leases, &member.raft) {
-        // A renewal that has waited in the queue still gets a fair try.
+        // Give a renewal a full attempt even if it has waited long in the queue.
         let deadline = batch[0].deadline.max(Instant::now() + member.config.election_timeout);
         // The deadline of a renewal that arrives now.
         let latest = Instant::now() + member.config.request_timeout();
@@ -66,7 +67,7 @@ async fn run(member: Arc<MemberState>) {
         // A stream may be gone, and needs no result then.
         match result {
             Ok(renewed) => {
-                // The result for a single lease is that of all of its renewals.
+                // If the round had a single lease, its result applies to every renewal of that lease.
                 let count = if ids.len() == 1 { batch.len() } else { renewed.len() };
                 for (ttl, renewal) in renewed.into_iter().cycle().take(count).zip(batch.by_ref()) {
                     let _ = renewal.results.send((renewal.number, Ok(ttl)));
@@ -95,7 +96,8 @@ fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renew
         waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
     let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
     if most == 1 {
-        // A client repeats a renewal until it is answered. With a round for each, the queue would only grow.
+        // Clients resend a renewal until they get a response. With one round per duplicate, the queue would keep
+        // growing.
         batch.extend(queue.take(|renewal| ids.contains(&renewal.id)));
     }
     queue.tasks -= usize::from(batch.is_empty());

@@ -1,13 +1,13 @@
-//! The renewals of one client's stream, from their arrival to their responses.
+//! Tracks the renewals of one client stream, from request to response.
 //!
 //! ```text
 //! add ──> in a round ──> renewed ──all earlier ones are answered──> answered
 //!            ^   └── uncertain ──pause──┐   └── the result is too old by then ──┐
 //!            └──────────────────────────┴───────────────────────────────────────┘
 //! ```
-//! Each renewal goes into a round when it arrives, and does not wait for earlier ones. Only the responses keep their
-//! order, as in etcd. But a response waits for earlier ones for at most a fifth of its TTL. Otherwise one lease whose
-//! revocation is slow would make the client give up all the others.
+//! Each renewal joins a round on arrival, without waiting for earlier ones. Only the responses are ordered, as in etcd.
+//! However, a response waits for earlier ones for at most a fifth of its TTL. Otherwise one slow revocation would make
+//! the client give up all its other leases.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,18 +22,19 @@ use super::{RenewedTtl, local, rounds};
 use crate::leases::table::renewal_queue::{Renewal, RenewalResult};
 use crate::state::member::MemberState;
 
-/// Most renewals of one stream that wait for their responses. Further ones wait in the connection, whose windows limit
+/// Maximum number of pending renewals per stream. Further requests stay in the connection, where flow control limits
 /// them.
 const WAITING_MAX: usize = 16_384;
 
-/// Most renewals that were answered before an earlier one. Each keeps its place until that one is answered.
+/// Maximum number of renewals whose responses were sent out of order. Each keeps its slot until all earlier ones
+/// complete.
 const OUT_OF_ORDER_MAX: usize = 65_536;
 
-/// The TTL in a response counts from the renewal, and not from the response. So a renewal is made again if its response has
-/// waited for this time, and for a heartbeat interval.
+/// A TTL counts from the renewal, not from the response. A renewal is therefore repeated if its response has been
+/// delayed for longer than both this time and a heartbeat interval.
 const STALE_AFTER: Duration = Duration::from_millis(100);
 
-/// The shortest pause before an uncertain renewal is made again. The pause grows with the wait.
+/// Minimum backoff before an uncertain renewal is retried. The backoff grows with the time already spent waiting.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
 /// The response to a renewal.
@@ -71,7 +72,7 @@ struct PendingRenewal {
 #[derive(Clone, Copy)]
 enum State {
     InRound,
-    /// It goes into another round at this time.
+    /// The renewal is retried at this time.
     Uncertain(Instant),
     Renewed {
         ttl: i64,
@@ -83,7 +84,7 @@ enum State {
 }
 
 impl PendingRenewal {
-    /// When this renewal needs attention although earlier ones still wait.
+    /// Returns when this renewal must be handled even if earlier ones are still pending.
     fn due(&self) -> Option<Instant> {
         match self.state {
             State::Uncertain(again) => Some(again),
@@ -196,7 +197,7 @@ impl Renewals {
         self.due = [self.due, renewal.due()].into_iter().flatten().min();
     }
 
-    /// Answers what can be answered at `now`, and repeats the renewals that need it.
+    /// Collects the responses that are ready at `now`, and retries stale or uncertain renewals.
     fn take_responses(&mut self, now: Instant, responses: &mut Vec<Renewed>) {
         let stale = STALE_AFTER.max(self.member.config.heartbeat_interval);
         let mut is_first_stale = false;
@@ -223,7 +224,7 @@ impl Renewals {
         for (index, renewal) in self.waiting.iter_mut().enumerate() {
             let is_due = renewal.due().is_some_and(|due| due <= now);
             match renewal.state {
-                // All old results go into one round. A round for each would take longer than their leases last.
+                // Retry all stale results in one round. With a round for each, the leases would expire first.
                 State::Renewed { ttl: 1.., at }
                     if now - at > stale && (is_due || is_first_stale) => {}
                 State::Uncertain(_) if is_due => {}
@@ -242,7 +243,7 @@ impl Renewals {
         self.submit(again.into_iter(), true);
     }
 
-    /// Puts the renewals at these places into the next round.
+    /// Submits the renewals at these positions for the next round.
     fn submit(&self, indexes: impl DoubleEndedIterator<Item = usize>, is_retry: bool) {
         let deadline = Instant::now() + self.member.config.request_timeout();
         let renewal = |index: usize| Renewal {

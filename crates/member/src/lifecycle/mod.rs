@@ -13,10 +13,10 @@ use crate::state::background::Threads;
 use crate::state::clock;
 pub use phase::{Impairment, Impairments, Phase, StopReason, Transition, WaitReason};
 
-/// Without a message of a leader for this time, the quorum may be lost. The operator must then be able to connect.
+/// After this long without a message from a leader, the quorum may be lost. The operator must then be able to connect.
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Why a thread has ended that the member cannot do without.
+/// The reason why an essential thread has stopped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
@@ -29,7 +29,7 @@ pub struct Failure {
 pub enum Cause {
     /// The member cannot run with its data.
     Data(DataFault),
-    /// A write or a sync has found no space.
+    /// A write or fsync failed because the disk is full.
     NoSpace,
     Other,
 }
@@ -39,7 +39,7 @@ pub struct Lifecycle {
     pub(crate) started: Instant,
     phase: Sender<Phase>,
     failure: OnceLock<Failure>,
-    /// Until then, the last message of a leader shows that this member is about to be published.
+    /// Until this time, the last message from a leader counts as evidence that the member will be published soon.
     joins_until: Mutex<Duration>,
     /// Whether gRPC clients may use this member before it is published.
     is_visible: Sender<bool>,
@@ -129,7 +129,8 @@ impl Lifecycle {
         let _ = is_visible.wait_for(|is_visible| *is_visible == wanted).await;
     }
 
-    /// Waits until the member is published. Gives up after `timeout`, or later while it catches up with a leader.
+    /// Waits until the member is published. Gives up after `timeout`, which is extended while the member catches up
+    /// with a leader.
     pub async fn wait_while_joining(&self, mut timeout: Duration) {
         while !timeout.is_zero() && tokio::time::timeout(timeout, self.published()).await.is_err() {
             timeout = self.joins_until.lock().saturating_sub(self.now());

@@ -16,16 +16,16 @@ use crate::repair::evidence::damage::DamageKind;
 /// The state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// It checks and opens its files.
+    /// The member is checking and opening its files.
     Starting,
-    /// It does not run, and changes no file.
+    /// The member is in standby and modifies no files.
     Waiting(WaitReason),
-    /// It does not run, and gets a store or an id from another member.
+    /// The member is in standby and is fetching a store or an id from a peer.
     Repairing(DamageKind),
     /// Raft runs, but the cluster has not committed this member's name and URLs yet. Clients are not accepted.
     CatchingUp,
     Serving,
-    /// It accepts clients, but cannot serve all their calls. The set is never empty.
+    /// The member accepts clients but cannot serve every request. The set is never empty.
     Impaired(Impairments),
     Stopping {
         reason: StopReason,
@@ -36,7 +36,7 @@ pub enum Phase {
 /// What a member in standby waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitReason {
-    /// It has no usable data, and the others cannot help yet.
+    /// The member has no usable data, and its peers cannot help yet.
     NeedsPeers,
     FullDisk,
     OlderCopy,
@@ -47,19 +47,19 @@ pub enum WaitReason {
 /// Why a running member cannot serve all calls, the most serious reason first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Impairment {
-    /// It has had no quorum since its start.
+    /// The member has not reached a quorum since it started.
     Unpublished,
-    /// It has had no leader for several election timeouts.
+    /// There has been no leader for several election timeouts.
     NoLeader,
-    /// Entries of its log wait, and none was applied for a request timeout.
+    /// Log entries are pending, and none has been applied for a request timeout.
     Stalled,
-    /// It has had no leader for longer than an election usually takes.
+    /// There has been no leader for longer than an election usually takes.
     Electing,
-    /// It has a leader, but gets no read index from it.
+    /// A leader is known, but it does not return a read index.
     CutOff,
     /// Committed entries wait, and none was applied for an election timeout.
     Behind,
-    /// One of the last three has ended, but it has not applied a read index since.
+    /// `Electing`, `CutOff` or `Behind` has ended, but the member has not caught up with a read index since.
     Recovering,
     /// Only with the gate `StopGRPCServiceOnDefrag`.
     Defragmenting,
@@ -94,7 +94,7 @@ pub enum Transition {
 }
 
 impl Phase {
-    /// The phase after a transition. One that does not fit this phase changes nothing.
+    /// Returns the phase after `transition`. A transition that is invalid in the current phase is ignored.
     #[must_use]
     pub fn next(self, transition: Transition) -> Self {
         use Impairment::Unpublished;
@@ -162,7 +162,7 @@ impl Phase {
                 .any(|one| self.has(*one))
     }
 
-    /// Whether other members can end this phase, so that it needs no person.
+    /// Returns whether peers can end this phase without an operator's help.
     pub fn expects_help(self) -> bool {
         matches!(self, Self::Repairing(_) | Self::Waiting(WaitReason::NeedsPeers))
     }

@@ -20,7 +20,7 @@ use pin_project_lite::pin_project;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A deadline and a number that tells equal ones apart.
+/// A deadline, and a sequence number that breaks ties.
 type Key = (Instant, u64);
 
 thread_local! {
@@ -49,7 +49,7 @@ impl TimerQueue {
         key
     }
 
-    /// Takes out those whose deadline has come, and arms the timer for the next.
+    /// Removes the wakers whose deadline has passed, and arms the timer for the next deadline.
     fn take_expired(&mut self, now: Instant) -> Vec<Waker> {
         let later = self.wakers.split_off(&(now, u64::MAX));
         let due = std::mem::replace(&mut self.wakers, later);
@@ -58,7 +58,7 @@ impl TimerQueue {
     }
 }
 
-/// Runs the timer of this thread, and never returns. Without it, no deadline of the thread ends.
+/// Runs this thread's timer and never returns. Deadlines on the thread fire only while this runs.
 pub async fn run() {
     let earlier = WAITING.with_borrow(|waiting| Rc::clone(&waiting.rearmed));
     loop {

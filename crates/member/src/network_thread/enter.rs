@@ -7,7 +7,7 @@ use tokio::task::LocalSet;
 use super::{NUMBER, deadlines};
 use crate::state::member::MemberState;
 
-/// Makes this thread the network thread with this number. The tasks that requests need run on `local` from now on.
+/// Registers the current thread as network thread `number`, and spawns the tasks that requests depend on onto `local`.
 pub fn enter(local: &LocalSet, member: &Arc<MemberState>, number: usize) {
     NUMBER.set(number);
     local.spawn_local(deadlines::run());

@@ -1,11 +1,11 @@
-//! Passes proposals from a network thread to the raft thread, and answers back, many at a time.
+//! Passes proposals from a network thread to the raft thread, and responses back, in batches.
 //!
 //! ```text
 //! tasks of the thread ──propose──> Mailbox ──once all that were ready have run──> Inbox ──> raft thread
 //! tasks of the thread <──complete── Mailbox <──one message for each batch── apply
 //! ```
-//! So a batch wakes each thread once, and not once for each request. And if many requests arrive together, the first
-//! one does not get a batch of its own.
+//! Each thread is therefore woken once per batch instead of once per request. If many requests arrive together, the
+//! first one does not end up in a batch of its own.
 
 pub mod deadlines;
 pub mod enter;
@@ -32,7 +32,7 @@ pub fn current() -> usize {
     NUMBER.get()
 }
 
-/// The events and outcomes of one network thread that are on their way.
+/// The events and outcomes in flight between one network thread and the raft thread.
 #[derive(Debug, Default)]
 pub struct Mailbox {
     outgoing: Mutex<Outgoing>,
@@ -119,20 +119,19 @@ impl Mailbox {
             self.has_outcomes.notified().await;
             std::mem::swap(&mut batch, &mut *self.outcomes.lock());
             for (waiter, response) in batch.drain(..) {
-                // The client may be gone.
+                // The client may have canceled the request.
                 let _ = waiter.send(response);
             }
         }
     }
 
-    /// Sends the events of this thread to the raft thread, and never returns. A batch has what the ready tasks of one
-    /// turn of the thread sent.
+    /// Forwards this thread's events to the raft thread and never returns. Each batch contains the events of one
+    /// scheduler turn.
     pub(super) async fn send_events(&self, inbox: &Inbox<Event>) {
         loop {
             self.has_outgoing.notified().await;
             let mut outgoing = self.outgoing.lock();
-            // Later reads need another read index: the one for these reads may be older than a write that later reads
-            // have to see.
+            // Later reads need a new read index, because this one may predate a write that they must see.
             outgoing.shared_read = None;
             inbox.append(&mut outgoing.events);
         }

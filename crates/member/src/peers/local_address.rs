@@ -1,7 +1,7 @@
-//! The feature gate `SetMemberLocalAddr`: the own address from which a member connects to the others.
+//! The `SetMemberLocalAddr` feature gate, which selects the source address for peer connections.
 //!
-//! On a machine with several addresses, a peer may only accept connections from the address that the member advertises,
-//! for example because its certificate or a firewall names that address.
+//! On a host with several addresses, a peer may accept connections only from the advertised one, for example because a
+//! certificate or a firewall rule names it.
 
 use std::net::IpAddr;
 
@@ -26,7 +26,7 @@ pub fn local_address(config: &Config) -> Option<IpAddr> {
     found
 }
 
-/// The address that a URL has instead of a name, unless it is a loopback address or no address at all.
+/// Returns the IP address in a URL, or `None` for a host name, a loopback address or an unspecified address.
 fn routable_ip(url: &str) -> Option<IpAddr> {
     let url: http::Uri = url.parse().ok()?;
     let host = url.host()?.trim_start_matches('[').trim_end_matches(']');

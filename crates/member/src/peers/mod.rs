@@ -33,7 +33,7 @@ use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// Why messages are refused at the end.
+/// The error text for messages that arrive during shutdown.
 const STOPPING: &str = "the server is stopping";
 /// Why a snapshot message without data is refused.
 const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
@@ -50,13 +50,13 @@ pub fn receive(member: &MemberState, message: Message) -> Result<(), MessageRefu
     Ok(())
 }
 
-/// Whether this member talks to the member `from`, which has sent this history and these peer URLs.
+/// Returns whether to accept traffic from the peer `from`, given the history and the peer URLs that it sent.
 pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
     let (is_member, is_removed) = {
         let cluster = member.cluster();
         (cluster.members.contains_key(&from), cluster.removed.contains(&from))
     };
-    // A removed member must hear that, also after `--force-new-cluster`.
+    // A removed member must be told of its removal, even after `--force-new-cluster`.
     if is_removed || !member.config.has(Gate::SelfRepair) {
         return true;
     }
@@ -73,11 +73,11 @@ pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls:
     !is_forked
 }
 
-/// The transport, as the member sees it.
+/// The member's handle to the transport.
 struct TransportHandle {
     transport: Transport,
     runtime: Handle,
-    /// Weak, because this state owns this handle.
+    /// Weak, because the member state owns this handle.
     member: Weak<MemberState>,
 }
 
@@ -114,9 +114,9 @@ impl Network for TransportHandle {
     }
 }
 
-/// The raft thread, as the transport sees it.
+/// The transport's handle to the raft thread.
 struct TransportEvents {
-    /// Weak, because this state owns the transport, and the transport owns this.
+    /// Weak, because the member state owns the transport, which owns this value.
     member: Weak<MemberState>,
 }
 
@@ -216,7 +216,7 @@ pub enum NetworkSetup {
 }
 
 impl NetworkSetup {
-    /// Makes the network of the member `own`. It dials nobody before [`connect`].
+    /// Creates the network for the local member `own`. No peer is dialed before [`connect`].
     pub(crate) fn open(
         self,
         config: &Config,

@@ -45,9 +45,9 @@ use crate::peers::links::received_snapshots::{ReceivedSnapshots, SUFFIX, snapsho
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
-/// The names of incomplete files begin with this.
+/// File name prefix of incomplete files.
 const TEMP_PREFIX: &str = "tmp";
-/// Pieces of a snapshot that may wait for the disk.
+/// Maximum number of snapshot chunks buffered for the disk.
 const CHANNEL_CAPACITY: usize = 8;
 
 /// The directory of received snapshots.
@@ -115,7 +115,7 @@ pub async fn receive(
             break;
         }
     }
-    // Without this end, the thread takes the snapshot for incomplete.
+    // Without this end marker, the thread treats the snapshot as incomplete.
     let _ = pieces.send(None).await;
     kept.await.map_err(|_| gone())?
 }
@@ -140,7 +140,7 @@ impl IncomingSnapshot {
 pub struct StoreBuilder<'t, D> {
     pub disk: &'t D,
     pub open: &'t OpenStore<'t>,
-    /// False when nobody waits for the store any more.
+    /// Returns false once the store is no longer needed.
     pub should_continue: &'t dyn Fn() -> bool,
 }
 
@@ -159,7 +159,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         self.build_with_v2_store(announced, directory, mark, &[], incoming)
     }
 
-    /// As [`Self::build`], with the data of the snapshot message. etcd 3.5 has its members there.
+    /// Like [`Self::build`], but also takes the data of the snapshot message, in which etcd 3.5 stores the membership.
     fn build_with_v2_store(
         &self,
         announced: &ReceivedSnapshots,
@@ -224,7 +224,8 @@ impl<D: Disk> StoreBuilder<'_, D> {
         self.create_store(store, mark, cluster.as_ref(), |import| import.import_database(&database))
     }
 
-    /// Makes the store of the rows that `fill` gives, checks it and syncs it. `members` replace those in the rows.
+    /// Builds a store from the rows that `fill` imports, then checks and fsyncs it. `members` overrides the membership
+    /// in the rows.
     fn create_store(
         &self,
         store: &Path,
@@ -259,9 +260,11 @@ impl<D: Disk> StoreBuilder<'_, D> {
     }
 }
 
-/// Refuses a database that is not at the index of its message. After a kill, etcd may lead again before it has applied
-/// all of its log. Its snapshot message then has the index that it has reached, but its database has everything from
-/// before the kill. When that member has caught up, its next snapshot is right.
+/// Rejects a database whose applied index differs from the index in its snapshot message.
+///
+/// After being killed, etcd may become leader again before it has replayed its whole log. The message then carries the
+/// index replayed so far, while the database contains everything from before the kill. Once that leader has caught up,
+/// its next snapshot is consistent.
 fn check_position(database: Applied, message: Applied) -> Result<(), ImportError> {
     if database == message {
         return Ok(());
@@ -274,7 +277,7 @@ fn check_position(database: Applied, message: Applied) -> Result<(), ImportError
     Err(etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into())
 }
 
-/// A database whose reads fail as soon as nobody waits for the store.
+/// A database source whose reads fail once the snapshot is canceled.
 struct CancellableSource<'s, F> {
     file: DiskSource<F>,
     should_continue: &'s dyn Fn() -> bool,

@@ -29,9 +29,9 @@ use crate::state::clock;
 use crate::state::member::MemberState;
 use crate::store::database::Store;
 
-/// Parts of a snapshot that may wait for the connection.
+/// Maximum number of snapshot chunks buffered for the connection.
 const CHANNEL_CAPACITY: usize = 8;
-/// A view that was not sent after this much time is dropped, because the store's file cannot reuse its pages.
+/// A view that is not sent within this time is dropped, because it prevents the database file from reusing pages.
 const OFFER_TTL: Duration = Duration::from_secs(30);
 
 /// The views that are offered to raft for other members, each with the time of the offer.
@@ -41,7 +41,7 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Offers raft a snapshot for `peer`. If the store's file is too old for that, asks the flusher for a commit. raft
+    /// Offers raft a snapshot for `peer`. If the database file is too old for that, asks the flusher for a commit. raft
     /// wants the snapshot again after the next heartbeat.
     pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: u64) {
         let view = store.storage.view();
@@ -57,7 +57,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Takes out the view for a MsgSnap. None if there is none for it any more.
+    /// Removes and returns the view for a MsgSnap. None if there is none for it any more.
     pub(crate) fn take(&mut self, message: &Message) -> Option<Arc<View>> {
         let (view, _) = self.offered.remove(&message.to())?;
         (announced_mark(message)?.index == view.applied().index).then_some(view)
@@ -117,7 +117,7 @@ pub(super) fn send(member: &MemberState, mut message: Message, view: &View) {
     let Err(error) = written else { return };
     tracing::warn!("remote-peer-id" = %format!("{to:x}"), error = %error, "failed to make a snapshot");
     match parts {
-        // The receiver must not take this part for the whole snapshot.
+        // The receiver must not mistake the partial data for a complete snapshot.
         Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),
         None => member.raft.inbox.push(Event::SnapshotSent(to, false)),
     }

@@ -1,7 +1,7 @@
-//! Passes committed entries to apply, and tells raft how far apply and the store's file are.
+//! Submits committed entries to apply, and reports the progress of apply and of the database file to raft.
 //!
-//! A membership change concerns raft too. So the raft thread applies it itself, as soon as all earlier entries are
-//! applied. That reads no disk. The entries after it wait until then.
+//! A membership change also affects the raft node, so the raft thread applies it itself once all earlier entries are
+//! applied. This needs no disk reads. Later entries wait until then.
 
 use std::sync::atomic::Ordering;
 
@@ -14,24 +14,24 @@ use crate::apply::thread::Job;
 use crate::cluster::report;
 use crate::state::clock;
 
-/// For a member that lacks more than `--snapshot-catchup-entries`, a leader retains entries up to twice the size of its
-/// store, but at least up to this size. Beyond that, a snapshot costs that member less time and space.
+/// For a member that lags by more than `--snapshot-catchup-entries`, the leader retains entries up to twice the size of
+/// its store, and at least this many bytes. Beyond that, a snapshot costs the member less time and space.
 const BACKLOG_BYTES_MIN: usize = 16 << 20;
 
 impl<D: Disk> RaftThread<D> {
-    /// Passes `entries` to apply, after those that wait. Returns whether there were any that could go.
+    /// Queues `entries` for apply, after any pending ones. Returns whether any entries were submitted.
     pub(super) fn submit_to_apply(&mut self, entries: Vec<Entry>) -> Result<bool, Fatal> {
         if let Some(last) = entries.last() {
             assert_eq!(entries[0].index, self.last_committed + 1, "committed entries have a gap");
             self.last_committed = last.index;
             let bytes = entries.iter().map(|entry| entry.data.len()).sum();
             self.member.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
-            // A client that has its response and asks for the status must find the index of its entry there.
+            // A Status request that follows a response must report at least the index of that response's entry.
             self.update_status();
             crate::store::database::removals::append(&mut self.committed, entries);
         }
         let waited = self.committed.len();
-        // A snapshot has newer members than any waiting change.
+        // A snapshot's membership is newer than any pending change.
         while !self.committed.is_empty() && !self.node.is_installing() {
             let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal;
             match self.committed.iter().take_while(is_request).count() {
@@ -84,7 +84,7 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Tells raft the indexes of apply and of the store's file.
+    /// Reports the applied index and the index of the database file to raft.
     pub(super) fn sync_apply_progress(&mut self) {
         let status = &self.member.raft.status;
         let stored = status.stored.load(Ordering::Acquire);
@@ -114,7 +114,8 @@ impl<D: Disk> RaftThread<D> {
             self.node.set_backlog_bytes_max(self.member.config.backlog_bytes_max().min(worth));
         }
         self.node.applied(applied);
-        // A leader keeps all entries that the file lacks. It should not keep more than it was configured to.
+        // A leader retains every entry that is not in the database file yet. Request a commit to stay within the
+        // configured limit.
         let keeps_more = applied - stored > self.member.config.snapshot_catch_up_entries as u64;
         if keeps_more && self.node.is_leader() && !self.node.is_sole_leader() && !self.wants_commit
         {

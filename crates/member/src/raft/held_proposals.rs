@@ -1,7 +1,7 @@
-//! Holds back proposals of other members that this member cannot take: there is no leader, the leadership is being
-//! transferred, this leader was paused and must first ask a quorum, or its disks are behind.
+//! Holds forwarded proposals that this member cannot accept yet. That happens without a leader, during a leadership
+//! transfer, while a leader that was paused awaits confirmation, and while the disks are behind.
 //!
-//! They wait no longer than a request may take. After that, their clients have already seen a timeout.
+//! Proposals are held for at most the request timeout, after which their clients have already timed out.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,8 @@ pub(super) struct HeldProposals {
 }
 
 impl HeldProposals {
-    /// Holds a proposal. `since` is the earliest time at which its client may have sent it. Returns false if too many
-    /// wait already. The proposal is dropped then: raft messages may get lost.
+    /// Holds a proposal. `since` is the earliest time at which the client may have sent it. If the queue is full, drops
+    /// the proposal and returns false; raft tolerates lost messages.
     pub(super) fn hold(&mut self, message: Message, since: Instant, bytes_max: usize) -> bool {
         let bytes = self.bytes + message.encoded_len();
         let fits = self.messages.len() < WAITING_MAX && bytes <= bytes_max;
@@ -30,7 +30,7 @@ impl HeldProposals {
         fits
     }
 
-    /// Takes out the oldest proposal that has waited for less than `timeout`, and drops older ones.
+    /// Removes and returns the oldest proposal that has waited for less than `timeout`, and drops older ones.
     pub(super) fn pop(&mut self, now: Instant, timeout: Duration) -> Option<Message> {
         while !self.messages.is_empty() {
             let (since, message) = self.messages.remove(0);
@@ -46,7 +46,7 @@ impl HeldProposals {
         self.messages.is_empty()
     }
 
-    /// Takes out all proposals that have waited for less than `timeout`, and drops the others.
+    /// Removes and returns all proposals that have waited for less than `timeout`, and drops the others.
     pub(super) fn take_all(&mut self, now: Instant, timeout: Duration) -> Vec<Message> {
         self.bytes = 0;
         let all = std::mem::take(&mut self.messages).into_iter();

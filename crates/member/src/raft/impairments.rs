@@ -1,6 +1,6 @@
-//! Finds out that this member cannot serve, and sets the impairments of its phase.
+//! Detects that this member cannot serve requests, and sets the impairments of its phase.
 //!
-//! Each wait grows with the ticks, so a pause of the process is not counted.
+//! Wait times advance only on ticks, so a pause of the process does not count.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,16 +20,17 @@ const CUT_OFF_MIN: Duration = Duration::from_secs(2);
 pub(super) struct Waits {
     ticks: u64,
     leader: Duration,
-    /// For a read index, since a client of this follower has needed the leader.
+    /// Time spent waiting for a read index since a client of this follower needed the leader.
     confirmation: Duration,
-    /// For the apply of any entry of the log. Reads go on while the disks of a quorum hang, so only this shows that writes
-    /// do not.
+    /// Time spent waiting for any log entry to be applied. Reads still succeed while the disks of a quorum hang, so
+    /// only this reveals that writes are stuck.
     appended: Duration,
-    /// For the apply of an entry that is committed.
+    /// Time spent waiting for a committed entry to be applied.
     committed: Duration,
-    /// The last read index. It shows commits that the own log lacks.
+    /// The last read index. It reveals commits that are missing from the local log.
     read_index: u64,
-    /// After an impairment, the index that must be applied: the next read index, and `u64::MAX` until that comes.
+    /// The index that must be applied to recover from an impairment. This is the next read index, or `u64::MAX` until
+    /// it arrives.
     recovers_at: u64,
     /// Set by a tick, and while an impairment holds.
     needs_update: bool,
@@ -77,7 +78,7 @@ impl<D: Disk> RaftThread<D> {
         waits.ticks += 1;
         if (is_probing || waits.recovers_at == u64::MAX) && waits.ticks.is_multiple_of(PROBE_TICKS)
         {
-            // A link that works only towards this member still brings heartbeats and entries.
+            // Heartbeats and entries still arrive over a link that works only in the inbound direction.
             self.node.read_index();
         }
         self.waits.needs_update = true;
@@ -92,7 +93,7 @@ impl<D: Disk> RaftThread<D> {
         let lifecycle = &self.member.lifecycle;
         let election = config.election_timeout;
         let is_electing = self.waits.leader >= 3 * election / 2;
-        // A follower gives a silent leader up within two election timeouts.
+        // A follower gives up on a silent leader within two election timeouts.
         let is_cut_off = self.waits.confirmation >= CUT_OFF_MIN.max(2 * election);
         let is_behind = self.waits.committed >= election;
         if self.node.is_sole_voter() {

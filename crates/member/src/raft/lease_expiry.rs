@@ -1,8 +1,8 @@
-//! The leader's work on leases: it revokes expired ones, and stores the remaining time of long ones.
+//! The leader's lease maintenance: revoking expired leases, and checkpointing the remaining TTL of long ones.
 //!
-//! Both are proposed in the leader's own term. A deposed leader has them only in its own log, where the next leader
-//! overwrites them. A leader that takes no proposals proposes none of them, because they would be forwarded to the
-//! next leader.
+//! Both are proposed in the leader's own term. If the leader has been deposed, the entries stay in its local log, where
+//! the next leader overwrites them. A leader that is not accepting proposals makes neither, because they would be
+//! forwarded to the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +33,7 @@ pub(super) struct LeaseExpiry {
     pub(super) next_pass: Instant,
     /// By how much leases expire later, and since when, see [`RaftThread::delay_lease_expiry`].
     delay: (Duration, Instant),
-    /// Bytes of the tombstones of proposed revocations, and an index from which the store's file has all of them.
+    /// The tombstone bytes of proposed revocations, and the index at which all of them are in the database file.
     unstored: (u64, u64),
 }
 
@@ -57,7 +57,7 @@ impl<D: Disk> RaftThread<D> {
         }
         self.delay_lease_expiry(now);
         if self.node.is_quorum_overdue() {
-            // Its entries may still reach members whose renewals do not reach it.
+            // The leader's entries may still reach members whose renewals cannot reach the leader.
             return EXPIRY_PASS_INTERVAL;
         }
         let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
@@ -69,11 +69,11 @@ impl<D: Disk> RaftThread<D> {
         (FULL_PASS_INTERVAL * pauses).min(EXPIRY_PASS_INTERVAL)
     }
 
-    /// No lease may expire because its renewal waits for this leader: for its disk, or for a round that confirms it. So
-    /// leases expire later by the time of this wait. After that, this delay shrinks by half a second per second, so that
-    /// the waiting renewals are answered first.
+    /// Delays lease expiry by the time that renewals wait for this leader's disk or for a confirmation round. No lease
+    /// may expire because of such a wait. Afterwards the delay shrinks by half a second per second, so that pending
+    /// renewals complete first.
     ///
-    /// A new leader begins without a delay, because it gives all leases their full time again.
+    /// A new leader starts without a delay, because it resets all leases to their full TTL.
     pub(super) fn delay_lease_expiry(&mut self, now: Instant) {
         let (before, since) = self.expiry.delay;
         let left = before.saturating_sub(now.saturating_duration_since(since) / 2);
@@ -125,8 +125,8 @@ impl<D: Disk> RaftThread<D> {
         has_more
     }
 
-    /// Leaves out leases whose tombstones would not fit into the store's file. They would block every later change, even
-    /// a compaction. The lessor offers these leases again.
+    /// Skips leases whose tombstones would not fit into the database file. They would block every later change, even a
+    /// compaction. The lessor reports these leases again later.
     fn retain_revocable(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
         let space = self.member.raft.status.deletion_space.load(Ordering::Acquire);
         // Records can need twice their bytes in the file.
@@ -159,8 +159,7 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// The leases that an entry grants or revokes which is not applied yet. Empty if all entries up to `index` are
-    /// applied.
+    /// Returns the leases that unapplied entries grant or revoke. Empty if all entries up to `index` are applied.
     pub(super) fn changing_leases(&self, index: u64) -> Vec<i64> {
         if index <= self.applied {
             Vec::new()
@@ -174,7 +173,8 @@ impl<D: Disk> RaftThread<D> {
         self.node.unapplied().chain(self.next_batch.iter().map(|(_, data)| data.clone()))
     }
 
-    /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
+    /// Returns whether an entry is a revocation that its user is not permitted to make. If such entries counted, any
+    /// user could keep an expired lease alive.
     fn is_forbidden(&self, data: &Bytes) -> bool {
         if !raft_request::is_lease_revoke(data) || !self.member.auth.is_enabled() {
             return false;
@@ -187,7 +187,7 @@ impl<D: Disk> RaftThread<D> {
         self.member.auth.authorize(&caller, Action::WriteLease(revoke.id), &*self.member).is_err()
     }
 
-    /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
+    /// Proposes lease checkpoints. Returns whether more checkpoints may be due than fit into one proposal.
     fn checkpoint_leases(&mut self) -> bool {
         let now = self.member.now();
         let Some(mut lessor) = self.member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {

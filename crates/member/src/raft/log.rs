@@ -1,15 +1,15 @@
-//! Writes the log of the raft thread: on the same thread for a single server, on its own thread in a cluster.
+//! Writes the WAL: on the raft thread for a single member, and on a dedicated log thread in a cluster.
 //!
 //! ```text
 //! alone:  raft thread ── write, sync ── the same thread goes on
 //! others: raft thread ── Job ──> log thread ── write, sync ── Event::Persisted ──> Inbox ──> raft thread
 //! ```
-//! In a cluster the raft thread never waits for the disk. While the disk works, heartbeats, votes and entries for the
-//! other members go on, and the next appends collect for one write and one sync
+//! In a cluster, the raft thread never waits for the disk. Heartbeats, votes and entries keep flowing to peers during a
+//! write, and further appends are batched into one write and one fsync
 //! (`docs/decisions/0036-the-log-has-a-thread-in-a-cluster.md`).
 //!
-//! The flusher uses the log on its own thread for a checkpoint ([`CheckpointLog`]). It only names entries that are
-//! applied, and so are on disk already. So it need not wait for appends that came later.
+//! For a checkpoint, the flusher accesses the WAL from its own thread ([`CheckpointLog`]). It refers only to applied
+//! entries, which are already on disk, so it does not have to wait for later appends.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -29,19 +29,19 @@ use crate::state::clock;
 use crate::state::member::MemberState;
 use crate::store::database::checkpoint_log::CheckpointLog;
 
-/// A sync of the log that takes longer is logged, as in etcd.
+/// A WAL fsync that takes longer than this is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// Pause before the next try to reserve space for the log.
 const RESERVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Above this many waiting bytes, a leader takes no further proposals into its log, so that a blocked disk does not
-/// fill the memory. A follower needs no such limit, because its leader limits the entries that are on their way.
+/// Above this many queued bytes, a leader stops appending proposals, so that a blocked disk cannot exhaust memory.
+/// Followers need no such limit, because the leader limits the entries in flight.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Above this many waiting bytes, the leader also holds back proposals that other members forward.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
-/// Most bytes that the log needs for a request in addition to its own bytes.
+/// Maximum WAL overhead per request, in bytes.
 const REQUEST_HEAD_BYTES: u64 = 64 << 10;
-/// Most bytes that the log thread writes at once. The log always has space for this many, because entries of other
-/// members cannot wait.
+/// Maximum size of one write by the log thread. This much WAL space is always reserved, because entries from peers
+/// cannot wait.
 const BATCH_BYTES_MAX: u64 = 20 << 20;
 /// Bytes of memory that an entry takes in addition to its data.
 const ENTRY_BYTES: usize = 128;
@@ -52,8 +52,8 @@ enum Job {
     End,
 }
 
-/// The log, as the raft thread sees it. If it is dropped without [`Self::close`], the log thread still writes what
-/// waits, but nobody waits for the thread.
+/// The raft thread's handle to the WAL. If it is dropped without [`Self::close`], the log thread still writes the
+/// queued appends, but is not joined.
 pub(crate) struct Log<D: Disk> {
     shared_log: Arc<SharedLog<D>>,
     thread: Option<JoinHandle<()>>,
@@ -75,7 +75,7 @@ struct SharedLog<D: Disk> {
 struct LockedWriter<D: Disk> {
     /// None when it is closed.
     writer: Option<Writer<D>>,
-    /// Times of the last write. Kept to use its memory again.
+    /// Durations of the last write; kept to reuse the allocation.
     times: IoTimes,
     next_reserve: Instant,
     /// Bytes of the largest write.
@@ -83,7 +83,8 @@ struct LockedWriter<D: Disk> {
 }
 
 impl<D: Disk> Log<D> {
-    /// The log and the member's state refer to each other. So `make_state` gets the log, which it cannot use yet.
+    /// The WAL and the member state refer to each other, so `make_state` receives a weak reference that it cannot
+    /// upgrade yet.
     pub(crate) fn new(
         writer: Writer<D>,
         make_state: impl FnOnce(Weak<dyn CheckpointLog>) -> Arc<MemberState>,
@@ -128,13 +129,13 @@ impl<D: Disk> Log<D> {
         self.shared_log.reserve(now);
     }
 
-    /// Most bytes of proposals that the log has space for now. There is a limit only on a full disk.
+    /// Returns how many bytes of proposals currently fit into the WAL. Unlimited unless the disk is full.
     pub(super) fn batch_bytes_max(&self) -> usize {
         let most = self.shared_log.batch_bytes_max.load(Ordering::Relaxed);
         most.saturating_sub(self.shared_log.waiting_bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether there is space for another proposal. If no other one waits, there is always space for the largest.
+    /// Returns whether another proposal fits. If nothing is queued, even the largest proposal fits.
     pub(super) fn has_space(&self) -> bool {
         self.batch_bytes_max() > 0 || self.shared_log.waiting_bytes.load(Ordering::Relaxed) == 0
     }
@@ -154,17 +155,17 @@ impl<D: Disk> Log<D> {
         self.shared_log.jobs.push(Job::Append(append));
     }
 
-    /// Whether so much waits for the disk that a leader takes no further proposals.
+    /// Returns whether the write queue is so long that a leader accepts no more proposals.
     pub(super) fn has_too_many_waiting_bytes(&self) -> bool {
         self.shared_log.waiting_bytes.load(Ordering::Relaxed) >= WAITING_BYTES_MAX
     }
 
-    /// Whether so much waits for the disk that a leader takes no proposals of other members.
+    /// Returns whether the write queue is so long that a leader holds back forwarded proposals.
     pub(super) fn holds_forwarded_proposals(&self) -> bool {
         self.shared_log.waiting_bytes.load(Ordering::Relaxed) >= FORWARDED_BYTES_MAX
     }
 
-    /// Starts the log thread, unless it runs.
+    /// Starts the log thread if it is not running yet.
     pub(super) fn start_thread(&mut self) {
         self.thread.get_or_insert_with(|| {
             let shared_log = Arc::clone(&self.shared_log);
@@ -208,7 +209,7 @@ impl<D: Disk> Log<D> {
 
 impl<D: Disk> Drop for Log<D> {
     fn drop(&mut self) {
-        // This does not wait for the thread, because the disk may not answer.
+        // Do not join the thread, because it may be blocked on the disk.
         self.shared_log.jobs.push(Job::End);
     }
 }
@@ -228,8 +229,7 @@ impl<D: Disk> SharedLog<D> {
         }
     }
 
-    /// Reserves space for the log's next file, as soon as the current one has space for the largest write only. Returns
-    /// when to try again.
+    /// Preallocates the next WAL file once the current one has room for only the largest write. Returns when to retry.
     fn reserve(&self, now: Instant) -> Instant {
         let mut locked = self.writer.lock();
         locked.reserve(&self.member, now);
@@ -276,7 +276,7 @@ impl<D: Disk> SharedLog<D> {
         Ok(should_continue)
     }
 
-    /// Remembers if the log has failed for lack of space. Other threads see only that it has failed before.
+    /// Records that the WAL failed for lack of space. Other threads only see that an earlier operation failed.
     fn record_error(&self, error: Error) -> Error {
         if matches!(&error, Error::Wal(error) if error.is_disk_full()) {
             self.member.store.disk.log_lacked_space.store(true, Ordering::Release);

@@ -32,7 +32,7 @@ impl<D: Disk> RaftThread<D> {
             return;
         };
         self.applied_term = term;
-        // Apply takes the client of an entry before it raises its index.
+        // Apply removes an entry's waiter before it advances the applied index.
         let lost = self.waiters.unbind_before(term);
         if !lost.is_empty() {
             tracing::info!(requests = lost.len(), "proposing again what a former leader has lost");
@@ -40,7 +40,7 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Whether apply is about to show that proposals are lost.
+    /// Returns whether an entry of a later term is about to be applied, which reveals lost proposals.
     pub(super) fn awaits_later_term(&self) -> bool {
         self.applied_term < self.node.term()
             && self.node.term_of(self.last_committed) > Some(self.applied_term)

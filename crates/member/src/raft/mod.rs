@@ -69,8 +69,8 @@ use read_index::{PendingReads, Reader};
 use store_stall::StoreStall;
 use waiters::{ResponseBatch, Waiters};
 
-/// A leader keeps `--snapshot-catchup-entries` entries for a member that lacks them, as etcd does, up to this many bytes.
-/// Beyond that, the member gets a snapshot.
+/// Maximum size of the `--snapshot-catchup-entries` entries that a leader retains for a lagging member, as etcd does.
+/// Beyond this size, the member gets a snapshot.
 const CATCH_UP_BYTES_MAX: usize = 256 << 20;
 
 /// The state of the raft thread: the raft node, and what waits for it.
@@ -82,21 +82,21 @@ pub struct RaftThread<D: Disk> {
     member: Arc<MemberState>,
     waiters: Arc<Waiters>,
     responses: ResponseBatch,
-    /// Proposals for the next batch, with their ids. Empty between batches, and kept to use its memory again.
+    /// Proposals for the next batch, with their ids. Empty between batches; kept to reuse the allocation.
     next_batch: Vec<(u64, Bytes)>,
     /// Changes of the members for the next batch.
     changes: Vec<ConfChange>,
-    /// Proposals with new data, and their ids. They wait for the next batch that has memory for them.
+    /// Proposals that add data, with their ids. They are queued until a batch has enough memory for them.
     waiting: Vec<(u64, Bytes)>,
-    /// Committed entries that apply does not have yet. The first one is a membership change.
+    /// Committed entries not yet submitted to apply. The first is a membership change.
     committed: Vec<Entry>,
     /// Index of the last committed entry that raft has returned.
     last_committed: u64,
-    /// The applied index, as raft knows it. Apply may be further.
+    /// The applied index last reported to raft. Apply may be ahead of it.
     applied: u64,
     /// The term of the applied entry, when lost proposals were last looked for.
     applied_term: u64,
-    /// The index of the store's file, as raft knows it.
+    /// The index of the database file last reported to raft.
     stored: u64,
     /// Whether the flusher was asked for a commit since `stored` has changed.
     wants_commit: bool,
@@ -195,10 +195,10 @@ impl<D: Disk> RaftThread<D> {
         if self.node.syncs_inline() {
             self.become_sole_leader()?;
         }
-        // Only now the log of a single member is applied, because its own election commits the last entries.
+        // A single member's log is fully applied only at this point, because its election commits the last entries.
         self.member.auth.clear_tokens();
         // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
-        // for that. `publish` also creates the user root.
+        // for that. `publish` also creates the root user.
         if self.node.syncs_inline() && !root_user::is_missing(&self.member) {
             self.member.lifecycle.advance(Transition::Published);
         }
@@ -259,7 +259,7 @@ impl<D: Disk> RaftThread<D> {
             Event::Matched(sender) => {
                 let peers = self.node.peers().into_iter();
                 let matched = peers.map(|peer| (peer.id, peer.matched)).collect();
-                // The receiver may be gone.
+                // The receiver may have been dropped.
                 let _ = sender.send(self.node.is_leader().then_some(matched));
             }
             Event::Unreachable(id) => self.node.report_unreachable(id),
@@ -290,10 +290,10 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Proposes what waits, writes the log, and passes committed entries to apply.
+    /// Proposes pending requests, writes the WAL, and submits committed entries to apply.
     fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.node.syncs_inline() {
-            // Records that are in the file make memory free for new proposals.
+            // Evicting flushed records frees memory for new proposals.
             drop(self.apply.drain()?);
         }
         self.sync_apply_progress();
@@ -341,7 +341,7 @@ impl<D: Disk> RaftThread<D> {
                 Reader::Read(read) => self.waiters.add_read(index, read, &self.member.raft.status),
                 Reader::Renewal(renewal, _) => {
                     let changing = changing.get_or_insert_with(|| self.changing_leases(index));
-                    // The receiver may be gone.
+                    // The receiver may have been dropped.
                     let _ = renewal.send(changing.clone());
                 }
             }
@@ -415,7 +415,7 @@ impl<D: Disk> RaftThread<D> {
         let status = &self.member.raft.status;
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
-        // A member that has just become alone must first apply what the others may have acknowledged.
+        // A member that has just become the only one must first apply what its peers may have acknowledged.
         let is_complete =
             status.is_sole_leader.load(Ordering::Relaxed) || self.applied == self.node.commit();
         status.is_sole_leader.store(self.node.is_sole_leader() && is_complete, Ordering::Release);

@@ -20,8 +20,8 @@ use super::RaftThread;
 use crate::lifecycle::StopReason;
 use crate::state::clock;
 
-/// The longest time for which a removed member waits until another one knows of the removal. With a long election
-/// timeout, it waits for three of them.
+/// Maximum time that a removed member waits for a peer to confirm the removal. If three election timeouts are longer,
+/// they apply instead.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What this member knows of its own removal.

@@ -61,10 +61,10 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Called before the start, with what the other members know this one to have applied.
+    /// Checks the local log against what peers know this member to have applied. Called before the start.
     ///
     /// # Errors
-    /// The log ends before that, so it is an older copy.
+    /// The local log ends before that index, so the data is an older copy.
     pub fn check_no_lost_entries(&self, survey: &Survey) -> Result<(), Fatal> {
         let history = self.member.history();
         let applied = survey.applied_by(self.member.as_caller(), &history);
@@ -113,7 +113,7 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Transfers the leadership, because this member leaves.
+    /// Transfers leadership because the local member is leaving.
     pub(super) fn resign(&mut self, chosen: u64) {
         let to = self.node.successor(chosen, |id| self.member.peers.active_since(id).is_some());
         self.node.transfer_leader(to);
@@ -135,8 +135,8 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Advances raft until nothing more follows. The log thread writes the appends. Everything that has to wait for an
-    /// append comes in the output after its `Event::Persisted`.
+    /// Advances raft until it has no more output. The log thread writes the appends. Output that depends on an append
+    /// is produced after its `Event::Persisted`.
     pub(super) fn advance_clustered(&mut self) -> Result<(), Fatal> {
         loop {
             if self.node.syncs_inline() {
@@ -214,7 +214,7 @@ impl<D: Disk> RaftThread<D> {
         self.tick_impairments();
         self.delay_lease_expiry(now);
         if self.leadership_check.is_some() {
-            // The messages of a round can be lost, so there is another one.
+            // Start another round, because the messages of the previous one may have been lost.
             self.node.read_index();
         }
         self.finish_own_removal();

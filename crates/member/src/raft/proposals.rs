@@ -22,8 +22,8 @@ use super::{Fatal, RaftThread};
 use crate::state::clock;
 use crate::state::member::MemberState;
 
-/// Most bytes of proposals in one batch. The others wait for the next one. Otherwise a few hundred large values would
-/// be in memory twice, and the first of them would wait for the last.
+/// Maximum size of the proposals in one batch. Without this limit, a few hundred large values would be in memory twice,
+/// and the first would have to wait for the last.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// While this many committed entries wait for apply, no further ones are proposed. etcd refuses requests at this
@@ -35,7 +35,7 @@ const UNAPPLIED_MAX: u64 = 5_000;
 const PEER_ENTRIES_MEMORY_FACTOR: usize = 4;
 
 impl MemberState {
-    /// Bytes of the committed changes that are not in the store's file yet.
+    /// Bytes of the committed changes that are not in the database file yet.
     fn unstored_bytes(&self) -> usize {
         self.raft.status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
     }
@@ -45,8 +45,8 @@ impl MemberState {
         self.store.flush.waiting_bytes_max().min(self.raft.budgets.unstored)
     }
 
-    /// Whether proposals with new data will soon have to wait for the flusher. Callers that write much should wait
-    /// now, so that the others need not. On a full disk nobody waits, because these proposals are refused.
+    /// Returns whether proposals that add data will soon have to wait for the flusher. Heavy writers should wait now,
+    /// so that other clients do not have to. Always false on a full disk, where such proposals are rejected.
     pub fn flusher_is_behind(&self) -> bool {
         self.unstored_bytes() >= self.unstored_bytes_max() / 4 * 3 && !self.disk_is_full()
     }
@@ -63,7 +63,7 @@ impl<D: Disk> RaftThread<D> {
         self.node.leader() != 0 && self.leadership_check.is_none()
     }
 
-    /// Whether so much waits for the log or for apply that this member proposes nothing.
+    /// Returns whether the WAL or apply is so far behind that this member stops proposing.
     pub(super) fn is_behind(&self) -> bool {
         self.log.has_too_many_waiting_bytes() || self.apply_is_behind()
     }
@@ -129,12 +129,13 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// A write that has seen no leader times out with [`Error::DeadlineExceeded`], and Go's client then sends it again.
-    /// So it must never be proposed. From here on, a timeout has another error.
+    /// A write that never saw a leader times out with [`Error::DeadlineExceeded`], which the Go client retries. Such a
+    /// write must therefore never be proposed. After this call, timeouts return a different error.
     fn end_wait_for_leader(&mut self) {
         let now = self.member.now().as_nanos() as u64;
         self.member.raft.status.leader_elected_at.store(now, Ordering::Release);
-        // With the fence in `timeout_error`: the client's thread sees this time, or this thread sees that it has left.
+        // Pairs with the fence in `timeout_error`: either the client's thread sees this time, or this thread sees the
+        // cancellation.
         fence(Ordering::SeqCst);
         self.drop_abandoned();
     }
@@ -158,7 +159,7 @@ impl<D: Disk> RaftThread<D> {
         self.memory_left() > 0 && self.log.has_space()
     }
 
-    /// Bytes of the committed changes that are not in the store's file yet.
+    /// Bytes of the committed changes that are not in the database file yet.
     pub(super) fn unstored_bytes(&self) -> usize {
         self.member.unstored_bytes()
     }
@@ -168,16 +169,16 @@ impl<D: Disk> RaftThread<D> {
         self.member.unstored_bytes_max().saturating_sub(self.unstored_bytes())
     }
 
-    /// Whether so much waits for apply and the flusher that this member takes no entries of other members.
+    /// Returns whether apply and the flusher are so far behind that entries from peers are dropped.
     fn store_is_behind(&self) -> bool {
         self.unstored_bytes() >= PEER_ENTRIES_MEMORY_FACTOR * self.member.unstored_bytes_max()
     }
 
-    /// Whether this member takes the entries of a leader's message now.
+    /// Returns whether the entries in a leader's message can be accepted now.
     ///
-    /// A leader sends up to 64 MiB at once. They would become one file of the log, which stays until the store has them
-    /// all. So on a disk with little space, the committed entries count from the moment of their arrival. Others never
-    /// count, because their commit may need a further entry.
+    /// A leader sends up to 64 MiB at once. These entries would form one WAL file, which stays until all of them are in
+    /// the database file. When disk space is low, committed entries therefore count against the limit as soon as they
+    /// arrive. Uncommitted entries never count, because committing them may require another entry.
     pub(super) fn accepts_entries(&self, message: &raftpb::Message) -> bool {
         let Some(last) = message.entries.last() else { return true };
         let flush = &self.member.store.flush;
@@ -193,9 +194,9 @@ impl<D: Disk> RaftThread<D> {
         !self.store_is_behind() && (!flush.has_little_space() || fits())
     }
 
-    /// Called while the disk is full. Proposals without new data go on. Clients of the others get the error of
-    /// [`MemberState::check_quota`]: alarm NOSPACE is about to be raised, so apply
-    /// would refuse these proposals, and in the log they would take the space that deletions need.
+    /// Rejects proposals that add data while the disk is full, with the error of [`MemberState::check_quota`]. Other
+    /// proposals continue. The NOSPACE alarm is about to be raised, so apply would reject them anyway. In the WAL they
+    /// would use space that deletions need.
     fn refuse_new_data(&mut self) {
         let grows = |data: &Bytes| {
             let decoded = raft_request::decode(data.clone());
@@ -227,7 +228,8 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// A follower only passes these proposals on, so its disks do not matter.
+    /// Returns whether forwarded proposals can be accepted. A follower only relays them, so the state of its disks is
+    /// irrelevant.
     fn accepts_forwarded(&self) -> bool {
         let is_behind = || {
             self.log.holds_forwarded_proposals() || self.apply_is_behind() || self.store_is_behind()
@@ -290,7 +292,7 @@ impl<D: Disk> RaftThread<D> {
         });
     }
 
-    /// Drops waiting proposals whose clients have seen a timeout. These clients do not expect a write long after that.
+    /// Drops queued proposals whose clients have timed out. Those clients do not expect the write to happen much later.
     pub(super) fn drop_abandoned(&mut self) {
         let waiters = &self.waiters;
         self.waiting.retain(|(id, _)| !waiters.remove_if_cancelled(*id));

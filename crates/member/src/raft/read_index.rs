@@ -1,23 +1,22 @@
-//! Linearizable reads and renewals of leases in a cluster: many share one round of ReadIndex. A single member needs
-//! none.
+//! Batches linearizable reads and lease renewals into shared ReadIndex rounds. A single member needs no rounds.
 //!
 //! ```text
 //! add ──> new ──begin──> round (id) ──confirm(this id or a later one)──> answered
 //!                          └── no response, or another leader: one more round begins
 //! ```
-//! A read that begins during a round waits for the next one. The present round may have begun before a write was
-//! acknowledged that the new read has to see. But any round that begins after a read is good for it. So a round is
-//! never given up: its response counts however late it comes.
+//! A read that arrives during a round waits for the next one, because the current round may predate a write that the
+//! read must see. Any round that starts after a read is valid for it. A round is therefore never abandoned, and its
+//! response counts however late it arrives.
 
 use std::time::{Duration, Instant};
 
 use crate::raft::interface::event::{ReadWaiter, RenewalWaiter};
 
-/// Who waits for a round.
+/// A request that waits for a round.
 #[derive(Debug)]
 pub(super) enum Reader {
     Read(ReadWaiter),
-    /// With the time since which it waits.
+    /// A lease renewal, and the time at which it started to wait.
     Renewal(RenewalWaiter, Instant),
 }
 
@@ -35,11 +34,12 @@ impl Reader {
 pub(super) struct PendingReads {
     /// Readers that no round covers yet.
     new: Vec<Reader>,
-    /// The others, oldest first, each with the id of the first round that began after it.
+    /// Readers covered by a round, oldest first. Each is paired with the id of the first round that started after it
+    /// arrived.
     covered: Vec<(u64, Reader)>,
     /// After this time without a response, a round may be lost.
     retry_after: Duration,
-    /// When the next round begins for `covered`.
+    /// When to start another round for `covered`.
     retry_at: Option<Instant>,
     /// Set if there was no leader at the last attempt. Then `new` waits for `retry_at` too.
     is_leaderless: bool,
@@ -84,7 +84,7 @@ impl PendingReads {
         self.covered.drain(..count).map(|(_, reader)| reader).collect()
     }
 
-    /// Takes out all readers.
+    /// Removes and returns all readers.
     pub(super) fn take_all(&mut self) -> Vec<Reader> {
         let covered = self.covered.drain(..).map(|(_, reader)| reader);
         covered.chain(self.new.drain(..)).collect()

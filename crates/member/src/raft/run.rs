@@ -1,8 +1,8 @@
-//! The loop of the raft thread.
+//! The event loop of the raft thread.
 //!
-//! A single member waits for its disk, so it needs a thread of its own. A member of a cluster waits for nothing but
-//! events. Its loop runs as a task on the thread of the transport, and the raft thread sleeps. So a message is read,
-//! stepped and answered without a switch between threads.
+//! A single member blocks on its disk, so it needs a dedicated thread. A member of a cluster waits only for events, so
+//! its loop runs as a task on the transport's thread while the raft thread sleeps. A message is then read, stepped and
+//! replied to without a thread switch.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
@@ -33,7 +33,7 @@ impl<D: Disk> RaftThread<D> {
         Ok(log.close()?)
     }
 
-    /// Returns None if the thread of the transport has ended first, as it does after a failure of the member.
+    /// Returns `None` if the transport's thread exits first, which happens after the member has failed.
     fn serve(mut self) -> Result<Option<Self>, Fatal> {
         let mut events = Vec::new();
         while !self.stopping {
@@ -56,11 +56,11 @@ impl<D: Disk> RaftThread<D> {
         Ok(Some(self))
     }
 
-    /// Serves until this member stops or is alone.
+    /// Runs until the member stops or becomes the only member.
     async fn serve_clustered(mut self) -> Result<Self, Fatal> {
         let mut events = Vec::new();
         let mut timer = pin!(sleep_until(Instant::now()));
-        // One turn in each poll. Between two turns, the transport sends the messages of the first one.
+        // Run one turn per poll, so that the transport can send that turn's messages before the next one.
         poll_fn(|context| {
             self.member.raft.inbox.take(&mut events);
             if let Err(error) = self.handle_events(&mut events) {
@@ -71,7 +71,7 @@ impl<D: Disk> RaftThread<D> {
             }
             self.member.raft.inbox.wake_on_event(context.waker());
             let Some(deadline) = self.next_deadline() else { return Poll::Pending };
-            // A timer that goes off too early only costs an idle turn. So it is not moved for each later deadline.
+            // A timer that fires early only costs an idle turn, so it is not reset when the deadline moves later.
             if timer.is_elapsed() || deadline < timer.deadline().into_std() {
                 timer.as_mut().reset(deadline.into());
             }

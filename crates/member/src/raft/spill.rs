@@ -1,10 +1,10 @@
-//! A leader's file for the entries that a follower needs after a long snapshot.
+//! A leader's spill file for the entries that a follower needs after a long snapshot transfer.
 //!
 //! ```text
 //! push ──> queue ──thread──> chunks in the file ──thread──> cache ──> read
 //! ```
-//! The raft thread touches only the queue and the cache. The file has no name, so nothing stays of it after a crash. After
-//! any failure it is dropped, and the follower gets another snapshot.
+//! The raft thread touches only the queue and the cache. The file is anonymous, so a crash leaves nothing behind. After
+//! any failure the file is dropped, and the follower gets another snapshot.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -22,20 +22,20 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// A chunk ends with the entry that takes it to this size in memory.
 const CHUNK_BYTES: usize = 512 << 10;
-/// A read asks for this many chunks.
+/// Number of chunks that a read requests at once.
 const READ_AHEAD_CHUNKS: usize = 4;
-/// This suffices for three followers. A further chunk replaces the oldest one.
+/// Enough for three followers. When the cache is full, the oldest chunk is evicted.
 const CACHED_CHUNKS_MAX: usize = 3 * READ_AHEAD_CHUNKS;
 /// The file is dropped if the volume has less free space than this, or than the file's size.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// The file is freed in steps, because a sync of the log can wait for each one.
+/// The file is truncated in steps, because each truncation can delay an fsync of the WAL.
 const FREE_STEP: (u64, Duration) = (4 << 20, Duration::from_millis(10));
 
 /// The file and its thread exist from the first entry until the spill is cleared.
 #[derive(Debug)]
 pub(super) struct LogSpill {
     directory: PathBuf,
-    /// The spill fails if more bytes wait for the disk.
+    /// The spill fails if more than this many bytes are queued for the disk.
     queued_bytes_max: usize,
     open: Option<Arc<Shared>>,
 }
@@ -137,7 +137,7 @@ impl State {
         self.queue.range(skipped..).take_while(fits).cloned().collect()
     }
 
-    /// Frees the memory at once, because the thread may hang.
+    /// Frees the memory immediately, because the spill thread may be blocked.
     fn close(&mut self) {
         *self = Self { is_closed: true, ..Self::default() };
     }
@@ -213,7 +213,7 @@ fn write_next(
         }
         let chunk = Chunk::write(file, offset, &entries)?;
         if is_last {
-            // Otherwise the system would write many chunks at once, and the log would wait for them.
+            // Otherwise the kernel would write back many chunks at once and delay the WAL.
             file.sync_data()?;
         }
         Ok(chunk)

@@ -46,12 +46,12 @@ pub struct SteppedMember<D: Disk> {
     pub catch_up: CatchUp,
     pub(super) raft_thread: RaftThread<D>,
     flusher: Flusher,
-    /// The time of [`Self::settle`].
+    /// The fixed time that [`Self::settle`] passes to raft.
     settles_at: Instant,
     _jobs: DeferredJobs,
 }
 
-/// Drops the jobs that have not run. They own the state that owns them.
+/// Drops the jobs that never ran, to break the reference cycle between them and the member state.
 struct DeferredJobs(Arc<MemberState>);
 
 impl Drop for DeferredJobs {
@@ -62,7 +62,7 @@ impl Drop for DeferredJobs {
 }
 
 impl<D: Disk> SteppedMember<D> {
-    /// Starts a member that is opened, and records what it applies.
+    /// Starts an opened member and records what it applies.
     pub fn start(booted: MemberParts<D>) -> Result<Self, Error> {
         let mut member = Self::from_parts(booted);
         member.raft_thread.apply.lock().apply.journal = Some(Journal::default());
@@ -112,7 +112,7 @@ impl<D: Disk> SteppedMember<D> {
         }
     }
 
-    /// Lets a thread do what it does between two waits.
+    /// Runs one iteration of a thread's loop.
     pub fn run_once(&mut self, thread: Thread) -> Result<(), Error> {
         match thread {
             Thread::Raft => {
@@ -153,7 +153,7 @@ impl<D: Disk> SteppedMember<D> {
         self.settle()
     }
 
-    /// Proposes a request of a client if this member leads, and settles. Nobody gets the response.
+    /// Proposes a client request if this member is the leader, then settles. The response is discarded.
     pub fn propose(&mut self, kind: RequestKind, request: &impl Message) -> Result<(), Error> {
         let id = self.state.raft.ids.next();
         let data = raft_request::encode_message(id, kind, request);
@@ -166,7 +166,7 @@ impl<D: Disk> SteppedMember<D> {
         self.state.raft.status.applied.load(std::sync::atomic::Ordering::Acquire)
     }
 
-    /// Whether it has installed a snapshot, and has to restart on it.
+    /// Returns whether the member has installed a snapshot and must restart.
     pub const fn must_restart(&self) -> bool {
         self.raft_thread.stopping
     }
@@ -194,9 +194,9 @@ impl<D: Disk> SteppedMember<D> {
         self.settle()
     }
 
-    /// Copies the store's file, with a commit of the flusher in between.
+    /// Copies the database file, with a commit of the flusher in between.
     pub fn copy_store(&mut self) -> Result<(), Error> {
-        /// Some of the records.
+        /// Small enough that a step copies only some of the records.
         const STEP_BYTES: usize = 1000;
         let member = Arc::clone(&self.state);
         let mut copy = member.store.storage.begin_defragment()?;
@@ -209,13 +209,13 @@ impl<D: Disk> SteppedMember<D> {
         Ok(())
     }
 
-    /// [Copies the store's file](Self::copy_store), and settles.
+    /// [Copies the database file](Self::copy_store), and settles.
     pub fn defragment(&mut self) -> Result<(), Error> {
         self.copy_store()?;
         self.settle()
     }
 
-    /// Saves the key index in small blocks. Between its commits, a compaction and the flusher go on.
+    /// Saves the key index in small blocks, running the compaction and the flusher between commits.
     pub fn save_index(&mut self) -> Result<(), Error> {
         const BLOCK_BYTES: usize = 40;
         let member = Arc::clone(&self.state);
@@ -241,8 +241,8 @@ impl<D: Disk> SteppedMember<D> {
         Ok(self.raft_thread.log.close()?)
     }
 
-    /// Runs all threads but the flusher until they have nothing to do. For raft no time passes, so there is no election.
-    /// A compaction removes no old history.
+    /// Runs every thread except the flusher until all are idle. Raft's clock does not advance, so no election starts.
+    /// Compactions do not remove old history.
     pub fn settle(&mut self) -> Result<(), Error> {
         self.settle_at(self.settles_at)
     }

@@ -1,8 +1,8 @@
-//! Transfers the leadership when the leader's store hangs.
+//! Transfers leadership when the leader's store stalls.
 //!
-//! The log of such a leader still works, so nobody starts an election. But it holds writes back when its memory is
-//! nearly full, and answers none while apply waits. It goes on leading until another member takes over, because the
-//! stores of all members may hang.
+//! The WAL of such a leader still works, so no follower starts an election. However, the leader delays writes once its
+//! memory is nearly full, and completes none while apply is blocked. It remains leader until another member takes over,
+//! because the stores of all members may be stalled.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +13,16 @@ use super::RaftThread;
 use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
 
-/// When apply and the flusher of this leader were last seen to work.
+/// The last observed progress of the leader's apply thread and flusher.
 #[derive(Debug)]
 pub(super) struct StoreStall {
     apply: Progress,
     flusher: Progress,
-    /// Transfers that no member has accepted. Each one goes to the next member.
+    /// Number of transfers that were not accepted. Each attempt targets the next member.
     attempts: usize,
 }
 
-/// An index, and the last time at which it had changed or had no reason to change.
+/// An index, and the last time at which it advanced or was up to date.
 #[derive(Debug)]
 struct Progress(u64, Instant);
 
@@ -53,7 +53,7 @@ impl<D: Disk> RaftThread<D> {
         let what = if apply >= timeout {
             "apply"
         } else if network >= timeout {
-            // It waits for the store's file, and no lease expires until it runs again.
+            // The thread is blocked on the database file, and no lease expires until it runs again.
             "a network thread"
         } else if flusher >= DISK_STALL_MAX && self.member.flusher_is_behind() {
             "the store's disk"
@@ -71,7 +71,7 @@ impl<D: Disk> RaftThread<D> {
     }
 }
 
-/// For how long a network thread has kept leases from expiring.
+/// Returns how long a stalled network thread has prevented leases from expiring.
 fn longest_network_stall(leases: &Leases, lifecycle: &Lifecycle) -> Duration {
     let limit = leases.expiry_limits.lock().iter().flatten().min().copied();
     limit.map_or(Duration::ZERO, |limit| lifecycle.now().saturating_sub(limit))

@@ -63,7 +63,7 @@ fn call(
     response
 }
 
-/// Writes what waits for the log, and returns the event for that. The raft thread does not have it yet.
+/// Writes the queued appends and returns the resulting event, without delivering it to the raft thread.
 fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
     let mut events = Vec::new();
     raft_thread.log.run_once().expect("a working disk");
@@ -74,7 +74,8 @@ fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
         .expect("an append waited")
 }
 
-/// Runs the raft thread at `now` until `done`. When a write to the disk is done, there is always another one on its way.
+/// Runs the raft thread at `now` until `done` returns true. Whenever a disk write completes, another is already in
+/// flight.
 fn write_until(
     raft_thread: &mut RaftThread<SimDisk>,
     now: Instant,
@@ -117,8 +118,8 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
     assert_eq!(lessor.expired(now + Duration::from_secs(6), 10), [7]);
 }
 
-/// Leases 7 and 8 expire while a client without a name revokes lease 7 and asks for it again. Returns the leases that
-/// are left. `prepare` proposes entries before that.
+/// Expires leases 7 and 8 while an anonymous client revokes lease 7 and grants it again. Returns the remaining leases.
+/// `prepare` proposes entries beforehand.
 fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     let mut raft_thread = member();
     let now = clock::now();
@@ -258,7 +259,7 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     assert_eq!(raft_thread.next_batch.len(), 1, "it had run out");
 }
 
-/// The member of these clients may have a higher quota.
+/// These clients may be connected to a member with a higher quota.
 #[test]
 fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     let config = Config { quota_bytes: Some(2 << 20), ..testing::config() };
@@ -284,7 +285,7 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     assert!(raises_with(RequestKind::Put, &|| put().encode_to_vec()));
 }
 
-/// So the stores of members with the same log are the same.
+/// This makes the stores of members with the same log identical.
 #[test]
 fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
     let member = |number| InitialMember {
@@ -299,7 +300,7 @@ fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
     assert!(voters.len() == 5 && voters.is_sorted(), "{voters:?}");
 }
 
-/// raft puts an empty entry in the place of a change that comes before the last one is applied.
+/// raft replaces a change with an empty entry if the previous change has not been applied yet.
 #[test]
 fn changes_that_another_member_proposes_at_once_are_all_made() {
     let config = Config { max_learners: 3, ..testing::config() };
@@ -415,7 +416,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
     }
 }
 
-/// Go's client sends such a write again, so it would be applied twice.
+/// The Go client retries such a write, so it would be applied twice.
 #[test]
 fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     let mut raft_thread = member();

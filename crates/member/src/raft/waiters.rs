@@ -36,7 +36,7 @@ impl Waiters {
         self.proposals.lock().insert(id, Proposal { waiter, bound: None });
     }
 
-    /// Notes where a batch went.
+    /// Records the binding under which a batch was proposed.
     pub(crate) fn bind(&self, binding: Binding, batch: impl Iterator<Item = (u64, Bytes)>) {
         let mut proposals = self.proposals.lock();
         for (id, data) in batch {
@@ -57,7 +57,7 @@ impl Waiters {
         bound
     }
 
-    /// Takes back the requests that are bound to a term before `term`, in the same order.
+    /// Unbinds and returns the requests that are bound to a term before `term`, in batch order.
     pub(crate) fn unbind_before(&self, term: u64) -> Vec<(u64, Bytes)> {
         let mut bound = self.bound();
         let mut proposals = self.proposals.lock();
@@ -67,12 +67,12 @@ impl Waiters {
         bound.into_iter().map(|(_, id, data)| (id, data)).collect()
     }
 
-    /// Takes out the client of a request.
+    /// Removes and returns the waiter of a request.
     pub(crate) fn take(&self, id: u64) -> Option<Waiter> {
         self.proposals.lock().remove(&id).map(|proposal| proposal.waiter)
     }
 
-    /// Forgets the client of a request if it has given up. Returns whether it had.
+    /// Removes the waiter of a request if its client has canceled. Returns whether it was removed.
     pub(crate) fn remove_if_cancelled(&self, id: u64) -> bool {
         let mut proposals = self.proposals.lock();
         let is_gone = proposals.get(&id).is_some_and(|of| of.waiter.sender.is_closed());
@@ -84,7 +84,7 @@ impl Waiters {
         self.proposals.lock().contains_key(&id)
     }
 
-    /// Forgets all clients that have given up. A lost proposal may never be answered.
+    /// Removes the waiters of all canceled requests. A lost proposal might otherwise stay forever.
     pub(crate) fn purge(&self) {
         self.proposals.lock().retain(|_, of| !of.waiter.sender.is_closed());
         self.reads.lock().retain(|(_, reader)| !reader.is_closed());
@@ -96,18 +96,18 @@ impl Waiters {
         status.pending.store(proposals.len() as u64, Ordering::Relaxed);
     }
 
-    /// Lets a read go on as soon as `index` is applied.
+    /// Releases a read as soon as `index` is applied.
     pub(crate) fn add_read(&self, index: u64, reader: ReadWaiter, status: &RaftStatus) {
         // Apply raises its index before it takes this lock, so no read is left behind.
         let mut reads = self.reads.lock();
         if index > status.applied.load(Ordering::Acquire) {
             return reads.push((index, reader));
         }
-        // The client may be gone.
+        // The client may have canceled the request.
         let _ = reader.send(());
     }
 
-    /// Lets the reads go on that waited for an index up to `applied`.
+    /// Releases the reads that wait for an index up to `applied`.
     pub(crate) fn release_reads(&self, applied: u64) {
         for (_, reader) in self.reads.lock().extract_if(.., |(index, _)| *index <= applied) {
             let _ = reader.send(());
@@ -115,7 +115,7 @@ impl Waiters {
     }
 }
 
-/// Collects outcomes, so that each network thread gets all of its own in one message.
+/// Collects outcomes, so that each network thread receives one message per batch.
 pub(crate) struct ResponseBatch {
     threads: Vec<(Arc<Mailbox>, Vec<Delivery>)>,
 }

@@ -87,7 +87,7 @@ impl Tracer {
             _ => self.samples_roots,
         };
         if !may_be_sampled {
-            // Otherwise the SDK would make ids and a span that are never sent.
+            // Return early, so that the SDK does not create ids and a span that are never exported.
             return None;
         }
         let builder = SpanBuilder::from_name(method).with_kind(SpanKind::Server);
@@ -122,7 +122,7 @@ impl Extractor for Headers<'_> {
         let value = self.0.get(key)?.to_str().ok()?;
         let is_sound = match key {
             "tracestate" => value.len() <= TRACE_STATE_BYTES_MAX,
-            // The SDK does not look at the lengths.
+            // The SDK does not validate the field lengths.
             _ => value.split('-').map(str::len).take(4).eq(TRACE_PARENT_LENGTHS),
         };
         is_sound.then_some(value)
@@ -143,7 +143,7 @@ struct Spans {
     tracer: SdkTracer,
     /// gRPC's name of the status that the client gets.
     code: &'static str,
-    /// The present operation. A call to Lock has several operations, one after the other.
+    /// The current operation. A call to Lock has several operations, one after the other.
     operation: Option<Span>,
     proposal: Option<Proposal>,
     /// Since when the call waits for the read index.
@@ -152,7 +152,7 @@ struct Spans {
     renewals: Vec<Span>,
     /// Watchers by their ids.
     watches: HashMap<i64, Span>,
-    /// The last field, so that this span ends after those below it.
+    /// Declared last, so that this span ends after its children.
     call: Span,
 }
 
@@ -185,7 +185,7 @@ impl Call {
         InSpan { future, call: self }
     }
 
-    /// Ends the present operation. Notes the status of the call, and the error if it is the server's fault.
+    /// Ends the current operation. Records the status of the call, and the error if the server is at fault.
     pub fn record_outcome(&self, code: &'static str, error: Option<String>) {
         let mut spans = self.0.lock();
         spans.operation = None;
@@ -214,7 +214,7 @@ impl<F: Future> Future for InSpan<F> {
     }
 }
 
-/// Spawns a task on this thread that is part of the present call.
+/// Spawns a task on this thread that is part of the current call.
 pub fn spawn_local<F>(future: F) -> tokio::task::JoinHandle<F::Output>
 where
     F: Future + 'static,
@@ -226,7 +226,7 @@ where
     }
 }
 
-/// Does something with the spans of the present call, if it is traced.
+/// Runs `work` on the spans of the current call, if it is traced.
 fn with_current(work: impl FnOnce(&mut Spans)) {
     CURRENT.with_borrow(|call| {
         if let Some(Call(spans)) = call {
@@ -235,22 +235,22 @@ fn with_current(work: impl FnOnce(&mut Spans)) {
     });
 }
 
-/// A range begins.
+/// Starts the span of a Range request.
 pub fn range(request: &pb::RangeRequest) {
     with_current(|spans| spans.begin(operations::range(request)));
 }
 
-/// A streamed range begins.
+/// Starts the span of a streamed Range request.
 pub fn range_stream(request: &pb::RangeRequest) {
     with_current(|spans| spans.begin(operations::range_stream(request)));
 }
 
-/// A transaction begins that is not proposed.
+/// Starts the span of a read-only transaction, which is not proposed.
 pub fn read_only_txn(request: &pb::TxnRequest) {
     with_current(|spans| spans.begin(operations::txn(request, true)));
 }
 
-/// A linearizable read begins to wait for the read index, until [`read_index_done`].
+/// Records that a linearizable read starts to wait for the read index. [`read_index_done`] ends the wait.
 pub(crate) fn read_index() {
     with_current(|spans| spans.read_index_since = Some(Instant::now()));
 }
@@ -264,7 +264,7 @@ pub(crate) fn read_index_done() {
     });
 }
 
-/// Leases are renewed, until [`renewed`].
+/// Starts a span for each lease renewal. [`renewed`] ends them.
 pub fn renew(leases: &[i64]) {
     with_current(|spans| {
         spans.renewals =
@@ -272,12 +272,12 @@ pub fn renew(leases: &[i64]) {
     });
 }
 
-/// The leases of [`renew`] are renewed.
+/// Ends the spans that [`renew`] started.
 pub fn renewed() {
     with_current(|spans| spans.renewals.clear());
 }
 
-/// A watcher was created.
+/// Starts the span of a new watcher.
 pub fn watch(id: i64, request: &pb::WatchCreateRequest) {
     with_current(|spans| {
         let span = spans.start(operations::watch(request));
@@ -285,12 +285,12 @@ pub fn watch(id: i64, request: &pb::WatchCreateRequest) {
     });
 }
 
-/// A watcher was canceled by its client.
+/// Ends the span of a watcher that its client canceled.
 pub fn watch_canceled(id: i64) {
     with_current(|spans| drop(spans.watches.remove(&id)));
 }
 
-/// A request begins that will be proposed.
+/// Starts the span of a request that will be proposed.
 pub(crate) fn proposing(kind: RequestKind, body: &[u8]) {
     with_current(|spans| {
         if let Some(operation) = operations::proposed(kind, body) {
@@ -299,7 +299,7 @@ pub(crate) fn proposing(kind: RequestKind, body: &[u8]) {
     });
 }
 
-/// The entry of the request goes to the raft thread.
+/// Records that the request's entry is being sent to the raft thread.
 pub(crate) fn proposed(id: u64, timings: &Arc<Timings>) {
     with_current(|spans| {
         spans.current().add_event("Send raft proposal", Vec::new());
@@ -309,7 +309,7 @@ pub(crate) fn proposed(id: u64, timings: &Arc<Timings>) {
     });
 }
 
-/// The request was applied, or has failed.
+/// Records that the request was applied or has failed.
 pub(crate) fn record_outcome<T>(outcome: &Result<T, Error>) {
     with_current(|spans| {
         match outcome {
@@ -338,7 +338,7 @@ impl Spans {
         self.operation = Some(self.start(operation));
     }
 
-    /// A child of the call.
+    /// Starts a child span of the call.
     fn start(&self, Operation { name, attributes }: Operation) -> Span {
         let builder = SpanBuilder::from_name(name).with_attributes(attributes);
         self.tracer.build_with_context(builder, &parent_context(&self.call))
@@ -349,14 +349,14 @@ impl Spans {
         self.operation.as_mut().unwrap_or(&mut self.call)
     }
 
-    /// Makes a child of the present operation for each stage of the proposal.
+    /// Makes a child of the current operation for each stage of the proposal.
     fn add_stages(&mut self) {
         let Some(proposal) = self.proposal.take() else { return };
         let Some(stages) = proposal.timings.untrack(proposal.id) else { return };
         self.add_children(stages.since(proposal.sent));
     }
 
-    /// Makes children of the present operation for stages that are over, each with its name, beginning and end.
+    /// Adds a child span to the current operation for each completed stage, given as name, start and end.
     fn add_children(&self, parts: impl IntoIterator<Item = (&'static str, Instant, Instant)>) {
         let parent = parent_context(self.operation.as_ref().unwrap_or(&self.call));
         let (now, wall_clock) = (Instant::now(), SystemTime::now());
@@ -368,7 +368,7 @@ impl Spans {
     }
 }
 
-/// The parent of a span under `span`.
+/// Returns the parent context for a child of `span`.
 fn parent_context(span: &Span) -> Parent {
     Parent::new().with_remote_span_context(span.span_context().clone())
 }

@@ -9,7 +9,8 @@ use prost::Message as _;
 
 use pb::request_op::Request;
 
-/// Most bytes of a key in an attribute. The rest is left out, to limit the spans that wait for the collector.
+/// Maximum length of a key in an attribute. Longer keys are truncated, to bound the size of the spans queued for the
+/// collector.
 const KEY_BYTES_MAX: usize = 1024;
 /// The lease that etcd shows for a transaction without a put.
 const NO_PUT: i64 = -1;

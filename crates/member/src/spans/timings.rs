@@ -12,8 +12,8 @@ use etched_wal::IoTimes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-/// Writes of the log that are remembered until their entries are applied. With more of them in flight, the oldest
-/// proposals get no spans for the log.
+/// Maximum number of WAL writes remembered until their entries are applied. If more are in flight, the oldest proposals
+/// get no WAL spans.
 const WRITES_MAX: usize = 1024;
 
 /// The times of all traced proposals.
@@ -28,7 +28,7 @@ struct State {
     proposals: FxHashMap<u64, Stages>,
     /// The last writes of the log, each with the index of its last entry.
     writes: VecDeque<(u64, LogWrite)>,
-    /// When the entries were committed that are being applied now. None for a single member.
+    /// The commit time of the entries that are being applied. `None` for a single member.
     committed: Option<Instant>,
 }
 
@@ -42,7 +42,7 @@ struct LogWrite {
 /// The times of one proposal.
 #[derive(Debug, Default)]
 pub(super) struct Stages {
-    /// The raft thread took it out of the queue.
+    /// When the raft thread dequeued the proposal.
     taken: Option<Instant>,
     log: Option<LogWrite>,
     committed: Option<Instant>,
@@ -55,7 +55,7 @@ impl Timings {
         self.state.lock().proposals.insert(id, Stages::default());
     }
 
-    /// Returns the times of a proposal, and stops following it.
+    /// Stops tracking a proposal and returns its times.
     pub(super) fn untrack(&self, id: u64) -> Option<Stages> {
         let mut state = self.state.lock();
         let stages = state.proposals.remove(&id)?;
@@ -66,12 +66,12 @@ impl Timings {
         Some(stages)
     }
 
-    /// Whether no proposal is followed. A proposal is followed before it is in the raft thread's inbox.
+    /// Returns whether no proposal is tracked. Tracking starts before a proposal enters the raft thread's inbox.
     fn is_idle(&self) -> bool {
         self.tracked.load(Ordering::Relaxed) == 0
     }
 
-    /// The raft thread proposes these.
+    /// Records that the raft thread has dequeued `proposals`.
     pub(crate) fn taken(&self, proposals: &[(u64, Bytes)]) {
         if self.is_idle() {
             return;
@@ -85,8 +85,8 @@ impl Timings {
         }
     }
 
-    /// The log was written up to `last_index`. The writes and syncs took these `times`, and the last one has just
-    /// ended.
+    /// Records a WAL write up to `last_index` that has just completed. `times` holds the durations of its writes and
+    /// fsyncs.
     pub(crate) fn logged(&self, last_index: u64, times: &IoTimes) {
         if self.is_idle() || times.writes.is_empty() {
             return;
@@ -108,7 +108,7 @@ impl Timings {
         }
     }
 
-    /// The entry at `index` was applied. That began at `began` and took `took`.
+    /// Records that applying the entry at `index` started at `began` and lasted for `took`.
     pub(crate) fn applied(&self, id: u64, index: u64, began: Instant, took: Duration) {
         if self.is_idle() {
             return;

@@ -1,4 +1,4 @@
-//! Makes a running member of a data directory.
+//! Starts a member from a data directory.
 
 pub mod bootstrap;
 pub mod supervisor;

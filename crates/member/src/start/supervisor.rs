@@ -1,4 +1,4 @@
-//! The one loop that starts a member again in the same process. The command, the library and the simulation run it.
+//! The loop that restarts a member within the same process. The binary, the library and the simulation all use it.
 //!
 //! ```text
 //! standby ──> open ──> serve ─┬─ a snapshot has come ─────────────> open
@@ -6,7 +6,7 @@
 //!                             ├─ a write or a sync lacked space ──> standby
 //!                             └─ removed, stopped or failed ──────> Exit
 //! ```
-//! Threads and ports are behind [`Host`].
+//! Threads and ports are abstracted by [`Host`].
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -25,14 +25,15 @@ use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
 
-/// After a failure for lack of space, the member waits this long before each start. The pause doubles up to the second
-/// value.
+/// Initial backoff before a restart after running out of space. It doubles up to `SPACE_BACKOFF_MAX`.
 const SPACE_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const SPACE_BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// This many releases use up the margin. The limit is needed because a failing start may reserve the margin again.
+/// Number of releases that exhaust the margin. The limit is needed because a failing start may reserve the margin
+/// again.
 const MARGIN_RELEASES_MAX: u32 = 7;
 
-/// The process of a member. The supervisor waits only in these futures, so a host with a thread of its own may block.
+/// The process that hosts a member. The supervisor waits only in these futures, so a host with a dedicated thread may
+/// block.
 pub trait Host {
     type Disk: Disk;
     /// The threads of one run.
@@ -65,7 +66,7 @@ pub trait Host {
     /// Waits with closed ports, unless the member is told to stop.
     fn pause(&self, time: Duration) -> impl Future<Output = ()>;
 
-    /// Frees a part of the space that the member keeps in reserve. False if there is none.
+    /// Frees part of the member's reserved disk space. Returns false if none is left.
     fn release_margin(&self, config: &Config) -> bool;
 
     /// Whether the member is told to stop.
@@ -88,7 +89,7 @@ pub enum Exit<M> {
     Stopped,
     Removed,
     NotStarted(StartError),
-    /// Its threads are not stopped yet.
+    /// The member's threads have not been stopped yet.
     Failed(Box<M>, Failure),
 }
 
@@ -96,7 +97,7 @@ pub enum Exit<M> {
 enum Restart {
     First,
     OnSnapshot(Box<ReceivedSnapshots>),
-    /// Without a finding, the start checks the files and asks the others again.
+    /// If no fault is given, the start checks the files and queries the peers again.
     After(Option<DataFault>),
     /// The files are reopened, because retrying a failed sync does not prove that the data are durable.
     WithoutSpace,
@@ -114,7 +115,7 @@ pub struct Supervisor<'h, H: Host> {
 }
 
 impl<'h, H: Host> Supervisor<'h, H> {
-    /// `has_panicked` says that a damaged store has ended the previous program of this process.
+    /// `has_panicked` is true if a damaged store terminated the previous program image of this process.
     pub fn new(
         host: &'h H,
         disk: H::Disk,
@@ -187,7 +188,8 @@ impl<'h, H: Host> Supervisor<'h, H> {
             {
                 Some(Restart::After(Some(finding.clone())))
             }
-            // If only the saved index is damaged, the start removes it. Only once, because it may not find this damage.
+            // If only the saved index is damaged, a restart removes it. Try this only once, because the restart may not
+            // detect the damage.
             Cause::Data(_) if !self.has_checked_index && member.store.may_have_damaged_index() => {
                 tracing::error!(error = message, "the store is damaged; starting anew to check it");
                 self.has_checked_index = true;
@@ -253,14 +255,14 @@ async fn attempt<H: Host>(
     host.open(config, &ReceivedSnapshots::default(), context).await
 }
 
-/// The last pause for space.
+/// The most recent backoff after a full disk.
 struct SpaceBackoff {
     ended: Instant,
     length: Duration,
 }
 
 impl SpaceBackoff {
-    /// Returns the length of the next one.
+    /// Returns the length of the next backoff.
     fn next_delay(&mut self) -> Duration {
         self.length = next_space_backoff(self.length, clock::since(self.ended));
         self.ended = clock::now() + self.length;

@@ -45,7 +45,7 @@ pub fn spawn<D: Disk>(
     });
 }
 
-/// Gives each job its handles.
+/// Runs the background jobs, passing each only the handles that it needs.
 async fn run_jobs(member: &Arc<MemberState>) {
     let MemberState { config, store, reader, raft, metrics, lifecycle, .. } = &**member;
     let proposer = Proposer::new(member);

@@ -1,4 +1,5 @@
-//! What the services and the server may know of a member's threads, and may tell them. The channels stay in this crate.
+//! The methods through which the services and the server query and control a member's threads. The channels stay
+//! private to this crate.
 
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
 impl MemberState {
-    /// Proposes a request in the name of the server, at once and without a timeout.
+    /// Proposes a request on behalf of the server, immediately and without a timeout.
     pub fn propose_as_server(&self, kind: RequestKind, body: &[u8]) -> oneshot::Receiver<Outcome> {
         let id = self.raft.next_id();
         let data = raft_request::encode_with_caller(id, &self.auth.internal_caller(), kind, body);
@@ -32,7 +33,7 @@ impl MemberState {
         outcome
     }
 
-    /// Waits until the store's file has all changes that a client may have seen.
+    /// Waits until the database file has all changes that a client may have seen.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -67,7 +68,7 @@ impl MemberState {
         history
     }
 
-    /// The header with which this member shows its history to the others.
+    /// Returns the header that carries this member's history to its peers.
     pub fn history_header(&self) -> Option<String> {
         self.config.has(Gate::SelfRepair).then(|| serde_json::to_string(&self.history()).ok())?
     }
@@ -84,13 +85,13 @@ impl MemberState {
         })
     }
 
-    /// Stops this member, because its data do not fit those of the others.
+    /// Stops this member because its data is inconsistent with its peers'.
     pub(crate) fn stop_for(&self, finding: DataFault) {
         self.raft.fail(Fatal::Unfit(self.repair.fault.get_or_init(|| finding).to_string()));
     }
 
-    /// Called when a thread has ended that the member cannot do without. Any reader can find damage, and the store then
-    /// refuses the others too. So the store is asked for the cause first.
+    /// Called when an essential thread has exited. Any reader can detect damage, after which the store rejects all
+    /// other readers too. The store is therefore checked for the cause first.
     pub fn fail(&self, error: &dyn std::fmt::Display) {
         let damage = self
             .store

@@ -40,7 +40,7 @@ pub(crate) fn spawn_permanent(
 #[derive(Default)]
 pub struct Threads {
     running: Mutex<Vec<JoinHandle<()>>>,
-    /// Set if a test chooses when each job runs: the jobs that wait, oldest first.
+    /// Set if a test decides when each job runs. Holds the pending jobs, oldest first.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) deferred: Mutex<Option<Vec<Job>>>,
 }

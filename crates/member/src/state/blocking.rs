@@ -18,7 +18,7 @@ thread_local! {
     static ENTERED: RefCell<Option<Arc<Pool>>> = const { RefCell::new(None) };
 }
 
-/// What happens to work if its pool has no thread and the system refuses one.
+/// What to do with work if the pool has no threads and the OS cannot spawn one.
 #[derive(Clone, Copy)]
 pub enum IfRefused {
     Skip,
@@ -107,14 +107,14 @@ impl Pool {
         Arc::new(Self { name, threads_max, state: Mutex::default(), changed: Condvar::new() })
     }
 
-    /// Makes the pool that [`run`] uses on this thread.
+    /// Creates the pool that [`run`] uses on this thread.
     pub fn enter(threads_max: usize) -> Arc<Self> {
         let pool = Self::new("blocking", threads_max);
         ENTERED.set(Some(Arc::clone(&pool)));
         pool
     }
 
-    /// Waits for running work, at most for `timeout`. Other work never runs.
+    /// Waits up to `timeout` for running work. Queued work never runs.
     pub fn stop(&self, timeout: Duration) {
         let mut state = self.state.lock();
         state.is_stopped = true;

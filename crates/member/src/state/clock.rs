@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The present time.
+/// The current time.
 pub fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }

@@ -15,7 +15,7 @@ use etched_datadir::paths::Paths;
 
 use crate::state::gate::Gate;
 
-/// The default quota: most bytes of the store, as in etcd.
+/// The default maximum size of the store in bytes, as in etcd.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
 /// The default of `--snapshot-catchup-entries`, as in etcd.
@@ -88,16 +88,16 @@ pub enum AutoCompaction {
 /// A feature gate, as the metrics show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name.
+    /// The name of the gate.
     pub name: &'static str,
-    /// Its stage: beta, else alpha.
+    /// Whether the gate is beta rather than alpha.
     pub beta: bool,
-    /// Whether it is on.
+    /// Whether the gate is enabled.
     pub enabled: bool,
 }
 
 impl Feature {
-    /// The entry of [`Config::features`] that switches a gate.
+    /// Returns the entry of [`Config::features`] that enables or disables a gate.
     pub const fn of(gate: Gate, enabled: bool) -> Self {
         Self { name: gate.name(), beta: gate.is_beta(), enabled }
     }
@@ -124,12 +124,13 @@ pub struct TracingConfig {
     pub samples_per_million: u32,
 }
 
-/// The password of the user root, or why it cannot be read. `Debug` does not show it.
+/// The password of the root user, or why it cannot be read. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RootPassword(Result<String, String>);
 
 impl RootPassword {
-    /// A password that cannot be read. A new store then refuses to start; one with data does not need the password.
+    /// Represents a password that could not be read. A new store then refuses to start; a store with data does not need
+    /// the password.
     pub fn unreadable(reason: String) -> Self {
         Self(Err(reason))
     }
@@ -190,9 +191,9 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// Refuse membership changes that would lose the quorum.
     pub strict_reconfig_check: bool,
-    /// Most learners that the cluster may have.
+    /// Maximum number of learners in the cluster.
     pub max_learners: usize,
-    /// Make a new cluster that has only this member and its data.
+    /// Force a new cluster that consists of only this member and its data.
     pub force_new_cluster: bool,
     /// In a cluster, wait less for the first election after a start.
     pub initial_election_tick_advance: bool,
@@ -210,7 +211,7 @@ pub struct Config {
     pub pre_vote: bool,
     /// Largest proposal in bytes; a message may be 512 KiB larger.
     pub max_request_bytes: usize,
-    /// Most operations in one part of a transaction.
+    /// Maximum number of operations in each part of a transaction.
     pub max_txn_ops: usize,
     /// HTTP/2 streams per connection.
     pub max_concurrent_streams: u32,
@@ -218,7 +219,7 @@ pub struct Config {
     pub keepalive_interval: Option<Duration>,
     /// How long the response to a ping may take.
     pub keepalive_timeout: Duration,
-    /// Most bytes of the store. None: no limit.
+    /// Maximum size of the store in bytes. `None` means no limit.
     pub quota_bytes: Option<u64>,
     /// Number of keys and revisions that a compaction checks in one step.
     pub compaction_batch: usize,
@@ -230,7 +231,7 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// Keep the memory of the process from being swapped out.
     pub memory_lock: bool,
-    /// If the store's file has at least this many free bytes at the start, it is defragmented. 0: never.
+    /// If the database file has at least this many free bytes at the start, it is defragmented. 0: never.
     pub defragment_at_start_bytes: u64,
     /// With the gate LeaseCheckpoint: time between two checkpoints of the remaining time of a lease.
     pub lease_checkpoint_interval: Duration,
@@ -246,24 +247,24 @@ pub struct Config {
     pub warning_request: Duration,
     /// Feature gates; the metrics show them. The last entry of a name counts, and a gate without one has its default.
     pub features: Vec<Feature>,
-    /// Also measure how long calls take.
+    /// Also record request latencies.
     pub extensive_metrics: bool,
     /// Send spans to a collector. None: never.
     pub tracing: Option<TracingConfig>,
-    /// Never wait for the disk. Loses data; for experiments only.
+    /// Never call fsync. This can lose data, and is meant for experiments only.
     pub unsafe_no_fsync: bool,
-    /// Most threads that serve connections. They start when the load needs them. None: half of the cores.
+    /// Maximum number of threads that serve connections. They are started on demand. `None` means half the cores.
     pub network_threads: Option<usize>,
     /// Bytes of the store that are cached in memory.
     pub cache_bytes: usize,
-    /// Size of one file of the log.
+    /// Size of one WAL segment.
     pub log_segment_bytes: u64,
     /// Create and remove log files on other threads. Tests set this to false, so that the disk operations always have
     /// the same order.
     pub log_beside: bool,
-    /// Bytes of log after which the store's file is synced and old log files are removed.
+    /// Number of WAL bytes after which the database file is fsynced and old WAL segments are removed.
     pub checkpoint_log_bytes: u64,
-    /// Bytes of new records after which they are written to the store's file.
+    /// Number of bytes of new records that triggers a commit to the database file.
     pub commit_bytes: usize,
     /// `SO_REUSEPORT` on listeners.
     pub reuse_port: bool,
@@ -277,7 +278,7 @@ pub struct Config {
     pub host_whitelist: Option<Vec<String>>,
     /// Users, passwords and tokens.
     pub auth: AuthConfig,
-    /// The password of the user root: 1 to 72 bytes. With it, the member of a new store creates this user and enables
+    /// The password of the root user: 1 to 72 bytes. With it, the member of a new store creates this user and enables
     /// authentication before it serves clients.
     pub root_password: Option<RootPassword>,
     /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
@@ -357,8 +358,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// A member for a test or for a program: it keeps its data in this directory, listens on free ports of the loopback, and
-    /// does not change the limits of the process.
+    /// Returns settings for a test or an embedded member. The member stores its data in `data_dir`, listens on free
+    /// loopback ports, and leaves the process limits unchanged.
     pub fn in_directory(data_dir: impl Into<PathBuf>) -> Self {
         let urls = || vec!["http://127.0.0.1:0".to_owned()];
         Self {
@@ -382,8 +383,8 @@ impl Config {
         if alone { 0 } else { self.snapshot_catch_up_entries as u64 }
     }
 
-    /// Bytes of entries that a leader keeps for a member that is away. An operator who has chosen a number of entries
-    /// gets that number.
+    /// Returns how many bytes of entries a leader retains for an absent member. If the operator has configured a number
+    /// of entries, that number applies instead.
     pub(crate) fn backlog_bytes_max(&self) -> usize {
         let is_default = self.snapshot_catch_up_entries == CATCH_UP_ENTRIES_DEFAULT;
         if is_default && self.has(Gate::KeepLogForAbsentMembers) { BACKLOG_BYTES_MAX } else { 0 }

@@ -1,13 +1,13 @@
 //! Declares the feature gates. The flag, its help, the metrics and the library all use this one table.
 
-/// Who has introduced a gate, and at which stage etcd has it.
+/// The origin of a gate, and its stage in etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Alpha,
     Beta,
-    /// etcd 3.8 has it as beta, and etcd 3.7 refuses it.
+    /// Beta in etcd 3.8; rejected by etcd 3.7.
     Newer,
-    /// Only etched has it.
+    /// Specific to etched.
     Own,
 }
 
@@ -21,7 +21,7 @@ macro_rules! gates {
         }
 
         impl Gate {
-            /// All gates of etcd 3.7 by name, and then those that it lacks.
+            /// All gates of etcd 3.7, sorted by name, followed by the gates that etcd 3.7 lacks.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             const fn row(self) -> (&'static str, Stage, bool, &'static str) {
@@ -66,32 +66,32 @@ impl Gate {
         Self::ALL.iter().copied().find(|gate| gate.name() == name)
     }
 
-    /// Its name in the flag.
+    /// Returns the gate's name in `--feature-gates`.
     pub const fn name(self) -> &'static str {
         self.row().0
     }
 
-    /// Whether it is on unless a setting switches it off.
+    /// Returns whether the gate is enabled by default.
     pub const fn is_on_by_default(self) -> bool {
         self.row().2
     }
 
-    /// What it switches.
+    /// Returns the gate's help text.
     pub const fn help(self) -> &'static str {
         self.row().3
     }
 
-    /// Whether etcd 3.7 has it too. `AllAlpha` and `AllBeta` switch only these.
+    /// Returns whether the gate also exists in etcd 3.7. `AllAlpha` and `AllBeta` affect only those gates.
     pub const fn is_of_etcd(self) -> bool {
         matches!(self.row().1, Stage::Alpha | Stage::Beta)
     }
 
-    /// Whether it counts as beta, and not as alpha.
+    /// Returns whether the gate is beta rather than alpha.
     pub const fn is_beta(self) -> bool {
         matches!(self.row(), (_, Stage::Beta | Stage::Newer, ..) | (_, Stage::Own, true, _))
     }
 
-    /// Why this gate of etcd changes nothing in etched, if that is so.
+    /// If this etcd gate has no effect in etched, returns the reason.
     pub const fn why_without_effect(self) -> Option<&'static str> {
         match self {
             Self::FastLeaseKeepAlive => {

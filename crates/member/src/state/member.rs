@@ -43,10 +43,11 @@ use crate::store::database::Store;
 use crate::store::database::disk_state::FileState;
 use crate::watch::wakes::StreamWakers;
 
-/// A read that its client cancels after this time counts as slow. etcd asks for the read index again then.
+/// A read that is canceled after this time counts as slow. This is when etcd would retry the read index request.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
-/// Runs its function if a future is dropped before its end. Most clients give up before the server's timeout.
+/// Runs a function if the enclosing future is dropped before it completes. Most clients cancel before the server's
+/// timeout.
 struct OnCancel<F: Fn()>(F);
 
 impl<F: Fn()> OnCancel<F> {
@@ -61,7 +62,7 @@ impl<F: Fn()> Drop for OnCancel<F> {
     }
 }
 
-/// What becomes of a request that is checked before its proposal.
+/// The result of checking a request before it is proposed.
 pub(crate) enum Prepared {
     /// With `has_guard`, the outcome needs [`MemberState::remove_guard`].
     Entry {
@@ -164,8 +165,8 @@ impl MemberState {
         self.wait_for_raft_thread().await
     }
 
-    /// Only committing an entry of its own proves that this member has the cluster's log. After its peers were
-    /// restored, it may be ahead of their log, and every read index would appear to be applied.
+    /// Waits until the member is published. Only committing one of its own entries proves that it has the cluster's
+    /// log. If its peers were restored, it may be ahead of their log, and every read index would appear to be applied.
     async fn wait_until_published(&self) -> Result<(), Error> {
         let waited =
             tokio::time::timeout(self.config.request_timeout(), self.lifecycle.published()).await;
@@ -198,11 +199,11 @@ impl MemberState {
         response
     }
 
-    /// Waits until a quorum has confirmed the leader, but not for apply. Returns the leases that an entry grants or
-    /// revokes which is not applied yet, in ascending order.
+    /// Waits until a quorum has confirmed the leader, without waiting for apply. Returns the leases that unapplied
+    /// entries grant or revoke, in ascending order.
     ///
     /// # Errors
-    /// As [`Self::wait_for_linearizable_read`].
+    /// The same as [`Self::wait_for_linearizable_read`].
     pub(crate) async fn confirm_leader(&self) -> Result<Vec<i64>, Error> {
         if self.raft.status.is_sole_leader.load(Ordering::Acquire) {
             return Ok(Vec::new());
@@ -286,8 +287,8 @@ impl MemberState {
         outcome
     }
 
-    /// Whether a paused reader should let a physical compaction go on. Its view keeps the old pages, so that would free no
-    /// space on a full volume.
+    /// Returns whether a paused reader should let a physical compaction proceed. The reader's view pins the old pages,
+    /// so on a full volume the compaction would free no space.
     pub fn may_compact_under_readers(&self) -> bool {
         self.is_compaction_awaited()
             && !self.store.flush.has_little_space()
@@ -309,8 +310,8 @@ impl MemberState {
     ) -> Result<Result<Outcome, oneshot::error::RecvError>, Elapsed> {
         loop {
             let waited = with_deadline(Some(deadline), &mut receiver).await;
-            // This thread does not know which compactions are applied. But if no applied compaction waits for its
-            // answer any more, this one was lost.
+            // This thread cannot tell which compactions have been applied. But if no applied compaction is awaiting a
+            // response, this one was lost.
             if waited.is_ok() || !self.is_compaction_awaited() {
                 return waited;
             }
@@ -389,7 +390,7 @@ impl MemberState {
         self.lifecycle.advance(Transition::Stop(StopReason::Removed));
     }
 
-    /// Encodes an entry that has the name of its caller.
+    /// Encodes an entry that includes the caller's name.
     async fn encode_with_caller(
         &self,
         id: u64,
@@ -401,8 +402,8 @@ impl MemberState {
         Ok(raft_request::encode_with_caller(id, &caller, kind, body))
     }
 
-    /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.
-    /// Raises alarm NOSPACE then.
+    /// Rejects a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.
+    /// Raises the NOSPACE alarm then.
     ///
     /// # Errors
     /// [`Error::NoSpace`].
@@ -418,13 +419,13 @@ impl MemberState {
         } else if !self.disk_is_full() {
             return Ok(());
         }
-        // New data is refused until alarm NOSPACE is disarmed, but this member has space again and raises no alarm.
+        // New data is refused until the NOSPACE alarm is disarmed, but this member has space again and raises no alarm.
         // Otherwise the alarms of several members could not be disarmed one after the other.
         Err(Error::NoSpace)
     }
 
-    /// Called before a client hears that there is no space. Waits until alarm NOSPACE is applied here, if this member
-    /// has raised it. So `/health` and the status show the alarm to that client, as in etcd.
+    /// Waits until the NOSPACE alarm is applied locally, if this member raised it. Called before a client gets a
+    /// no-space error, so that `/health` and Status then show the alarm, as in etcd.
     pub async fn wait_for_nospace_alarm(&self) {
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let is_raising = || {
@@ -442,20 +443,20 @@ impl MemberState {
         }
     }
 
-    /// Whether new data is refused because the disk is full. After that, it is refused until alarm NOSPACE is disarmed,
-    /// because its log entries would only take space, and apply would refuse them.
+    /// Returns whether new data is rejected because the disk is full. Rejection continues until the NOSPACE alarm is
+    /// disarmed, because apply would reject the entries and they would only waste WAL space.
     pub(crate) fn disk_is_full(&self) -> bool {
         self.store.disk.lacks_space()
             || self.store.disk.file() == FileState::Recovered && self.has_nospace_alarm()
     }
 
-    /// Whether alarm NOSPACE is active.
+    /// Whether the NOSPACE alarm is active.
     pub(crate) fn has_nospace_alarm(&self) -> bool {
         self.cluster.read().has_alarm(AlarmType::Nospace)
     }
 
-    /// Whether `cost` more bytes are a reason for alarm NOSPACE. A follower that catches up has records that the leader
-    /// has removed long ago. It leaves the verdict to the leader until it has removed them too.
+    /// Returns whether `cost` more bytes justify the NOSPACE alarm. A follower that is catching up still holds records
+    /// that the leader removed long ago. It defers to the leader until it has removed them too.
     pub fn exceeds_quota(&self, cost: u64) -> bool {
         let catches_up = || {
             !self.lifecycle.is_published()
@@ -465,7 +466,7 @@ impl MemberState {
         self.store.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
-    /// Raises alarm NOSPACE, unless `repair::running::full_member` first asks the other members.
+    /// Raises the NOSPACE alarm, unless `repair::running::full_member` first asks the other members.
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;
         disk.found_full.notify_one();

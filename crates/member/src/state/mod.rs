@@ -1,4 +1,4 @@
-//! The settings, the clock, and the type that joins the shared state of all subjects. It starts no work.
+//! The settings, the clock, and the type that combines all shared state. This module starts no work.
 
 pub mod access;
 pub mod background;

@@ -16,7 +16,7 @@ pub struct IdGenerator {
 const SUFFIX_MASK: u64 = (1 << 48) - 1;
 
 impl IdGenerator {
-    /// `random` must be drawn anew for each start.
+    /// `random` must be freshly generated for each start.
     pub fn new(member_id: u64, random: u64) -> Self {
         // The ids of one start should ascend, so half of the numbers are left for counting.
         let suffix = random & (SUFFIX_MASK >> 1);

@@ -99,7 +99,7 @@ impl Schedule {
     }
 }
 
-/// Compacts when that is due.
+/// Runs automatic compaction on schedule.
 pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Proposer<'_>) {
     let Some(mut schedule) = Schedule::new(mode, clock::now()) else {
         return;

@@ -1,4 +1,4 @@
-//! The store's file: flushing, compaction and upkeep.
+//! The database file: flushing, compaction and upkeep.
 //!
 //! A job gets only the handles that it needs. `start::tasks` hands them out, and cancels the job when the member stops.
 

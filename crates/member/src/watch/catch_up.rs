@@ -1,10 +1,10 @@
-//! The thread that sends old events to slow and resumed watchers, at a pace that leaves space for requests.
+//! The thread that sends past events to slow and resumed watchers, throttled so that it does not starve requests.
 //!
-//! A round ([`etched_watch::CatchUp`]) reads without a lock. But the network threads send its events, and requests need
-//! these threads too. So the next round begins only after the network threads have sent the events of this one. While
-//! there are writes, a pause follows that is as long as the round. So catching up takes at most half of the time of a
-//! network thread, in pieces of [`Budget::sent`] bytes, and less on a busy machine. It never stops altogether, because
-//! a pause is at most [`PAUSE_MAX`] long. No pause follows an [urgent](etched_watch::RoundOutcome::is_urgent) round.
+//! A round ([`etched_watch::CatchUp`]) reads without a lock, but its events are sent by the network threads, which also
+//! serve requests. The next round therefore starts only once those events have been sent. While there are writes, each
+//! round is followed by a pause of the same length. Catching up thus takes at most half of a network thread's time, in
+//! pieces of [`Budget::sent`] bytes, and less on a busy machine. It never stops entirely, because a pause lasts at most
+//! [`PAUSE_MAX`]. No pause follows an [urgent](etched_watch::RoundOutcome::is_urgent) round.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

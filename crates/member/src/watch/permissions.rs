@@ -12,19 +12,20 @@ use etched_watch::{Access, PermissionCheck, Stream, WatchCreateError};
 
 use crate::state::member::MemberState;
 
-/// The reason for a watch that is refused or ended. It has the form of a gRPC status of Go, because etcd's clients read
-/// it.
+/// Formats the reason for rejecting or canceling a watch. It uses the format of a Go gRPC status, because etcd's
+/// clients parse it.
 pub fn watch_refusal(error: Error) -> String {
     let (code, text) = error.status();
     format!("rpc error: code = {code:?} desc = {text}")
 }
 
 impl MemberState {
-    /// Creates a watch that gets only events that its user may read. The token is checked only now. As in etcd, an
-    /// invalid start revision is refused first. `seen` is that of [`Stream::create_after`].
+    /// Creates a watch that receives only events that its user may read. The token is checked only at creation. As in
+    /// etcd, an invalid start revision is rejected first. For `seen`, see [`Stream::create_after`].
     ///
     /// # Errors
-    /// Why the caller has no permission. The stream has no response then. It has one for the inner error.
+    /// The outer error means that permission is denied, and no response is queued on the stream. For the inner error, a
+    /// response is queued.
     pub fn create_watch(
         &self,
         stream: &Stream,
@@ -57,7 +58,7 @@ impl MemberState {
                 | AuthRequest::AuthUserRevokeRole(_)
                 | AuthRequest::AuthRoleDelete(_)
                 | AuthRequest::AuthRoleRevokePermission(_)
-                // It replaces an older permission for the same keys.
+                // A grant replaces an older permission for the same keys.
                 | AuthRequest::AuthRoleGrantPermission(_)
         );
         if !may_forbid || !self.auth.is_enabled() {
@@ -65,7 +66,8 @@ impl MemberState {
         }
         let access = |user: &str, key: Bytes, range_end: Bytes| {
             if user.is_empty() {
-                // The client may have a password. It logs in for a new stream, but it would give up a canceled watch.
+                // The client may have a password. It authenticates when it reopens a closed stream, but would abandon a
+                // canceled watch.
                 return Access::Closed;
             }
             // No token is checked, so no revision of the auth store is too new for this caller.
@@ -77,7 +79,7 @@ impl MemberState {
             };
             match (refusal(key, range_end), change) {
                 (None, _) => Access::Full,
-                // A later user with the same name may be somebody else.
+                // A user created later with the same name may be a different person.
                 (Some(reason), AuthRequest::AuthUserDelete(deleted)) if deleted.name == user => {
                     Access::Canceled(reason)
                 }

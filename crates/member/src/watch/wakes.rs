@@ -32,7 +32,7 @@ struct ThreadWakers {
 struct Waiting {
     /// At most one for each stream of the thread.
     wakers: Vec<Waker>,
-    /// Number of calls that wait until all of this is done, and how many of them are answered.
+    /// The number of acknowledgements requested so far. `served` counts the completed ones.
     requested: u64,
     served: u64,
 }
@@ -91,7 +91,7 @@ impl StreamWakers {
             };
             wakers.drain(..).for_each(Waker::wake);
             if requested > served {
-                // The first time the streams run, the second time their connections.
+                // The first yield runs the streams, and the second runs their connections.
                 tokio::task::yield_now().await;
                 tokio::task::yield_now().await;
                 thread.waiting.lock().served = requested;

@@ -1,11 +1,11 @@
-//! Asks the leader for things that only it knows, at its peer URLs.
+//! Forwards requests that only the leader can serve to the leader's peer URLs.
 //!
 //! ```text
 //! time to live, promotion, renewals ──> do I lead? no ──> who does? ──> POST /leases/internal,
 //!        └── yes: here                                                  /members/promote/<id>, /leases
 //! ```
-//! If the leader cannot be reached or no longer leads, the request is repeated until its timeout. A new leader is asked
-//! at once.
+//! If the leader is unreachable or has lost leadership, the request is retried until it times out. A new leader is
+//! tried immediately.
 
 pub mod rights;
 
@@ -31,18 +31,18 @@ pub const LEASES_INTERNAL: &str = "/leases/internal";
 /// Path that promotes a learner. The id of the learner follows in decimal digits.
 pub const PROMOTE: &str = "/members/promote/";
 
-/// Content type of the first two.
+/// Content type for `LEASES` and `LEASES_INTERNAL`.
 pub(crate) const PROTOBUF: &str = "application/protobuf";
-/// The first pause before the leader is asked again. It doubles up to [`BACKOFF_MAX`].
+/// Initial backoff before a request to the leader is retried. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(4);
-/// etcd's pause.
+/// Maximum backoff, equal to etcd's retry interval.
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 
 /// What a response of the leader means.
 pub(crate) enum LeaderResponse<T> {
-    /// The request is done, with this result.
+    /// The request completed with this result.
     Done(Result<T, Error>),
-    /// The response gives no result: ask again.
+    /// The response is inconclusive, and the request must be retried.
     Retry,
 }
 
@@ -131,7 +131,7 @@ pub(crate) async fn forward_to_leader<T>(
             let wait = deadline.saturating_duration_since(Instant::now());
             let response = tokio::select! {
                 biased;
-                // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
+                // A frozen or unreachable leader would otherwise block the request until it times out.
                 _ = leader_other_than(member, leader.id), if peer_request.idempotent => break,
                 response = client.request(url, peer_request.clone(), wait) => response.ok(),
             };
@@ -142,7 +142,7 @@ pub(crate) async fn forward_to_leader<T>(
         if Instant::now() + BACKOFF_MAX >= deadline {
             return Err(Error::Timeout);
         }
-        // A new leader refuses until it has applied its first entry, which takes little time.
+        // A new leader rejects requests for a short time, until it has applied its first entry.
         member.raft.wait_for_leader(Instant::now() + backoff, |id| id != leader.id).await;
         backoff =
             if member.leader() == leader.id { BACKOFF_MAX.min(2 * backoff) } else { BACKOFF_MIN };

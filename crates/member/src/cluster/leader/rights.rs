@@ -1,10 +1,10 @@
-//! `POST /auth/rights`: a member that lags asks its leader whether a user's rights have changed. This module has both
-//! sides.
+//! `POST /auth/rights`: a lagging member asks the leader whether a user's permissions have changed. This module
+//! implements both the client and the server.
 //!
-//! The member sends a digest of the user's password hash, roles and permissions. The leader waits for a read index, and
-//! compares that with its own digest. If they are equal, the entries that the member lacks revoke nothing of this user,
-//! so it can authorize the call without them. In all other cases it has to catch up. That includes a leader that runs
-//! etcd or an earlier release, because these do not have the path.
+//! The member sends a digest of the user's password hash, roles and permissions. The leader waits for a read index and
+//! compares the digest with its own. If they match, the missing entries revoke nothing from this user, so the member
+//! can authorize the request without them. Otherwise the member must catch up. It must also catch up if the leader runs
+//! etcd or an earlier release, which do not serve this path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +105,7 @@ async fn check_when_confirmed<T>(
         let name = user();
         if ask_leader(member, name.clone()).await {
             let result = check();
-            // Apply goes on meanwhile. The confirmation covers only the state and the user that were asked about.
+            // Apply runs concurrently. The confirmation is valid only for the auth state and the user in the request.
             if version == AuthVersion::of(member.auth.users()) && name == user() {
                 return result;
             }

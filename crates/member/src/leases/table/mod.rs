@@ -16,7 +16,7 @@ pub(crate) struct Leases {
     pub(crate) renewals: Mutex<RenewalQueue>,
     /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
     pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
-    /// The network threads whose pulse rests. Only the holder of the lessor takes this lock.
+    /// The network threads whose pulse is suspended. Lock this only while holding the lessor's lock.
     pub(crate) resting_pulses: Mutex<Vec<(usize, oneshot::Sender<Duration>)>>,
     /// Woken after each batch that revoked a lease.
     pub(crate) revoked: Notify,

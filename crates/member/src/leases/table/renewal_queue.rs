@@ -6,8 +6,8 @@ use etched_apply::error::Error;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
-/// The TTL of a renewed lease in seconds, or 0 if there is no such lease. None if that is not certain yet, because the
-/// lease has expired or an entry in the log changes it. Then the leader has to be asked again.
+/// The TTL of a renewed lease in seconds, or 0 if the lease does not exist. `None` if the result is uncertain, because
+/// the lease has expired or an unapplied entry changes it. The renewal must then be retried.
 pub type RenewedTtl = Option<i64>;
 
 /// The number of a renewal in its stream, and its result.
@@ -19,7 +19,7 @@ pub(crate) struct Renewal {
     pub(crate) id: i64,
     /// Its number in its stream.
     pub(crate) number: u64,
-    /// A round that fails after this time ends it with the error.
+    /// If a round fails after this time, the renewal fails with that error.
     pub(crate) deadline: Instant,
     /// Bounded, because each stream limits its waiting renewals.
     pub(crate) results: UnboundedSender<RenewalResult>,
@@ -36,7 +36,7 @@ pub(crate) struct RenewalQueue {
 }
 
 impl RenewalQueue {
-    /// Takes the waiting renewals that `is_wanted` chooses.
+    /// Removes and returns the queued renewals that match `is_wanted`.
     pub(crate) fn take(&mut self, is_wanted: impl Fn(&Renewal) -> bool) -> VecDeque<Renewal> {
         if !self.waiting.iter().any(&is_wanted) {
             return VecDeque::new();

@@ -9,13 +9,13 @@ use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use tokio::sync::mpsc;
 
-/// Pieces of a download that may wait for their reader.
+/// Maximum number of download chunks buffered for the reader.
 const CHANNEL_CAPACITY: usize = 8;
 
-/// The pieces of a large body, and None after the last one. Without that, the body is incomplete.
+/// The chunks of a large body, followed by `None`. If the channel closes before `None`, the body is incomplete.
 pub type ChunkReceiver = mpsc::Receiver<Option<Bytes>>;
 
-/// A response that is on its way.
+/// A pending response.
 pub type ResponseFuture<'a, B> = BoxFuture<'a, Result<Response<B>, Error>>;
 
 pub trait PeerHttp: Send + Sync {
@@ -28,7 +28,7 @@ pub trait PeerHttp: Send + Sync {
         wait: Duration,
     ) -> ResponseFuture<'a, Bytes>;
 
-    /// Sends a request whose response may be large. It fails when no byte moves for `idle`.
+    /// Sends a request whose response may be large. Fails if no data is transferred for `idle`.
     fn download<'a>(
         &'a self,
         url: &'a str,

@@ -14,8 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::calls::{ChunkReceiver, PeerHttp};
 
-/// Most requests of a member that wait for their responses at the same time. Each needs a file descriptor, and clients can
-/// cause many of them.
+/// Maximum number of requests in flight to peers. Each needs a file descriptor, and clients can trigger many of them.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// Header with the cluster id of the sender.
@@ -25,9 +24,9 @@ pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 #[derive(Clone)]
 pub struct PeerClient {
     calls: Arc<dyn PeerHttp>,
-    /// One for each request that may wait.
+    /// One permit per request in flight.
     permits: Arc<Semaphore>,
-    /// None only for requests that ask who is at a URL.
+    /// `None` only for requests that discover which member listens at a URL.
     recipient: Option<Recipient>,
     /// Whether a URL that does not respond is logged.
     warns: bool,
@@ -106,7 +105,7 @@ impl PeerClient {
         Self { recipient: Some(recipient), ..self.clone() }
     }
 
-    /// The same for a sender that has no raft streams yet; see [`Recipient::needs_proof`].
+    /// Like `for_recipient`, for a sender that has no raft streams yet; see [`Recipient::needs_proof`].
     pub(crate) fn for_unverified_recipient(
         &self,
         cluster_id: u64,
@@ -208,7 +207,7 @@ mod tests {
     #[test]
     fn a_question_is_answered_by_the_first_member_that_is_there() {
         run(async {
-            // This socket has the port, so no other program listens there.
+            // This socket reserves the port, so that no other process can listen on it.
             let deaf = TcpSocket::new_v4().expect("a socket");
             deaf.bind("127.0.0.1:0".parse().expect("an address")).expect("a port");
             let nobody = format!("http://{}", deaf.local_addr().expect("bound"));
@@ -246,7 +245,7 @@ mod tests {
             let other = PeerClient::default();
             let _turns =
                 busy.permits.acquire_many(IN_FLIGHT_MAX as u32).await.expect("all of them");
-            // The first one has no turn. The second one finds out that the URL has no port.
+            // The first client gets no permit. The second gets one, and then fails because the URL has no port.
             let ask = async |client: &PeerClient| {
                 let peer_request = PeerRequest::get("/version");
                 let response =

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use etched_proto::raftpb::Message;
 use prost::Message as _;
 
-/// Most messages of other members that may wait for the raft thread. Further ones are dropped, and the members send
-/// them again. So are messages beyond the budget of bytes, unless no other message waits.
+/// Maximum number of peer messages queued for the raft thread. Further messages are dropped, and the peers resend them.
+/// Messages that exceed the byte budget are dropped too, unless the queue is empty.
 pub const WAITING_MAX: usize = 16 << 10;
 
 /// Counts the messages of other members that wait for the raft thread.
@@ -22,7 +22,7 @@ impl MessageBudget {
         Self { messages: AtomicUsize::new(0), bytes: AtomicUsize::new(0), bytes_max }
     }
 
-    /// Counts a message that is about to wait. Returns false if too many wait already.
+    /// Charges a message to the budget before it is queued. Returns false if the budget is exhausted.
     pub(crate) fn try_add(&self, message: &Message) -> bool {
         let bytes = message.encoded_len();
         let messages = self.messages.load(Ordering::Relaxed);

@@ -45,7 +45,7 @@ impl PeerHandles {
         }
     }
 
-    /// Takes out the snapshots that the member has received.
+    /// Removes and returns the snapshots that the member has received.
     pub fn take_received_snapshots(&self) -> ReceivedSnapshots {
         self.received.take()
     }
@@ -55,7 +55,7 @@ impl PeerHandles {
         self.network.transport()
     }
 
-    /// The time since which another member is connected without a break.
+    /// Returns the time since which the peer has been continuously connected.
     pub fn active_since(&self, id: u64) -> Option<std::time::Instant> {
         self.network.active_since(id)
     }

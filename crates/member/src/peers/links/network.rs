@@ -21,7 +21,7 @@ pub trait Network: Send + Sync {
     /// [`Event::Probed`](crate::raft::interface::event::Event::Probed) later.
     fn probe_large(&self, _id: u64) {}
 
-    /// The time since which a member is connected without a break.
+    /// Returns the time since which the peer has been continuously connected.
     fn active_since(&self, id: u64) -> Option<Instant>;
 
     /// The connections to other members, if this network has sockets.
@@ -35,7 +35,7 @@ pub trait Network: Send + Sync {
     }
 }
 
-/// A network that reaches nobody.
+/// A network without any reachable peers.
 pub struct NoNetwork;
 
 impl Network for NoNetwork {

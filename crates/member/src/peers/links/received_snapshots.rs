@@ -8,7 +8,7 @@ use etched_datadir::prepared::PreparedIndex;
 use etched_wal::disk::Disk;
 use parking_lot::Mutex;
 
-/// The names of stores that were made from received snapshots end with this.
+/// File name suffix of the stores built from received snapshots.
 pub(crate) const SUFFIX: &str = ".snap.db";
 
 /// The stores that were made from received snapshots, by raft index. A start fails if the log has a snapshot mark but
@@ -20,12 +20,12 @@ pub struct ReceivedSnapshots(Mutex<BTreeMap<u64, ReceivedStore>>);
 pub(crate) struct ReceivedStore {
     /// Number of snapshot messages for this store that raft has not refused. The store is removed when it is 0.
     messages: usize,
-    /// For the file that has the name now.
+    /// The prepared index of the file that currently has this snapshot's name.
     prepared: Option<PreparedIndex>,
 }
 
 impl ReceivedSnapshots {
-    /// Gives a complete store its name, and counts one more message for it.
+    /// Renames a complete store to its final name, and increments its message count.
     pub(crate) fn add<D: Disk>(
         &self,
         disk: &D,
@@ -46,12 +46,12 @@ impl ReceivedSnapshots {
         Ok(())
     }
 
-    /// Takes all of them out for the next start. Called when no more snapshots arrive.
+    /// Moves all stores out for the next start. Called once no more snapshots can arrive.
     pub fn take(&self) -> Self {
         Self(Mutex::new(std::mem::take(&mut *self.0.lock())))
     }
 
-    /// Takes out the index and the checksums of the store at `index`.
+    /// Removes and returns the index and the checksums of the store at `index`.
     pub fn take_prepared(&self, index: u64) -> Option<PreparedIndex> {
         self.0.lock().remove(&index)?.prepared
     }

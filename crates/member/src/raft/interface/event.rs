@@ -22,7 +22,7 @@ pub enum Event {
     Propose { id: u64, data: Bytes, waiter: Option<Waiter> },
     /// A change of the members to replicate.
     Reconfigure { change: ConfChange, waiter: Waiter },
-    /// Linearizable reads wait until they may go on.
+    /// Linearizable reads that wait for a read index.
     Read(ReadWaiter),
     /// Renewals of leases wait until a quorum has confirmed the leader. They do not wait for apply.
     Renew(RenewalWaiter),
@@ -38,13 +38,13 @@ pub enum Event {
     Probed(u64, Option<std::time::Duration>),
     /// A snapshot has reached that member (true), or has not.
     SnapshotSent(u64, bool),
-    /// Transfer the leadership to that member.
+    /// Transfer leadership to the given member.
     Transfer(u64),
-    /// The same, unless that member avoids the leadership and another one does not.
+    /// Like `Transfer`, but prefers another member if the given one avoids leadership.
     Resign(u64),
     /// Return the last log index of each member. None if this member does not lead.
     Matched(oneshot::Sender<Option<Vec<(u64, u64)>>>),
-    /// Records up to this revision are visible in the store's file.
+    /// Records up to this revision are visible in the database file.
     Flushed(etched_mvcc::Revision),
     /// The append of this number, and all before it, are on disk.
     Persisted(u64),
@@ -54,21 +54,21 @@ pub enum Event {
     RecordsRemoved(Vec<Waiter>),
     /// The hash of a compaction is done, so its old records can be removed.
     HashDone,
-    /// Check again, because something has happened that the raft thread waits for.
+    /// Something that the raft thread waits for may have happened.
     Wake,
     /// End after a last checkpoint.
     Stop,
 }
 
 impl Event {
-    /// The store cannot be read, for this reason. The member ends before it builds more on wrong data.
+    /// Reports that the store is unreadable. The member stops, so that it does not build on bad data.
     pub(crate) fn unreadable(reason: String) -> Self {
         Self::Failed(Box::new(Fatal::Unreadable(reason)))
     }
 }
 
-/// Gets a message when the reads of one turn of a network thread may go on.
+/// Notified when the reads from one turn of a network thread may proceed.
 pub(crate) type ReadWaiter = oneshot::Sender<()>;
 
-/// Gets the ids of the leases that an entry in the log grants or revokes, if this entry is not applied yet.
+/// Receives the ids of the leases that unapplied log entries grant or revoke.
 pub(crate) type RenewalWaiter = oneshot::Sender<Vec<i64>>;

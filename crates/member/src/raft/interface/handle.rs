@@ -18,7 +18,7 @@ use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::request_id::IdGenerator;
 
-/// How far the log of a member is.
+/// The term, commit index and applied index of a member.
 #[derive(Debug, Clone, Copy)]
 pub struct LogPosition {
     pub term: u64,
@@ -41,7 +41,7 @@ pub struct RaftHandle {
     pub(crate) alarm_raised: Notify,
     /// Entries up to this index are older than this start. Their changes are not logged again.
     pub(crate) replayed: u64,
-    /// The memory for entries on their way, and for the other uses of this member.
+    /// The member's memory budgets, including the budget for entries in flight.
     pub budgets: Budgets,
 }
 
@@ -76,7 +76,7 @@ impl RaftHandle {
         self.inbox.push(Event::Failed(Box::new(error)));
     }
 
-    /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.
+    /// Waits until the leader's id satisfies `fits`; 0 means no leader. Returns false if the deadline passes first.
     pub(crate) async fn wait_for_leader(
         &self,
         deadline: Instant,
@@ -132,12 +132,12 @@ impl RaftHandle {
         LogPosition { term, commit, applied }
     }
 
-    /// An id for a request, which no other member gives.
+    /// Returns a request id that is unique across the cluster.
     pub fn next_id(&self) -> u64 {
         self.ids.next()
     }
 
-    /// An id for a lease whose client has chosen none.
+    /// Returns an id for a lease whose client did not choose one.
     pub fn next_lease_id(&self) -> i64 {
         self.ids.next_lease()
     }

@@ -11,14 +11,14 @@ use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
 use crate::repair::evidence::history::LogHistory;
 
-/// The name of this file.
+/// The name of the marker file.
 pub(crate) const MARKER: &str = etched_datadir::paths::LOST_ENTRIES;
 /// The file begins with this text and the index.
 const MARKER_PREFIX: &str = "another member knows that this member has acknowledged commit index ";
 /// The rest of a longer file is not read.
 const BYTES_MAX: usize = 64 << 10;
 
-/// What the file says.
+/// The contents of the marker file.
 #[derive(Debug)]
 pub(crate) struct LostEntries {
     /// The log lacks this entry. 0 if the file cannot be read; then only an operator removes it.
@@ -66,8 +66,8 @@ pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
     disk.open(&dir.join(MARKER), OpenMode::Read).is_ok()
 }
 
-/// Refuses to start a member whose log in `dir` has lost entries. `is_forced` is for `--force-new-cluster`: the member
-/// is then alone, and has promised nothing to anybody.
+/// Refuses to start a member whose WAL in `dir` has lost entries. `is_forced` stands for `--force-new-cluster`, after
+/// which no peer relies on the member's acknowledgements.
 ///
 /// # Errors
 /// [`StartError::Replay`] with the remedy.

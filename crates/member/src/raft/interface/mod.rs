@@ -1,4 +1,4 @@
-//! What other threads send to the raft thread, and what they may know of it.
+//! The interface between the raft thread and other threads: events and status.
 
 pub mod event;
 pub mod handle;

@@ -22,7 +22,7 @@ pub struct RaftStatus {
     pub(crate) visible: AtomicU64,
     /// The flusher has got the changes of all entries up to this index.
     pub(crate) handed_to_flusher: AtomicU64,
-    /// The store's file has all entries up to this index.
+    /// The database file has all entries up to this index.
     pub(crate) stored: AtomicU64,
     /// Bytes of the committed entries that are not applied yet.
     pub(crate) unapplied_bytes: AtomicUsize,
@@ -32,9 +32,9 @@ pub struct RaftStatus {
     pub is_learner: AtomicBool,
     /// See [`etched_consensus::Node::is_sole_leader`].
     pub(crate) is_sole_leader: AtomicBool,
-    /// Bytes of tombstones that fit into the store's file, as of its last commit. Set before `stored` is.
+    /// Bytes of tombstones that fit into the database file, as of its last commit. Set before `stored` is.
     pub(crate) deletion_space: AtomicU64,
-    /// This member has proposed alarm NOSPACE, and no alarm was applied since then.
+    /// This member has proposed the NOSPACE alarm, and no alarm was applied since then.
     pub(crate) nospace_proposed: AtomicBool,
     /// Unix time of the last finished compaction; 0 before any.
     pub(crate) compacted_at: AtomicI64,

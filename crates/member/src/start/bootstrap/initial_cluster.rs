@@ -21,7 +21,7 @@ pub struct InitialCluster {
     /// The members that the first entries of the log add, by their ids. Empty if this member joins a cluster, because
     /// then it gets these entries from the leader.
     pub initial_members: Vec<Member>,
-    /// If this member joins a cluster: the members of that cluster. They are used until the log has arrived.
+    /// When joining an existing cluster, its members. They are used until the raft log has been replicated.
     pub remotes: Vec<Member>,
 }
 
@@ -49,7 +49,7 @@ impl InitialCluster {
         })
     }
 
-    /// An existing cluster. This member finds its id there by its URLs.
+    /// Describes an existing cluster, in which the local member finds its id by its peer URLs.
     ///
     /// # Errors
     /// [`StartError::Bootstrap`] with etcd's text.
@@ -259,7 +259,7 @@ mod tests {
         assert!(!booted.state.lifecycle.is_published(), "without the others there is no leader");
         let own = booted.state.member_id;
         drop(booted);
-        // What --force-new-cluster says.
+        // `--force-new-cluster` makes this member the only one.
         let forced = Config { force_new_cluster: true, ..with_others };
         let booted = testing::start_as(&disk, forced.clone()).expect("a forced start");
         let member = Arc::clone(&booted.state);

@@ -67,7 +67,7 @@ use crate::watch::wakes::StreamWakers;
 pub struct MemberParts<D: Disk> {
     pub state: Arc<MemberState>,
     pub raft_thread: RaftThread<D>,
-    /// None once its thread runs.
+    /// `None` once the flusher thread has started.
     pub flusher: Option<Flusher>,
     pub catch_up: CatchUp,
 }
@@ -76,11 +76,12 @@ pub struct MemberParts<D: Disk> {
 pub struct Environment {
     pub peer_client: PeerClient,
     pub links: NetworkSetup,
-    /// The network threads, with the one for other members.
+    /// Number of network threads, including the one for peer traffic.
     pub network_threads: usize,
-    /// The time of this start since 1970.
+    /// The start time, measured from the Unix epoch.
     pub unix_time: Duration,
-    /// For the simulation: the election timeouts follow from this number, and the ids of requests and reads from the time.
+    /// Set by the simulation. Election timeouts are then derived from this seed, and request and read ids from the
+    /// time.
     pub seed: Option<u64>,
     /// The simulation sets smaller limits, so that it reaches them.
     pub flow: FlowLimits,
@@ -91,7 +92,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// For a start at the present time, without links to other members.
+    /// For a start at the current time, without links to other members.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
@@ -109,10 +110,10 @@ impl Environment {
     }
 }
 
-/// Opens or creates the data, and makes a member of it. `begins` is the cluster for a first start.
+/// Opens or creates the data and builds a member from it. `begins` is the cluster to use on a first start.
 ///
 /// # Errors
-/// [`StartError`]: cause the member cannot start.
+/// A [`StartError`] if the member cannot start.
 pub fn boot<D: Disk>(
     config: Config,
     begins: Option<&InitialCluster>,
@@ -150,7 +151,7 @@ pub fn boot<D: Disk>(
         let log = open_log(&config, begins, disk.clone(), &paths, &found);
         (log, opened.join().expect("a damaged file is an error, not a panic"))
     });
-    // The error of the log comes first, because it explains better what is wrong with the directory.
+    // Report the WAL's error first, because it better explains what is wrong with the directory.
     let mut log = log?;
     let LoadedStore {
         store,
@@ -162,7 +163,7 @@ pub fn boot<D: Disk>(
         mut users,
     } = opened?;
     if was_damaged {
-        // After an error, the next start is slow too.
+        // If the removal fails, the next start only verifies all records again.
         let _ = disk.remove(&paths.read_all_records());
     }
     lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
@@ -274,8 +275,8 @@ struct OpenLog<D: Disk> {
 }
 
 impl<D: Disk> OpenLog<D> {
-    /// Returns the contents of the file `peers`, without what does not match this log. The store is at `applied` and
-    /// `revision`.
+    /// Returns the contents of the `peers` file, minus anything that does not match this WAL. The store is at `applied`
+    /// and `revision`.
     fn reconcile_peers_file(
         &self,
         saved: Option<PeersFile>,
@@ -289,7 +290,8 @@ impl<D: Disk> OpenLog<D> {
             .rfind(|entry| (applied.index..=hard_state.commit).contains(&entry.index));
         let (index, term) =
             committed.map_or((applied.index, applied.term), |entry| (entry.index, entry.term));
-        // A member that has joined gets the first entries too, but they do not show with which store the log began.
+        // A member that joined later also receives the first entries, but they do not identify the store that the log
+        // started from.
         let is_founder = if self.is_new {
             !entries.is_empty()
         } else {
@@ -298,7 +300,7 @@ impl<D: Disk> OpenLog<D> {
         saved.history.truncate(index, term);
         saved.removals.truncate(index);
         let is_unused = entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
-        // The restore of an empty snapshot shows only by the vote that it writes.
+        // A restore from an empty snapshot can be recognized only by the vote that it writes.
         let has_empty_snapshot = applied.term == FIRST_TERM && is_unused && hard_state.vote != 0;
         if applied.term == FIRST_TERM && revision > EMPTY_ORIGIN {
             saved.history.origin = Some(revision);
@@ -439,7 +441,7 @@ fn reopen_log<D: Disk>(
     found: &OpenedState,
 ) -> Result<OpenLog<D>, StartError> {
     let mut marks = etched_wal::valid_snapshots(&disk, dir)?;
-    // The first entries of a restored log do not have the data of the snapshot. So a new member must get the store.
+    // The first entries of a restored log do not contain the snapshot's data, so a new member must receive a snapshot.
     if marks
         .iter()
         .any(|mark| mark.term == FIRST_TERM && (1..=found.applied.index).contains(&mark.index))
@@ -461,7 +463,7 @@ fn reopen_log<D: Disk>(
         "commit-index" = contents.hard_state.commit,
         "restarting local member"
     );
-    // Without a hard state, no other member has got a message of this one yet.
+    // Without a hard state, this member cannot have sent a message to any peer yet.
     let nothing_yet = contents.hard_state == HardState::default()
         && mark.index == 0
         && found.applied == Applied::default();
@@ -548,7 +550,7 @@ mod tests {
         assert!(booted.state.store.file_sizes.for_quota() > 0);
     }
 
-    /// These may be two members whose ids share 16 bits, or one member whose clock was set back.
+    /// This models two members whose ids share 16 bits, or one member whose clock was set back.
     #[test]
     fn starts_at_the_same_time_make_ids_that_are_far_apart() {
         let [first, second] = [SimDisk::new(), SimDisk::new()].map(|disk| {

@@ -1,4 +1,4 @@
-//! Opens the store's file at a start. The file exists, is new, comes from a leader's snapshot, or is converted from
+//! Opens the database file at startup. The file exists, is new, comes from a leader's snapshot, or is converted from
 //! etcd.
 
 use std::time::Duration;
@@ -18,11 +18,11 @@ use crate::peers::links::received_snapshots::ReceivedSnapshots;
 use crate::peers::receive_snapshot;
 use crate::state::config::Config;
 
-/// The store's file, opened.
+/// The opened database file.
 pub struct OpenedStorage {
     pub storage: Storage,
     pub boot: OpenedState,
-    /// The index of all its records, if this process has just made the file.
+    /// The index of all records, if this process has just built the file.
     pub indexing: Option<IndexLoader>,
 }
 
@@ -102,14 +102,14 @@ pub fn open_storage<D: Disk>(
     Ok((OpenedStorage { storage, boot, indexing }, etcd_database))
 }
 
-/// Replaces a file whose saved index has this `damage` by a copy without it. The copy verifies all other rows.
+/// Replaces a file whose saved key index is damaged with a copy that omits the index. Copying verifies all other rows.
 fn drop_saved_index(
     damage: &etched_storage::Error,
     open: &dyn Fn() -> Result<OpenedFile, etched_storage::Error>,
 ) -> Result<OpenedFile, StartError> {
     tracing::warn!(error = %damage, "cannot read the saved key index; defragmenting to remove it");
     let (storage, _) = open()?;
-    // The file is at its last checkpoint, and the log has the commit index for it already.
+    // The file is at its last checkpoint, and the WAL already contains the matching commit index.
     match storage.defragment() {
         Err(error) if error.is_no_space() => {
             let megabytes = storage.bytes_for_copy()?.div_ceil(1_000_000);

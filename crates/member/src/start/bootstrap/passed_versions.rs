@@ -1,16 +1,18 @@
-//! A new member cannot apply some old entries. So the log in memory begins after them, and that member gets a snapshot.
+//! Drops old entries that a new member could not apply from the in-memory log, so that such a member receives a
+//! snapshot instead.
 //!
-//! After a downgrade, the log still has the entry that once set the higher version. So has the log of a single member
-//! that was converted from a newer etcd. This member has passed the entry, but a new member ends on it, as an etcd does.
-//! So the log in memory begins after it, and a new member gets a snapshot. etcd comes to the same result by another way:
-//! it makes a snapshot for each downgrade, and opens its log there.
+//! After a downgrade, the log still contains the entry that set the higher version. The same is true for a single
+//! member that was converted from a newer etcd. The local member has already applied that entry, but a new member would
+//! exit on it, as etcd does. The in-memory log therefore starts after it. etcd achieves the same by taking a snapshot
+//! for each downgrade and opening its log there.
 //!
-//! The log of a member that was converted from etcd 3.5 has requests of the old API. etcd 3.7 skips them, and a new member
-//! of etcd 3.8.0-alpha.0 ends on them, also in a cluster of etcd. So they are left out too, like the clear passwords
-//! of etcd 3.4.
+//! The log of a member converted from etcd 3.5 contains requests of the old API. etcd 3.7 skips them, but a new member
+//! running etcd 3.8.0-alpha.0 exits on them, even in a pure etcd cluster. They are dropped too, as are the plaintext
+//! passwords of etcd 3.4.
 //!
 //! `--max-learners` decides whether a second learner is added, and the log does not record the limit. A new member with
-//! another limit would get other members from that entry. The limit changes only at a start, so it is left out here.
+//! a different limit would derive a different membership from that entry. The limit changes only at startup, so the
+//! entry is dropped here.
 
 use etched_apply::entry::{has_plaintext_password, with_decoded};
 use etched_apply::raft_request::{DecodedEntry, Request};
@@ -20,7 +22,7 @@ use etched_cluster::state::Cluster;
 use etched_cluster::version::{OWN, Version};
 use etched_wal::{Entry, EntryKind};
 
-/// Longer entries do not set a version.
+/// An entry longer than this cannot be one that sets the cluster version.
 const BYTES_MAX: usize = 64;
 
 /// Removes all entries up to the last one that a new member could not apply. `follows` is the index and term before the
@@ -38,7 +40,7 @@ pub(super) fn trim_incompatible_entries(
     }
 }
 
-/// The place of the last entry that set a version above the cluster's.
+/// Returns the position of the last entry that set a version above the current cluster version.
 fn last_above_cluster_version(passed: &[Entry]) -> Option<usize> {
     let set = passed
         .iter()
@@ -49,8 +51,8 @@ fn last_above_cluster_version(passed: &[Entry]) -> Option<usize> {
     set.iter().rfind(|(_, version)| *version > now).map(|(place, _)| *place)
 }
 
-/// The place of the first entry that asks for a learner while there is another one. None if the log lacks its beginning,
-/// because then a new member gets a snapshot anyway.
+/// Returns the position of the first entry that adds a learner while another one exists. Returns `None` if the log does
+/// not start at index 1, because a new member then gets a snapshot anyway.
 fn second_learner(passed: &[Entry]) -> Option<usize> {
     if passed.first()?.index != 1 {
         return None;
@@ -97,7 +99,8 @@ mod tests {
     /// A request of etcd 3.5.
     const OLD: &str = "old";
 
-    /// The indexes that are left of entries that set these versions; one without a version is a Put.
+    /// Returns the indexes that remain after trimming entries that set these versions. An empty version stands for a
+    /// Put.
     fn left(versions: &[&str], applied: u64) -> ((u64, u64), Vec<u64>) {
         let entry = |(version, index): (&&str, u64)| {
             let set = ClusterVersionSetRequest { ver: (*version).to_owned() };

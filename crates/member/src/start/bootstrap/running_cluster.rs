@@ -22,8 +22,9 @@ use crate::state::config::Config;
 /// Timeout for a member's response with the members of its cluster, as in etcd.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Refuses to make a new cluster if the other members show that this one has lost its data, or that they have a cluster
-/// already. All are asked, because one of them may have been started with the same mistake. Usually none runs yet.
+/// Refuses to bootstrap a new cluster if peers show that this member has lost its data, or that they already form a
+/// cluster. All peers are asked, because one of them may have been started with the same mistake. Usually none is
+/// running yet.
 ///
 /// # Errors
 /// [`StartError::Bootstrap`].
@@ -70,11 +71,11 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
     Ok(())
 }
 
-/// Refuses to make a cluster of members that already have another one. Several new members could elect a leader without
-/// the old ones, and clients would then write into two stores.
+/// Refuses to bootstrap a cluster whose members already belong to another one. Several new members could elect a leader
+/// without the old ones, and clients would then write to two stores.
 ///
-/// The start goes on if the other cluster is being replaced member by member: it has all these members, this one has
-/// served in it, and the token is another one, so that no id is the same.
+/// The start is allowed if the other cluster is being replaced member by member. That is the case if it contains all
+/// these members, the local member has served in it, and a different token makes all ids differ.
 fn refuse_second_cluster(
     config: &Config,
     initial: &InitialCluster,
@@ -145,7 +146,7 @@ async fn fetch_cluster(
     Err("could not retrieve cluster information from the given URLs")
 }
 
-/// Why another member has not told its cluster.
+/// The reason why a peer's member list could not be fetched.
 #[derive(Debug, thiserror::Error)]
 enum FetchMembersError {
     #[error(transparent)]
@@ -163,10 +164,10 @@ fn read_members(peer_response: &PeerResponse) -> Result<ExistingCluster, FetchMe
     Ok(ExistingCluster { cluster_id, members })
 }
 
-/// Whether this server can have the cluster version of the members. At least one member must answer.
+/// Returns whether this server supports the cluster version of its peers. At least one peer must respond.
 ///
 /// # Errors
-/// Why the release of a member is not safe in one cluster with this server.
+/// A peer runs a release that is unsafe in the same cluster as this server.
 async fn is_compatible(
     config: &Config,
     peer_client: &PeerClient,

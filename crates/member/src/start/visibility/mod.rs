@@ -22,7 +22,7 @@ const PATIENCE_ELECTIONS: u32 = 5;
 /// What one round of probes says about the cluster without this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Others {
-    /// They have a leader, or a quorum of them runs and does not say otherwise.
+    /// The peers have a leader, or a quorum of them is running and does not report otherwise.
     Work,
     /// A quorum of them runs, but has no leader.
     LackLeader,
@@ -49,7 +49,7 @@ impl Others {
 struct Decision {
     is_visible: bool,
     has_probed: bool,
-    /// Since when each round has contradicted `is_visible`.
+    /// The time since which every round has contradicted `is_visible`.
     contradicted_since: Option<Instant>,
 }
 

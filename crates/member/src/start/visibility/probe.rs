@@ -17,12 +17,12 @@ use crate::peers::links::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerRespo
 use crate::repair::evidence::protocol::{Caller, STATUS, Status, StatusRequest};
 use crate::state::member::MemberState;
 
-/// What is known about a voter. Of several answers, the greatest one counts.
+/// The probed state of a voter. If several URLs respond, the greatest value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Voter {
-    /// Nothing answers for it, or it is in standby.
+    /// The voter does not respond, or is in standby.
     Absent,
-    /// It does not say whether it has a leader: it runs etcd, or TLS with it fails.
+    /// The voter is running but does not report whether it has a leader: it runs etcd, or the TLS handshake fails.
     Runs,
     Leaderless,
     HasLeader,
@@ -34,7 +34,7 @@ pub(super) async fn ask(member: &MemberState, voter: &Member, members: &[Member]
         client: &member.peers.client,
         own: Caller { cluster_id: member.cluster_id, member_id: member.member_id },
         voter: voter.id,
-        // As long as connecting may take.
+        // The same as the connect timeout.
         timeout: member.config.election_timeout + Duration::from_secs(1),
     };
     let at_peer_urls = best(voter.peer_urls.iter().map(|url| prober.ask_peer_url(url))).await;
@@ -85,7 +85,7 @@ impl Prober<'_> {
         if response.is_ok_and(is_own) { Voter::Runs } else { Voter::Absent }
     }
 
-    /// The metrics need no login, and name the member in etcd and in etched.
+    /// `/metrics` needs no authentication, and identifies the member in both etcd and etched.
     async fn ask_client_url(&self, url: &str) -> Voter {
         match self.client.request(url, PeerRequest::get("/metrics"), self.timeout).await {
             Ok(response) => read_metrics(&response.body, self.voter),
@@ -120,7 +120,7 @@ fn read_metrics(body: &[u8], voter: u64) -> Voter {
     }
 }
 
-/// A server that has sent an unacceptable certificate or a TLS alert runs. rustls reports both as invalid data.
+/// An unacceptable certificate or a TLS alert proves that the server is running. rustls reports both as invalid data.
 fn read_error(error: &Error) -> Voter {
     let first: &dyn std::error::Error = error;
     let mut causes = std::iter::successors(Some(first), |cause| cause.source());

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8};
 
 use tokio::sync::Notify;
 
-/// The state of the store's file.
+/// The state of the database file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileState {
     /// All changes fit.
@@ -26,13 +26,13 @@ pub(crate) enum FileState {
     Full,
     /// Tombstones do not fit either.
     Exhausted,
-    /// New records fit again, but alarm NOSPACE is still active.
+    /// New records fit again, but the NOSPACE alarm is still active.
     Recovered,
 }
 
 use FileState::{Exhausted, Full, Recovered, Writable};
 
-/// The state of the disk for the store's file and for the log.
+/// The state of the disk for the database file and for the log.
 #[derive(Debug, Default)]
 pub(crate) struct DiskState {
     /// A [`FileState`]. Only the flusher changes it.
@@ -43,7 +43,7 @@ pub(crate) struct DiskState {
     pub(crate) log_lacked_space: AtomicBool,
     /// The other members may be able to go on without this one, so a full disk raises no alarm yet.
     pub(crate) defers_alarm: AtomicBool,
-    /// Woken when something has found no space.
+    /// Notified when an operation runs out of space.
     pub(crate) found_full: Notify,
 }
 
@@ -59,7 +59,7 @@ impl DiskState {
         before
     }
 
-    /// A commit did not fit. Returns the state before that.
+    /// Records that a commit did not fit. Returns the previous state.
     pub(crate) fn on_commit_no_space(&self) -> FileState {
         self.change(|state| match state {
             Writable | Recovered => Full,
@@ -67,7 +67,7 @@ impl DiskState {
         })
     }
 
-    /// The flusher has measured whether new records fit.
+    /// Records the flusher's measurement of whether new records fit.
     pub(crate) fn set_records_fit(&self, fit: bool) {
         self.change(|state| match state {
             Full | Exhausted if fit => Recovered,
@@ -76,17 +76,17 @@ impl DiskState {
         });
     }
 
-    /// The flusher has found that tombstones fit.
+    /// Records that tombstones fit again.
     pub(crate) fn on_tombstones_fit(&self) {
         self.change(|state| if state == Exhausted { Full } else { state });
     }
 
-    /// Alarm NOSPACE is not active.
+    /// Records that the NOSPACE alarm is not active.
     pub(crate) fn on_alarm_disarmed(&self) {
         self.change(|state| if state == Recovered { Writable } else { state });
     }
 
-    /// The log has tried to reserve its next file. Returns whether the log has just become full.
+    /// Records the result of preallocating the next WAL file. Returns whether the WAL has just become full.
     pub(crate) fn set_log_full(&self, is_full: bool) -> bool {
         !self.log_is_full.swap(is_full, Relaxed) && is_full
     }
@@ -95,12 +95,12 @@ impl DiskState {
         self.log_is_full.load(Relaxed)
     }
 
-    /// Whether new records do not fit into the store's file.
+    /// Whether new records do not fit into the database file.
     pub(crate) fn file_is_full(&self) -> bool {
         matches!(self.file(), Full | Exhausted)
     }
 
-    /// Whether the log or the store's file has no space for new data.
+    /// Whether the log or the database file has no space for new data.
     pub(crate) fn lacks_space(&self) -> bool {
         self.log_is_full() || self.file_is_full()
     }

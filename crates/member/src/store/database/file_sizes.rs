@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering::{Acquire, Release};
 use etched_storage::{Commit, Sizes};
 use parking_lot::Mutex;
 
-/// The sizes of the store's file, and of the records on their way to it.
+/// The sizes of the database file, and of the records that are not yet written to it.
 #[derive(Debug, Default)]
 pub(crate) struct FileSizes {
     measured: Mutex<Sizes>,
     /// What [`Sizes::received_bytes`] will be when all applied records are in the file.
     applied: AtomicU64,
-    /// The measured rows less the received bytes, which may wrap. This is read for each write, without the lock.
+    /// The measured row bytes minus the received bytes, with wrapping. Every write reads this without taking the lock.
     quota_offset: AtomicU64,
 }
 

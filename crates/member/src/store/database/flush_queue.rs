@@ -1,18 +1,18 @@
-//! The queue of changes for the store's file, divided into steps of limited size.
+//! The queue of changes for the database file, divided into steps of bounded size.
 //!
 //! ```text
 //! push ──> open step ──full──> full steps, oldest first ──> next_step: one step, one commit
 //!                                        ^── put_back: the one that could not be written
 //! ```
 //! Invariants:
-//! 1. A step has all changes between two applied indexes, in log order. The next step begins where it ends.
-//! 2. Steps are written in that order. A step that was put back comes first again.
+//! 1. A step contains all changes between two applied indexes, in log order. The next step starts where it ends.
+//! 2. Steps are written in that order. A step that was put back is written first.
 //!
-//! So when a step is written, the file has all earlier changes, and a commit need not look at other steps.
+//! When a step is written, the file therefore contains all earlier changes, and a commit can ignore the other steps.
 //!
-//! A member that catches up applies entries long before its file has them. The leader had space for some of them only
-//! after a compaction. So on a disk with little space, a step ends with each compaction, and the sweep goes only as far as
-//! the compactions that the file has. Then its removals can overtake a step that does not fit.
+//! A member that is catching up applies entries long before they reach its file. The leader may have had space for some
+//! of them only after a compaction. When disk space is low, each compaction therefore ends a step, and the sweep covers
+//! only compactions that are recorded in the file. The sweep's removals can then overtake a step that does not fit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,16 +29,16 @@ use crate::raft::interface::event::Waiter;
 use crate::state::clock;
 use crate::store::database::removals::{self, Batch, RecordRemovals, append};
 
-/// Most bytes of records that are in memory and in the log, but not in the file yet. Above it, proposals with new data
-/// wait for the flusher. On a disk with little space the limit is lower.
+/// Maximum size of the records that are in memory and in the WAL, but not yet in the database file. Above it, proposals
+/// that add data wait for the flusher. The limit is lower when disk space is low.
 pub const MEMORY_TABLE_BYTES_MAX: usize = 64 << 20;
 /// How long a change may wait for others before it is written.
 const COMMIT_DELAY: Duration = Duration::from_secs(2);
-/// A step has at most this many times the bytes that make a commit due. Steps get that large only when the disk is
-/// slow.
+/// Maximum size of a step, as a multiple of the size that triggers a commit. Steps grow that large only when the disk
+/// is slow.
 const STEP_COMMITS: usize = 8;
-/// On a nearly full disk, a step is limited to the bytes that may wait, divided by this. The log frees the space of a
-/// step only after its commit, so small steps may fit one after the other when a large one would not.
+/// On a nearly full disk, a step is limited to the pending-bytes limit divided by this value. WAL space is freed only
+/// after a step commits, so several small steps may fit where one large step would not.
 const STEP_CAPACITY_DIVISOR: usize = 4;
 /// If the new value of a row has this many bytes, an older waiting value of the same row is dropped.
 const LARGE_ROW: usize = 4096;
@@ -46,7 +46,7 @@ const LARGE_ROW: usize = 4096;
 /// The new value of a row. None deletes the row.
 type RowChange = (Table, Bytes, Option<Bytes>);
 
-/// Changes that are not in the store's file yet.
+/// Changes that are not in the database file yet.
 #[derive(Debug)]
 pub struct FlushQueue {
     /// A commit is due when this many bytes of records wait.
@@ -57,7 +57,7 @@ pub struct FlushQueue {
     pub(crate) removing: AtomicUsize,
     /// Whether a compaction will drop further records. Apply sets this.
     pub(crate) sweeping: AtomicBool,
-    /// Bytes of waiting records that the disk surely has space for.
+    /// Number of bytes of pending records that are guaranteed to fit on the disk.
     disk_capacity_bytes: AtomicUsize,
     /// [`Self::waiting_bytes_max`] on a disk with much free space.
     memory_bytes_max: AtomicUsize,
@@ -77,7 +77,7 @@ struct State {
     open: FlushStep,
     /// Records that are in the file now, so that their memory can be freed.
     freed: Vec<FlushedRecords>,
-    /// The revision of the last compaction that the file has.
+    /// The revision of the last compaction recorded in the database file.
     stored_compaction: i64,
     /// The revision of the last compaction whose sweep may have begun.
     swept_compaction: Option<i64>,
@@ -96,12 +96,12 @@ pub(crate) struct FlushStep {
     pub(crate) commit: Commit,
     /// Bytes of its records.
     bytes: usize,
-    /// Bytes that the log had at the newest change of `commit`.
+    /// The WAL's byte count at the newest change in `commit`.
     pub(crate) log_bytes: u64,
-    /// Records that may be removed from the file when this step is written. Then the file has the newer records and the
-    /// row of the compaction.
+    /// Records that may be removed once this step is written, because the file then contains the newer records and the
+    /// compaction's row.
     pub(crate) dropped: Batch,
-    /// Get a message when this step is in the file.
+    /// Notified when this step has been committed to the file.
     pub(crate) committed: Vec<oneshot::Sender<()>>,
     /// The step is due at once.
     is_urgent: bool,
@@ -123,7 +123,7 @@ impl FlushStep {
         self.since.get_or_insert_with(clock::now);
     }
 
-    /// Whether the commit is due: it is large enough, or somebody waits for it.
+    /// Returns whether the commit is due, because the step is large enough or a caller is waiting for it.
     const fn is_due(&self, commit_bytes: usize) -> bool {
         self.bytes >= commit_bytes
             || self.is_urgent
@@ -137,10 +137,10 @@ impl FlushStep {
     }
 }
 
-/// Tells those who waited for a step that it is in the file.
+/// Notifies the waiters of a step that it has been committed.
 pub(crate) fn notify_committed(committed: Vec<oneshot::Sender<()>>) {
     for waiter in committed {
-        // The receiver may be gone.
+        // The receiver may have been dropped.
         let _ = waiter.send(());
     }
 }
@@ -180,12 +180,13 @@ impl FlushQueue {
         }
     }
 
-    /// Called when the file has the compaction at `revision`.
+    /// Called once the compaction at `revision` is recorded in the file.
     pub(crate) fn compaction_stored(&self, revision: i64) {
         self.state.lock().stored_compaction = revision;
     }
 
-    /// Called before each slice of a sweep, with the last `applied` compaction. Returns the last one that it may sweep.
+    /// Called before each slice of a sweep, with the revision of the last `applied` compaction. Returns the highest
+    /// compact revision that may be swept.
     pub(crate) fn begin_sweep(&self, applied: i64) -> i64 {
         let mut state = self.state.lock();
         let limit = if self.has_little_space() { state.stored_compaction } else { applied };
@@ -193,8 +194,8 @@ impl FlushQueue {
         *state.swept_compaction.insert(limit)
     }
 
-    /// Moves the dropped records of all waiting steps to `removals`, if the file has their compactions. The caller must
-    /// hold no step, because older records go first.
+    /// Moves the dropped records of all queued steps to `removals`, if their compactions are recorded in the file. The
+    /// caller must not hold a step, because older records must be removed first.
     pub(crate) fn take_dropped(&self, removals: &mut RecordRemovals) {
         let state = &mut *self.state.lock();
         if state.swept_compaction <= Some(state.stored_compaction) {
@@ -233,7 +234,7 @@ impl FlushQueue {
         self.changed.notify_one();
     }
 
-    /// Whether so many removed records wait that the sweep has to wait too.
+    /// Returns whether so many removals are pending that the sweep must pause.
     pub(crate) fn is_removal_queue_full(&self) -> bool {
         self.removing.load(Ordering::Relaxed) >= removals::WAITING_MAX
     }
@@ -243,18 +244,18 @@ impl FlushQueue {
         self.sweeping.load(Ordering::Acquire) || self.removing.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether changes come faster than the file takes them.
+    /// Returns whether changes arrive faster than they are written to the file.
     pub(crate) fn is_behind(&self) -> bool {
         !self.state.lock().full.is_empty()
     }
 
-    /// Most bytes of records that are not in the file yet. All of them must fit into the file. Above it, proposals with
-    /// new data wait.
+    /// Returns the maximum size of the records that are not in the file yet, all of which must fit into it. Above this
+    /// size, proposals that add data wait.
     pub(crate) fn waiting_bytes_max(&self) -> usize {
         self.disk_capacity_bytes().min(self.memory_bytes_max.load(Ordering::Relaxed))
     }
 
-    /// Bytes of waiting records that the disk surely has space for.
+    /// Returns how many bytes of pending records are guaranteed to fit on the disk.
     pub(crate) fn disk_capacity_bytes(&self) -> usize {
         self.disk_capacity_bytes.load(Ordering::Relaxed)
     }
@@ -264,7 +265,7 @@ impl FlushQueue {
         (self.disk_capacity_bytes() / STEP_CAPACITY_DIVISOR).max(self.commit_bytes)
     }
 
-    /// Whether the disk limits the waiting records more than the memory does.
+    /// Returns whether free disk space, rather than memory, limits the pending records.
     pub(crate) fn has_little_space(&self) -> bool {
         self.disk_capacity_bytes() < MEMORY_TABLE_BYTES_MAX
     }
@@ -359,7 +360,7 @@ impl FlushQueue {
         while !state.stop && !self.changed.wait_until(&mut state, until).timed_out() {}
     }
 
-    /// Puts a step back that could not be written, in front of all others.
+    /// Returns a step that could not be written to the front of the queue.
     pub(crate) fn put_back(&self, step: FlushStep) {
         // A step without changes of its own is dropped. Its removals are back in their batch already.
         if step.since.is_some() || !step.committed.is_empty() {
@@ -444,7 +445,7 @@ mod tests {
         queue.push(step, 3, 100 * index, Vec::new());
     }
 
-    /// Checks that a step has all from `first` to `last` and nothing else.
+    /// Checks that a step contains exactly the changes from `first` to `last`.
     fn check(step: &FlushStep, first: u64, last: u64) {
         let Commit { applied, records, rows, .. } = &step.commit;
         assert_eq!((applied.index, step.log_bytes), (last, 100 * last));

@@ -1,4 +1,4 @@
-//! The store's file, its flush queue, and the accounting of its space.
+//! The database file, its flush queue, and the accounting of its space.
 
 pub(crate) mod checkpoint_log;
 pub(crate) mod disk_state;
@@ -25,10 +25,10 @@ use crate::store::database::own_alarm::OwnAlarm;
 /// Usual bytes of the key index for a key, and for each of its records.
 const INDEX_KEY_BYTES: usize = 96;
 const INDEX_RECORD_BYTES: usize = 32;
-/// A frozen copy may keep the memory limit divided by this.
+/// A frozen copy may retain at most the memory limit divided by this value.
 const FROZEN_COPY_DIVISOR: usize = 8;
 
-/// What the file system has last reported to a network thread.
+/// The volume sizes that a network thread last read from the file system.
 #[derive(Clone)]
 pub(crate) struct VolumeSizes {
     file_bytes: u64,
@@ -70,12 +70,12 @@ impl Store {
         }
     }
 
-    /// Whether the data of this member leaves at most `bytes` of its quota.
+    /// Returns whether at most `bytes` of the quota remain free.
     pub(crate) fn is_near_quota(&self, bytes: u64) -> bool {
         self.quota_bytes.is_some_and(|quota| self.live_bytes() + bytes >= quota)
     }
 
-    /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
+    /// Bytes that count for the quota: of the data in the database file, and of the records that are not there yet.
     pub fn live_bytes(&self) -> u64 {
         self.file_sizes.for_quota()
     }
@@ -118,7 +118,7 @@ impl Store {
         self.log().is_some_and(|log| log.sync_commit(applied))
     }
 
-    /// Counts the pages of the store's file, if that is due and the last commit is a checkpoint. Blocks.
+    /// Counts the pages of the database file, if that is due and the last commit is a checkpoint. Blocks.
     pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
         if self.storage.uncounted_bytes() > 0 && self.storage.count_pages()?.is_some() {
             self.measure_file();
@@ -126,7 +126,8 @@ impl Store {
         Ok(())
     }
 
-    /// Called after new entries. The file has to hurry long before writes would wait for the budget of unstored records.
+    /// Called after entries are appended to the WAL. Tells the storage to speed up well before the budget for unstored
+    /// records would block writes.
     pub(crate) fn note_logged(&self, unstored_bytes: usize, budget: usize) {
         self.storage.note_logged(unstored_bytes > budget / 3 || self.flush.has_little_space());
     }
@@ -138,24 +139,25 @@ impl Store {
         limit.is_none_or(|limit| index + reader.memory_bytes() <= limit / FROZEN_COPY_DIVISOR)
     }
 
-    /// Called when the store's file has changed.
+    /// Called when the database file has changed.
     pub(crate) fn measure_file(&self) {
         if let Ok(sizes) = self.storage.sizes() {
             self.file_sizes.update(sizes);
         }
     }
 
-    /// The store's file at its last commit.
+    /// The database file at its last commit.
     pub fn view(&self) -> Arc<etched_storage::View> {
         self.storage.view()
     }
 
-    /// The first damage that was found in the store's file.
+    /// The first damage that was found in the database file.
     pub fn damage(&self) -> Option<String> {
         self.storage.damage()
     }
 
-    /// Whether the store's file is damaged, and that may concern only its saved key index. A start finds out.
+    /// Returns whether the database file is damaged and the damage may be confined to the saved key index. A restart
+    /// determines whether it is.
     pub fn may_have_damaged_index(&self) -> bool {
         self.storage.damage().is_some() && self.storage.index_status().bytes > 0
     }

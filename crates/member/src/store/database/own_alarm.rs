@@ -1,7 +1,7 @@
-//! Tells an alarm NOSPACE that this member raised for itself from one that a person raised.
+//! Distinguishes a NOSPACE alarm that this member raised for itself from one that an operator raised.
 //!
-//! Both have the same entry in the log. The alarm is the member's own if it appears soon after the member proposed it.
-//! In doubt it counts as a person's, and stays as in etcd.
+//! Both use the same log entry. An alarm is attributed to the member if it appears soon after the member proposed one.
+//! In case of doubt, it is attributed to an operator and stays active, as in etcd.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 /// An alarm that appears later than this after the last proposal does not come from that proposal.
 const PROPOSAL_TTL: Duration = Duration::from_secs(60);
 
-/// Who raised alarm NOSPACE of this member.
+/// Who raised the NOSPACE alarm of this member.
 #[derive(Debug, Default)]
 pub struct OwnAlarm(Mutex<State>);
 
@@ -25,25 +25,26 @@ struct State {
 }
 
 impl OwnAlarm {
-    /// The member proposes its alarm.
+    /// Records that the member has proposed its alarm.
     pub(crate) fn proposed(&self, now: Instant) {
         self.0.lock().proposed = Some(now);
     }
 
-    /// The alarm is disarmed. The next one is judged anew, even if it follows before the next [`Self::is_own`].
+    /// Records that the alarm was disarmed. The next alarm is classified from scratch, even if it is raised before the
+    /// next call to [`Self::is_own`].
     pub fn disarmed(&self) {
         let mut state = self.0.lock();
         state.is_own = None;
         state.was_disarmed = true;
     }
 
-    /// The member had an alarm of its own before this start.
+    /// Records that the member had raised the alarm itself before this start.
     pub(crate) fn resume(&self) {
         let mut state = self.0.lock();
         state.is_own = (!state.was_disarmed).then_some(true);
     }
 
-    /// Whether the alarm is active, and the member's own.
+    /// Returns whether the alarm is active and was raised by this member.
     pub(crate) fn is_own(&self, is_active: bool, now: Instant) -> bool {
         let State { proposed, is_own, .. } = &mut *self.0.lock();
         if !is_active {

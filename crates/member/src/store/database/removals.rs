@@ -1,4 +1,4 @@
-//! Removes records from the store's file after a compaction.
+//! Removes records from the database file after a compaction.
 //!
 //! ```text
 //! sweep (by key) ──> a step's batch ── committed ──> next batch ── whole? ──> current batch, sorted
@@ -33,25 +33,25 @@ pub struct RecordRemovals {
     next: Batch,
 }
 
-/// Records that compactions dropped, and what follows when they are removed.
+/// Records that compactions dropped, and the actions to take once they are removed.
 #[derive(Debug, Default)]
 pub struct Batch {
     revisions: Vec<Revision>,
     /// Rows `finishedCompactRev`. They are written with the last records of the batch.
     finished: Vec<Row>,
-    /// Clients that get their response after that.
+    /// Clients that get their response once the batch is removed.
     waiters: Vec<Waiter>,
 }
 
 impl Batch {
-    /// Adds the records that the sweep dropped. Moves those `rows` here that mark a compaction as complete.
+    /// Adds the records that the sweep dropped, and takes over the `rows` that mark a compaction as complete.
     pub fn add(&mut self, dropped: Vec<Revision>, rows: &mut Vec<Row>, waiters: Vec<Waiter>) {
         append(&mut self.revisions, dropped);
         self.finished.extend(finish_rows(rows));
         self.waiters.extend(waiters);
     }
 
-    /// Whether somebody waits for the removal.
+    /// Returns whether a client is waiting for the removal.
     pub(crate) const fn is_awaited(&self) -> bool {
         !self.waiters.is_empty()
     }
@@ -145,7 +145,7 @@ pub(crate) fn compaction_in(rows: &[Row]) -> Option<i64> {
     Some(i64::from_be_bytes(*row.2.as_ref()?.first_chunk()?))
 }
 
-/// Takes out the rows that say a compaction is complete.
+/// Removes and returns the rows that mark a compaction as complete.
 fn finish_rows(rows: &mut Vec<Row>) -> impl Iterator<Item = Row> {
     rows.extract_if(.., |row| row.0 == Table::Meta && row.1 == FINISHED_COMPACTION)
 }

@@ -52,7 +52,7 @@ fn puts(keys: Range<u8>) -> Vec<Bytes> {
     keys.map(put).collect()
 }
 
-/// A message with the entries of `log` at these places. This many entries of the log are `committed`.
+/// Builds a message with the entries of `log` at the positions `places`. The first `committed` entries are committed.
 fn append(
     member: &Member,
     log: &[Bytes],
@@ -80,8 +80,8 @@ fn append(
     }
 }
 
-/// Sends each entry that the member lacks in a message, before its log writes any. `committed` gets the place of the
-/// entry. Returns how many entries the member has then.
+/// Sends each missing entry in its own message, before the WAL writes any of them. `committed` is called with the
+/// entry's position. Returns the member's resulting number of entries.
 fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize) -> usize {
     let count = |member: &Member| (member.node().last_index() - MEMBERS) as usize;
     for place in count(member)..log.len() {
@@ -145,7 +145,7 @@ fn rounds() -> Vec<Bytes> {
     log
 }
 
-/// Lets the member apply all of `log` before its file gets any of it.
+/// Applies all of `log` before any of it reaches the database file.
 fn apply_all(disk: &SimDisk, log: &[Bytes]) -> Member {
     let mut member = start(disk);
     member.receive(append(&member, log, 0..log.len(), log.len())).expect("a working disk");

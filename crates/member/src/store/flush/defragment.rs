@@ -1,12 +1,12 @@
-//! Maintenance.Defragment: copies the store's file while the member serves.
+//! Maintenance.Defragment: copies the database file while the member keeps serving.
 //!
 //! ```text
 //! Defragment ──> thread: step, rest, step, rest ... ──> finish (commits of the flusher wait) ──> answer
 //!                                                                        └─> the old file shrinks in steps
 //! ```
-//! A copy that an operator has asked for does not rest. There is one copy at a time. As in etcd, other calls wait until the copy is in use. They do not wait until the old
-//! file is removed. The work goes on if the client disconnects. If the member stops, it is given up, and the next start
-//! removes the incomplete copy.
+//! A copy that an operator requested is not throttled. Only one copy runs at a time. As in etcd, other Defragment calls
+//! wait until the copy is in use, but not until the old file is removed. The work continues if the client disconnects.
+//! If the member stops, the copy is abandoned, and the next start removes it.
 
 use std::io;
 use std::sync::Arc;
@@ -45,18 +45,18 @@ const STOP_SERVING: Gate = Gate::StopGRPCServiceOnDefrag;
 /// Why the file was not defragmented. It is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The store's file cannot be read or written.
+    /// The database file cannot be read or written.
     #[error(transparent)]
     Storage(#[from] etched_storage::Error),
     /// The system cannot start a thread.
     #[error(transparent)]
     Thread(#[from] io::Error),
-    /// The member ends.
+    /// The member is stopping.
     #[error("the server is stopping")]
     Stopped,
 }
 
-/// Defragments the store's file.
+/// Defragments the database file.
 ///
 /// # Errors
 /// [`Error`].
@@ -80,7 +80,7 @@ async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Erro
         };
         // The copy is in use, so the next call can begin.
         drop(guard);
-        // The client may be gone.
+        // The client may have canceled the request.
         let _ = done.send(result);
         if let Some(old) = old {
             shrink(&member.raft, &member.store, old);

@@ -1,12 +1,12 @@
-//! Refuses deletions for which the store's file has no space.
+//! Rejects deletions that do not fit into the database file.
 //!
-//! A deletion adds a tombstone for each key, and gives no space back before the next compaction. If the tombstones do
-//! not fit into the file, the flusher cannot write any later entry, not even a compaction. So the request is refused
-//! before it is proposed.
+//! A deletion adds a tombstone for each key, and frees no space before the next compaction. If the tombstones do not
+//! fit, the flusher cannot write any later entry, not even a compaction. Such a request is therefore rejected before it
+//! is proposed.
 //!
-//! The end of a lease deletes all of its keys at once, and nobody can be told to do that in parts. So new data leaves
-//! space for the tombstones of all keys with leases ([`lease_reserve`]). If that space is gone all the same, the leader
-//! does not revoke an expired lease until it is back.
+//! Lease expiry deletes all keys of a lease at once, and cannot be split up. New data therefore leaves room for the
+//! tombstones of all leased keys ([`lease_reserve`]). If that room is lost anyway, the leader postpones revoking an
+//! expired lease until it is available again.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::store::flush::space;
 /// A deletion of more keys may have to be measured. For fewer keys there is always space, unless the file is
 /// [`FileState::Exhausted`].
 const KEYS_MAX: usize = 100;
-/// If this many bytes are free, and [`KEY_BYTES`] for each key, nothing is measured.
+/// Deletions are not measured if this many bytes are free, plus [`KEY_BYTES`] per key.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 const KEY_BYTES: u64 = 4096;
 /// Bytes of a tombstone in addition to its key.
@@ -33,13 +33,13 @@ const TOMBSTONE_HEAD_BYTES: usize = 4;
 /// [`FileState::Exhausted`].
 pub(crate) const GUARANTEED_TOMBSTONE_BYTES: u64 = 128 << 10;
 
-/// The most bytes that the file needs for the tombstone of a key of this length.
+/// Returns the maximum number of bytes that the tombstone of a key of this length needs in the file.
 pub(crate) fn tombstone_bytes(key_bytes: usize) -> u64 {
     etched_storage::record_bytes(key_bytes + TOMBSTONE_HEAD_BYTES)
 }
 
-/// Bytes that the file needs for the tombstones of all keys with leases. Keys of different lengths fill pages less well
-/// than the mean says, so a quarter is added.
+/// Returns the bytes needed for the tombstones of all leased keys. A quarter is added, because keys of varying length
+/// fill pages less well than their mean length suggests.
 pub(crate) fn lease_reserve(lessor: &Lessor) -> u64 {
     let count = lessor.attached_count();
     let mean = lessor.attached_bytes().checked_div(count).unwrap_or_default();
@@ -58,7 +58,7 @@ impl MemberState {
         }
     }
 
-    /// Refuses a deletion if the disk has no space for tombstones. Returns true if [`Self::measure_deletions`] has to
+    /// Rejects a deletion if the disk has no space for tombstones. Returns true if [`Self::measure_deletions`] has to
     /// measure the deletion, because it has many keys and the disk is nearly full.
     ///
     /// # Errors
@@ -75,11 +75,11 @@ impl MemberState {
         keys > KEYS_MAX && space::available_bytes(self) < LOW_SPACE_BYTES + keys as u64 * KEY_BYTES
     }
 
-    /// Refuses to revoke a lease whose keys the store's file cannot delete. The caller keeps a returned guard until the
-    /// request is answered.
+    /// Rejects a lease revocation if the tombstones of its keys would not fit into the database file. The caller holds
+    /// any returned guard until the response is sent.
     ///
     /// # Errors
-    /// As [`Self::measure_deletions`].
+    /// The same as [`Self::measure_deletions`].
     pub async fn admit_revocation(&self, id: i64) -> Result<Option<OwnedMutexGuard<()>>, Error> {
         self.admit_tombstones()?;
         let keys = self.leases.lessor.lock().key_count(id);
@@ -98,7 +98,7 @@ impl MemberState {
         Box::pin(self.check_tombstone_space(bytes)).await.map(Some)
     }
 
-    /// Refuses a request that deletes more keys than the store's file has space for. There is one such request at a
+    /// Rejects a request that deletes more keys than the database file has space for. There is one such request at a
     /// time: the caller keeps the returned guard until the request is answered.
     ///
     /// # Errors
@@ -125,14 +125,14 @@ impl MemberState {
     ) -> Result<OwnedMutexGuard<()>, Error> {
         let measured = async {
             let guard = self.store.flush.deletion_lock().clone().lock_owned().await;
-            // Earlier changes go into the file first. There they can need more than twice their bytes in memory.
+            // Commit earlier changes first. In the file they can take more than twice their size in memory.
             self.store.flush.commit_now().await.map_err(|_| Error::Stopped)?;
             let storage = Arc::clone(&self.store.storage);
             let reader = self.reader.clone();
             let (sender, fits) = oneshot::channel();
             let work = move || {
                 let bytes = etched_storage::COMMIT_BYTES + reader.memory_bytes() as u64 + bytes();
-                // The client may be gone.
+                // The client may have canceled the request.
                 let _ = sender.send(storage.has_space_for(bytes, Margin::Deletions));
             };
             self.lifecycle.threads.spawn("measure", work).map_err(|_| Error::Stopped)?;

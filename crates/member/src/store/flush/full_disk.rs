@@ -1,4 +1,4 @@
-//! What the flusher does when the disk has no space for the store's file. `raft/log.rs` has the same for the log.
+//! What the flusher does when the disk has no space for the database file. `raft/log.rs` has the same for the log.
 //!
 //! ```text
 //! a step finds no space ──> free_space: removals and checkpoints alone ──> the step again
@@ -29,8 +29,8 @@ const USEFUL_CHECKPOINTS: u32 = 2;
 const TOMBSTONES_BYTES: u64 = 1 << 20;
 
 impl Flusher {
-    /// Whether new records found no space in the file, and the alarm for that is not disarmed yet. Only this thread
-    /// changes that.
+    /// Returns whether the file ran out of space and the resulting alarm has not been disarmed yet. Only the flusher
+    /// thread changes this.
     pub(super) fn was_full(&self) -> bool {
         self.member.store.disk.file() != FileState::Writable
     }
@@ -91,7 +91,7 @@ impl Flusher {
             match self.commit(step, Durability::Checkpoint) {
                 Ok(true) if !self.member.store.flush.is_stopping() => has_freed = true,
                 Err(error) if !error.is_no_space() => return Err(error),
-                // The next commit finds out that the raft thread is gone.
+                // The next commit detects that the raft thread has exited.
                 _ => break,
             }
         }
@@ -105,10 +105,10 @@ impl Flusher {
         Ok(has_freed)
     }
 
-    /// Gives a full log some of the space that the store owns.
+    /// Releases some of the store's space to the WAL if the WAL is full.
     pub(super) fn release_space_to_log(&self) -> Result<(), StorageError> {
         let store = &self.member.store;
-        // Each search for free pages reads much, so this waits for the last removal.
+        // Searching for free pages is read-intensive, so wait until the last removal is done.
         if store.disk.log_is_full()
             && !self.removals.has_next()
             && store.storage.release_for_log()?
@@ -130,8 +130,8 @@ impl Flusher {
         Ok(())
     }
 
-    /// After the disk was full: checks whether there is space for deletions and for new records again, when no records
-    /// are left to remove. Until there is space, the alarm is raised again each time it is disarmed.
+    /// After the disk was full, checks whether deletions and new records fit again. The check runs once no removals are
+    /// pending. Until there is space, the alarm is raised again whenever it is disarmed.
     pub(super) fn recheck_space(&mut self) -> Result<(), StorageError> {
         // A client that waits for a physical compaction expects the freed space after it.
         let is_awaited = self.removals.is_due();

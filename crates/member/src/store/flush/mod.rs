@@ -1,4 +1,4 @@
-//! The flusher thread writes applied changes to the store's file in large commits. After a checkpoint, the log can
+//! The flusher thread writes applied changes to the database file in large commits. After a checkpoint, the log can
 //! remove old files.
 //!
 //! ```text
@@ -59,7 +59,7 @@ pub struct Flusher {
     member: Arc<MemberState>,
     applied: Applied,
     conf_state: Option<ConfState>,
-    /// Bytes that the log had at the last checkpoint.
+    /// The WAL's byte count at the last checkpoint.
     checkpoint_log_bytes: u64,
     log_bytes: u64,
     removals: RecordRemovals,
@@ -67,18 +67,18 @@ pub struct Flusher {
     next_removal: Instant,
     /// Records removed since the last checkpoint.
     removed: usize,
-    /// The last checkpoint had many removals. Their pages are free only after one more.
+    /// Set if the last checkpoint contained many removals. Their pages become free only after another checkpoint.
     frees_pages: bool,
     /// When the first change after the last checkpoint was committed.
     unsynced_since: Option<Instant>,
-    /// Checkpoints since the last commit that changed something. The first one gives back old files of the log, the
-    /// second one the pages of removed records.
+    /// Number of checkpoints since the last commit that changed anything. The first frees old WAL files, and the second
+    /// frees the pages of removed records.
     idle_checkpoints: u32,
     /// On a full disk, the time of the next check for space.
     next_space_check: Instant,
     /// After a step that found no space at all, the time of the next attempt.
     paused_until: Option<Instant>,
-    /// The last commit has left writes in memory, because they found no space.
+    /// Set if the last commit left writes in memory for lack of disk space.
     has_backlog: bool,
 }
 
@@ -120,7 +120,7 @@ impl Flusher {
     /// Runs until `Store::stop_flusher`, and ends with a checkpoint.
     ///
     /// # Errors
-    /// The store's file failed: the process must stop. The log still holds everything.
+    /// The database file failed: the process must stop. The log still holds everything.
     pub fn run(mut self) -> Result<(), StorageError> {
         let result = self.write_until_stopped();
         self.member.store.flush.close();
@@ -322,7 +322,7 @@ impl Flusher {
         self.removed += commit.removed.len();
         self.conf_state = commit.conf_state.or(self.conf_state.take());
         self.member.store.measure_file();
-        // Whoever sees that the removals are done must also see the size after them.
+        // A thread that sees the removals as done must also see the resulting size.
         self.member.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
         notify_committed(committed);
         if let Some((revision, _)) = commit.records.last() {

@@ -20,7 +20,7 @@ const WAITING_BYTES_MIN: u64 = 2 << 20;
 /// After a full disk, new records are accepted again when there is space for this many bytes of them.
 pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_MIN;
 
-/// Free bytes on the volume of the store or on that of the log, whichever has less.
+/// Returns the smaller of the free bytes on the database volume and on the WAL volume.
 pub(super) fn available_bytes(member: &MemberState) -> u64 {
     available_in(&member.store.storage, member.config.wal_dir.as_deref())
 }
@@ -31,7 +31,7 @@ fn available_in(storage: &Storage, wal_dir: Option<&Path>) -> u64 {
 }
 
 impl MemberState {
-    /// Free bytes on the volume of the store or on that of the log, whichever has less.
+    /// Returns the smaller of the free bytes on the database volume and on the WAL volume.
     pub fn disk_available_bytes(&self) -> u64 {
         available_bytes(self)
     }
@@ -47,13 +47,14 @@ impl MemberState {
     }
 }
 
-/// Bytes of log after which a checkpoint is due. Only a checkpoint frees old files of the log and the space of removed
-/// records. So on a volume with little space it comes earlier than configured, but not with each commit.
+/// Returns the number of WAL bytes after which a checkpoint is due. Only a checkpoint frees old WAL files and the space
+/// of removed records. When space is low, it therefore comes earlier than configured, though not with every commit.
 pub(super) fn checkpoint_log_bytes(config: &Config, left: u64) -> u64 {
     config.checkpoint_log_bytes.min((left / FREE_SPACE_DIVISOR).max(config.commit_bytes as u64))
 }
 
-/// Most bytes of records that may wait for the file. All of them must still fit into it when the disk is full.
+/// Returns the maximum size of the records queued for the database file. All of them must still fit when the disk is
+/// full.
 pub(super) fn waiting_bytes_max(left: u64) -> usize {
     usize::try_from((left / FREE_SPACE_DIVISOR).max(WAITING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

@@ -1,4 +1,4 @@
-//! Disarms alarm NOSPACE, by the same entry as `etcdctl alarm disarm`.
+//! Disarms the NOSPACE alarm, by the same entry as `etcdctl alarm disarm`.
 //!
 //! A member disarms only an alarm that it raised itself, because only it knows its quota and its disk. An empty file in
 //! the data directory remembers over a restart that it did. Any member disarms the alarm of a removed member.
@@ -21,7 +21,7 @@ use crate::store::database::Store;
 
 const GATE: Gate = Gate::AutoDisarm;
 const NOSPACE: i32 = AlarmType::Nospace as i32;
-/// The alarm ends when there has been space for this long.
+/// The alarm is disarmed once space has been available for this long.
 const DISARM_DELAY: Duration = Duration::from_secs(5);
 /// The wait doubles, up to this time, whenever the alarm returns before the store has grown by [`PROGRESS_BYTES`].
 const DISARM_DELAY_MAX: Duration = Duration::from_secs(600);
@@ -33,11 +33,11 @@ const FREE_QUOTA_DIVISOR: u64 = 10;
 const DISK_BYTES: u64 = 64 << 20;
 const FREE_DISK_DIVISOR: u64 = 8;
 
-/// Decides when the member's own alarm may end.
+/// Decides when an alarm that this member raised may be disarmed.
 #[derive(Debug)]
 struct Countdown {
     wait: Duration,
-    /// Since when there is space without a break.
+    /// The time since which space has been continuously available.
     since: Option<Instant>,
     /// Bytes in use when the member disarmed its last alarm.
     disarmed_at_bytes: Option<u64>,
@@ -73,7 +73,7 @@ pub(crate) async fn run(
     let paths = config.paths();
     let was_own = on_thread(threads, &paths, |paths| paths.own_alarm().exists()).await;
     let mut is_noted = was_own.unwrap_or_default();
-    // A crash or the full disk itself may have prevented the file.
+    // A crash, or the full disk itself, may have prevented the marker file from being written.
     let is_active = || proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
     if is_noted
         || is_active()
@@ -105,7 +105,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Creates or removes the file that says that the alarm is the member's own. Returns whether that has worked.
+/// Creates or removes the marker file, which records that this member raised the alarm. Returns whether that succeeded.
 pub(crate) async fn set_own_marker(threads: &Threads, paths: &Paths, is_own: bool) -> bool {
     matches!(
         on_thread(threads, paths, move |paths| write_marker(paths, is_own)).await,
@@ -151,7 +151,7 @@ async fn disarm_own(
     if !countdown.poll_elapsed(clock::now(), !is_near_quota && !store.disk.lacks_space()) {
         return;
     }
-    // The measurement may take long, and a person may have changed the alarm in that time.
+    // The measurement can be slow, and an operator may have changed the alarm in the meantime.
     if on_thread(threads, store, |store| disk_has_space(store)).await == Some(true)
         && store.own_alarm.is_own(true, clock::now())
     {

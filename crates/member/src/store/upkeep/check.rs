@@ -1,6 +1,6 @@
-//! Reads the whole file of the store after a start and once a day, to find damage in data that nobody reads.
+//! Reads the whole database file after startup and once a day, to detect damage in data that is otherwise not read.
 //!
-//! The check pauses between its slices. If it finds damage, the member ends as after any failed read.
+//! The check pauses between slices. If it finds damage, the member stops, as after any failed read.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

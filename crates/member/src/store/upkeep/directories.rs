@@ -41,7 +41,7 @@ pub(crate) async fn run(rounds: JobTicker, paths: Paths, threads: &Threads) -> F
     }
 }
 
-/// Other errors of the disk do not count.
+/// Returns the first missing directory. Other I/O errors are ignored.
 fn missing(paths: &Paths) -> Option<PathBuf> {
     let mut all = paths.store.parent().into_iter().chain([paths.wal.as_path()]);
     all.find(|path| matches!(path.try_exists(), Ok(false))).map(PathBuf::from)

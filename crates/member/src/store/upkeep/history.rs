@@ -92,7 +92,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns when the records are removed, so that the next look sees the new size.
+/// Returns once the records are removed, so that the next check sees the new size.
 async fn compact_if_due(
     schedule: &mut Schedule,
     store: &Store,

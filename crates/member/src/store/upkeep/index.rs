@@ -1,6 +1,7 @@
-//! Saves the key index of a large store, and saves it again when the store has changed much.
+//! Saves the key index of a large store, and saves it again after substantial changes.
 //!
-//! The index only makes a start faster. So it gives way: to a defragmentation, near the quota, and on a full disk.
+//! The index only speeds up startup, so it yields to a defragmentation, and is dropped near the quota or on a full
+//! disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,12 @@ use crate::state::background::{Threads, Throttle};
 use crate::state::clock::{self, JobTicker};
 use crate::store::database::Store;
 
-/// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
+/// A smaller store is read in full at startup, which is fast enough. An existing index is kept down to half this size.
 const STORE_BYTES_MIN: u64 = 256 << 20;
 /// The index is saved again when the changed bytes reach the store's size divided by this.
 const CHANGED_BYTES_DIVISOR: u64 = 16;
-/// A start reads the changed bytes. So it is also saved after this many times its own size, but at least [`STORE_BYTES_MIN`].
+/// Startup has to read the changed bytes. The index is therefore also saved once they reach this multiple of its size,
+/// but at least [`STORE_BYTES_MIN`].
 const CHANGED_BYTES_FACTOR: u64 = 16;
 /// An index is discarded if it exceeds the store's size divided by this, as it does with long keys and short values.
 const INDEX_BYTES_DIVISOR: u64 = 4;
@@ -26,13 +28,13 @@ const INDEX_BYTES_DIVISOR: u64 = 4;
 const FREE_QUOTA_DIVISOR: u64 = 10;
 /// Usual bytes of a change in the index.
 const CHANGE_BYTES: u64 = 32;
-/// A block and the head of its row fill 16 pages.
+/// Chosen so that a block and its row header fill 16 pages.
 const BLOCK_BYTES: usize = (64 << 10) - 32;
 /// Blocks of one commit. They take some milliseconds.
 const STEP_BLOCKS: usize = 8;
 /// The pause after a save.
 const SAVE_COOLDOWN: Duration = Duration::from_secs(10);
-/// The pause after an index was given up. It is repeated until the store has changed, or the disk has more space.
+/// Delay after the index was abandoned. It repeats until the store changes or more disk space is available.
 const RETRY_INTERVAL: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +94,7 @@ pub(crate) async fn run(
                 tokio::time::sleep(SAVE_COOLDOWN).await;
                 continue;
             }
-            // After damage, the flusher ends the member.
+            // If the file is damaged, the flusher stops the member.
             Some(Err(error)) => tracing::warn!(error = %error, "failed to save the key index"),
             Some(Ok(false)) if !std::mem::replace(&mut has_given_up, true) => {
                 tracing::info!(
@@ -117,7 +119,7 @@ fn store_bytes(store: &Store) -> u64 {
     store.file_sizes.measured().live_bytes
 }
 
-/// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
+/// Whether `bytes` fit with a reserve, so that an index does not trigger the NOSPACE alarm.
 fn has_space_for(store: &Store, bytes: u64) -> bool {
     let reserve = store.quota_bytes.unwrap_or_default() / FREE_QUOTA_DIVISOR;
     !store.is_near_quota(bytes + reserve) && !store.disk.lacks_space()
@@ -143,7 +145,7 @@ enum Outcome {
     TooLarge,
 }
 
-/// Returns false if the index has found no space. Calls `pause` between two commits.
+/// Runs a job, calling `pause` between commits. Returns false if the index does not fit.
 pub(crate) fn run_job(
     store: &Store,
     reader: &Reader,

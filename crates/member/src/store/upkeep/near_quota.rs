@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// The store is near its quota while less than the quota divided by this is free.
 const FREE_QUOTA_DIVISOR: u64 = 5;
-/// A step frees little if that is less than the quota divided by this.
+/// A step counts as ineffective if it frees less than the quota divided by this value.
 const LITTLE_DIVISOR: u64 = 100;
 /// The wait after a failed compaction, and after a round that has not ended NOSPACE. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
@@ -32,9 +32,9 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(super) struct Schedule {
     quota: u64,
-    /// From this size on, the store is near its quota.
+    /// The size at which the store counts as near its quota.
     near_bytes: u64,
-    /// From this size on, NOSPACE is a reason to compact. In a small store, one request can exceed the free quota.
+    /// The size at which NOSPACE triggers a compaction. In a small store, a single request can exceed the free quota.
     full_bytes: u64,
     /// Without NOSPACE, a round begins at this size.
     threshold: u64,

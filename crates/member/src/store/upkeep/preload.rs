@@ -1,7 +1,7 @@
-//! Reads the store's file in order after a start with a cold page cache, as far as that cache can keep it.
+//! Reads the database file sequentially after a start with a cold page cache, up to the size of that cache.
 //!
-//! A list reads records in the order of their keys, and needs one or two operations of the disk for each. A cloud disk
-//! delivers the whole file in a fraction of that time. The member serves clients meanwhile.
+//! A range request reads records in key order, at one or two disk operations per record. A cloud disk delivers the
+//! whole file in a fraction of that time. The member serves clients during the preload.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use super::on_thread;
 use crate::state::background::Threads;
 use crate::store::database::Store;
 
-/// A smaller store was read whole by the start.
+/// A smaller store has already been read in full at startup.
 const STORE_BYTES_MIN: u64 = 8 << 20;
 /// Records of this mean size are read about as fast one by one.
 const LARGE_RECORD_BYTES: u64 = 16 << 10;
@@ -31,7 +31,8 @@ fn preload(store: &Store) {
     tracing::info!(bytes, took = ?began.elapsed(), "read the store's file into the page cache");
 }
 
-/// A part of a file with large records would only take the disk from lists, and displace pages that are in use.
+/// If records are large, preloading only part of the file would compete with range reads for the disk, and evict pages
+/// that are in use.
 const fn is_useful(store_bytes: u64, records: u64, cache_bytes: u64) -> bool {
     store_bytes <= cache_bytes || store_bytes / LARGE_RECORD_BYTES < records
 }

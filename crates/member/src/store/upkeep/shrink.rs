@@ -1,4 +1,4 @@
-//! Defragments the store's file when much of it is unused, and new data will not need that space soon.
+//! Defragments the database file when much of it is unused, and new data will not need that space soon.
 //!
 //! A compaction frees space on all members at the same time. So each member waits for a time slot that follows from its
 //! position in the member list, which needs no messages.
@@ -19,15 +19,15 @@ use crate::store::flush::defragment::Error;
 const GATE: Gate = Gate::AutoDefrag;
 /// Less unused space is not worth a copy.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
-/// The space must stay unused for this long. In that time it shows how fast the store grows.
+/// The space must stay unused for this long. The growth rate of the store is measured during this time.
 const OBSERVATION_TIME: Duration = Duration::from_secs(10);
-/// The file stays as it is if the store fills it again within this time. That is two compactions of Kubernetes.
+/// The file is left alone if the store would refill it within this time, which is two Kubernetes compaction intervals.
 const REFILL_HORIZON: Duration = Duration::from_secs(600);
 /// A slot lasts this long, plus one second for each [`COPY_BYTES_PER_SECOND`] of the store.
 const SLOT_TIME: Duration = Duration::from_secs(2);
 /// The speed of a copy that pauses for requests.
 const COPY_BYTES_PER_SECOND: u64 = 10 << 20;
-/// The pause after a copy that failed or gained nothing. It gets four times as long with each further one.
+/// Initial backoff after a copy that failed or freed nothing. It quadruples with each further such copy.
 const BACKOFF_MIN: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_hours(24);
 
@@ -45,7 +45,8 @@ struct Sample {
 /// Decides when a copy is due.
 #[derive(Debug)]
 struct Schedule {
-    /// Since when enough space is unused, the lowest size of the rows since then, and their highest growth from it.
+    /// The time since which enough space has been unused, the minimum size of the rows since then, and their largest
+    /// growth from that minimum.
     waiting: Option<(Instant, u64, u64)>,
 }
 
@@ -118,7 +119,7 @@ pub(crate) async fn run(
                 retry = BACKOFF_MIN;
                 continue;
             }
-            // Some file systems take much more for a file than its pages.
+            // On some file systems, a file takes much more space than its pages.
             Ok(()) => {}
             Err(Error::Stopped) => return,
             Err(error) => tracing::warn!(error = %error, "failed to shrink the store's file"),
