@@ -1,4 +1,4 @@
-//! Refuses invalid requests before they are proposed. All checks are pure functions of the request.
+//! Rejects invalid requests before they are proposed. All checks are pure functions of the request.
 //!
 //! Apply does not repeat these checks: it accepts each entry of the log, as etcd does. The order of the checks is
 //! etcd's, because it decides which error a request with two mistakes gets.
@@ -78,16 +78,15 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the transaction is answered without being proposed: every operation of both branches is a
-/// plain range.
+/// Whether the transaction can be served without a raft proposal: every operation of both branches is a plain range.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     all_ranges(request, |_| true)
 }
 
-/// Whether a read-only transaction asks for no linearizable read: it has ranges, and each is serializable.
+/// Whether a read-only transaction may skip the linearizable read: it contains ranges, and all are serializable.
 ///
-/// A comparison cannot ask for that. etcd takes a transaction without operations for serializable, so that "do I still hold
-/// the lock?" can get a stale response there.
+/// A compare has no serializable flag. etcd treats a transaction without operations as serializable, so there a check
+/// such as "do I still hold the lock?" can return a stale result.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let has_ranges = !request.success.is_empty() || !request.failure.is_empty();
     has_ranges && all_ranges(request, |range| range.serializable)
@@ -117,14 +116,14 @@ fn check_structure(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     })
 }
 
-/// The keys that a branch writes, for the check of the branches around it.
+/// The keys that a branch writes. Used to check the enclosing branches for duplicates.
 #[derive(Default)]
 struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Intervals,
 }
 
-/// Refuses a branch that writes a key twice, if etcd notices it.
+/// Rejects a branch that writes a key twice, if etcd notices it.
 ///
 /// etcd looks at the deletions of this level, then at the nested transactions, then at the puts of this level. So it
 /// accepts a nested put whose key a later nested deletion covers. It also takes the end of a deletion literally: a
@@ -143,7 +142,7 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
         if let Some(Request::RequestTxn(nested)) = &op.request {
             let then = check_duplicate_keys(&nested.success)?;
             let otherwise = check_duplicate_keys(&nested.failure)?;
-            // A key of both branches is put once: only one of them runs.
+            // A key that both branches put counts once, because only one branch runs.
             let puts: BTreeSet<&[u8]> = then.puts.union(&otherwise.puts).copied().collect();
             puts.into_iter().try_for_each(|key| written.put(key))?;
             for (from, until) in then.deletes.iter().chain(otherwise.deletes.iter()) {
@@ -168,7 +167,7 @@ impl<'a> WriteSet<'a> {
     }
 }
 
-/// Refuses a put that keeps the value or the lease of a key, if the transaction may have deleted that key before.
+/// Rejects a put that keeps the value or the lease of a key, if the transaction may have deleted that key before.
 ///
 /// After the check in [`check_duplicate_keys`], only a deletion without an upper bound can have done that, and no put in between can
 /// have written the key again. `deleted` is the lowest key of such deletions up to here. Returns the lowest one after

@@ -7,7 +7,7 @@ use crate::hash::HashJob;
 use crate::record::Revision;
 use crate::shared::Core;
 
-/// The compactions that the store's file knows: etcd's two rows of the table `meta`.
+/// The persisted compaction state, which corresponds to two rows of etcd's `meta` table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CompactState {
     /// `scheduledCompactRev`: the last compact revision.
@@ -19,15 +19,15 @@ pub struct CompactState {
 /// The result of one step of pruning, see [`Store::sweep`](crate::Store::sweep).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sweep {
-    /// Revisions that no read can find any more. The older revisions of a key come first, also over several steps.
+    /// Revisions that are no longer readable. A key's older revisions come first, even across steps.
     ///
-    /// The file may lose them in any number of commits, but never a newer revision of a key before an older one. To
-    /// sort revisions is allowed, also those of several steps together, if all earlier ones are gone before the first
-    /// of them is removed. Then a restart sees the same keys after any part of the removal. Otherwise a key's tombstone
-    /// could go before the values that it hides.
+    /// They may be deleted from the database file in any number of commits, but each key's revisions must go oldest
+    /// first. The caller may sort the revisions of one or more steps, provided that all earlier steps are fully deleted
+    /// first. A restart then sees the same keys at any point of the deletion. Otherwise a tombstone could be deleted
+    /// before the values that it hides.
     pub dropped: Vec<Revision>,
-    /// The compaction at this revision is complete. The row `finishedCompactRev` gets this value with the removal of
-    /// all dropped revisions, or after it.
+    /// Set when the compaction at this revision is complete. Write it to `finishedCompactRev` in the commit that
+    /// deletes the last dropped revisions, or later.
     pub finished: Option<i64>,
 }
 
@@ -73,7 +73,7 @@ impl Compaction {
         Ok(HashJob { core, revision, compact_revision, previous_complete, _pin: pin })
     }
 
-    /// Whether nothing is left of the last compaction.
+    /// Whether the last scheduled compaction has finished.
     pub(crate) fn is_complete(&self) -> bool {
         self.state.scheduled == self.state.finished
     }

@@ -15,7 +15,7 @@ pub struct KvHash {
     pub revision: i64,
 }
 
-/// The hashes of the newest compactions, oldest first, and whether a key existed there.
+/// The hashes of the latest compactions, oldest first, each with whether any key existed at that revision.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionHashes(Vec<(KvHash, bool)>);
 

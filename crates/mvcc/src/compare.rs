@@ -56,7 +56,7 @@ pub(crate) fn evaluate(
     Ok(if any { all } else { evaluate_kv(compare, &Kv::default()) })
 }
 
-/// Whether the index lacks the field that is compared.
+/// Whether the compare must read records, because the index does not hold the compared field.
 pub(crate) fn reads_records(compare: &Compare) -> bool {
     [CompareTarget::Value as i32, CompareTarget::Lease as i32].contains(&compare.target)
 }

@@ -22,28 +22,28 @@ pub enum Error {
     /// The put names a lease that does not exist.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// A request or a compare without a key (form check).
+    /// Validation: a request or a compare has no key.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// `ignore_value` together with a value (form check).
+    /// Validation: `ignore_value` is set together with a value.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// `ignore_lease` together with a lease (form check).
+    /// Validation: `ignore_lease` is set together with a lease.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
-    /// A sort order or target that does not exist (form check).
+    /// Validation: the sort order or target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
-    /// More operations than the limit (form check).
+    /// Validation: the transaction has too many operations.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOperations,
-    /// A branch writes a key twice (form check).
+    /// Validation: a branch writes a key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
-    /// A stream whose order is not that of the keys (form check).
+    /// Validation: a RangeStream request asks for an order other than key order.
     #[error("RangeStream does not support custom sort orders")]
     StreamSorted,
-    /// A stream with a bound on create or mod revisions (form check).
+    /// Validation: a RangeStream request filters by create or mod revision.
     #[error("RangeStream does not support revision filters")]
     StreamFiltered,
     /// An operation of the chosen branch has no content. etcd's API refuses this and its apply panics on it, so no

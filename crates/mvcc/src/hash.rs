@@ -23,7 +23,7 @@ const CANCEL_CHECK_RECORDS: usize = 1024;
 
 /// Computes the hash of a compaction, see [`Store::compact`](crate::Store::compact).
 ///
-/// While this exists, no record is pruned that the compaction has made unreadable.
+/// The compacted records are not pruned until the job has run or is dropped.
 #[derive(Debug)]
 #[must_use = "sweeping waits for it"]
 pub struct HashJob {
@@ -163,7 +163,7 @@ impl Core {
         Ok(hash.map(|hash| (hash, kept.live)))
     }
 
-    /// Reads all records, so that it also finds those that are damaged.
+    /// Computes the hash by reading every record, which also detects corrupt records.
     fn hash(
         &self,
         revision: i64,
@@ -181,7 +181,7 @@ impl Core {
         Ok(sections.map(|sections| combine_sections(&sections, revision, compact_revision)))
     }
 
-    /// The hashed records up to `revision`. Does not read those of `known` sections that have not changed.
+    /// Hashes the records up to `revision`, reusing the `known` sections that have not changed.
     fn hash_sections(
         &self,
         revision: i64,

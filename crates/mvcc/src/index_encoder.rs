@@ -1,8 +1,9 @@
-//! Makes the blocks of a saved index.
+//! Encodes the index into blocks for saving.
 //!
-//! Each block is made from the tree of that moment, so no old tree stays in memory. Storage notes each removal from
-//! before the first block on. So a start finds no change that storage lacks. It misses a change only if a compaction has
-//! pruned it from the tree and not yet from storage. The start finds that by counting, and then reads all records.
+//! Each block is encoded from the current tree, so no old tree is kept in memory. Storage logs every removal, starting
+//! before the first block, so startup never loads a change whose record is gone. A change can be missing only if a
+//! compaction pruned it from the tree but not yet from storage. Startup detects that by comparing counts, and then
+//! reads all records.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

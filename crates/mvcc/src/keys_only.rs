@@ -12,7 +12,7 @@ use crate::shared::Core;
 /// Bytes of the longest field `lease`: a tag, and a negative id.
 pub(crate) const LEASE_FIELD_MAX: usize = 11;
 
-/// The leases of those entries that have one, in the same order. A pin, or the writer itself, keeps their records.
+/// Returns the lease ids of the entries that have a lease, in order. The caller must hold a pin or be the writer.
 pub(crate) fn leases(core: &Core, entries: impl Iterator<Item = Entry>) -> Result<Vec<i64>, Error> {
     let leased = entries.filter(|entry| entry.has_lease());
     let mut sorted: Vec<(Revision, usize)> = leased.map(Entry::revision).zip(0..).collect();
@@ -26,7 +26,7 @@ pub(crate) fn leases(core: &Core, entries: impl Iterator<Item = Entry>) -> Resul
     Ok(leases)
 }
 
-/// The encoding of a key ends with that of this value.
+/// Returns a `Kv` with only the lease set. Its encoding is the suffix of the key's encoding.
 pub(crate) fn lease_field(lease: i64) -> Kv<'static> {
     Kv { lease, ..Kv::default() }
 }

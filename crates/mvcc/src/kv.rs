@@ -26,7 +26,7 @@ pub(crate) struct Kv<'a> {
 }
 
 impl<'a> Kv<'a> {
-    /// None if neither [`Kv::encode`] nor etcd makes such bytes.
+    /// Decodes a record. Returns `None` for bytes that neither [`Kv::encode`] nor etcd would produce.
     pub(crate) fn decode(mut rest: &'a [u8]) -> Option<Self> {
         let mut kv = Self::default();
         while let Some((&tag, tail)) = rest.split_first() {
@@ -122,7 +122,7 @@ impl<'r> RawRecord<'r> {
     }
 }
 
-/// Added to the tail of a record that has a lease.
+/// Flag set in the tail of a record that has a lease.
 pub(crate) const LEASED: u32 = 1 << 31;
 
 /// Bytes of the value and the lease in a record, with [`LEASED`]. The index keeps this number for each put.
@@ -130,7 +130,7 @@ pub(crate) fn tail_len(value: &[u8], lease: i64) -> u32 {
     pack_tail(bytes_len(value) + number_len(lease), lease)
 }
 
-/// The same for an encoded record.
+/// Like `tail_len`, for an encoded record.
 pub(crate) fn tail_len_from_record(record_len: usize, kv: &Kv<'_>) -> u32 {
     let head = Kv { value: &[], lease: 0, ..*kv }.encoded_len();
     pack_tail(record_len.saturating_sub(head), kv.lease)

@@ -1,17 +1,17 @@
-//! Answers to Range that are too large for memory. Their length is known at once; their records are read window by
-//! window.
+//! Range responses that are too large to hold in memory. The length is computed up front, and the records are read one
+//! window at a time.
 //!
 //! ```text
 //! index ──measure──> bytes, count, more                       (no record is read)
-//! index ──plan──> places of a window ──by revision──> memory table, storage ──copy──> blocks in key order
+//! index ──plan──> slots of a window ──by revision──> memory table, storage ──copy──> blocks in key order
 //! ```
-//! Storage is ordered by revision, a response by key. If keys were written in about their order, the records of a small
-//! window lie together. If not, each window reads most of the pages again, so a few large windows are cheaper. A window
-//! says which case it is, and its reader decides.
+//! Storage is ordered by revision, but a response is ordered by key. If keys were written roughly in key order, the
+//! records of a small window are adjacent. Otherwise each window rereads most pages, so a few large windows are
+//! cheaper. Reading a window reports which case applies, and the caller chooses the size.
 //!
-//! With `keys_only`, the length depends on the ids of the leases. So these are read once before the first window.
+//! With `keys_only`, the length depends on the lease ids, so they are read once before the first window.
 //!
-//! All windows are of one revision. A window that is read twice has the same bytes.
+//! All windows read the same revision, so reading a window twice returns the same bytes.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::range::{self, RangeSize};
 use crate::record::{RecordsError, Revision};
 use crate::shared::{Core, resolve};
 
-/// Bytes of a block.
+/// Size of a block in bytes.
 const BLOCK_BYTES: usize = limit(256 << 10, 7);
 /// A window with `keys_only` and leases ends after this many bytes, because the lookup of its leases needs memory too.
 const LEASED_WINDOW_MAX: usize = limit(1 << 20, 40);
@@ -64,7 +64,7 @@ pub struct LargeRange {
     remaining_keys: usize,
     measure: RangeSize,
     pin: Option<RevisionPin>,
-    /// The store itself, while `core` is a frozen copy.
+    /// The live store. Set only while `core` is a frozen copy.
     live: Option<Arc<Core>>,
 }
 
@@ -78,7 +78,7 @@ pub struct Window {
     next: Bytes,
 }
 
-/// A record's place in the response.
+/// A record's position in the response.
 #[derive(Clone, Copy)]
 #[repr(Rust, packed(4))]
 pub(crate) struct RecordSlot {
@@ -111,7 +111,7 @@ impl LargeRange {
         Ok(range)
     }
 
-    /// Passes all windows to get their exact length, and returns to the first one.
+    /// Iterates over all windows to compute their exact length, then rewinds to the first.
     fn measure_leases(&mut self) -> Result<(), Error> {
         let first = self.request.key.clone();
         self.measure.bytes = 0;
@@ -136,13 +136,13 @@ impl LargeRange {
         self.measure.bytes
     }
 
-    /// Whether all windows have been passed.
+    /// Whether all windows have been consumed.
     pub fn is_done(&self) -> bool {
         self.remaining_keys == 0
     }
 
-    /// From now on, a compaction above the response's revision ends the response with [`Error::Compacted`]. Before this
-    /// call, such a compaction waits for the response.
+    /// Stops blocking compaction. From now on, a compaction above the response's revision fails the response with
+    /// [`Error::Compacted`].
     pub fn unpin(&mut self) {
         self.pin = None;
         if let Some(live) = self.live.take() {
@@ -150,7 +150,7 @@ impl LargeRange {
         }
     }
 
-    /// If a compaction waits for this response, continues on a frozen copy of the store, so that both can end. Storage
+    /// If this response blocks a compaction, switches to a frozen copy of the store so that both can finish. Storage
     /// cannot reuse the space of that copy until [`LargeRange::unpin`].
     pub fn release_compaction(&mut self) {
         let is_pinned = self.pin.is_some() && self.live.is_none();
@@ -267,7 +267,7 @@ impl LargeRange {
     }
 }
 
-/// Writes bytes to a place of a response.
+/// Writes bytes at an offset in the response.
 type WriteAt<'a> = dyn FnMut(usize, &[u8]) + 'a;
 
 /// Copies the records to their places in the response, each as a field `kvs`. Reads them in the order of their revisions.
@@ -283,13 +283,13 @@ pub(crate) fn copy_records(
 }
 
 impl RecordSlot {
-    /// The place of a record with `len` bytes. Its field begins at `at`.
+    /// Creates the slot for a record of `len` bytes whose field starts at offset `at`.
     pub(crate) fn new(Revision { main, sub }: Revision, at: usize, len: usize) -> Self {
         let at = u32::try_from(at).expect("a window is far below 4 GiB");
         Self { main, sub: sub as u32, at, len: len as u32 }
     }
 
-    /// Sorts places by revision.
+    /// Sorts slots by revision.
     pub(crate) fn sort(slots: &mut [Self]) {
         slots.sort_unstable_by_key(|slot| ({ slot.main }, { slot.sub }));
     }
@@ -333,7 +333,7 @@ fn empty_blocks(bytes: usize) -> Vec<BytesMut> {
     starts.map(|start| BytesMut::zeroed(BLOCK_BYTES.min(bytes - start))).collect()
 }
 
-/// Whether a reader would pass many other records for each one that it needs.
+/// Whether a reader would scan many unneeded records for each one that it needs.
 fn is_scattered(slots: &[RecordSlot], near: i64) -> bool {
     let gap = |pair: &[RecordSlot]| (pair[1].main - pair[0].main).min(near);
     slots.windows(2).map(gap).sum::<i64>() > WASTE_MAX * slots.len() as i64

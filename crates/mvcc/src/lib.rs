@@ -53,7 +53,7 @@ pub use record_sizes::RecordSize;
 pub use store::{Attachment, Changes, CompactState, IndexLoader, ResponseMode, Store, Sweep};
 pub use stream::{Chunk, FIRST_CHUNK_KEYS, RangeStream};
 
-/// A limit that is lower in tests, so that small stores also use the code for large ones.
+/// Selects a lower limit in tests, so that small stores exercise the code paths for large ones.
 const fn limit(usual: usize, in_tests: usize) -> usize {
     if cfg!(test) { in_tests } else { usual }
 }

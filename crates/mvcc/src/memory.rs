@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::limit;
 use crate::record::{Record, Revision};
 
-/// Records of a chunk.
+/// Maximum number of records in a chunk.
 const CHUNK_RECORDS: usize = limit(256, 3);
 /// Memory that a record needs in addition to its own bytes: its place in the chunk, and the overhead of an allocation.
 const RECORD_OVERHEAD: usize = size_of::<(Revision, Record)>() + 32;
@@ -27,8 +27,8 @@ pub(crate) struct MemoryTable {
     bytes: usize,
 }
 
-/// Records that were taken out of the memory table. Dropping this frees their memory. That takes a while if there are
-/// many, so it is best done on a thread that nobody waits for.
+/// Records evicted from the memory table. Dropping this value frees them, which can be slow, so drop it on a background
+/// thread.
 #[derive(Debug, Default)]
 pub struct FlushedRecords(#[expect(dead_code, reason = "only held, to be dropped")] Vec<Chunk>);
 
@@ -68,7 +68,7 @@ impl MemoryTable {
         self.chunks.range(after.saturating_sub(1)..).cloned().collect()
     }
 
-    /// Takes out the records up to `upto`, including it.
+    /// Removes and returns the records up to and including `upto`.
     pub(crate) fn take_until(&mut self, upto: Revision) -> FlushedRecords {
         let mut taken = Vec::new();
         while let Some(chunk) = self.chunks.front_mut() {

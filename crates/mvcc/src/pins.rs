@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub(crate) struct Pins(Mutex<BTreeMap<i64, usize>>);
 
-/// While this exists, no record is pruned that a read at its revision could find.
+/// Prevents pruning of any record that is visible at its revision.
 ///
-/// It must be made under the same lock of the shared state as the check of the revision. The writer looks for pins
-/// while it holds that lock exclusively.
+/// The pin must be created under the same lock guard that checked the revision. The writer checks for pins while it
+/// holds that lock exclusively.
 #[derive(Debug)]
 pub(crate) struct RevisionPin {
     pins: Arc<Pins>,

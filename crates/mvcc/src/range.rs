@@ -22,7 +22,7 @@ use crate::limit;
 use crate::record::{Record, Revision};
 use crate::shared::Core;
 
-/// Most keys that are selected under the lock. For more keys, the tree is cloned.
+/// Maximum number of keys to select while holding the lock. Larger selections use a clone of the tree.
 const PAGE_MAX: usize = limit(1024, 3);
 
 /// The keys of a response, before their records are read.
@@ -39,7 +39,7 @@ pub(crate) struct Selection {
     count: usize,
 }
 
-/// Whether the request counts as not sorted in etcd. Any target without an order does.
+/// Whether etcd treats the request as unsorted. This includes any sort target without a sort order.
 pub(crate) fn is_default_order(request: &RangeRequest) -> bool {
     let order = request.sort_order;
     let target = request.sort_target;
@@ -61,7 +61,7 @@ pub(crate) fn keys(request: &RangeRequest) -> KeyRange<'_> {
     KeyRange::new(&request.key, &request.range_end)
 }
 
-/// Refuses a sort target that does not exist. etcd panics on it, see [`Error::UnknownSortTarget`].
+/// Rejects a sort target that does not exist. etcd panics on it, see [`Error::UnknownSortTarget`].
 pub(crate) fn check_target(request: &RangeRequest) -> Result<(), Error> {
     SortTarget::try_from(request.sort_target).map(|_| ()).map_err(|_| Error::UnknownSortTarget)
 }
@@ -88,8 +88,8 @@ fn fetch_limit(request: &RangeRequest) -> Option<usize> {
     (!all).then(|| limit.saturating_add(1))
 }
 
-/// Selects keys from the index at `revision`. With `total`, the count is that of the whole range. Otherwise, the length
-/// of each record is noted.
+/// Selects keys from the index at `revision`. If `total` is set, counts the whole range. Otherwise records the length
+/// of each record.
 pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: bool) -> Selection {
     let keys = keys(request);
     let lens = (!total).then(Vec::new);
@@ -161,7 +161,7 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
         if measure.count < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     if !is_key_order(request) {
-        // It is not known which keys stay before they are sorted.
+        // Which keys survive the limit is unknown until they are sorted.
         measure.bytes = all.min(largest.saturating_mul(result_limit));
     }
     measure.is_count_partial = measure.count == limit;
@@ -222,7 +222,7 @@ pub(crate) fn kv_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize 
     key_only(key, entry).encoded_len() + tail
 }
 
-/// As [`kv_len`], but a record that is read for its lease counts whole.
+/// Like [`kv_len`], but counts the whole record if it must be read for its lease.
 fn read_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize {
     let is_read_for_lease = needs_no_values(request) && entry.has_lease();
     kv_len(request, key, entry) + if is_read_for_lease { entry.tail() as usize } else { 0 }
@@ -412,7 +412,7 @@ fn without_value(bytes: &Bytes) -> Result<Bytes, Error> {
 }
 
 impl Core {
-    /// Reads the records of a selection and makes the response. A pin, or the writer itself, keeps these records.
+    /// Reads the records of a selection and builds the response. The caller must hold a pin or be the writer.
     pub(crate) fn range_response(
         &self,
         request: &RangeRequest,

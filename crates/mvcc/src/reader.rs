@@ -42,13 +42,13 @@ impl Reader {
         IndexEncoder::new(Arc::clone(&self.core), through)
     }
 
-    /// The sizes of the `count` records that storage had at an earlier moment, in ascending order. `through` is the last
-    /// of them. None if they have to be read instead, as while a compaction removes records.
+    /// Returns the sizes of the `count` records that storage held at an earlier point, in revision order, ending at
+    /// `through`. Returns `None` if the caller must read the records instead, for example during a compaction.
     pub fn record_sizes(&self, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
         record_sizes::from_index(&self.core, through, count)
     }
 
-    /// Answers a range. Also returns the current revision, for the header that the server makes.
+    /// Serves a range. Also returns the current revision, for the header that the server makes.
     ///
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::UnknownSortTarget`] (only for a request that
@@ -63,11 +63,11 @@ impl Reader {
         Ok((self.core.range_response(request, selection)?, current))
     }
 
-    /// As [`Reader::range`], but returns None if the response is not quick, or if its records have more than `bytes_max`
+    /// Like [`Reader::range`], but returns `None` if the range is expensive to select or its records exceed `bytes_max`
     /// bytes.
     ///
     /// # Errors
-    /// Those of [`Reader::range`].
+    /// Same as [`Reader::range`].
     pub fn range_if_small(
         &self,
         request: &RangeRequest,
@@ -102,11 +102,11 @@ impl Reader {
         Ok((shared.tree.clone(), revision, current, self.core.pins.pin(revision)))
     }
 
-    /// As [`Reader::range`] for responses up to about `bytes_max` bytes. A larger response can be read window by window if
+    /// Like [`Reader::range`] for responses up to about `bytes_max` bytes. A larger one can be read window by window if
     /// it is in key order. Also returns the current revision.
     ///
     /// # Errors
-    /// Those of [`Reader::range`].
+    /// Same as [`Reader::range`].
     pub fn range_bounded(
         &self,
         request: &RangeRequest,
@@ -146,7 +146,7 @@ impl Reader {
         Ok((count, size.bytes))
     }
 
-    /// Answers a range in chunks of about `max_request_bytes`. Their sizes are those of etcd: the first chunk has 10
+    /// Serves a range in chunks of about `max_request_bytes`. Their sizes are those of etcd: the first chunk has 10
     /// keys. The next one has twice as many if the last one was below half of that size, and half as many if it was
     /// above twice that size.
     ///
@@ -160,7 +160,7 @@ impl Reader {
         RangeStream::new(Arc::clone(&self.core), request, max_request_bytes)
     }
 
-    /// Answers a transaction for which [`check::is_read_only`](crate::check::is_read_only) is true, at one revision.
+    /// Serves a transaction for which [`check::is_read_only`](crate::check::is_read_only) is true, at one revision.
     /// Also returns that revision.
     ///
     /// # Errors
@@ -170,11 +170,11 @@ impl Reader {
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
     }
 
-    /// As [`Reader::txn_read_only`], but returns None if the response is not quick, or if it needs more than `bytes_max`
-    /// bytes of records.
+    /// Like [`Reader::txn_read_only`], but returns `None` if the transaction is expensive or needs more than
+    /// `bytes_max` bytes of records.
     ///
     /// # Errors
-    /// Those of [`Reader::txn_read_only`].
+    /// Same as [`Reader::txn_read_only`].
     pub fn txn_if_small(
         &self,
         request: &TxnRequest,
@@ -212,10 +212,10 @@ impl Reader {
         self.core.cached_hash(revision)
     }
 
-    /// As [`Reader::hash_kv`]. Returns None if `should_continue` returns false; it is called from time to time.
+    /// Like [`Reader::hash_kv`]. Returns None if `should_continue` returns false; it is called from time to time.
     ///
     /// # Errors
-    /// Those of [`Reader::hash_kv`].
+    /// Same as [`Reader::hash_kv`].
     pub fn hash_kv_while(
         &self,
         revision: i64,
@@ -259,7 +259,7 @@ impl Reader {
         self.core.shared.read().tree.live_keys()
     }
 
-    /// Number of keys in a range that exist now. `range_end` is that of a request.
+    /// Number of live keys in a range. `range_end` has the same meaning as in a request.
     pub fn count(&self, key: &[u8], range_end: &[u8]) -> usize {
         let shared = self.core.shared.read();
         shared.tree.count(KeyRange::new(key, range_end), shared.current)
@@ -309,7 +309,7 @@ impl Reader {
     /// safe, returns `revision` itself, because the history must not grow forever.
     ///
     /// # Errors
-    /// Those of [`Reader::events`].
+    /// Same as [`Reader::events`].
     pub fn safe_compact_revision(&self, revision: i64) -> Result<i64, Error> {
         for lower in (revision.saturating_sub(RECREATED_MAX)..=revision).rev() {
             if !self.has_recreated(lower)? {
@@ -356,19 +356,19 @@ impl Reader {
         damaged.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// As [`Records::is_cold`](crate::Records::is_cold).
+    /// Like [`Records::is_cold`](crate::Records::is_cold).
     pub fn is_cold(&self) -> bool {
         self.core.records.is_cold()
     }
 
-    /// The revision of the record that `key` has at `revision`, if it has to be read from storage.
+    /// Returns the revision of the record visible for `key` at `revision`, but only if it must be read from storage.
     pub fn stored_revision(&self, key: &[u8], revision: i64) -> Option<Revision> {
         let shared = self.core.shared.read();
         let found = shared.tree.at(key, shared.resolve(revision).ok()?)?.revision();
         shared.memory.get(found).is_none().then_some(found)
     }
 
-    /// As [`Records::prefetch`](crate::Records::prefetch).
+    /// Like [`Records::prefetch`](crate::Records::prefetch).
     pub fn prefetch(&self, revisions: &[Revision]) {
         self.core.records.prefetch(revisions);
     }
@@ -394,7 +394,7 @@ impl Reader {
     /// be missing if there was a compaction, so check [`Self::compact_revision`] afterwards.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails.
+    /// [`RecordsError`] if the disk fails.
     pub fn scan(
         &self,
         from: i64,

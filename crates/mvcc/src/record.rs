@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// The id of one change: the revision of the store, and the place of the change in it.
+/// Identifies one change by the store revision and the position within that revision.
 ///
-/// A new store is at main revision 1, and the first write makes revision 2. All changes of one transaction have the
-/// same `main`, and `sub` counts them from 0 in the order of execution.
+/// A new store is at main revision 1, and the first write creates revision 2. All changes of a transaction share
+/// `main`, and `sub` numbers them from 0 in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision {
     /// Revision of the store that this change made.
     pub main: i64,
-    /// Place among the changes of that revision.
+    /// Position among the changes of that revision.
     pub sub: i64,
 }
 
@@ -29,7 +29,7 @@ impl Revision {
         0 <= self.main && self.main <= Self::MAIN_MAX && 0 <= self.sub && self.sub <= Self::SUB_MAX
     }
 
-    /// The first place of revision `main`.
+    /// Returns the first position in revision `main`.
     pub const fn start_of(main: i64) -> Self {
         Self { main, sub: 0 }
     }
@@ -75,7 +75,7 @@ pub trait Records: Send + Sync {
     /// The record of one change, or none.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails or a checksum does not match.
+    /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn get(&self, revision: Revision) -> Result<Option<Record>, RecordsError>;
 
     /// Looks up many records at once; adds one response for each revision, in their order.
@@ -84,7 +84,7 @@ pub trait Records: Send + Sync {
     /// a snapshot.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails or a checksum does not match.
+    /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn get_many(
         &self,
         revisions: &[Revision],
@@ -103,7 +103,7 @@ pub trait Records: Send + Sync {
     /// ones.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails or a checksum does not match.
+    /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn visit_sorted(
         &self,
         revisions: &[Revision],
@@ -125,7 +125,7 @@ pub trait Records: Send + Sync {
     /// Makes the next reads of these records fast. Those that do not exist are skipped.
     fn prefetch(&self, _revisions: &[Revision]) {}
 
-    /// The records of this moment, which no later removal changes. None if the implementation cannot keep them.
+    /// Returns a snapshot that later removals do not affect, or `None` if the implementation cannot provide one.
     fn snapshot(&self) -> Option<Arc<dyn Records>> {
         None
     }
@@ -139,7 +139,7 @@ pub trait Records: Send + Sync {
     /// Calls `visit` for every record in `from..until`, in order, until it breaks.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails or a checksum does not match.
+    /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn scan(
         &self,
         from: Revision,
@@ -153,7 +153,7 @@ pub trait Records: Send + Sync {
     /// A start uses this. An implementation should override it if several threads can read at the same time.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails, a checksum does not match or a record is missing.
+    /// [`RecordsError`] if the disk fails, a checksum does not match or a record is missing.
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
         let end = Revision { main: i64::MAX, sub: i64::MAX };
         self.scan(Revision::default(), end, &mut parts[0])

@@ -37,7 +37,7 @@ pub(crate) fn from_index(core: &Core, through: Revision, count: usize) -> Option
         ControlFlow::Continue(())
     });
     drop(tree);
-    // Storage loses a record only after the index has. So with the same number, both have the same records.
+    // A record is always removed from the index before storage, so equal counts imply equal sets of records.
     if sizes.len() != count {
         return None;
     }

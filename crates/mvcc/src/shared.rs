@@ -24,7 +24,8 @@ use crate::sections::Sections;
 
 /// Number of records that are looked up without releasing the lock.
 const BATCH: usize = limit(512, 2);
-/// Most frozen copies at a time, because each keeps a memory table and old nodes of the index. Further readers keep their pins.
+/// Maximum number of frozen copies, since each retains a memory table and old index nodes. Further readers keep their
+/// pins instead.
 const FROZEN_MAX: usize = 2;
 
 /// The state that a write changes in one step.
@@ -39,13 +40,13 @@ pub(crate) struct Shared {
 }
 
 pub(crate) struct Core {
-    /// The writer calls [`Leases`](crate::Leases) under this lock. So whoever holds the lessor must not take it.
+    /// The writer calls [`Leases`](crate::Leases) under this lock, so never acquire it while holding the lessor's lock.
     pub(crate) shared: RwLock<Shared>,
     /// Bytes of the memory table, for threads that must not wait for the writer.
     pub(crate) memory_bytes: AtomicUsize,
     pub(crate) pins: Arc<Pins>,
     pub(crate) hashes: Mutex<CompactionHashes>,
-    /// What the last compaction has hashed. A running [`HashJob`](crate::HashJob) has taken them out.
+    /// The sections hashed by the last compaction. A running [`HashJob`](crate::HashJob) takes them out.
     pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
     frozen: Mutex<Vec<Weak<Self>>>,
@@ -89,8 +90,8 @@ impl Core {
         Self { shared: RwLock::new(shared), memory_bytes, pins, hashes, sections, records, frozen }
     }
 
-    /// A copy of the store that no write and no compaction changes. The caller must have a pin of `revision`. So nothing
-    /// of it was pruned yet, and each earlier copy that has reached this revision has all of it.
+    /// Returns a copy of the store that writes and compactions do not affect. The caller must hold a pin on `revision`.
+    /// That guarantees that the revision is unpruned, both now and in any earlier copy that has reached it.
     pub(crate) fn freeze(&self, revision: i64) -> Option<Arc<Self>> {
         let mut frozen = self.frozen.lock();
         frozen.retain(|copy| copy.strong_count() > 0);
@@ -101,7 +102,7 @@ impl Core {
         if earlier.is_some() || frozen.len() >= FROZEN_MAX {
             return earlier;
         }
-        // Memory comes first, because a record leaves it only when storage has it.
+        // Clone the memory table first, because a record is evicted from it only after reaching storage.
         let shared = self.shared.read().clone();
         let copy = Arc::new(Self::new(shared, self.records.snapshot()?));
         frozen.push(Arc::downgrade(&copy));
@@ -143,13 +144,14 @@ impl Core {
             let shared = self.shared.read();
             found.extend(batch.iter().map(|&revision| shared.memory.get(revision).cloned()));
         }
-        // Storage is asked once. The revisions of a batch may lie all over the file, so each would read the same pages.
+        // Query storage once for all batches. A batch may span the whole file, so separate queries would reread the
+        // same pages.
         self.fill_from_storage(revisions, &mut found)?;
         Ok(unwrap_all(found))
     }
 
-    /// As [`Self::fetch`], but copies no record. `revisions` ascend. `visit` gets the place of each one in `revisions`
-    /// and its bytes, in any order.
+    /// Like [`Self::fetch`], but without copying. `revisions` must be ascending. `visit` receives each record's index
+    /// in `revisions` and its bytes, in any order.
     pub(crate) fn visit(
         &self,
         revisions: &[Revision],
@@ -189,7 +191,7 @@ impl Core {
         }
     }
 
-    /// Looks up the records in storage that memory does not have.
+    /// Reads from storage the records that were not in the memory table.
     fn fill_from_storage(
         &self,
         revisions: &[Revision],
@@ -224,7 +226,7 @@ impl Core {
         })
     }
 
-    /// As [`Self::scan`], but copies no record. `visit` also gets the owner of the bytes, if they are in the memory table.
+    /// Like [`Self::scan`], but without copying. `visit` also gets the owner of any bytes in the memory table.
     pub(crate) fn scan_borrowed(
         &self,
         from: Revision,
@@ -267,8 +269,8 @@ fn unwrap_all(found: Vec<Option<Record>>) -> Vec<Record> {
     found.into_iter().map(|record| record.expect("storage filled the gaps")).collect()
 }
 
-/// Panics because the index has a record that neither memory nor storage has. Otherwise answers would lack written
-/// data.
+/// Panics because an indexed record is in neither memory nor storage. Continuing would omit written data from
+/// responses.
 pub(crate) fn panic_missing_record(revision: Revision) -> ! {
     let Revision { main, sub } = revision;
     panic!("record {main}/{sub} is named by the key index but neither in memory nor in storage");

@@ -36,14 +36,14 @@ use crate::write::{self, PreviousRecords, WriteTxn};
 
 pub use crate::compact::{CompactState, Sweep};
 
-/// Most keys that one request deletes under the lock. A larger deletion works on a copy of the tree.
+/// Maximum number of keys that a request deletes under the lock. A larger deletion works on a copy of the tree.
 const DELETE_MAX: usize = limit(1024, 3);
 
 /// Number of threads that read the records at the start. Two threads halve the time. Building the index uses two as
 /// well.
 const SCAN_THREADS: usize = 2;
 
-/// A key and the lease in its newest record, for the lessor at a start.
+/// A key and the lease in its latest record, used to restore the lessor at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attachment {
     /// The key.
@@ -52,12 +52,12 @@ pub struct Attachment {
     pub lease: i64,
 }
 
-/// How much of the reply to a write is computed. What is written is the same.
+/// How much of a write's response to compute. The write itself is unaffected.
 ///
-/// Nobody waits for the reply to a replayed entry or to an entry of another member.
+/// No client waits for the response to a replayed entry, or to an entry proposed by another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseMode {
-    /// The whole reply.
+    /// The full response.
     Full,
     /// No previous values and no responses of a transaction, so that no old records are read for them.
     Minimal,
@@ -100,11 +100,11 @@ impl Store {
         Self::open_indexed(records, compact, parts)
     }
 
-    /// As [`Self::open`], but reads only the records that are newer than `saved`. None if `saved` lacks some of the
+    /// Like [`Self::open`], but reads only the records that are newer than `saved`. None if `saved` lacks some of the
     /// older ones.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// Like [`Self::open`].
     pub fn open_saved(
         records: Arc<dyn Records>,
         compact: CompactState,
@@ -117,7 +117,7 @@ impl Store {
             .transpose()
     }
 
-    /// As [`Self::open`], but without reading storage: `parts` already have every record.
+    /// Like [`Self::open`], but without reading storage: `parts` already have every record.
     ///
     /// # Errors
     /// [`Error::Records`] if there is a revision above [`Revision::MAIN_MAX`].
@@ -163,8 +163,8 @@ impl Store {
         Reader::new(Arc::clone(&self.core))
     }
 
-    /// Revision of the last write, or 1 for a new store. Read right after a write, this is the `header.revision` of its
-    /// answer.
+    /// Revision of the last write, or 1 for a new store. Right after a write, this is the `header.revision` of its
+    /// response.
     pub fn current_revision(&self) -> i64 {
         self.core.shared.read().current
     }
@@ -289,7 +289,7 @@ impl Store {
         self.sweep_to(i64::MAX, budget)
     }
 
-    /// As [`Self::sweep`], but the compactions after the one at `limit` wait. The limit never gets lower.
+    /// Like [`Self::sweep`], but defers compactions after the one at `limit`. The limit must never decrease.
     pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<Sweep> {
         self.compaction.sweep(limit, budget)
     }
@@ -337,7 +337,7 @@ impl Store {
         self.core.memory_bytes.load(Ordering::Acquire)
     }
 
-    /// Whether nothing is left of the last compaction.
+    /// Whether the last scheduled compaction has finished.
     #[cfg(test)]
     pub(crate) fn compaction_is_complete(&self) -> bool {
         self.compaction.is_complete()

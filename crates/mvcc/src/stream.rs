@@ -16,7 +16,7 @@ use crate::range::{self, Selection};
 use crate::record::Revision;
 use crate::shared::{Core, resolve};
 
-/// Most keys of the first chunk.
+/// Maximum number of keys in the first chunk.
 pub const FIRST_CHUNK_KEYS: i64 = 10;
 /// A chunk that gets too large ends at a multiple of this many keys.
 const BATCH: usize = limit(64, 2);
@@ -49,14 +49,14 @@ impl Chunk {
     }
 }
 
-/// Answers a range in chunks of about a given size, all at one revision.
+/// Serves a range in chunks of about a given size, all at one revision.
 ///
 /// The chunks are in key order, for any sort target of the request. Between two chunks, only the next key is stored, so
 /// a compaction above the revision ends the stream.
 #[derive(Debug, Clone)]
 pub struct RangeStream {
     core: Arc<Core>,
-    /// `key`, `limit` and `revision` are those of the next chunk.
+    /// The request, with `key`, `limit` and `revision` set for the next chunk.
     request: RangeRequest,
     /// Number of keys that may still be sent.
     remaining: i64,
@@ -80,8 +80,8 @@ impl RangeStream {
         let mut request = request.clone();
         request.revision = revision;
         request.limit = remaining.min(FIRST_CHUNK_KEYS);
-        // A sort target without an order would sort each chunk for itself. Then some keys would come twice, and others
-        // would be missing.
+        // A sort target without an order would sort each chunk separately, which would duplicate some keys and skip
+        // others.
         request.sort_order = SortOrder::None as i32;
         request.sort_target = SortTarget::Key as i32;
         let header_revision = current;

@@ -103,7 +103,7 @@ impl<'a> Branch<'a> {
         })
     }
 
-    /// Refuses the branch if etcd would refuse it, or if etcd would panic. Uses the state before the transaction.
+    /// Rejects the branch if etcd would refuse it, or if etcd would panic. Uses the state before the transaction.
     pub(crate) fn check(&self, snapshot: &Snapshot, leases: &dyn Leases) -> Result<(), Error> {
         self.try_for_each(&mut |op| match op {
             Op::Range(request) => check_revision(snapshot, request.revision),
@@ -118,7 +118,7 @@ impl<'a> Branch<'a> {
         self.check_ignore_after_delete()
     }
 
-    /// Refuses a put that keeps the value or the lease of a key that this branch has deleted before.
+    /// Rejects a put that keeps the value or the lease of a key that this branch has deleted before.
     fn check_ignore_after_delete(&self) -> Result<(), Error> {
         let mut deleted = Intervals::default();
         self.try_for_each(&mut |op| {
@@ -206,7 +206,7 @@ pub(crate) fn is_small(snapshot: &Snapshot, request: &TxnRequest, bytes_max: usi
         && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if fits(range)))
 }
 
-/// Answers a transaction that only reads.
+/// Serves a transaction that only reads.
 pub(crate) fn read_only(
     core: &Core,
     snapshot: &Snapshot,
@@ -243,7 +243,7 @@ fn read_only_response(
     Ok(RawTxnResponse { header: None, succeeded: branch.succeeded, responses })
 }
 
-/// Makes the replies of a branch that has run.
+/// Builds the responses for an executed branch.
 pub(crate) fn build_responses(
     core: &Core,
     parts: Vec<OpResult<'_>>,

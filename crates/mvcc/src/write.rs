@@ -22,10 +22,10 @@ pub(crate) struct PreviousRecord {
     lease: i64,
 }
 
-/// What puts keep of earlier records, by the revision of the record.
+/// The fields that puts inherit through `ignore_value` or `ignore_lease`, keyed by the previous record's revision.
 pub(crate) type PreviousRecords = FxHashMap<Revision, PreviousRecord>;
 
-/// A revision that is being made.
+/// A write transaction that builds one new revision.
 pub(crate) struct WriteTxn<'a> {
     pub(crate) tree: &'a mut Tree,
     pub(crate) leases: &'a mut dyn Leases,

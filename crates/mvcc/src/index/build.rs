@@ -33,7 +33,7 @@ const SHORT_RUN: usize = limit(24, 1);
 /// After this many levels of words, whole keys are compared.
 const LEVELS_MAX: usize = limit(8, 1);
 
-/// Changes of a chunk.
+/// Maximum number of changes in a chunk.
 const CHUNK: usize = limit(4096, 4);
 /// Bytes of keys at which a chunk is full.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -46,8 +46,8 @@ pub(crate) struct Builder {
     prefix: Option<Vec<u8>>,
 }
 
-/// Changes in the order in which they were added. A chunk has a limited size. One list of all changes would be copied
-/// again and again while it grows, and take twice its size in the end.
+/// Changes in insertion order. Chunks are bounded because a single list would be copied repeatedly as it grows, and
+/// could end up using twice the memory it needs.
 #[derive(Debug, Default)]
 struct Chunk {
     bytes: Vec<u8>,
@@ -68,8 +68,8 @@ pub(crate) struct BuiltIndex {
     pub(crate) last: i64,
 }
 
-/// A change to sort: the next bytes of its key, their number (9: more than eight), and its place, which is a chunk and
-/// a slot in one number.
+/// The sort key of a change: the next eight bytes of its key, their length (9 if more bytes follow), and its position.
+/// The position packs a chunk and a slot into one number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SortItem {
     word: u64,
@@ -172,7 +172,7 @@ impl Builder {
         }))
     }
 
-    /// As [`Self::finish`], with the older changes of a saved index.
+    /// Like [`Self::finish`], with the older changes of a saved index.
     pub(crate) fn finish_saved(
         builders: impl IntoIterator<Item = Self>,
         saved: &dyn SavedIndex,
@@ -223,8 +223,8 @@ impl Builder {
         all
     }
 
-    /// All changes in the order of their keys, and a place near the middle at which a key begins. That place is 0 if
-    /// the changes are too few for two threads.
+    /// Returns all changes sorted by key, and a key boundary near the middle. The boundary is 0 if there are too few
+    /// changes to use two threads.
     fn sorted(&self) -> (Vec<SortItem>, usize) {
         let depth = self.prefix.as_ref().map_or(0, Vec::len);
         let mut items: Vec<SortItem> = Vec::with_capacity(self.chunks.len() * CHUNK);
@@ -267,7 +267,8 @@ impl Builder {
         a.word == b.word && a.len == b.len && self.key(a.position) == self.key(b.position)
     }
 
-    /// Sorts by key, then by place. All keys agree in `depth` bytes, and the items were loaded there.
+    /// Sorts by key, then by position. All keys share their first `depth` bytes, and each item holds the word at that
+    /// offset.
     fn sort(&self, items: &mut [SortItem], depth: usize, level: usize) {
         items.sort_unstable();
         for run in items.chunk_by_mut(|a, b| a.word == b.word && a.len == b.len) {
@@ -292,7 +293,7 @@ impl Builder {
         items.chunk_by(|a, b| self.same_key(*a, *b))
     }
 
-    /// Adds a key to `part`: its older `changes`, which are taken out, and then those of `group`.
+    /// Adds a key to `part` with its older `changes`, followed by the changes in `group`. Clears `changes`.
     fn add(&self, part: &mut Part, group: &[SortItem], changes: &mut Vec<Entry>) {
         let older = changes.len();
         changes.extend(group.iter().map(|item| self.change(item.position)));
@@ -340,7 +341,7 @@ fn partition(items: &mut [SortItem]) -> usize {
     low
 }
 
-/// Inner nodes over the leaves, level by level up to one root.
+/// Builds the inner nodes above the leaves, level by level, and returns the root.
 fn build_inner_nodes(mut level: Vec<Child>) -> Child {
     let between = |pair: &[Child]| match (&*pair[0].node, &*pair[1].node) {
         (Node::Leaf(low), Node::Leaf(high)) => separator(low.key(low.len() - 1), high.key(0)),

@@ -22,7 +22,7 @@ type Count = (i64, u64);
 pub(super) struct CountCache(Mutex<[Count; REVISIONS_MAX]>);
 
 impl CountCache {
-    /// The remembered count at `main`. This must be a revision before the last change of the node's keys.
+    /// Returns the cached count at `main`, which must precede the last change to the node's keys.
     pub(super) fn get(&self, main: i64) -> Option<usize> {
         let counts = self.0.lock();
         counts.iter().find(|(at, _)| *at == main && main > 0).map(|&(_, count)| count as usize)

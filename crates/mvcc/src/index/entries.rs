@@ -6,8 +6,8 @@ use crate::kv::LEASED;
 use crate::limit;
 use crate::record::Revision;
 
-/// Bits of the main revision, its distance from the create revision, the version, the sub revision, the tail, and of
-/// whether there is a lease.
+/// Bit widths of the packed fields: main revision, distance from the create revision, version, sub revision, tail and
+/// lease flag.
 const BITS: [usize; 6] = [40, 32, limit(19, 2), 14, 22, 1];
 
 /// An [`Entry`] whose numbers fit into [`BITS`].

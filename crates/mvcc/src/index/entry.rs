@@ -12,8 +12,8 @@ pub(crate) struct Entry {
     /// 0 in a tombstone, otherwise at least 1.
     version: i64,
     sub: u32,
-    /// Bytes of the record without key, revisions and version. So the length of a response is known before any record is
-    /// read. 0 in a tombstone. The highest bit is [`LEASED`].
+    /// Size of the record without its key, revisions and version; 0 in a tombstone. It lets us compute the length of a
+    /// response without reading records. The highest bit is [`LEASED`].
     tail: u32,
 }
 
@@ -67,7 +67,7 @@ impl Entry {
         self.version != 0
     }
 
-    /// The newest revision at which the key appeared or vanished, up to this change.
+    /// The latest revision, as of this change, at which the key was created or deleted.
     pub(super) fn liveness_changed_at(self) -> i64 {
         if self.is_live() { self.created } else { self.main }
     }

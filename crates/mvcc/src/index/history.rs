@@ -14,7 +14,7 @@ use super::keys::grow;
 use crate::limit;
 use crate::record::Revision;
 
-/// Most older changes of one key in the list of the leaf.
+/// Maximum number of older changes per key in the leaf's list of recent changes.
 const RUN_MAX: usize = limit(16, 2);
 /// Chunks with more changes are not merged, because a merge copies them.
 const CHUNK_MAX: usize = limit(4096, 6);
@@ -111,7 +111,7 @@ impl OlderChanges {
         self.sealed.clear();
     }
 
-    /// A key was inserted at `slot`.
+    /// Shifts slots to account for a key inserted at `slot`.
     pub(super) fn insert_slot(&mut self, slot: usize) {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);
         self.recent[recent..].iter_mut().for_each(|recent| recent.slot += 1);
@@ -119,7 +119,7 @@ impl OlderChanges {
         self.sealed[sealed..].iter_mut().for_each(|(other, _)| *other += 1);
     }
 
-    /// The key at `slot`, which has no older changes, was removed.
+    /// Shifts slots to account for the removal of the key at `slot`, which must have no older changes.
     pub(super) fn remove_slot(&mut self, slot: usize) {
         assert!(
             !self.contains_slot(slot),
@@ -186,7 +186,7 @@ impl OlderChanges {
         done
     }
 
-    /// Drops the recent changes of each slot that are below its cut.
+    /// Drops each slot's recent changes that are below its cutoff.
     pub(super) fn prune_recent(&mut self, cutoffs: &[Revision], dropped: &mut Vec<Revision>) {
         self.recent.retain(|recent| {
             let cutoff = cutoffs[recent.slot()];

@@ -101,7 +101,8 @@ fn narrow_offset(len: usize) -> u32 {
     u32::try_from(len).expect("a node is split long before its keys fill 4 GiB")
 }
 
-/// Makes space for `more` elements and an eighth more. The usual doubling would waste half of the memory.
+/// Reserves room for at least `more` elements, growing by an eighth. The usual doubling would waste up to half of the
+/// memory.
 pub(super) fn grow<T>(list: &mut Vec<T>, more: usize) {
     if list.capacity() - list.len() < more {
         list.reserve_exact(more.max(list.len() / 8).max(4));

@@ -8,9 +8,9 @@ use super::entry::Entry;
 use super::history::OlderChanges;
 use super::keys::KeyList;
 
-/// Keys of a leaf.
+/// Maximum number of keys in a leaf.
 pub(super) const LEAF_KEYS_MAX: usize = limit(64, 6);
-/// A leaf with more bytes of keys is split too, because an insertion moves half of them.
+/// A leaf is also split when its keys exceed this size, because an insertion moves half of those bytes.
 const LEAF_BYTES_MAX: usize = 32 << 10;
 
 /// Checking this many keys costs as much as dropping one revision.
@@ -23,7 +23,7 @@ pub(super) struct SubtreeStats {
     pub(super) live: usize,
     /// Keys that have something to prune after a compaction: older changes or a tombstone.
     pub(super) dirty: usize,
-    /// No key appeared or vanished after this revision. Pruning does not lower it.
+    /// No key was created or deleted after this revision. Pruning does not lower it.
     pub(super) liveness_changed_at: i64,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Leaf {
 }
 
 impl Leaf {
-    /// Moves the contents to a leaf without spare memory. This one keeps its memory for the next keys.
+    /// Moves the contents into a new leaf with no spare capacity. `self` keeps its allocations for reuse.
     pub(super) fn take(&mut self) -> Self {
         let taken = self.clone();
         self.keys.clear();
@@ -74,7 +74,7 @@ impl Leaf {
         self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(turned);
     }
 
-    /// Adds the newest change of the whole store to a key. Returns the key's latest change before it.
+    /// Appends a change to `key`, which must be the newest change in the store. Returns the key's previous change.
     pub(super) fn write(
         &mut self,
         key: &[u8],

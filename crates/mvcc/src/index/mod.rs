@@ -1,21 +1,21 @@
-//! The key index: an ordered tree from key to its changes, with subtree counts.
+//! The key index: an ordered tree that maps each key to its changes, with subtree counts.
 //!
 //! ```text
 //! Tree ── Child{node, sums} ── Inner{separators, children} ── Leaf{keys, latest, older}
 //! ```
-//! Clones of a tree share its nodes by reference counts. A writer changes a node in place if nobody else has it, and
-//! copies it otherwise. So a clone costs O(1), and writers copy nodes only while there is a clone.
+//! Clones of a tree share reference-counted nodes, which are copied on write. A clone therefore costs O(1), and writers
+//! copy nodes only while a clone exists.
 //!
 //! Invariants:
-//! - The changes of a key are in ascending order. The latest one is in the leaf itself, older ones are in its history.
-//! - The sums of a child are those of its subtree: keys that exist now, keys with something to prune, and the newest
-//!   revision at which a key appeared or vanished. So a count at a revision looks only into subtrees where that
-//!   happened later.
-//! - An inner node remembers its counts at old revisions (see `counts`), until a key moves into it or out of it. So the
-//!   next count at such a revision looks only at both ends of the range.
-//! - Only the root can be empty. Neighbours that are both small are merged during pruning.
+//! - A key's changes are in ascending order. The latest is in the leaf itself, and older ones are in the leaf's
+//!   history.
+//! - A child's sums describe its subtree: live keys, keys with something to prune, and the latest revision that created
+//!   or deleted a key. A count at an old revision descends only into subtrees where that revision is later.
+//! - An inner node caches its counts at old revisions (see `counts`) until a key moves into or out of it. A repeated
+//!   count at such a revision visits only the two ends of the range.
+//! - Only the root can be empty. Small adjacent nodes are merged during pruning.
 //!
-//! The index has no records, and no bytes except the keys.
+//! The index stores keys and metadata, but no records.
 
 mod build;
 mod counts;
@@ -43,7 +43,7 @@ pub(crate) use saved::{LEASE_BYTES, encode_change};
 use leaf::Leaf;
 use node::{Child, Inner, Node, Span};
 
-/// The keys of a request.
+/// The keys that a request covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyRange<'a> {
     /// One key.
@@ -149,7 +149,8 @@ impl Tree {
         };
     }
 
-    /// Calls `visit` for each change from the revision `from` of `key` on, by key and then by revision, until it breaks.
+    /// Calls `visit` for each change, ordered by key and then revision, until it breaks. Starts at revision `from` of
+    /// `key`.
     pub(crate) fn visit_changes<'a>(
         &'a self,
         key: &[u8],

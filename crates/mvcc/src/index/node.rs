@@ -11,7 +11,7 @@ use super::counts::CountCache;
 use super::keys::{KeyList, grow};
 use super::leaf::{Leaf, SubtreeStats};
 
-/// Children of an inner node.
+/// Maximum number of children of an inner node.
 pub(super) const CHILDREN_MAX: usize = limit(64, 6);
 /// An inner node with more bytes of separators is split too.
 const SEPARATOR_BYTES_MAX: usize = 64 << 10;
@@ -37,7 +37,7 @@ pub(super) struct Inner {
     count_cache: CountCache,
 }
 
-/// The upper part of a node that was split. The bytes are the lowest key that it may have.
+/// The upper half of a split node, with the lower bound of its keys.
 pub(super) type Split = (Vec<u8>, Child);
 
 /// The key where an interrupted sweep continues.
@@ -151,7 +151,7 @@ impl Child {
         ControlFlow::Continue(())
     }
 
-    /// Calls `visit` for each change from the revision `from` of the key `key` on, by key and then by revision.
+    /// Calls `visit` for each change, ordered by key and then revision. Starts at revision `from` of `key`.
     pub(super) fn visit_changes<'a>(
         &'a self,
         (key, from): (&[u8], Revision),
@@ -229,7 +229,7 @@ impl Node {
         }
     }
 
-    /// Takes over the content of its right neighbour if both are small.
+    /// Merges the right sibling into this node if both are small.
     fn try_merge(&mut self, right: &Self, separator: &[u8]) -> bool {
         match (self, right) {
             (Self::Leaf(left), Self::Leaf(right)) if left.can_merge_with(right) => {
@@ -266,7 +266,7 @@ impl Inner {
         if let [child] = self.children.as_slice() { Some(child) } else { None }
     }
 
-    /// Writes a change, and updates `sums`, which are those of this node.
+    /// Writes a change and updates `sums`, this node's subtree statistics.
     fn write(
         &mut self,
         key: &[u8],
@@ -379,7 +379,7 @@ impl Inner {
         self.children_in(span).map(|(child, span)| child.count(span, main)).sum()
     }
 
-    /// Number of keys that existed at the main revision `main`, if some appeared or vanished later.
+    /// Returns the number of keys at the main revision `main`. Used when keys were created or deleted after it.
     fn cached_count(&self, main: i64) -> usize {
         self.count_cache.get(main).unwrap_or_else(|| {
             let count = self.count(Span { from: None, until: None }, main);
@@ -388,7 +388,7 @@ impl Inner {
         })
     }
 
-    /// The place of the child for `key`.
+    /// Returns the index of the child that covers `key`.
     fn child_index(&self, key: &[u8]) -> usize {
         self.separators.partition_point(|separator| separator <= key)
     }

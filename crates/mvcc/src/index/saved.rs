@@ -14,7 +14,7 @@ use rustc_hash::FxHashSet;
 use super::entry::Entry;
 use crate::record::{RecordsError, Revision, VisitPart};
 
-/// The index that storage has saved, and what has happened to the records since.
+/// An index saved in storage, together with the records added and removed since.
 pub trait SavedIndex: Sync {
     /// Number of blocks.
     fn blocks(&self) -> u64;
@@ -22,19 +22,19 @@ pub trait SavedIndex: Sync {
     /// The block with this number, from 0.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails or a checksum does not match.
+    /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn block(&self, number: u64) -> Result<Vec<u8>, RecordsError>;
 
     /// The records that were removed since the first block was made.
     ///
     /// # Errors
-    /// As [`block`](Self::block).
+    /// Like [`block`](Self::block).
     fn removed(&self) -> Result<Vec<Revision>, RecordsError>;
 
-    /// As [`Records::scan_all`](crate::Records::scan_all), for the records that are newer than the blocks.
+    /// Like [`Records::scan_all`](crate::Records::scan_all), for the records that are newer than the blocks.
     ///
     /// # Errors
-    /// As [`block`](Self::block).
+    /// Like [`block`](Self::block).
     fn scan_newer(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError>;
 
     /// Number of all records in storage.
@@ -64,7 +64,7 @@ pub(crate) fn encode_change(block: &mut Vec<u8>, last_key: &[u8], key: &[u8], en
 
 /// One change of a block.
 struct Change<'b> {
-    /// Bytes that its key has in common with the key before it, and the other bytes.
+    /// Length of the prefix shared with the previous key. `rest` holds the remaining bytes.
     shared: usize,
     rest: &'b [u8],
     entry: Entry,

@@ -1,6 +1,6 @@
-//! The sizes of nodes and the work of one step. No response depends on them, but the time and the memory do.
+//! Tests of node sizes and of the work done per step. These affect time and memory, but not responses.
 //!
-//! In tests, a node has at most six keys or children, and a new tree has four.
+//! In tests, a node has at most six keys or children, and a freshly built tree has four per node.
 
 use super::counts::CountCache;
 use super::keys::grow;
@@ -125,7 +125,7 @@ fn the_root_knows_how_many_keys_have_something_to_prune() {
     let mut tree = built(20, 1);
     let mut main = 20;
     assert_eq!(tree.root.sums.dirty, 0);
-    // Each key has a change before its latest one from the first round on. The last round seals them.
+    // From the first round on, every key has an older change. The last round seals those changes.
     for round in 0..4 {
         for (before, nth) in (0..20).map(|nth| nth * 7 % 20).enumerate() {
             main += 1;

@@ -15,7 +15,7 @@ enum Step {
     Sweep(i64, usize),
     /// One slice of a sweep. Other steps may follow before the next slice.
     Slice(usize),
-    /// A count this far below the newest revision. The counts that the nodes remember must stay correct.
+    /// Counts keys this far below the newest revision, to check the nodes' cached counts.
     Count(i64),
     /// Clones the tree. Later steps must not change the clone.
     Snapshot,
@@ -33,7 +33,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Keys of several lengths, with common beginnings.
+/// Returns keys of varying length with shared prefixes.
 fn key(nth: usize) -> Vec<u8> {
     match nth % 3 {
         0 => format!("key/{nth:04}").into_bytes(),
@@ -133,7 +133,7 @@ fn rebuilt(model: &Model) -> Tree {
         }
     }
     all.sort_by_key(|(revision, ..)| *revision);
-    // As if two threads had read the pieces by turns, the later piece first.
+    // Simulate two threads that read alternate pieces, last piece first.
     let mut builders = [Builder::default(), Builder::default()];
     for (nth, piece) in all.chunks(7).enumerate().rev() {
         piece.iter().for_each(|(_, key, entry)| builders[nth % 2].push(key, *entry, 0));

@@ -1,4 +1,4 @@
-//! Tests of the checks: the refusals of etcd, and the one that only etched has.
+//! Tests of request validation: etcd's checks, and the one that etched adds.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::request_op::Request;
@@ -42,7 +42,7 @@ fn nested(success: &[RequestOp], failure: &[RequestOp]) -> RequestOp {
     op(Request::RequestTxn(txn(success, failure)))
 }
 
-/// Checks the operations as either branch.
+/// Validates the operations as the success branch and as the failure branch.
 #[track_caller]
 fn check_branch(ops: &[RequestOp], expected: Result<(), Error>) {
     assert_eq!(check::txn(&txn(ops, &[]), 128), expected, "as success");

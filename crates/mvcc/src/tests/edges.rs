@@ -1,4 +1,4 @@
-//! Requests that only the log of another program has, and what the store tells about itself.
+//! Tests of requests that only another program would propose, and of the store's accessors.
 
 use std::sync::Arc;
 

@@ -12,7 +12,7 @@ use crate::{
     Revision, SavedIndex, Store, Sweep, VisitPart,
 };
 
-/// Storage as a map; it can be told to fail.
+/// In-memory storage that can be made to fail.
 #[derive(Debug, Default)]
 pub(super) struct FakeRecords {
     pub(super) rows: Mutex<BTreeMap<Revision, Record>>,
@@ -54,8 +54,8 @@ impl Records for FakeRecords {
         Ok(())
     }
 
-    /// Gives pieces of three records to the parts by turns, the last piece first, because only the order within a piece
-    /// is guaranteed.
+    /// Distributes pieces of three records round-robin, last piece first, because order is guaranteed only within a
+    /// piece.
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
         self.check()?;
         let rows: Vec<_> = self.rows.lock().clone().into_iter().collect();
@@ -149,13 +149,13 @@ pub(super) struct Rig {
     pub(super) leases: FakeLeases,
     pub(super) records: Arc<FakeRecords>,
     pub(super) compact: CompactState,
-    /// Written records that the store does not know to be flushed.
+    /// Records that are written but not yet reported to the store as flushed.
     written: Vec<Revision>,
     removals: VecDeque<Removal>,
     /// The index that is being saved, a few blocks with each flush, and the last complete one.
     saving: Option<(IndexEncoder, FakeIndex)>,
     saved: Option<FakeIndex>,
-    /// Whether a stop has left records in storage that the index had pruned.
+    /// Whether a shutdown left records in storage that the index had already pruned.
     has_pruned_ahead: bool,
 }
 
@@ -209,7 +209,7 @@ impl Rig {
     }
 
     fn write(&mut self) {
-        // Events of records that are flushed must have been taken.
+        // Events must be taken before their records are flushed.
         self.store.take_events();
         let changes = self.store.take_changes();
         self.compact.scheduled = changes.scheduled.or(self.compact.scheduled);

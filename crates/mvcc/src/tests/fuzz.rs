@@ -1,4 +1,4 @@
-//! Fuzz test of records, because a damaged file or another program's file can have any bytes in them.
+//! Fuzzes record decoding, because a corrupt or foreign file can contain arbitrary bytes.
 
 use etched_fuzz::{Target, shape};
 use etched_proto::mvccpb::KeyValue;
@@ -6,7 +6,7 @@ use prost::Message;
 
 use crate::kv::Kv;
 
-/// The store's own reader accepts fewer forms than protobuf allows. It reads the accepted ones as prost does.
+/// The store's decoder accepts only a subset of protobuf encodings, and must agree with prost on that subset.
 #[test]
 fn fuzzed_records_are_read_as_prost_reads_them() {
     let long = [7; 300];

@@ -1,4 +1,4 @@
-//! Tests of HashKV in cases with unusual rules of etcd.
+//! Tests of etcd's HashKV edge cases.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,4 +1,4 @@
-//! Bugs that etcd had, with their numbers in its tracker. Other such tests are in the module of their subject.
+//! Regression tests for etcd bugs, with their issue numbers. More are in the modules for their topics.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::RangeRequest;
@@ -14,8 +14,7 @@ fn write(key: &'static str) -> Request {
     Request::RequestPut(put(key, "v"))
 }
 
-/// etcd issue 18667. The members differ in the records that they have removed already, and only one of them answers a
-/// client.
+/// etcd issue 18667. The members have pruned different records, and only one of them responds to a client.
 #[test]
 fn transaction_that_writes_and_reads_a_compacted_revision_writes_on_no_member() {
     let read = |revision| {

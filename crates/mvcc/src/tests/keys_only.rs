@@ -1,4 +1,4 @@
-//! What the leases in a range with `keys_only` cost.
+//! Tests of the cost of looking up leases for a `keys_only` range.
 
 use etched_proto::etcdserverpb::request_op::Request;
 use etched_proto::etcdserverpb::{PutRequest, RangeRequest};

@@ -36,7 +36,7 @@ pub(super) struct Model {
     pub(super) granted: BTreeSet<i64>,
 }
 
-/// A revision being made.
+/// A revision under construction.
 struct Run<'m> {
     model: &'m Model,
     state: State,
@@ -382,7 +382,7 @@ fn compare_kv(compare: &Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// Answers a range after the check of its revision. `now` may be the state inside a transaction.
+/// Serves a range after the check of its revision. `now` may be the state inside a transaction.
 fn range_in(now: &State, states: &[State], request: &RangeRequest) -> RangeResponse {
     let at = usize::try_from(request.revision).ok().filter(|revision| *revision > 0);
     let state = at.map_or(now, |revision| &states[revision]);

@@ -1,4 +1,4 @@
-//! How much one step reads: quick responses, windows of a large response, chunks of a stream, and hashes.
+//! Tests of how much one step reads: small responses, windows of large responses, stream chunks and hashes.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -106,7 +106,7 @@ fn a_window_is_not_given_with_a_hole_where_storage_has_lost_its_last_record() {
     let _ = large(&rig.store.reader(), &everything()).window(usize::MAX, true);
 }
 
-/// Storage that reads all records between those that it is asked for. It notes which ones these are.
+/// Storage that scans every record between the requested ones, and logs the requested revisions.
 struct Sequential(Arc<FakeRecords>, Mutex<Vec<Revision>>);
 
 impl Records for Sequential {
@@ -132,7 +132,7 @@ impl Records for Sequential {
 #[test]
 fn a_window_is_read_in_the_order_of_storage_and_says_if_its_records_are_far_apart() {
     assert!(FakeRecords::default().scan_gap_max() >= 1);
-    // For three records, a reader may pass twelve.
+    // A reader may scan twelve records to find three.
     for (others, is_scattered) in [(4, false), (5, false), (6, true), (9, true)] {
         let mut rig = Rig::new();
         for (key, others) in [("c", 5), ("b", others), ("a", 0)] {
@@ -176,7 +176,7 @@ fn the_size_of_a_whole_message_decides_how_many_keys_the_next_chunk_has() {
 fn a_chunk_ends_early_when_it_has_more_than_twice_the_wanted_size() {
     let reader = with_keys(10).store.reader();
     let mut stream = reader.range_stream(&everything(), bytes_of(&reader, &first(1))).unwrap();
-    // In tests, it can end after each second key.
+    // In tests, a chunk can end after every second key.
     assert_eq!(stream.next_chunk(PREFIX).unwrap().unwrap().keys, 4);
 }
 

@@ -1,4 +1,4 @@
-//! Makes random requests with few different keys, so that many requests have the same key.
+//! Generates random requests over a small key set, so that they often collide.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::request_op::Request;
@@ -152,7 +152,7 @@ fn compare() -> impl Strategy<Value = Compare> {
     )
 }
 
-/// Any transaction that a log can have, also those that the API refuses.
+/// Generates any transaction that the raft log could contain, including those that the API rejects.
 pub(super) fn txn() -> impl Strategy<Value = TxnRequest> {
     let op = prop_oneof![
         40 => range().prop_map(|range| Some(Request::RequestRange(range))),
@@ -223,7 +223,7 @@ pub(super) fn use_one_key(step: &mut Step) {
     }
 }
 
-/// A few puts to begin with, so that there is something to read.
+/// Returns a few initial puts, so that there is something to read.
 pub(super) fn beginning() -> Vec<Step> {
     let put = |(nth, key): (usize, &&'static str)| {
         let lease = if nth % 4 == 0 { 1 } else { 0 };

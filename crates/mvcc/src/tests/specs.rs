@@ -47,7 +47,7 @@ impl Rig {
         self.store.delete_range(&request, &mut self.leases, ResponseMode::Full).unwrap();
     }
 
-    /// Compacts, and does everything that follows from it.
+    /// Compacts, then runs the hash job, the sweep and the removal of records.
     pub(super) fn compact(&mut self, revision: i64) {
         self.store.compact(revision).unwrap().run(&|| true).unwrap();
         while self.sweep(3).is_some() {}
@@ -198,7 +198,8 @@ fn a_raised_revision_is_hashed_and_seen_by_nobody() {
 
 #[test]
 fn key_deleted_and_put_again_in_the_compacted_revision_stays() {
-    // etcd takes the deletion for the end of the key, removes the put, and exits at the next read of it: decision 0044.
+    // etcd treats the deletion as the key's last change, removes the put, and exits on the next read of the key. See
+    // decision 0044.
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.reset("a", "2");
@@ -283,7 +284,7 @@ fn bytes_that_are_no_record_are_told_at_start() {
     assert_eq!(error, Some(Error::Records(RecordsError(text))));
 }
 
-/// The error of a start with a store that has only this record.
+/// Returns the error from opening a store that contains only this record.
 fn said_of(revision: Revision, kv: &KeyValue) -> String {
     let rig = Rig::new();
     let record = Record { tombstone: false, bytes: kv.encode_to_vec().into() };
