@@ -11,11 +11,11 @@ use super::outbox::{Events, Item, WakeList};
 use super::slab::{Id, Slab};
 use super::watcher::Watcher;
 
-/// Most previous values that are read while the events of a revision are delivered. Each may need a read of the disk,
-/// and apply and all watchers wait for it. A watcher that needs more previous values gets its events from the catch-up.
+/// Maximum number of previous values to read while delivering a revision. Each may need a disk read, which blocks apply
+/// and all watchers. A watcher that needs more is served by the catch-up thread.
 pub(super) const PREV_KV_READS_MAX: usize = 1000;
 
-/// The watchers that get events of a revision, each with its events. Kept between revisions to use its memory again.
+/// The watchers that receive events of a revision, each with its events. Reused across revisions to avoid allocation.
 #[derive(Debug, Default)]
 pub(super) struct Recipients {
     recipients: Vec<Recipient>,
@@ -23,7 +23,7 @@ pub(super) struct Recipients {
     are_guarded: bool,
 }
 
-/// The events of one watcher, by their places in the revision. Usually there is one.
+/// One watcher's events, as indexes into the revision. Usually there is only one.
 #[derive(Debug)]
 struct Recipient {
     watcher: Id,
@@ -40,8 +40,8 @@ struct LastEvents {
 }
 
 impl Recipients {
-    /// Finds the watchers that get events: `find` names them for a key, and they must want this kind of event and not
-    /// start at a later revision.
+    /// Collects the recipients of `events`. `find` yields the watchers of a key. Skips watchers that filter out the
+    /// event type or start at a later revision.
     pub(super) fn gather(
         &mut self,
         events: &[Event<'_>],
@@ -63,7 +63,7 @@ impl Recipients {
         }
     }
 
-    /// Takes out the watchers that may not get their events, each with the reason.
+    /// Removes and returns the watchers that lack permission for their events, each with the reason.
     pub(super) fn take_denied(
         &mut self,
         events: &[Event<'_>],
@@ -164,7 +164,7 @@ fn add(recipients: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, position:
 }
 
 impl Recipient {
-    /// The places of its events in the revision.
+    /// Returns the indexes of this watcher's events in the revision.
     fn positions(&self) -> impl Iterator<Item = usize> {
         std::iter::once(self.first).chain(self.more.iter().copied())
     }

@@ -42,7 +42,7 @@ impl<'a> Event<'a> {
         self.record.tombstone
     }
 
-    /// Whether the previous value of the key is not read yet, but needed for `prev_kv`.
+    /// Whether `prev_kv` would require reading the key's previous value.
     pub(super) fn lacks_previous(&self) -> bool {
         self.with_prev.is_none() && !is_create(self.record)
     }
@@ -124,7 +124,7 @@ fn encode(revision: Revision, record: &Record, prev: Option<&[u8]>) -> Bytes {
     out.freeze()
 }
 
-/// An upper bound of the length that is close enough not to waste memory.
+/// Returns a tight upper bound on the encoded length.
 fn encoded_len(record: &Record, prev: Option<&[u8]>) -> usize {
     let mod_revision = if record.tombstone { 2 + 11 } else { 0 };
     let kv = record.bytes.len() + mod_revision;

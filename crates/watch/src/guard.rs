@@ -1,14 +1,14 @@
-//! What becomes of a watcher when the permissions of its user change.
+//! How a watcher is treated when its user's permissions change.
 
 use std::fmt;
 
-/// The result of a review of one watcher.
+/// The result of rechecking one watcher's permissions.
 #[derive(Debug)]
 pub enum Access {
     /// Its user may read all its keys.
     Full,
-    /// Each event is checked when it is due. The first forbidden one cancels the watcher, which gets nothing of that
-    /// revision.
+    /// Each event is checked on delivery. The first forbidden event cancels the watcher, which receives no events of
+    /// that revision.
     Guarded(PermissionCheck),
     /// It is canceled at once, with this reason.
     Canceled(String),
@@ -18,7 +18,7 @@ pub enum Access {
 
 type DenyFn = dyn Fn(&[u8]) -> Option<String> + Send + Sync;
 
-/// Gives the reason why the user of a watcher may not read a key now. It runs under the hub's lock.
+/// Returns the reason if the watcher's user may not read a key. Runs under the hub's lock.
 pub struct PermissionCheck(pub Box<DenyFn>);
 
 impl fmt::Debug for PermissionCheck {

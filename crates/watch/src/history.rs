@@ -23,7 +23,7 @@ pub trait EventStore: Send + Sync {
     /// `visit` does not call the history.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails.
+    /// [`RecordsError`] if the disk fails.
     fn scan(
         &self,
         from: i64,
@@ -35,7 +35,7 @@ pub trait EventStore: Send + Sync {
     /// if this revision is compacted.
     ///
     /// # Errors
-    /// [`RecordsError`] when the medium fails.
+    /// [`RecordsError`] if the disk fails.
     fn kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, RecordsError>;
 
     /// Whether [`EventStore::kv_at`] is likely to wait for a disk.
@@ -43,7 +43,7 @@ pub trait EventStore: Send + Sync {
         false
     }
 
-    /// Makes the next calls of [`EventStore::kv_at`] with these arguments fast.
+    /// Prefetches the values for upcoming calls to [`EventStore::kv_at`] with these arguments.
     fn prefetch(&self, _values: &[(&[u8], i64)]) {}
 }
 

@@ -24,7 +24,7 @@ impl Span {
     }
 }
 
-/// Items by their spans. The items of one span are in a list, and an item is removed by its place there.
+/// Maps each span to a list of items. An item is removed by its position in that list.
 #[derive(Debug)]
 pub(super) struct Index<T> {
     keys: FxHashMap<Bytes, Vec<T>>,
@@ -36,7 +36,7 @@ impl<T: Copy> Index<T> {
         Self { keys: FxHashMap::default(), ranges: IntervalTree::new() }
     }
 
-    /// Adds an item. Returns its place in the list of its span.
+    /// Adds an item and returns its position in the span's list.
     pub(super) fn insert(&mut self, span: &Span, item: T) -> usize {
         let items = match span {
             Span::Key(key) => self.keys.entry(key.clone()).or_default(),

@@ -1,8 +1,8 @@
-//! Half-open key ranges in a balanced tree that finds all those that hold a key.
+//! An interval tree of half-open key ranges that finds all ranges containing a key.
 //!
-//! An AVL tree ordered by (start, end); each node also names the node of its subtree whose range ends last, so that a
-//! search leaves out whole subtrees that end before the key. Nodes are in one vector and refer to each other by
-//! position. A lookup costs O(log n) per range found.
+//! It is an AVL tree ordered by (start, end). Each node also points to the node in its subtree whose range ends last,
+//! so a search can skip subtrees that end before the key. Nodes live in one vector and refer to each other by index. A
+//! lookup costs O(log n) per range found.
 
 use std::cmp::Ordering;
 
@@ -86,7 +86,7 @@ impl<T> IntervalTree<T> {
         }
     }
 
-    /// Calls `visit` for the items of each range that has `key`.
+    /// Calls `visit` with the items of each range that contains `key`.
     pub(super) fn visit(&self, key: &[u8], visit: &mut impl FnMut(&[T])) {
         self.visit_under(self.root, key, visit);
     }

@@ -1,12 +1,12 @@
-//! The queue of one watch stream: all responses that its client has not got yet, in order.
+//! The queue of responses that a watch stream has not yet sent to its client.
 //!
 //! ```text
 //! hub (under its lock) ── push / offer ──> queue ── poll_responses ──> network thread ──> client
-//!                                            │ at the limit, and no reserve is left for it: `offer` refuses
-//!                                            └ below half of it, or reserve left: the reader of the queue tells the hub
+//!                                            │ at the limit, with no reserve available: `offer` rejects
+//!                                            └ below half the limit, or reserve available: the reader notifies the hub
 //! ```
-//! The queue holds small items. Its reader makes the replies, and splits them when the client asked for fragments. Lock
-//! order: hub, then outbox.
+//! The queue holds compact items. The reader turns them into responses, and splits those if the client asked for
+//! fragments. Lock order: hub, then outbox.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,14 +31,14 @@ pub(super) const NO_WATCH_ID: i64 = -1;
 /// The limits of a stream.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// A stream with this many queued bytes is slow. Its watchers then wait until half of these bytes are sent, and
-    /// read their events from the store. A single response may be larger, and the hub's reserve can add more.
+    /// A stream with this many queued bytes counts as slow. Its watchers wait until half has been sent, and then read
+    /// their events from the store. A single response may exceed the limit, and the hub's reserve can extend it.
     pub outbox_bytes: usize,
-    /// If a watcher asked for fragments, answers of at least this encoded size are split. In etcd this is the request
-    /// limit plus 512 KiB.
+    /// Responses of at least this encoded size are split if the watcher asked for fragments. In etcd this is the
+    /// request limit plus 512 KiB.
     pub fragment_bytes: usize,
-    /// The group of the stream. [`WakeList`] returns it with the stream's waker, so that the caller can pass all wakers of
-    /// a thread to it at once.
+    /// The stream's wake group. [`WakeList`] returns it with the stream's waker, so the caller can batch wakers by
+    /// thread.
     pub group: usize,
 }
 
@@ -64,7 +64,7 @@ impl WakeList {
         self.into_iter()
     }
 
-    /// Adds the tasks of another call.
+    /// Appends the tasks of `other`.
     pub fn append(&mut self, mut other: Self) {
         self.0.append(&mut other.0);
     }
@@ -105,7 +105,7 @@ pub(super) enum Events {
     Many(Arc<Vec<Bytes>>),
 }
 
-/// The queue of a stream, see the module.
+/// A stream's response queue. See the module documentation.
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: Limits,
@@ -122,7 +122,7 @@ struct State {
     reserved: usize,
     /// Whether `offer` has refused an item since the last creation or cancellation.
     has_overflowed: bool,
-    /// Responses that were queued since the reader last took one out.
+    /// Number of responses queued since the reader last dequeued one.
     new_responses: usize,
     events: usize,
     events_taken: u64,
@@ -133,9 +133,9 @@ struct State {
     requester: Option<Waker>,
 }
 
-/// The result of taking responses out.
+/// The result of draining the queue.
 pub(super) struct Drained {
-    /// False if the stream is closed and everything was taken out.
+    /// False if the stream is closed and fully drained.
     pub(super) open: bool,
     /// Whether watchers wait in the hub for the new capacity.
     pub(super) capacity_freed: bool,
@@ -174,7 +174,7 @@ impl Outbox {
         self.update_reserve(&mut state);
     }
 
-    /// Queues an item, unless the stream is full. If it is, the hub gets a message when there is capacity.
+    /// Queues an item unless the stream is full. In that case, the hub is notified when capacity becomes available.
     pub(super) fn offer(&self, item: Item, wakes: &mut WakeList) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
@@ -201,7 +201,8 @@ impl Outbox {
         wakes.0.push((self.limits.group, waker));
     }
 
-    /// Whether the stream is full for an unsynced watcher. If it is, the hub gets a message when there is capacity.
+    /// Returns whether the stream is too full for an unsynced watcher. If so, the hub is notified when capacity becomes
+    /// available.
     pub(super) fn register_if_full(&self) -> bool {
         let mut state = self.state.lock();
         let full = self.catch_up_capacity(&state) == 0;
@@ -229,8 +230,8 @@ impl Outbox {
         }
     }
 
-    /// Closes the stream. Waiting responses can still be taken out, but nothing can be added. Those in the reserve are
-    /// dropped, so that a slow client does not delay a stop. It gets them when it resumes.
+    /// Closes the stream. Queued responses can still be drained, but none can be added. Responses in the reserve are
+    /// dropped so that a slow client does not delay shutdown; the client receives them when it resumes.
     pub(super) fn close(&self, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -245,14 +246,14 @@ impl Outbox {
         wakes.0.extend(state.requester.take().map(|waker| (self.limits.group, waker)));
     }
 
-    /// Events that wait here, and those taken so far.
+    /// Returns the number of queued events and the number dequeued so far.
     pub(super) fn event_counts(&self) -> (usize, u64) {
         let state = self.state.lock();
         (state.events, state.events_taken)
     }
 
-    /// Takes out items up to `max_bytes`, and at least one, and makes replies of them. Pending means that nothing
-    /// waits. Then `cx` is woken when there is an item.
+    /// Dequeues at least one item, and up to `max_bytes`, and converts the items to responses. If the queue is empty,
+    /// returns `Pending` and wakes `cx` when an item arrives.
     pub(super) fn poll_drain(
         &self,
         cx: &Context<'_>,
@@ -289,7 +290,7 @@ impl Outbox {
         Poll::Ready(())
     }
 
-    /// While watchers wait for capacity, the others get no reserve, so that the queue becomes short again.
+    /// While any watcher waits for capacity, the others may not use the reserve. This lets the queue drain.
     fn is_full(&self, state: &State) -> bool {
         state.bytes >= self.limits.outbox_bytes.max(1)
             && (state.capacity_wanted || !self.has_reserve(state))
@@ -406,7 +407,7 @@ impl Drop for Outbox {
 /// Capacity that an empty queue may keep.
 const QUEUE_CAPACITY_MAX: usize = 64;
 
-/// Bytes that are counted for an item and for an event, in addition to the encoded events.
+/// Overhead charged per item and per event, in addition to the encoded events.
 const ITEM_BYTES: usize = 128;
 pub(super) const EVENT_BYTES: usize = 32;
 
@@ -498,8 +499,8 @@ impl Item {
     }
 }
 
-/// Splits a reply into replies below `limit` bytes. All replies but the last say that more follows, and their sizes
-/// include that flag.
+/// Splits a response into fragments below `limit` bytes. All but the last have the `fragment` flag set, which counts
+/// toward their size.
 fn split(response: RawWatchResponse, limit: usize, out: &mut Vec<RawWatchResponse>) {
     let head = WatchResponse { fragment: true, ..response.head };
     for (events, fragment) in fragments(&response.events, limit.saturating_sub(head.wire_len())) {
@@ -529,7 +530,7 @@ fn make_spillable(
     })
 }
 
-/// Runs of events below `limit` bytes, and for each whether more follow. A single event is never split.
+/// Splits `events` into runs below `limit` bytes, each paired with whether more follow. A single event is never split.
 fn fragments(mut events: &[Bytes], limit: usize) -> impl Iterator<Item = (&[Bytes], bool)> {
     std::iter::from_fn(move || {
         let mut size = 0;

@@ -1,8 +1,8 @@
-//! The bytes that all outboxes together may queue beyond their own limits.
+//! A shared byte budget that lets outboxes exceed their individual limits.
 //!
-//! etcd queues 128 responses of any size for a stream, each with up to 1,000 revisions, and a compaction cannot take
-//! those events away. The reserve gives a slow client the same grace in bounded memory. When it is used up, each outbox
-//! has only its own limit.
+//! etcd queues 128 responses of any size per stream, each with up to 1,000 revisions, and a compaction does not affect
+//! those events. The reserve gives a slow client the same slack in bounded memory. Once it is exhausted, each outbox is
+//! held to its own limit.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,13 +21,13 @@ impl Reserve {
         self.size.store(bytes, Relaxed);
     }
 
-    /// Whether an outbox with this many new responses may take another one. It leaves as much as its own `part`, so one
-    /// client does not take everything.
+    /// Whether an outbox with this many new responses may queue another. At least `part`, its current share, must
+    /// remain free, so that one client cannot take the whole reserve.
     pub(super) fn has_capacity(&self, responses: usize, part: usize) -> bool {
         responses < RESPONSES_MAX && self.used.load(Relaxed) + part < self.size.load(Relaxed)
     }
 
-    /// Changes the part of one outbox.
+    /// Sets one outbox's share of the reserve to `bytes`.
     pub(super) fn resize(&self, part: &mut usize, bytes: usize) {
         if *part != bytes {
             self.used.fetch_add(bytes.wrapping_sub(std::mem::replace(part, bytes)), Relaxed);

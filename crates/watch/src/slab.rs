@@ -1,6 +1,6 @@
-//! A table whose slots are used again, but whose ids are not.
+//! A slab that reuses slots but never ids.
 
-/// The id of a value: its slot, and a number that changes with each value of the slot.
+/// Identifies a value by its slot and a generation that changes whenever the slot is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Id {
     slot: u32,

@@ -27,7 +27,7 @@ use crate::event::{field_len, put_field_header};
 /// A response up to this size stays in its outbox, for any number of streams.
 const SMALL_BYTES: usize = 16 << 10;
 
-/// The place for responses that do not fit into the memory. Its calls may block.
+/// Storage for responses that do not fit in memory. Its methods may block.
 pub trait SpillStore: Debug + Send + Sync {
     /// Stores `bytes` bytes, which `part` supplies range by range.
     ///
@@ -40,7 +40,7 @@ pub trait SpillStore: Debug + Send + Sync {
     ) -> io::Result<Box<dyn SpilledBytes>>;
 }
 
-/// Bytes in the [`SpillStore`], until this is dropped.
+/// Bytes held in the [`SpillStore`]. They are released on drop.
 pub trait SpilledBytes: Debug + Send + Sync {
     /// Reads at least one byte and up to `max_len` bytes from position `at`.
     ///
@@ -52,13 +52,13 @@ pub trait SpilledBytes: Debug + Send + Sync {
 /// The limits of the large responses of all streams, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct SpillLimits {
-    /// A response is large if it has more than this, divided by the number of streams.
+    /// A response counts as large if it exceeds this value divided by the number of streams.
     pub outboxes: usize,
     /// Above this, the oldest responses move to the [`SpillStore`]. If it is full, they stay in memory.
     pub budget: usize,
 }
 
-/// See the module. The hub and each outbox have one reference.
+/// The buffer of large responses. The hub and each outbox hold one reference.
 #[derive(Debug)]
 pub(super) struct SpillBuffer {
     limits: SpillLimits,
@@ -71,7 +71,7 @@ pub(super) struct SpillBuffer {
 /// The responses that are in memory.
 #[derive(Debug, Default)]
 struct Entries {
-    /// By their numbers, so the oldest is the first.
+    /// Keyed by sequence number, so the oldest comes first.
     all: BTreeMap<u64, Arc<Entry>>,
     by_addresses: FxHashMap<u64, u64>,
     last_number: u64,
@@ -98,7 +98,7 @@ pub(super) struct Handle {
     spilled: OnceLock<Box<dyn SpilledBytes>>,
 }
 
-/// The bytes of the field `WatchResponse.events` that a client has not got yet.
+/// The part of the encoded `WatchResponse.events` field that has not been sent yet.
 #[derive(Debug, Clone)]
 pub struct SpillableEvents {
     pub(super) handle: Arc<Handle>,
@@ -145,7 +145,7 @@ impl SpillBuffer {
         self.needs_spill.load(Ordering::Relaxed)
     }
 
-    /// Moves responses to the overflow until the rest fits. The newest one stays, even if it is larger than the budget.
+    /// Spills responses until the rest fit the budget. The newest one stays in memory, even if it exceeds the budget.
     pub(super) fn spill_excess(&self) {
         if !self.needs_spill.swap(false, Ordering::Relaxed) {
             return;
@@ -192,7 +192,8 @@ impl Entry {
         self.length + self.events.len() * size_of::<(Bytes, usize)>()
     }
 
-    /// A part of the encoded response. A slice would keep its whole event in memory while a connection has it.
+    /// Copies part of the encoded response. A slice would keep the whole event in memory for as long as a connection
+    /// held it.
     fn copy(&self, range: Range<usize>) -> Bytes {
         let first = self.starts.partition_point(|start| *start <= range.start) - 1;
         let mut skip = range.start - self.starts[first];
@@ -231,13 +232,13 @@ impl SpillableEvents {
         self.range.start += bytes;
     }
 
-    /// The first bytes, up to `max_len`, if they are in memory.
+    /// Copies up to `max_len` leading bytes. Returns `None` if they are not in memory.
     pub fn copy(&self, max_len: usize) -> Option<Bytes> {
         let entry = Arc::clone(self.handle.entries.lock().all.get(&self.handle.number)?);
         Some(entry.copy(self.range.start..self.range.start + max_len.min(self.remaining())))
     }
 
-    /// As [`Self::copy`], but this may wait for the disk.
+    /// Like [`Self::copy`], but this may wait for the disk.
     ///
     /// # Errors
     /// The events cannot be read. The stream has to fail, because it must not skip them.

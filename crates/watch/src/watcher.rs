@@ -18,26 +18,25 @@ pub(super) struct Watcher {
     pub(super) span: Span,
     /// The start revision of the request; 0 for "from now".
     pub(super) start: i64,
-    /// For a watch "from now": the revision that its client may have read before. 0 if that is not above the hub's
-    /// revision.
+    /// For a watch without a start revision, the latest revision that the client may already have read. 0 if that is
+    /// not above the hub's revision.
     pub(super) seen: i64,
     pub(super) options: WatchOptions,
     /// Set if its user lacks read permission for some of its keys.
     pub(super) permission_check: Option<PermissionCheck>,
     pub(super) state: State,
-    /// Its place in the list of synced watchers with the same span.
+    /// Position in the list of synced watchers with the same span.
     pub(super) index_position: usize,
-    /// Its place among the watchers that get events of the current revision. It may be out of date, so it is checked
-    /// before use.
+    /// Position among the recipients of the current revision. It may be stale, so it is validated before use.
     pub(super) recipient_position: usize,
-    /// Whether it gets no progress response at the next interval, because it has just got an event with the revision.
+    /// Whether to skip the next periodic progress response, because an event has just told the client the revision.
     pub(super) skips_progress: bool,
     /// The client can tell from the queued responses that it has all events up to this revision.
     pub(super) reported: i64,
 }
 
 impl Watcher {
-    /// The reason why it may not get the events of these keys.
+    /// Returns the reason if the watcher may not receive events for these keys.
     pub(super) fn denial_reason<'k>(
         &self,
         mut keys: impl Iterator<Item = &'k [u8]>,
@@ -65,13 +64,13 @@ impl WatchOptions {
 /// The state of a watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// It was offered everything up to the hub's revision, and is in the index.
+    /// The watcher has been offered every event up to the hub's revision, and is in the index.
     Synced,
-    /// It waits for a catch-up round, and its stream has capacity.
+    /// The watcher is waiting for a catch-up round, and its stream has capacity.
     Ready(Cursor),
-    /// It waits for capacity in its stream.
+    /// The watcher is waiting for capacity in its stream.
     Parked(Cursor),
-    /// A catch-up round is reading for it.
+    /// The watcher is part of the current catch-up round.
     Reading(Cursor),
     /// It was canceled because its next revision is compacted. Its id stays in use until its client cancels it too.
     Compacted,
@@ -80,9 +79,9 @@ pub(super) enum State {
 /// The position of an unsynced watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Cursor {
-    /// The first revision that it was not offered.
+    /// The first revision not yet offered to the watcher.
     pub(super) next: i64,
-    /// Its place in the queue. It gets a higher one after each round that brought it events.
+    /// Position in the catch-up queue. The watcher moves to the back after each round that delivers events to it.
     pub(super) ticket: u64,
 }
 
@@ -104,7 +103,7 @@ pub(super) struct ReadyQueue {
 }
 
 impl ReadyQueue {
-    /// Returns a place at the end of the queue.
+    /// Returns a ticket for the back of the queue.
     pub(super) const fn next_ticket(&mut self) -> u64 {
         self.last_ticket += 1;
         self.last_ticket

@@ -43,8 +43,8 @@ pub struct Budget {
     pub records: usize,
     /// Bytes of the records that match a watcher. The same limit applies separately to events with previous values.
     pub bytes: usize,
-    /// Bytes for all streams together. Each stream gets an equal part, but at least `SHARE_MIN`. This limits how long
-    /// the threads of the streams are busy with one round.
+    /// Byte budget for all streams together. Each stream gets an equal share, but at least `SHARE_MIN`. This bounds how
+    /// long one round keeps the streams' threads busy.
     pub sent: usize,
 }
 
@@ -61,20 +61,20 @@ pub struct RoundOutcome {
     pub worked: bool,
     /// Whether there is more to do at once.
     pub more: bool,
-    /// Whether all its watchers are alone in their streams, have fallen behind the writes, and use the reserve. A pause
-    /// would increase their lag.
+    /// Whether every watcher in the round is alone in its stream, has fallen behind the writes, and uses the reserve.
+    /// Pausing would increase their lag.
     pub is_urgent: bool,
     /// Streams that have something to send.
     pub wakes: WakeList,
 }
 
-/// Least bytes for a stream in a round, for any number of streams. With less, the responses would be mostly headers.
+/// Minimum bytes per stream in a round. With less, responses would be mostly headers.
 const SHARE_MIN: usize = 4 << 10;
 
-/// Most revisions in one response of the catch-up, as in etcd.
+/// Maximum number of revisions in one catch-up response, as in etcd.
 const REVISIONS_PER_RESPONSE: usize = 1000;
 
-/// Most records that are kept of the changes during a round.
+/// Maximum number of newly written records to buffer during a round.
 const NEW_RECORDS_MAX: usize = 4096;
 
 impl CatchUp {
@@ -157,7 +157,7 @@ struct ActiveRound {
     current: i64,
     /// First revision that was not read.
     until: i64,
-    /// The records that have a watcher.
+    /// The records that match at least one watcher.
     records: Vec<(Revision, Record)>,
 }
 
@@ -172,7 +172,7 @@ struct RoundWatcher {
     current_revision: i64,
     /// Its stream was full at this revision, so it gets neither this one nor later ones.
     stopped_at: Option<i64>,
-    /// Its events, by their places in `records`.
+    /// The watcher's events, as indexes into `records`.
     taken: Vec<usize>,
     responses: Vec<Vec<Bytes>>,
 }
@@ -237,7 +237,7 @@ impl Inner {
         let mut behind = Vec::new();
         let mut caught_up = vec![None; round.watchers.len()];
         for (position, watcher) in round.watchers.iter_mut().enumerate() {
-            // Its client or a compaction has canceled it during the round.
+            // The client or a compaction canceled the watcher during the round.
             if !self.is_reading(watcher.id) {
                 continue;
             }
@@ -352,11 +352,11 @@ impl ActiveRound {
         Ok(())
     }
 
-    /// Collects the records that a watcher gets. Previous values are read later, because the history may hold a lock
+    /// Collects the records that match a watcher. Previous values are read later, because the store may hold a lock
     /// during the scan.
     ///
-    /// When all watchers that it has reached are stopped, it skips to the next one. Otherwise each round would read the
-    /// whole distance between them, and the first watcher would get slower the more it lags.
+    /// If all watchers reached so far are stopped, the scan skips ahead to the next watcher. Otherwise every round
+    /// would read the whole gap, and the first watcher would slow down the more it lagged.
     fn scan(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
         let mut seen = 0;
         let mut bytes = 0;
@@ -431,7 +431,8 @@ impl RoundWatcher {
         }
     }
 
-    /// Whether this watcher gets the record. Its first record of a revision decides about the whole revision.
+    /// Whether this watcher receives the record. The decision for its first record of a revision applies to the whole
+    /// revision.
     fn accepts(
         &mut self,
         main: i64,
@@ -455,14 +456,14 @@ impl RoundWatcher {
         true
     }
 
-    /// The first revision that was not offered to this watcher. The round has read up to `until`, without it. A small
-    /// budget may end the round before the position of this watcher.
+    /// Returns the first revision not yet offered to this watcher. The round has read up to `until`, exclusive, which
+    /// with a small budget may be before the watcher's position.
     fn next_revision(&self, until: i64) -> i64 {
         self.stopped_at.unwrap_or(until).max(self.cursor.next)
     }
 
-    /// Makes responses from the events of this watcher, as long as its stream has capacity for them. Only now their sizes are
-    /// known, because a previous value can be much larger than the change.
+    /// Builds responses from this watcher's events while its stream has capacity. Their sizes are not known earlier,
+    /// because a previous value can be much larger than the new one.
     fn build_responses(
         &mut self,
         events: &mut [Event<'_>],

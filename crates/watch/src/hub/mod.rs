@@ -29,7 +29,7 @@ use catch_up::NewRecords;
 pub use catch_up::{Budget, CatchUp, RoundOutcome};
 pub use stream::{Backlog, Stream, WatchCreateError};
 
-/// Most previous values of a batch that are prefetched. Further ones are read one after the other.
+/// Maximum number of previous values to prefetch per batch. The rest are read one at a time.
 const PREFETCHED_MAX: usize = 1 << 16;
 
 /// All watch streams of a server. Clones of this handle share one hub.
@@ -38,7 +38,7 @@ pub struct Hub {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Numbers for the metrics.
+/// A snapshot of the hub's metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Open streams.
@@ -72,7 +72,7 @@ struct Signal {
 /// Everything behind the hub's lock.
 #[derive(Debug)]
 pub(super) struct Inner {
-    /// Counts [`Hub::lock`]. While it stays the same, no watcher has changed.
+    /// Number of calls to [`Hub::lock`]. If it is unchanged, no watcher has changed.
     lock_count: u64,
     /// The last revision notified.
     pub(super) current: i64,
@@ -99,7 +99,7 @@ pub(super) struct StreamState {
     pub(super) user: String,
     /// By watch id.
     pub(super) watchers: BTreeMap<i64, Id>,
-    /// The next id to try for a watcher whose client gave none.
+    /// The next id to try when a client does not supply one.
     pub(super) next_watch_id: i64,
     /// Watchers that wait for capacity in the outbox.
     pub(super) parked: FxHashMap<Id, Cursor>,
@@ -243,7 +243,7 @@ impl Hub {
         wakes
     }
 
-    /// Asks `access` about the user, key and range end of each watcher. To be called when a permission was taken away.
+    /// Calls `access` with the user, key and range end of each watcher. Call this after a permission is revoked.
     pub fn recheck_permissions(
         &self,
         mut access: impl FnMut(&str, Bytes, Bytes) -> Access,
@@ -290,7 +290,7 @@ impl Hub {
         self.lock().current
     }
 
-    /// Numbers for the metrics. This looks at every watcher.
+    /// Returns a snapshot of the hub's metrics. This visits every watcher.
     pub fn counters(&self) -> Counters {
         let inner = self.lock();
         let is_slow = |watcher: &Watcher| watcher.state.cursor().is_some();
@@ -392,7 +392,7 @@ impl Inner {
         }
     }
 
-    /// Makes a watcher wait for capacity in its stream. The stream has been asked to report it.
+    /// Parks a watcher until its stream has capacity. The caller has already registered for that notification.
     pub(super) fn park_at(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be parked exists");
         watcher.state = State::Parked(cursor);

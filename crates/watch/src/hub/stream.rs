@@ -1,4 +1,4 @@
-//! One watch stream: the calls for the requests and answers of its client.
+//! A watch stream, which handles one client's requests and responses.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -29,7 +29,7 @@ pub struct Stream {
     outbox: Arc<Outbox>,
 }
 
-/// What a stream has not sent yet.
+/// How far a stream is behind the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// Watchers that are not in sync.
@@ -92,7 +92,7 @@ impl Stream {
         self.create_after(0, request)
     }
 
-    /// As [`Self::create`], for a client that may have read the store at revision `seen`. Readers see a revision a
+    /// Like [`Self::create`], for a client that may have read the store at revision `seen`. Readers see a revision a
     /// moment before the hub is notified. A watch without a start revision begins after `seen`.
     ///
     /// # Errors
@@ -106,7 +106,7 @@ impl Stream {
         result
     }
 
-    /// As [`Self::create_after`], for `user`. `authorize` runs under the hub's lock, so that a [`Hub::recheck_permissions`]
+    /// Like [`Self::create_after`], for `user`. `authorize` runs under the hub lock, so [`Hub::recheck_permissions`]
     /// cannot come between the check and the creation.
     ///
     /// # Errors
@@ -173,7 +173,7 @@ impl Stream {
             let mut inner = self.hub.lock();
             let stream = inner.streams.get_mut(self.id).expect("an open stream is in the hub");
             for id in stream.unreported.as_mut().map(std::mem::take).unwrap_or_default() {
-                // Its client may have canceled it meanwhile.
+                // The client may have canceled the watcher in the meantime.
                 if inner.watchers.get(id).is_some() {
                     inner.cancel_compacted(id, &mut wakes);
                 }
@@ -182,7 +182,7 @@ impl Stream {
         wakes.wake_all();
     }
 
-    /// Answers a progress request with one response for the whole stream. While a watcher is catching up, the response
+    /// Serves a progress request with one response for the whole stream. While a watcher is catching up, the response
     /// waits for it, and further requests share that response. There is none if the stream has no watchers, or if a
     /// watcher is compacted or waits for a later revision.
     pub fn progress(&self) {
@@ -198,7 +198,7 @@ impl Stream {
         count <= watchers_max && inner.watchers_of(self.id).any(|watcher| watcher.options.progress)
     }
 
-    /// Ready with the hub's revision once that is above `after`. Only the last task that asked is woken.
+    /// Returns the hub's revision once it exceeds `after`. Only the task that polled last is woken.
     pub fn poll_revision(&self, cx: &Context<'_>, after: i64) -> Poll<i64> {
         let mut inner = self.hub.lock();
         if inner.current > after {
@@ -256,11 +256,11 @@ impl Stream {
         wakes.wake_all();
     }
 
-    /// Takes out waiting responses up to about `max_bytes`, and at least one, and adds them to `out`. Their headers are
-    /// copies of `header` with the right revision.
+    /// Appends queued responses to `out`, at least one and up to about `max_bytes`. Each gets a copy of `header` with
+    /// its own revision.
     ///
-    /// Ready(false) means that the hub is closed and nothing is left. Pending means that nothing waits. Then the task
-    /// of `cx` is woken when there is a response. Only the last task that asked is woken.
+    /// Returns `Ready(false)` if the hub is closed and the queue is drained. Returns `Pending` if the queue is empty,
+    /// and wakes the task when a response arrives. Only the task that polled last is woken.
     ///
     /// # Panics
     /// If the stream has a response in the spill buffer.
@@ -348,7 +348,7 @@ impl Watcher {
         self.state == State::Synced && self.start.max(self.seen) <= current
     }
 
-    /// Whether the watcher may get a notification that its client did not request, and would learn something from it.
+    /// Whether the watcher accepts unsolicited progress notifications and has not yet been told of `current`.
     fn is_due(&self, current: i64) -> bool {
         self.options.progress && self.reported < current && self.is_up_to_date(current)
     }

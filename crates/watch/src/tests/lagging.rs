@@ -1,4 +1,4 @@
-//! What a watcher that lags costs: the records that are read for it, and its part of the reserve.
+//! Tests of the cost of a lagging watcher: the records read for it, and its share of the reserve.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -60,7 +60,7 @@ fn streams_share_the_reserve_and_give_it_back() {
     assert_eq!(events(&filled()), first);
 }
 
-/// Takes out one response, and returns the number of its events.
+/// Dequeues one response and returns its number of events.
 fn read_one(stream: &Stream) -> usize {
     let mut responses = Vec::new();
     let cx = Context::from_waker(Waker::noop());

@@ -1,4 +1,4 @@
-//! Specs of the hub: each row of etcd's behaviour, slow streams, and a model under random interleavings.
+//! Tests of the hub: etcd's behaviour, slow streams, and a model under random interleavings.
 
 mod guards;
 mod lagging;
@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::{Budget, CatchUp, Hub, Limits, RoundOutcome, Stream, WatchCreateError};
 
-/// The part of apply in a test: a store with its history, and the hub.
+/// Stands in for apply: a store with its history, and the hub.
 #[derive(Clone)]
 struct Apply {
     past: Arc<Past>,

@@ -33,7 +33,7 @@ fn every_watcher_gets_its_events_once_in_order_whatever_the_interleaving() {
     for seed in 0..SEEDS {
         totals.add(run(seed));
     }
-    // The seeds must reach these cases.
+    // Check that the seeds cover these cases.
     let Totals { events, caught_up, fragments, progress, unrequested, compacted } = totals;
     assert!(events > 100_000 && caught_up > 10_000, "{totals:?}");
     assert!(fragments > 1_000 && progress > 1_000 && compacted > 1_000, "{totals:?}");
@@ -135,7 +135,7 @@ struct World {
 struct Client {
     stream: Stream,
     fragment_bytes: usize,
-    /// Answers to creations and cancels that are still to come, in order.
+    /// The expected responses to create and cancel requests, in order.
     expected: Vec<(i64, Expected)>,
     watchers: BTreeMap<i64, Watched>,
 }
@@ -146,17 +146,17 @@ enum Expected {
     Canceled,
 }
 
-/// A watcher, from the view of its client.
+/// A watcher as its client sees it.
 #[derive(Debug)]
 struct Watched {
     request: WatchCreateRequest,
     /// The first revision that it must get.
     begin: i64,
-    /// The last revision whose events it has got.
+    /// The last revision whose events the client has received.
     seen: i64,
     /// Revision of its last response.
     header: i64,
-    /// Fragments of a response whose end is still to come.
+    /// Events from the fragments of an incomplete response.
     partial: Vec<Event>,
     compacted: bool,
 }
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    /// Takes the permission for one key from all present watchers.
+    /// Revokes the permission for one key from all current watchers.
     fn revoke(&mut self) {
         let forbidden = self.random.pick(&KEYS).as_bytes();
         let check = move |key: &[u8]| (key == forbidden).then(|| DENIED.to_owned());
@@ -358,7 +358,7 @@ impl World {
     }
 }
 
-/// The state of the store with which answers are compared.
+/// The store state that responses are checked against.
 struct Check {
     changes: Vec<Arc<Change>>,
     compact_revision: i64,

@@ -1,4 +1,4 @@
-//! A store that keeps every change, and shows those that a compaction would keep.
+//! A fake store that keeps every change, but exposes only those that survive compaction.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -75,8 +75,8 @@ impl Past {
         log.changes[begin..].iter().map(|change| (change.revision, change.record())).collect()
     }
 
-    /// Compacts at `revision`, and removes the changes that a newer one up to there replaces. Deletions at `revision`
-    /// itself stay.
+    /// Compacts at `revision`, removing the changes that are superseded by then. Deletions at `revision` itself are
+    /// kept.
     pub(super) fn compact(&self, revision: i64) {
         let mut log = self.log.lock();
         log.compacted = revision;

@@ -1,4 +1,4 @@
-//! etcd's behaviour, one spec for each fact.
+//! Tests of etcd's watch behaviour, one per fact.
 
 use etched_proto::etcdserverpb::WatchCreateRequest;
 

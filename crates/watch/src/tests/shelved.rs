@@ -1,4 +1,4 @@
-//! Large responses that wait for their clients.
+//! Tests of spilling large responses that clients have not read yet.
 
 use std::io;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::{SpillLimits, SpillStore, SpilledBytes};
 const VALUE_BYTES: usize = 20_000;
 const LIMITS: Limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 50_000, group: 0 };
 
-/// Has space for this many more responses.
+/// A spill store that counts how many more responses it can hold.
 #[derive(Debug)]
 struct Disk(Arc<AtomicUsize>);
 

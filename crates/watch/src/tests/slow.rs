@@ -166,7 +166,7 @@ fn a_compaction_while_a_round_reads_cancels_instead_of_leaving_a_gap() {
     let at = server.open();
     below.create(&from(2, watch_key("a"))).expect("created");
     at.create(&from(3, watch_key("a"))).expect("created");
-    // The hub gets the compaction only after the round, but the history has it at once.
+    // The store sees the compaction immediately, but the hub is notified only after the round.
     let during = During::new(&server, |apply| apply.past.compact(3));
     server.catch_up.run(&during, &Budget::default()).expect("readable").wakes.wake_all();
     assert_eq!(lines(&below), ["0@4 created", "0@0 canceled compacted=3"]);
@@ -490,7 +490,7 @@ impl<F: FnOnce(&Apply) + Send> EventStore for During<F> {
     }
 }
 
-/// The events of a round go through threads that requests need too.
+/// A round's events are sent by the same threads that serve requests.
 #[test]
 fn a_round_gives_all_streams_together_no_more_than_its_share() {
     let mut server = Server::new();

@@ -1,4 +1,4 @@
-//! A test with threads: one applies and compacts, one catches up, and some read their streams.
+//! A multithreaded test: one thread applies and compacts, one runs the catch-up, and several read streams.
 
 use std::task::Wake;
 use std::thread::{self, Thread};
