@@ -45,8 +45,8 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(crate) struct AttachedKeys {
     by_key: HashTable<u32>,
-    // Clients choose the keys, so the hash is keyed at random. Nothing iterates over the table:
-    // the seed cannot be seen from outside.
+    // Clients choose the keys, so the hasher is randomly seeded. The table is never iterated, so the seed is not
+    // observable.
     hasher: RandomState,
     slots: Vec<Slot>,
     free: Vec<u32>,

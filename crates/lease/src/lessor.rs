@@ -1,4 +1,4 @@
-//! The table of leases, and all changes of it.
+//! The lease table and the operations on it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -26,21 +26,21 @@ const SPREAD_PER_SECOND: usize = SPREAD_THRESHOLD * 3 / 4;
 /// A member that has not run for this many nanoseconds counts as paused.
 const PAUSE_MIN: u64 = NANOS_PER_SECOND;
 
-/// A pass over expired leases stops when they have this many keys, because other writes wait while these are deleted.
+/// An expiry pass stops once its leases have this many keys, because deleting them blocks other writes.
 const KEYS_PER_PASS: usize = 1000;
 
-/// Even then, a pass takes the leases that expired at least this many nanoseconds ago. Otherwise, on a slow disk,
-/// revocations would fall further and further behind.
+/// A pass continues beyond that limit for leases that expired at least this many nanoseconds ago. Otherwise revocations
+/// would fall ever further behind on a slow disk.
 const DEFERRAL_MAX: u64 = NANOS_PER_SECOND;
 
-/// With such late leases, a pass stops at this number of keys.
+/// The key limit for a pass that includes such overdue leases.
 const KEYS_PER_LATE_PASS: usize = 16 * KEYS_PER_PASS;
 
 /// The settings of a lessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Smaller TTLs are raised to this many seconds, see [`crate::min_ttl`]. Must be equal on all
-    /// members, as in etcd: it decides what apply stores.
+    /// Minimum TTL in seconds, see [`crate::min_ttl`]. As in etcd, it must be the same on all members, because it
+    /// affects what apply stores.
     pub min_ttl: i64,
     /// Time between two checkpoints of one lease; shorter leases have none. None without feature gate LeaseCheckpoint:
     /// [`Lessor::due_checkpoints`] then returns nothing.
@@ -70,8 +70,9 @@ pub enum RenewError {
     /// There is no such lease.
     #[error("lease not found")]
     LeaseNotFound,
-    /// The lease has expired and waits for its revoke. The caller must not answer yet, because the revoke may still
-    /// fail. It waits for the revoke (then the response is "not found") or for a new leader (then it asks that one).
+    /// The lease has expired and its revocation is pending. The caller must not respond yet, because the revocation may
+    /// still fail. It should wait for the revocation and return "not found", or wait for a new leader and forward the
+    /// request.
     #[error("lease has expired and waits for its revoke")]
     Expired,
 }
@@ -99,12 +100,12 @@ pub struct Revoked {
 pub struct Renewed {
     /// The granted TTL in seconds, which starts again now.
     pub ttl: i64,
-    /// Whether the lease has a checkpoint with a shorter TTL, or may get one soon. Then the leader proposes a
-    /// checkpoint of 0 for this lease, and renews again after that is applied. Only then it answers the client.
+    /// Whether the lease has, or may soon get, a checkpoint with a shorter TTL. If so, the leader must propose a
+    /// checkpoint of 0, and renew again once it is applied, before responding to the client.
     pub clear_checkpoint: bool,
 }
 
-/// The response to a client about a lease.
+/// The result of a time-to-live query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimeToLive {
     /// The granted TTL in seconds.
@@ -132,9 +133,9 @@ struct Lease {
     remaining_ttl: i64,
     /// Nanoseconds; `FOREVER` unless this lessor is primary.
     expiry: u64,
-    /// The time of this lease in the expiry queue: its expiry, or the time to offer it again.
+    /// The lease's key in the expiry queue: its expiry, or the time to retry its revocation.
     due_at: u64,
-    /// The time of this lease in the checkpoint queue; `FOREVER` if it is not there.
+    /// The lease's key in the checkpoint queue, or `FOREVER` if it is not queued.
     checkpoint_at: u64,
     /// A checkpoint was returned by [`Lessor::due_checkpoints`] and is not applied yet. Its TTL is above 0, and there
     /// is no second one until it is applied. So if a checkpoint of 0 is applied first, the one above 0 still follows in
@@ -151,7 +152,7 @@ pub struct Lessor {
     options: Options,
     leases: HashMap<i64, Lease>,
     attached: AttachedKeys,
-    /// Empty unless primary; then every lease once.
+    /// Contains each lease exactly once while this lessor is primary. Otherwise empty.
     expiring: DueQueue,
     /// Empty unless primary and checkpoints are on.
     checkpoints: DueQueue,
@@ -167,7 +168,7 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// A lessor without leases; not primary.
+    /// Creates an empty lessor that is not primary.
     pub fn new(options: Options) -> Self {
         Self {
             options,
@@ -318,7 +319,7 @@ impl Lessor {
         lease.pause_credit_secs = 0;
         let ttl = lease.ttl;
         let clear_checkpoint = lease.remaining_ttl > 0 || lease.checkpointing;
-        // Renewed at once, even if the response must wait: the lease must not expire during that time.
+        // Renew immediately, even if the response must wait, so that the lease cannot expire during that wait.
         self.set_expiry(id, after_seconds(now, ttl));
         Ok(Renewed { ttl, clear_checkpoint })
     }
@@ -345,7 +346,7 @@ impl Lessor {
         }
     }
 
-    /// Called when this member is not the leader any more. No lease expires here then.
+    /// Called when this member loses leadership. A demoted lessor expires no leases.
     pub fn demote(&mut self) {
         self.primary = false;
         self.expiring.clear();
@@ -370,14 +371,15 @@ impl Lessor {
         self.expiry_limit = limit.map_or(FOREVER, nanos);
     }
 
-    /// Notes that this member reads requests now. It must do so at least twice a second.
+    /// Records that this member is processing requests. Must be called at least twice a second.
     ///
-    /// A gap of a second or more was a pause, in which no client could renew; the clients may have been paused too. A
-    /// lease that has less than half of its TTL left gets the time of the pause back. The others are renewed in time
-    /// anyway. No lease gets more than its TTL, and none that had expired before the pause returns.
+    /// A gap of a second or more counts as a pause, during which no client could renew; the clients may have been
+    /// paused too. A lease with less than half of its TTL left is extended by the length of the pause. The others will
+    /// be renewed in time anyway. No lease is extended beyond its TTL, and a lease that expired before the pause stays
+    /// expired.
     ///
-    /// When the pauses since its last renewal add up to its TTL, a lease gets no more. So the lease of a dead client
-    /// also expires on a machine that is paused again and again.
+    /// The extensions since a lease's last renewal are capped at its TTL. A dead client's lease therefore still expires
+    /// on a machine that pauses repeatedly.
     pub fn record_running(&mut self, now: Duration) {
         let now = nanos(now);
         let pause =
@@ -484,7 +486,7 @@ impl Lessor {
         self.attached.lease_of(key).unwrap_or(NO_LEASE)
     }
 
-    /// The response to a client about lease `id`; None if there is no such lease.
+    /// Returns the TTL information for lease `id`, or `None` if it does not exist.
     pub fn time_to_live(&self, id: i64, now: Duration, with_keys: bool) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
         let remaining = self
@@ -505,9 +507,9 @@ impl Lessor {
         self.leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
-    /// The keys after `key` in the order of [`Self::keys_of`], for reading them in parts. A key that is attached
-    /// between two parts comes first in this order, so it may be missed; no other key is. None if `key` is not attached
-    /// to the lease any more, because then its place is unknown.
+    /// Returns the keys after `key` in the order of [`Self::keys_of`], for reading in batches. A key attached between
+    /// batches goes to the front and may be missed; no other key is. Returns `None` if `key` has been detached, because
+    /// its position is then unknown.
     pub fn keys_after(&self, id: i64, key: &[u8]) -> Option<impl Iterator<Item = &Bytes>> {
         self.attached.iter_chain_after(key, id)
     }

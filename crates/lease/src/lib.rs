@@ -46,8 +46,8 @@ pub const EXPIRY_PASS_INTERVAL: Duration = Duration::from_millis(500);
 /// After a full pass, the leader asks again after this time, because more leases have expired already.
 pub const FULL_PASS_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The largest number of leases in one pass. With [`FULL_PASS_INTERVAL`], this allows 50,000 revokes per second (etcd's
-/// limit is 1000). A put waits at most for the time in which one pass is applied.
+/// Maximum number of leases in one pass. With [`FULL_PASS_INTERVAL`], this allows 50,000 revocations per second (etcd's
+/// limit is 1000). A put waits for at most one pass to be applied.
 pub const EXPIRED_PER_PASS: usize = 250;
 
 /// An expired lease that still exists after this time is returned again, because its revoke was lost.

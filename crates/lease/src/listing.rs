@@ -1,9 +1,9 @@
-//! The list of all leases.
+//! A listing of all leases.
 //!
-//! To copy the list needs one pass over the table. To sort it takes far longer when there are many leases, so
-//! [`Listing::ids`] sorts later, without access to the lessor.
+//! Copying the list takes one pass over the table. Sorting many leases takes far longer, so [`Listing::ids`] does that
+//! later, without access to the lessor.
 
-/// Which leases there were at one moment.
+/// A snapshot of the existing leases.
 #[derive(Debug, Clone)]
 pub struct Listing {
     /// Expiry and id.
@@ -15,7 +15,7 @@ impl Listing {
         Self { leases: leases.collect() }
     }
 
-    /// How many there were.
+    /// Returns the number of leases.
     pub const fn count(&self) -> usize {
         self.leases.len()
     }

@@ -28,7 +28,7 @@ impl DueQueue {
         self.entries.first().map(|(at, _)| *at)
     }
 
-    /// Takes the earliest entry out when it is due at `now`.
+    /// Removes and returns the earliest entry if it is due at `now`.
     pub(crate) fn pop_due(&mut self, now: u64) -> Option<i64> {
         if self.next_due()? > now {
             return None;

@@ -24,10 +24,10 @@ pub enum RestoreError {
     Value {
         /// The lease id from the key.
         id: i64,
-        /// What the decoder said.
+        /// The decoder's error message.
         reason: String,
     },
-    /// The value belongs to another lease than the key.
+    /// The key and the value have different lease ids.
     #[error("the row of lease {key:x} holds lease {value:x}")]
     Mismatch {
         /// The lease id from the key.

@@ -1,4 +1,4 @@
-//! Rows of the lease table with anything in them.
+//! Fuzzes the decoding of lease table rows.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the lessor does, one behaviour a test.
+//! Tests of the lessor, one per behaviour.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -493,7 +493,7 @@ fn a_clear_that_was_ahead_of_a_checkpoint_does_not_hide_it() {
     let due = START + CHECKPOINT_INTERVAL;
     lessor.checkpoint(1, 900, true, START);
     assert!(lessor.renew(1, due - secs(2)).unwrap().clear_checkpoint);
-    // Before the clear is committed the next one falls due: behind it in the log.
+    // The next checkpoint falls due before the clearing one commits, so it follows that one in the raft log.
     assert_eq!(lessor.due_checkpoints(due, 10), [Checkpoint { id: 1, remaining_ttl: 998 }]);
     lessor.checkpoint(1, 0, true, due);
     assert!(lessor.renew(1, due).unwrap().clear_checkpoint, "998 is still to come");
@@ -513,7 +513,7 @@ fn a_checkpoint_under_way_is_cleared_too_or_it_would_shorten_a_renewal_that_was_
     assert_eq!(lessor.next_due(), Some(due));
     assert_eq!(lessor.due_checkpoints(due, 10).len(), 1);
     assert!(lessor.renew(1, due).unwrap().clear_checkpoint);
-    // In the order of the log.
+    // Apply them in raft log order.
     lessor.checkpoint(1, 700, true, due);
     lessor.checkpoint(1, 0, true, due);
     assert!(!lessor.renew(1, due).unwrap().clear_checkpoint);
@@ -593,7 +593,7 @@ fn leases_run_out_later_by_as_long_as_renewals_were_not_heard() {
     lessor.set_expiry_delay(secs(3));
     assert_eq!(lessor.expired(START + secs(12), 9), []);
     assert_eq!(lessor.renew(1, START + secs(12)).unwrap().ttl, 10, "it waited, and came in time");
-    // Its new end counts from when it was heard.
+    // The new expiry counts from when the renewal was received.
     lessor.set_expiry_delay(Duration::ZERO);
     assert_eq!(lessor.expired(START + secs(21), 9), []);
     assert_eq!(lessor.expired(START + secs(22), 9), [1]);

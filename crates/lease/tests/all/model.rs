@@ -1,4 +1,4 @@
-//! The lessor against a model that is too simple to be wrong: lists that are searched and sorted.
+//! Compares the lessor with a trivial model built on linear search and sorting.
 
 use std::time::Duration;
 
