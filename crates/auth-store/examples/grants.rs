@@ -1,7 +1,8 @@
-//! Grants permissions as lines of the input say, and prints the order in which the role has them then.
+//! Grants the permissions described on standard input, and prints the role's resulting permission order.
 //!
-//! A line is numbers of keys. All but the last are permissions that the role has already, in this order; the last is
-//! granted. Printed is where each stood in the line. The tests beside real etcd compare that with Go's sort.
+//! Each line is a list of key numbers. The last is the permission to grant, and the others are the role's existing
+//! permissions, in order. The output gives each permission's position in the input line. The compatibility tests
+//! compare it with Go's sort.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};

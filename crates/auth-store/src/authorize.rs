@@ -85,13 +85,13 @@ impl Store {
     }
 }
 
-/// The check of one request.
+/// Authorizes one request.
 struct Authorizer<'a, L> {
     store: &'a Store,
     caller: &'a Caller,
     user: Option<&'a User>,
     leases: &'a L,
-    /// The lease of the last put that had one. The puts of a transaction often share a lease with many keys.
+    /// The last lease found writable. Cached because the puts of a transaction often share a lease with many keys.
     writable_lease: Cell<i64>,
 }
 
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
     use crate::ROOT;
 
-    /// Counts its walks. Only the key of lease 1 is permitted.
+    /// Counts how often a lease's keys are iterated. Only the key of lease 1 is permitted.
     struct Walks(Cell<usize>);
 
     impl LeaseKeys for Walks {

@@ -1,6 +1,6 @@
 //! The errors of requests, and of changes of users and roles.
 
-/// An error. The text for clients is in the error table of `etched_apply`.
+/// An auth error. The messages that clients see are in the error table of `etched_apply`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Error {
     /// Authentication cannot be enabled without the user root.
@@ -45,13 +45,13 @@ pub enum Error {
     /// The role does not have the permission.
     #[error("permission is not granted to the role")]
     PermissionNotGranted,
-    /// Authentication is disabled, so nobody can log in.
+    /// A login was attempted while authentication is disabled.
     #[error("authentication is not enabled")]
     NotEnabled,
     /// Users or roles have changed since the caller was authenticated.
     #[error("revision in header is old")]
     OldRevision,
-    /// A change that would lock everybody out, or a range without keys.
+    /// The change would lock out all users, or the permission's range is empty.
     #[error("invalid auth management")]
     InvalidManagement,
 }

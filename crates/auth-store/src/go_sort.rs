@@ -25,7 +25,7 @@ const INSERTION_MAX: usize = 12;
 const LONG: usize = 50;
 /// Largest number of these insertions.
 const REPAIRS_MAX: usize = 5;
-/// Number of exchanges for a median of medians if the elements are in descending order.
+/// Number of swaps that the median of medians makes on descending input.
 const ALL_FALL: u32 = 12;
 
 /// Sorts permissions by key, in the same way as etcd.
@@ -255,7 +255,7 @@ impl Sorting<'_> {
 mod tests {
     use super::*;
 
-    /// Sorts permissions with these keys. Returns the previous index of each.
+    /// Sorts permissions with these keys, and returns their original indexes in sorted order.
     fn order(keys: &[u32]) -> Vec<i32> {
         let numbered = keys.iter().zip(0..).map(|(key, place)| Permission {
             perm_type: place,

@@ -1,9 +1,9 @@
-//! Decides like etcd whether a range that ends before it begins is allowed.
+//! Reproduces etcd's permission check for an inverted range, whose end is before its start.
 //!
-//! Such a range has no keys, but all members must agree whether a transaction with such a range is refused. etcd looks
-//! for the permission in which the range begins, in a red-black tree of the user's permissions. It skips a subtree when
-//! the entry above it begins too late, even if the subtree has that permission. So this module builds the same tree,
-//! node for node.
+//! Such a range contains no keys, but all members must agree on whether to reject a transaction that uses one. etcd
+//! searches a red-black tree of the user's permissions for one that contains the start of the range. It skips a subtree
+//! when the parent entry starts too late, even if the subtree holds a match. This module therefore builds the same
+//! tree, node for node.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ const NONE: usize = usize::MAX;
 const LEFT: usize = 0;
 const RIGHT: usize = 1;
 
-/// The keys from `start` to `end`, without `end`. None: there is no end.
+/// The half-open key range `start..end`. An `end` of `None` means unbounded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) start: Bytes,
@@ -29,7 +29,7 @@ impl Span {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Node {
     span: Span,
-    /// The last end of the spans in this node and below it. None: one of them has no end.
+    /// The greatest end of any span in this subtree, or `None` if one is unbounded.
     max_end: Option<Bytes>,
     children: [usize; 2],
     red: bool,
@@ -179,7 +179,7 @@ mod tests {
         assert!(other.intersects(b"y", b"b"), "another order is another tree");
     }
 
-    /// The sum was made by etcd's own tree (`go.etcd.io/etcd/pkg/v3/adt` 3.7.1) of the same numbers.
+    /// The expected sum comes from running etcd's tree (`go.etcd.io/etcd/pkg/v3/adt` 3.7.1) on the same input.
     #[test]
     fn answers_are_those_of_etcds_tree_for_many_sets_of_permissions() {
         let mut state = 1u32;

@@ -1,5 +1,5 @@
-//! The auth store has users, roles and simple tokens, and decides whether a request is allowed. The crate `etched-
-//! authentication` checks passwords and credentials.
+//! The auth store holds users, roles and simple tokens, and decides whether a request is allowed. Passwords and
+//! credentials are verified in `etched-authentication`.
 //!
 //! ```text
 //! apply   -- enable, add_user, grant_permission, ... --> Store --> rows for storage
@@ -9,18 +9,18 @@
 //! network threads -- assign, look up (prefix, now) --> SimpleTokens
 //! ```
 //!
-//! [`Store`] is replicated: every member computes the same from the same log, and the results of [`Store::authorize`]
-//! in apply are a part of that. [`SimpleTokens`] is local to a member and is not stored.
+//! [`Store`] is replicated: every member derives the same state from the same raft log, including the results of
+//! [`Store::authorize`] during apply. [`SimpleTokens`] is local to a member and is not persisted.
 //!
 //! Invariants:
 //! - One function authorizes a whole request: nested transactions, both branches of each, compares, previous values,
 //!   and the keys of leases.
-//! - The roles of a user are sorted by bytes. The merged permissions of a user are those of its roles.
-//! - While authentication is enabled, the user root exists and has the role root.
-//! - Every stored change increases the revision by one, except when authentication is enabled.
+//! - A user's roles are sorted bytewise. A user's permissions are the union of its roles' permissions.
+//! - While authentication is enabled, the root user exists and has the root role.
+//! - Every stored change increments the revision, except for enabling authentication.
 //!
-//! The crate hashes no passwords, signs nothing, reads no clock (`now` is an argument) and uses no random numbers. The
-//! caller does that before it proposes a change.
+//! The crate does not hash passwords, sign tokens, read a clock (`now` is an argument) or generate random numbers. The
+//! caller does those before it proposes a change.
 
 mod authorize;
 mod error;

@@ -70,7 +70,7 @@ fn permission_span(permission: &authpb::Permission) -> Span {
 /// The ranges for one kind of access.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Ranges {
-    /// The merged spans in order. There is a gap between each two.
+    /// The merged spans, sorted. No two of them overlap or touch.
     merged: Vec<Span>,
     /// All spans in the order in which they were granted.
     granted: Vec<Span>,
@@ -101,7 +101,7 @@ impl Ranges {
     }
 
     fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
-        // An empty key is invalid. The API refuses it before, and a watch replaces it by the first key.
+        // An empty key is invalid. The API rejects it earlier, and a watch substitutes the lowest key.
         if key.is_empty() {
             return false;
         }
@@ -112,8 +112,8 @@ impl Ranges {
         match range_end {
             b"" => span.ends_after(key),
             b"\0" => span.end.is_none(),
-            // A range that ends before it begins has no keys; but the user needs the permission for its first key, and
-            // etcd must find that permission.
+            // An inverted range contains no keys. The user still needs a permission for its start key, and etcd's tree
+            // search must be able to find it.
             end if end <= key => {
                 self.tree.get_or_init(|| IntervalTree::new(&self.granted)).intersects(key, end)
             }

@@ -28,8 +28,8 @@ pub struct Store {
 #[derive(Debug, Clone)]
 pub(crate) struct User {
     pub(crate) stored: StoredUser,
-    /// The first request after a change merges the permissions. A role may get thousands of ranges one by one, and
-    /// merging them each time would delay apply.
+    /// Merged lazily by the first request after a change. A role may be granted thousands of ranges one by one, and
+    /// merging after each grant would delay apply.
     permissions: OnceLock<Permissions>,
 }
 
@@ -54,7 +54,7 @@ impl User {
         self.stored.roles.iter().any(|own| own == role)
     }
 
-    /// This is asked for each key of a request. It relies on the order of the roles, as etcd does.
+    /// Called for every key of a request. Like etcd, it relies on the roles being sorted.
     pub(crate) fn is_root(&self) -> bool {
         self.stored.find_role(ROOT).is_ok()
     }
@@ -188,7 +188,7 @@ impl Store {
         self.roles.get(name.as_bytes())
     }
 
-    /// Increases the revision. Returns its row, which belongs to the rows of the change.
+    /// Increments the revision, and returns the row to store along with the change.
     pub(crate) fn next_revision(&mut self) -> Row {
         self.revision += 1;
         Row::revision(self.revision)
@@ -209,7 +209,8 @@ impl Store {
         })
     }
 
-    /// The rows after a change of a role: the role, and the new revision, because its users have other permissions now.
+    /// Returns the rows to store after a role has changed: the role itself and a new revision, because its users'
+    /// permissions have changed.
     pub(crate) fn role_changed(&mut self, name: &str) -> Result<Vec<Row>, Error> {
         let row = Row::role(self.role(name).ok_or(Error::RoleNotFound)?);
         for user in self.users.values_mut().filter(|user| user.has_role(name)) {

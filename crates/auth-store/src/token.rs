@@ -13,8 +13,8 @@ pub const SIMPLE_TOKEN_TTL: Duration = Duration::from_secs(300);
 /// Length of a token's random prefix.
 pub const TOKEN_PREFIX_LEN: usize = 16;
 
-/// Largest number of tokens. Each takes about 200 bytes. With more, the token that would expire first is removed, and
-/// its user has to log in again.
+/// Maximum number of tokens, at about 200 bytes each. Beyond this, the token closest to expiry is evicted, and its user
+/// must log in again.
 pub const TOKENS_MAX: usize = 1 << 20;
 
 /// Time between two searches for expired tokens.
@@ -56,7 +56,7 @@ struct Token {
 }
 
 impl SimpleTokens {
-    /// Without tokens. A token expires `ttl` after its last use.
+    /// Creates an empty table. A token expires `ttl` after its last use.
     pub fn new(ttl: Duration) -> Self {
         Self { ttl, ..Self::default() }
     }
@@ -74,7 +74,7 @@ impl SimpleTokens {
         self.by_prefix.insert(prefix, Token { username: username.to_owned(), expires_at });
     }
 
-    /// Returns the user of a token, and counts as a use of it.
+    /// Returns the token's user and refreshes the token's expiry.
     pub fn lookup_user(&mut self, prefix: &str, now: Duration) -> Option<String> {
         let token = self.by_prefix.get_mut(prefix).filter(|token| token.expires_at > now)?;
         token.expires_at = now.saturating_add(self.ttl);
@@ -91,7 +91,8 @@ impl SimpleTokens {
         self.by_prefix.retain(|_, token| is_kept(&token.username));
     }
 
-    /// Changes to a clock that has started `later` than the previous one. Each token expires at the same instant as before.
+    /// Rebases expiry times onto a clock that started `later` than the previous one. Each token still expires at the
+    /// same instant.
     pub fn change_clock(&mut self, later: Duration) {
         self.next_sweep = Duration::ZERO;
         for token in self.by_prefix.values_mut() {

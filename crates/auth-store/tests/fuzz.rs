@@ -1,4 +1,4 @@
-//! Rows of the auth tables, requests by users that come of them, and tokens, with anything in them.
+//! Fuzzes the rows of the auth tables, requests by the resulting users, and tokens.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -26,7 +26,7 @@ impl LeaseKeys for Hanging {
     }
 }
 
-/// Parts, each behind one byte that says how long it is.
+/// Splits the input into parts, each prefixed by a length byte.
 fn parts<const N: usize>(mut input: &[u8]) -> [Bytes; N] {
     std::array::from_fn(|_| {
         let Some((length, rest)) = input.split_first() else { return Bytes::new() };
@@ -40,7 +40,7 @@ fn joined(parts: &[&[u8]]) -> Vec<u8> {
     parts.iter().flat_map(|part| [&[part.len() as u8], *part].concat()).collect()
 }
 
-/// A user's row, a role's row and a transaction: the check of the whole request walks all of them.
+/// The input is a user row, a role row and a transaction. Authorizing the transaction exercises all three.
 #[test]
 fn fuzzed_rows_and_requests_are_allowed_or_denied() {
     let permission =

@@ -1,7 +1,8 @@
-//! Authorization against a model that is too simple to be wrong: a request is taken apart into the single keys that it
-//! reads and writes, and each of them is looked for among all permissions of all roles of the user.
+//! Compares authorization with a trivial model. The model splits a request into the individual keys that it reads and
+//! writes, and looks up each in every permission of the user's roles.
 //!
-//! Each seed makes its own users, roles, changes and requests. A failure names its seed; `run(seed)` replays it.
+//! Each seed generates its own users, roles, changes and requests. A failure prints its seed, and `run(seed)` replays
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,16 +14,16 @@ use etched_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 const SEEDS: u64 = 200;
-/// Changes of one seed, each followed by requests.
+/// Number of changes per seed. Each is followed by requests.
 const CHANGES: usize = 40;
 const REQUESTS: usize = 25;
-/// Levels of transactions inside each other.
+/// Maximum nesting depth of transactions.
 const DEPTH_MAX: u32 = 4;
 
 /// Keys that permissions and requests name.
 const KEYS: [&str; 13] =
     ["a", "a\0", "b", "b\0", "c", "c\0", "d", "d\0", "e", "e\0", "f", "f\0", "z"];
-/// The others: between each two of [`KEYS`], where only a range reaches, and behind them.
+/// Keys between and after those in [`KEYS`], which only a range can cover.
 const BETWEEN: [&str; 7] = ["a\x01", "b\x01", "c\x01", "d\x01", "e\x01", "f\x01", "z\x01"];
 const ENDS: [&str; 9] = ["", "", "", "\0", "a", "c", "d", "f", "g"];
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
@@ -36,13 +37,13 @@ fn a_whole_request_is_allowed_when_each_key_it_touches_is() {
             *seen.entry(verdict).or_default() += count;
         }
     }
-    // The seeds reach what they are meant to reach.
+    // Check that the seeds cover every verdict.
     for verdict in ["Ok", "UserEmpty", "OldRevision", "PermissionDenied", "UserNotFound"] {
         assert!(seen.get(verdict).is_some_and(|count| *count > 500), "{verdict}: {seen:?}");
     }
 }
 
-/// Draws requests and changes.
+/// Generates random requests and changes.
 struct Random(Rng);
 
 impl Random {
@@ -55,7 +56,7 @@ impl Random {
     }
 }
 
-/// Which keys a range has, in the sense of a request.
+/// Returns the keys that a request's range covers.
 fn keys_in(key: &[u8], end: &[u8]) -> Vec<&'static str> {
     let inside = |other: &&str| match end {
         b"" => other.as_bytes() == key,
@@ -107,7 +108,7 @@ impl Model {
         })
     }
 
-    /// A lease's keys count as if each were named; root needs none of them.
+    /// Adds a lease's keys as if the request named each of them. Root is exempt.
     fn lease(&self, caller: &Caller, kind: Type, lease: i64, touched: &mut Touched) {
         if self.admin(caller).is_err() {
             let keys = self.leases.0.get(&lease).into_iter().flatten();
@@ -158,7 +159,7 @@ impl Model {
             return Ok(());
         }
         for (kind, key, end) in touched {
-            // A range without keys counts as its first one.
+            // An empty range is checked as its start key.
             let mut keys = keys_in(key, end);
             if keys.is_empty() {
                 keys = keys_in(key, b"");
@@ -240,7 +241,8 @@ impl Asking {
 }
 
 impl Random {
-    /// Keys to ask for. What becomes of a range that ends before it begins no model can say: see `intervals`.
+    /// Generates a range to request. Inverted ranges are avoided, because the model cannot predict their result; see
+    /// `intervals`.
     fn keys(&mut self) -> (Bytes, Bytes) {
         let key = self.key();
         let end = self.end();
@@ -323,7 +325,7 @@ impl Random {
     }
 }
 
-/// One change, made to both; what is refused changes neither.
+/// Applies one random change to both the store and the model. A rejected change affects neither.
 fn change(random: &mut Random, store: &mut Store, model: &mut Model) {
     let user = random.0.pick(&USERS);
     let role = random.0.pick(&ROLES);
@@ -395,7 +397,7 @@ fn grant(random: &mut Random, role: &'static str, store: &mut Store, model: &mut
     }
 }
 
-/// Replays one seed; returns how often each verdict came.
+/// Replays one seed and returns the count of each verdict.
 fn run(seed: u64) -> BTreeMap<String, u32> {
     let mut random = Random(Rng::new(seed));
     let mut store = Store::default();
