@@ -33,9 +33,9 @@ use crate::response::ApplyResponse;
 use crate::state::ReplicatedState;
 use crate::users::permission_for;
 
-/// Row of the table `meta`: the compaction up to which all records are removed.
+/// Key in the `meta` table for the revision of the last finished compaction.
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
-/// Row of the table `meta`: the newest compaction.
+/// Key in the `meta` table for the revision of the last scheduled compaction.
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 
 /// Settings of this member that apply depends on.
@@ -43,18 +43,18 @@ pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub struct Options {
     /// Whether the remaining time of leases is stored even if the cluster's version is below 3.6. No hash includes it.
     pub persists_checkpoints: bool,
-    /// Largest number of learners in the cluster.
+    /// Maximum number of learners in the cluster.
     pub max_learners: usize,
 }
 
 /// The result of one entry.
 pub struct ApplyResult {
     pub response: Result<ApplyResponse, Error>,
-    /// Rare changes that concern more than the caller.
+    /// A rare side effect that matters to the member as well as the caller.
     pub notice: Option<Box<Notice>>,
 }
 
-/// A change that the member logs, counts or follows.
+/// A change that the member logs, counts or reacts to.
 pub enum Notice {
     AlarmRaised {
         member_id: u64,
@@ -83,7 +83,7 @@ pub enum Notice {
 
 /// The changes of a batch of entries.
 pub struct BatchChanges {
-    /// The rows for the store's file.
+    /// The rows to write to the database file.
     pub commit: Commit,
     /// Bytes of the records in `commit`.
     pub record_bytes: usize,
@@ -94,13 +94,13 @@ pub struct BatchChanges {
 
 /// The result of one step of a compaction.
 pub struct SweepProgress {
-    /// Records that the store's file no longer needs.
+    /// Number of records that can be removed from the database file.
     pub records: usize,
     /// The revision of the compaction, if this step completed it.
     pub finished: Option<i64>,
 }
 
-/// Changes the replicated state. There is one, and nothing else writes.
+/// The sole writer of the replicated state.
 pub struct Applier {
     store: Store,
     state: ReplicatedState,
@@ -115,9 +115,9 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// The state is at the index at which `store` was opened.
+    /// Creates an applier. `state` must be at the same raft index as `store`.
     ///
-    /// `first_rows` are the rows of users in a new store, before its first entry.
+    /// `first_rows` are the auth rows that a new store gets before its first entry.
     pub fn new(
         store: Store,
         state: ReplicatedState,
@@ -202,7 +202,7 @@ impl Applier {
         })
     }
 
-    /// The permission at this point of the log decides, not the one at the proposal.
+    /// Checks permissions as of this position in the raft log, not as of the proposal.
     fn authorize(&self, caller: &Caller, request: &Request) -> Result<(), Failure> {
         let users = &self.state.users;
         if users.is_enabled()
@@ -313,7 +313,7 @@ impl Applier {
         ApplyResponse::Done
     }
 
-    /// The effect of a membership change at this point of the log.
+    /// Validates a membership change against the current state, and returns its effect.
     ///
     /// # Errors
     /// [`ConfChangeError`].
@@ -321,17 +321,17 @@ impl Applier {
         self.state.cluster.read().validate(change, self.options.max_learners)
     }
 
-    /// Applies a membership change that raft has applied already. Gives the members after it.
+    /// Applies a membership change that raft has already applied, and returns the resulting members.
     pub fn change_members(&mut self, change: Change, conf_state: ConfState) -> Vec<Member> {
         self.change_cluster(|cluster| cluster.change_members(change));
         self.commit.conf_state = Some(conf_state);
         self.state.cluster.read().members.values().cloned().collect()
     }
 
-    /// Publishes events to watch streams, and gives all changes since the last call.
+    /// Publishes events to watch streams, and returns all changes since the last call.
     ///
     /// # Errors
-    /// [`Fatal::Store`]: a watcher wants a previous value that cannot be read.
+    /// [`Fatal::Store`] if a previous value that a watcher needs cannot be read.
     pub fn finish_batch(&mut self, applied: Applied) -> Result<BatchChanges, Fatal> {
         let events = self.store.take_events();
         let hub = &self.state.hub;
@@ -354,7 +354,7 @@ impl Applier {
         Ok(BatchChanges { commit, record_bytes, wakes, revoked_leases })
     }
 
-    /// Whether a compaction is not complete.
+    /// Whether a compaction is still in progress.
     pub const fn is_sweeping(&self) -> bool {
         self.pending_compaction.is_some()
     }
@@ -364,7 +364,7 @@ impl Applier {
         self.sweep_to(i64::MAX, budget)
     }
 
-    /// As [`Self::sweep`], but the compactions after the one at `limit` wait. The limit never gets lower.
+    /// Like [`Self::sweep`], but defers compactions after the one at `limit`. The limit must never decrease.
     pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<SweepProgress> {
         let sweep = self.store.sweep_to(limit, budget)?;
         let swept = SweepProgress { records: sweep.dropped.len(), finished: sweep.finished };
@@ -384,17 +384,18 @@ impl Applier {
         self.commit.rows.push((Table::Meta, Bytes::from_static(name), Some(value)));
     }
 
-    /// Hashes of compactions that another thread computes.
+    /// Takes the pending compaction hash jobs, to be run on another thread.
     pub fn take_hash_jobs(&mut self) -> Vec<HashJob> {
         std::mem::take(&mut self.hash_jobs)
     }
 
-    /// The store's file contains every record up to `upto`, so they can leave memory. Dropping the result frees them.
+    /// Evicts the records up to `upto` from memory once the database file contains them. Dropping the result frees
+    /// them.
     pub fn evict_flushed(&mut self, upto: Revision) -> etched_mvcc::FlushedRecords {
         self.store.evict_flushed(upto)
     }
 
-    /// Bytes of records that are not in the store's file yet.
+    /// Size in bytes of the records not yet written to the database file.
     pub fn memory_bytes(&self) -> usize {
         self.store.memory_bytes()
     }
@@ -405,7 +406,8 @@ impl Applier {
     }
 }
 
-/// The error for a request that an alarm forbids. etcd decides this in apply, so that all members refuse the same.
+/// Returns the error if an active alarm forbids the request. etcd checks this during apply, so that all members reject
+/// the same requests.
 pub fn alarm_error(cluster: &Cluster, request: &Request) -> Option<Error> {
     if cluster.alarms.is_empty() {
         return None;

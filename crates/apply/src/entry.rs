@@ -11,8 +11,8 @@ fn bad_entry(entry: &Entry, reason: String) -> Fatal {
     Fatal::BadEntry { index: entry.index, reason }
 }
 
-/// Stack for the deepest nesting of transactions that etcd's decoder accepts: five thousand. Only the used part takes
-/// memory.
+/// Stack size for the deepest transaction nesting that etcd's decoder accepts, 5,000 levels. Only the used part
+/// consumes memory.
 const STACK_BYTES: usize = 256 << 20;
 
 /// Runs `work` on a thread with a large stack, because it may recurse for each nested transaction.
@@ -54,7 +54,7 @@ pub fn with_decoded<T: Send>(
     }
 }
 
-/// The password in a request of etcd 3.4, where each member hashes it by itself.
+/// Returns the plaintext password of an etcd 3.4 request. In that version, each member hashes the password itself.
 pub fn plaintext_password(request: &mut Request) -> Option<&mut String> {
     let Request::Auth(request) = request else { return None };
     let (clear, hashed) = match &mut **request {

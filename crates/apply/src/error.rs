@@ -77,9 +77,9 @@ errors! {
     NotLeader => FailedPrecondition, "etcdserver: not leader";
     /// Another member has become leader.
     LeaderChanged => Unavailable, "etcdserver: leader changed";
-    /// The server stops.
+    /// The server is shutting down.
     Stopped => Unavailable, "etcdserver: server stopped";
-    // Go's client repeats even a write after this text. So it must never follow a proposal.
+    // Go's client retries even writes on this message, so never return it after a request has been proposed.
     Redirect => Unavailable, "there is no connection available";
     /// The request timed out.
     Timeout => Unavailable, "etcdserver: request timed out";
@@ -105,11 +105,11 @@ errors! {
     MemberExists => FailedPrecondition, "etcdserver: member ID already exist";
     /// Another member has one of the URLs.
     PeerUrlExists => FailedPrecondition, "etcdserver: Peer URLs already exists";
-    /// After the change, too few members would have ever started. etcd defines another code, but answers with this one.
+    /// The change would leave too few started members. etcd defines a different code, but returns this one.
     NotEnoughStarted => Unknown, "etcdserver: re-configuration failed due to not enough started members";
     /// The member is not a learner.
     MemberNotLearner => FailedPrecondition, "etcdserver: can only promote a learner member";
-    /// The learner has received too little of the log.
+    /// The learner is too far behind the leader's raft log.
     LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
     /// Above `--max-learners`.
     TooManyLearners => FailedPrecondition, "etcdserver: too many learner members in cluster";
@@ -131,7 +131,7 @@ errors! {
     StreamFilter => Unimplemented, "RangeStream does not support revision filters";
     /// A method or an action that does not exist.
     UnknownMethod => Unknown, "etcdserver: unknown method";
-    /// Too many passwords wait to be hashed. etcd defines another code, but answers with this one.
+    /// Too many passwords are queued for hashing. etcd defines a different code, but returns this one.
     TooManyRequests => Unknown, "etcdserver: too many requests";
     /// Authentication cannot be enabled without the user root.
     RootUserNotExist => FailedPrecondition, "etcdserver: root user does not exist";
@@ -161,11 +161,11 @@ errors! {
     RoleNotGranted => FailedPrecondition, "etcdserver: role is not granted to the user";
     /// The role does not have the permission.
     PermissionNotGranted => FailedPrecondition, "etcdserver: permission is not granted to the role";
-    /// Authentication is disabled, so nobody can log in.
+    /// A login was attempted while authentication is disabled.
     AuthNotEnabled => FailedPrecondition, "etcdserver: authentication is not enabled";
     /// The token is unknown, expired or malformed.
     InvalidAuthToken => Unauthenticated, "etcdserver: invalid auth token";
-    /// A change that would lock everybody out, or a range without keys.
+    /// The change would lock out all users, or the permission's range is empty.
     InvalidAuthManagement => InvalidArgument, "etcdserver: invalid auth management";
     /// Users or roles have changed since the token was created.
     AuthOldRevision => InvalidArgument, "etcdserver: revision of auth store is old";
@@ -184,7 +184,7 @@ impl From<Error> for tonic::Status {
 }
 
 impl Error {
-    /// The text for another member.
+    /// Returns the error message to send to a peer.
     pub fn peer_text(self) -> &'static str {
         match self {
             Self::MemberNotFound => "membership: ID not found",
@@ -199,7 +199,8 @@ impl Error {
         Some(match error {
             E::Compacted => Self::Compacted,
             E::FutureRevision => Self::FutureRevision,
-            // etcd's API refuses the last three with this text; only an entry of another program reaches apply.
+            // etcd's API rejects the last three with this message. They reach apply only in entries proposed by another
+            // program.
             E::KeyNotFound | E::EmptyOperation | E::UnknownSortTarget | E::KeptKeyDeleted => {
                 Self::KeyNotFound
             }

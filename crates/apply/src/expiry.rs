@@ -11,11 +11,11 @@ use bytes::Bytes;
 
 use crate::raft_request::{self, Request};
 
-/// The ids of the leases that `unapplied` revokes and then grants. `unapplied` are the entries between the applied index
-/// and the revocations or checkpoints that the leader is about to propose. It must propose none for these ids.
+/// Returns the ids of the leases that `unapplied` revokes and then grants again. `unapplied` holds the entries after
+/// the applied index. The leader must not propose revocations or checkpoints for these ids.
 ///
-/// If apply refuses such a request, the lease stays, and the lessor offers it again later. A grant alone does not count,
-/// because a client that repeats its refused grant would keep the expired lease forever.
+/// If apply rejects such a request, the lease remains and the lessor offers it again later. A grant alone does not
+/// count, because a client retrying a rejected grant would keep the expired lease alive forever.
 pub fn regranted_leases(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     let mut revoked = BTreeSet::new();
     let mut replaced = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Applies committed log entries to the replicated state: their requests, their effects, their responses.
+//! Applies committed raft entries to the replicated state: decodes each request, executes it and builds its response.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -6,18 +6,17 @@ use pb::request_op::Request;
 
 use crate::raft_request;
 
-/// Bytes that count for a lease.
+/// Quota cost of a lease, in bytes.
 pub const LEASE_COST: u64 = 64;
-/// Bytes that count for a record in addition to its key and value.
+/// Quota cost of a record in addition to its key and value, in bytes.
 const RECORD_COST: u64 = 256;
 
-/// The largest number of bytes that a put can add.
+/// Returns an upper bound on the bytes that a put adds.
 pub fn put_cost(put: &pb::PutRequest) -> u64 {
     RECORD_COST + (put.key.len() + put.value.len()) as u64
 }
 
-/// The largest number of bytes that a transaction can add: that of its larger branch. Nested transactions count in the
-/// same way.
+/// Returns an upper bound on the bytes that a transaction adds: the cost of its larger branch, computed recursively.
 pub fn txn_cost(txn: &pb::TxnRequest) -> u64 {
     branch_cost(&txn.success).max(branch_cost(&txn.failure))
 }

@@ -1,8 +1,8 @@
-//! The message in a log entry: `etcdserverpb.InternalRaftRequest`.
+//! The payload of a raft entry, `etcdserverpb.InternalRaftRequest`.
 //!
-//! An entry contains the request as the client encoded it, and a header with the id by which the response finds its
-//! caller. The decoder looks for the one request that is set, and does not fill a struct of thirty optional messages.
-//! An entry of another form is decoded again by the rules of Go's decoder, because members of etcd use these.
+//! An entry contains the request as the client encoded it, and a header with the id that routes the response to its
+//! caller. The decoder extracts the one request that is set instead of filling a struct of thirty optional messages.
+//! Unusual entries are decoded again by the rules of Go's decoder, to match what etcd members do.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +21,9 @@ use prost::{DecodeError, Message};
 const HEADER: u32 = 100;
 /// Field number of the old id. No release since 3.0 writes it, but etcd still reads it.
 const LEGACY_ID: u32 = 1;
-/// Field number of a request of the old API. An entry can also be such a request itself; then this is the field of its
-/// method.
+/// Field number of a v2 request. If the entry is itself a v2 request, this field holds its method.
 pub const V2_REQUEST: u32 = 2;
-/// The only method of the old API.
+/// The only v2 method that this decoder recognizes.
 const V2_METHOD: &[u8] = b"PUT";
 /// Requests that do not change the replicated state, and are not applied: Range, DowngradeVersionTest.
 pub const NO_OP_REQUESTS: [u32; 2] = [3, 9900];
@@ -76,7 +75,7 @@ macro_rules! requests {
             pub const NAMES: &[&str] =
                 &[$(stringify!($variant),)* $(stringify!($auth)),*];
 
-            /// The index of the field among all of them.
+            /// Returns the position of this kind in the list of all kinds.
             pub fn ordinal(self) -> usize {
                 const ALL: &[RequestKind] = &[$(RequestKind::$variant,)* $(RequestKind::$auth),*];
                 ALL.iter().position(|field| *field == self).unwrap_or_default()
@@ -179,7 +178,7 @@ requests! {
 /// A decoded log entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodedEntry {
-    /// The id by which the proposer finds the response. 0 if no proposer waits.
+    /// The id that matches the response to the waiting proposer, or 0 if none is waiting.
     pub id: u64,
     /// The user who made the request.
     pub caller: Caller,
@@ -239,8 +238,8 @@ fn header_len(id: u64, caller: &Caller) -> usize {
     key_len(1) + encoded_len_varint(id) + name_len + revision_len
 }
 
-/// Whether an entry from [`encode`] may add much data to the memory that waits for the store's file. A deletion adds
-/// only its keys, and must work on a full disk.
+/// Whether an entry from [`encode`] may add much unflushed data to memory. A deletion adds only its keys, and must work
+/// on a full disk.
 pub fn adds_data(mut data: &[u8]) -> bool {
     let growing = [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant];
     decode_key(&mut data).is_ok_and(|(tag, _)| growing.iter().any(|field| *field as u32 == tag))
@@ -282,7 +281,7 @@ pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
             (V2_REQUEST, WireType::LengthDelimited) => {
                 unknown = Some(tag);
                 seen = true;
-                // The entry is a request of the old API.
+                // The entry is a v2 request.
                 if take_body(&mut data)? == V2_METHOD {
                     break;
                 }
@@ -347,7 +346,7 @@ fn decoded(
     DecodedEntry { id, caller, request, unknown }
 }
 
-/// Only prost can create its errors. This is the one for a missing varint.
+/// Returns prost's error for a missing varint, because `DecodeError` cannot be constructed outside prost.
 fn malformed() -> DecodeError {
     decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
 }

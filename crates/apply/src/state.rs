@@ -11,8 +11,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::users::Users;
 
-/// Handles of the replicated state. At the same index of the log, all members have the same state, except for watch
-/// streams.
+/// Handles to the replicated state. At a given raft index it is identical on all members, except for watch streams.
 #[derive(Clone)]
 pub struct ReplicatedState {
     pub reader: Reader,
@@ -23,7 +22,7 @@ pub struct ReplicatedState {
 }
 
 impl ReplicatedState {
-    /// The state of a store that no member serves.
+    /// Creates the state for offline use, without a running member.
     pub fn offline(reader: Reader, lessor: Lessor, users: Users, cluster: Cluster) -> Self {
         let (hub, _) = etched_watch::Hub::new(reader.current_revision(), reader.compact_revision());
         Self {
@@ -36,7 +35,7 @@ impl ReplicatedState {
     }
 }
 
-/// Number of keys that are checked while the lessor is locked once, because the raft thread may wait for the lock.
+/// Maximum number of keys to check per acquisition of the lessor's lock, because the raft thread may be waiting for it.
 const KEYS_PER_LOCK: usize = 1000;
 
 /// The keys of leases, for authorization.
@@ -72,7 +71,7 @@ pub fn each_key(
     Ok(())
 }
 
-/// Checks a part of the keys. Returns the last one if there may be more.
+/// Checks one batch of keys. Returns the last key if there may be more.
 fn check_batch<'k>(
     keys: impl Iterator<Item = &'k Bytes>,
     check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,

@@ -72,7 +72,7 @@ impl Users {
         Ok(self.store.read().password(username)?)
     }
 
-    /// Answers a request that changes nothing.
+    /// Serves a request that changes nothing.
     ///
     /// # Errors
     /// The user or role does not exist.
@@ -91,7 +91,7 @@ impl Users {
         })
     }
 
-    /// Applies the request of the entry at `index`. Gives the response and the rows that changed.
+    /// Applies the request in the entry at `index`. Returns the response and the changed rows.
     pub(crate) fn apply(
         &self,
         request: &AuthRequest,
@@ -146,10 +146,10 @@ pub fn permission_for(request: &Request) -> Option<Action<'_>> {
     })
 }
 
-/// Hashes the clear password in an entry of etcd 3.4. A new member gets such entries from a leader that was upgraded
-/// since then. Without the user root, it would never enable authentication.
+/// Hashes the plaintext password in an etcd 3.4 entry. A new member can receive such entries from a leader that has
+/// since been upgraded. If it skipped them, it would lack the root user and never enable authentication.
 ///
-/// etcd takes a random salt. This one follows from the entry, so that each replay gives the same state.
+/// etcd uses a random salt. Here the salt is derived from the entry, so that every replay produces the same state.
 fn with_hashed_password(mut request: AuthRequest, index: u64) -> AuthRequest {
     /// The default of `--bcrypt-cost`.
     const COST: u32 = 10;

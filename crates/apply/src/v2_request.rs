@@ -1,8 +1,8 @@
-//! Decodes entries of etcd's old API, which members of etcd 3.5 still propose.
+//! Decodes v2 API entries, which etcd 3.5 members still propose.
 //!
-//! An entry is then an `etcdserverpb.Request`: id 1, method 2, path 3, value 4. There are two kinds: the attributes of
-//! a member, and the cluster's version. Like etcd 3.6, this module converts them to the new requests with the same
-//! meaning.
+//! Such an entry is an `etcdserverpb.Request` with the fields id (1), method (2), path (3) and value (4). It sets
+//! either a member's attributes or the cluster version. Like etcd 3.6, this module converts it to the equivalent v3
+//! request.
 
 use bytes::Bytes;
 use etched_auth_store::Caller;
@@ -19,7 +19,7 @@ const VALUE: u32 = 4;
 const PREVIOUS_VALUE: u32 = 6;
 const PREVIOUS_INDEX: u32 = 7;
 const RECURSIVE: u32 = 12;
-/// The first byte of each request of the old API: the tag of its id. Current requests begin with another byte.
+/// The first byte of every v2 request, which is the tag of its id. No v3 request starts with it.
 const FIRST_BYTE: u8 = 0x08;
 
 /// A member's attributes as JSON.
@@ -31,7 +31,7 @@ struct Attributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// A request of the old API.
+/// A v2 API request.
 #[derive(Debug, Default)]
 pub struct V2Request {
     id: u64,
@@ -53,13 +53,14 @@ impl V2Request {
         (is_write || request.is_no_op()).then_some(request)
     }
 
-    /// Whether it changes a key or a user of the old API. Members and versions are below `/0`.
+    /// Whether the request changes a v2 key or user. Members and versions are stored under `/0`.
     pub fn is_client_write(&self) -> bool {
         matches!(self.method.as_str(), "PUT" | "POST" | "DELETE")
             && matches!(self.path.split('/').nth(1), Some("1" | "2"))
     }
 
-    /// Whether it leaves all data of the v3 API alone, as a read for `/health` and the tick that expires old keys do.
+    /// Whether the request leaves all v3 data unchanged. Examples are the read for `/health` and the tick that expires
+    /// v2 keys.
     pub(crate) fn is_no_op(&self) -> bool {
         matches!(self.method.as_str(), "QGET" | "SYNC") || self.is_client_write()
     }

@@ -1,4 +1,4 @@
-//! Entries change the state in the order of the log, without a thread, a file or a clock.
+//! Tests that entries change the state in raft log order. They use no threads, files or clock.
 
 use bytes::Bytes;
 use etched_apply::applier::{FINISHED_COMPACTION, Notice, Options, SCHEDULED_COMPACTION};

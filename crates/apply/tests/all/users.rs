@@ -1,4 +1,4 @@
-//! The permissions at an entry's place in the log decide whether it is applied.
+//! Tests that an entry is authorized against the permissions at its position in the raft log.
 
 use etched_apply::applier::Notice;
 use etched_apply::error::Error;

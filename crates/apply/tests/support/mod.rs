@@ -21,7 +21,7 @@ use etched_storage::Applied;
 use etched_watch::Hub;
 use parking_lot::{Mutex, RwLock};
 
-/// The file of a new store.
+/// An empty database file.
 struct NoRecords;
 
 impl Records for NoRecords {
@@ -43,7 +43,7 @@ impl Records for NoRecords {
 pub(crate) struct Member {
     pub(crate) applier: Applier,
     pub(crate) state: ReplicatedState,
-    /// Who makes the next requests.
+    /// The caller of subsequent requests.
     pub(crate) caller: Caller,
     /// The index of the last entry.
     index: u64,
