@@ -1,5 +1,5 @@
-//! What this member does after a change of users and roles: it ends tokens, forgets checked passwords and writes a log line.
-//! A snapshot is such a change too.
+//! Local effects of a change to users or roles: invalidating tokens, clearing the password cache and logging the
+//! change. Installing a snapshot also counts as a change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +23,8 @@ impl Auth {
             self.passwords.invalidate_cache(self.revision());
         }
         match request {
-            // A login at a member with JWT has an empty prefix. It is not registered, because anybody could guess that
-            // token.
+            // A login through a member that uses JWT has an empty prefix. Do not register it, because that token would
+            // be trivial to guess.
             AuthRequest::Authenticate(request) if !request.simple_token.is_empty() => {
                 self.with_simple_tokens(|tokens| {
                     tokens.assign(request.simple_token.clone(), &request.name, now);
@@ -55,7 +55,7 @@ impl Auth {
     /// `later` than that of `kept`. No entry may be applied during this call.
     pub fn restore_tokens(&self, kept: KeptTokens, later: Duration) {
         let KeptTokens { mut tokens, users: before } = kept;
-        // Nobody has a hash while authentication is disabled.
+        // No user has a hash while authentication is disabled.
         let hash = |users: &Users, name: &str| users.password(name).ok().and_then(|it| it.hash);
         tokens.retain_users(|name| {
             let current = hash(&self.users, name);

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// The kind of tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum TokenKind {
-    /// No tokens, so nobody can log in with a password.
+    /// No tokens are issued, so password login is unavailable.
     Off,
     /// Random letters. The members store them in memory.
     #[default]

@@ -20,8 +20,8 @@ pub(super) struct CredentialFields {
 
 static ANONYMOUS: Credentials = Credentials(None);
 
-/// A type that gives the credentials of a call. While authentication is disabled, most calls use [`NoCredentials`],
-/// which needs no space in their futures.
+/// Provides the credentials of a call. While authentication is disabled, most calls use [`NoCredentials`], which takes
+/// no space in their futures.
 pub trait HasCredentials {
     /// The credentials.
     fn credentials(&self) -> &Credentials;
@@ -73,8 +73,8 @@ impl Credentials {
         self.0.as_ref()?.token.clone()
     }
 
-    /// The credentials of a call. A token in its metadata counts before the common name of its certificate.
-    /// `common_name` is set only if clients must have certificates.
+    /// Creates the credentials of a call. A token in the metadata takes precedence over the certificate's common name.
+    /// `common_name` is set only if client certificates are required.
     pub fn new(
         token: Option<&HeaderValue>,
         common_name: Option<&str>,
@@ -92,7 +92,7 @@ impl Credentials {
     }
 }
 
-/// A short hash of a token for the log. It distinguishes tokens, but nobody can use it to log in.
+/// Returns a short hash that identifies a token in the server log, but cannot be used to log in.
 pub(super) fn fingerprint(token: &[u8]) -> String {
     let hash = digest(&SHA256, token);
     hash.as_ref()[..FINGERPRINT_BYTES].iter().map(|byte| format!("{byte:02x}")).collect()

@@ -42,7 +42,7 @@ struct KeyFiles {
     failure: Option<String>,
 }
 
-/// Time of the last change and length of a file, to detect a new version.
+/// A file's modification time and length, used to detect changes.
 type FileStamp = (SystemTime, u64);
 
 impl Jwt {
@@ -343,8 +343,8 @@ mod tests {
         assert!(jwt.caller(&token).is_some(), "the old key stays while its file hangs");
     }
 
-    /// Anybody can send a token. The same parts are also sent with a valid signature, so that the code after the check
-    /// of the signature is tested too.
+    /// Tokens are untrusted input. Each input is also tried with a valid signature, to exercise the code after
+    /// signature verification.
     #[test]
     fn fuzzed_tokens_are_nobodys_unless_signed() {
         // The good token must not expire during a long run.

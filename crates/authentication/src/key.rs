@@ -1,4 +1,4 @@
-//! The keys that sign and check tokens, for all methods of etcd.
+//! Keys for signing and verifying tokens, for every signing method that etcd supports.
 
 use aws_lc_rs::encoding::AsDer as _;
 use aws_lc_rs::hmac::{self, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512};
@@ -12,7 +12,7 @@ use aws_lc_rs::signature::{
     RSA_PSS_SHA384, RSA_PSS_SHA512, RsaEncoding, RsaKeyPair, VerificationAlgorithm,
 };
 
-/// A method, with its name in the header of a token.
+/// A signing method and its name in the token header.
 pub(super) struct Method(&'static str, Algorithm);
 
 enum Algorithm {

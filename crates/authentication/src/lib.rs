@@ -40,7 +40,7 @@ use jwt::Jwt;
 pub use passwords::Passwords;
 use workers::WorkerPool;
 
-/// Random bytes that are drawn for the prefix of a token. They are nearly always enough.
+/// Number of random bytes to draw for a token prefix. One draw is almost always enough.
 const TOKEN_RANDOM_BYTES: usize = 64;
 
 /// Authentication and authorization of one member.
@@ -64,16 +64,17 @@ pub enum TokenProvider {
 }
 
 impl TokenProvider {
-    /// Loads the keys of the configured kind. Call this before a start changes anything on the disk, because keys may
-    /// be invalid.
+    /// Loads the keys for the configured token kind. The keys may be invalid, so call this before startup modifies
+    /// anything on disk.
     ///
     /// # Errors
-    /// One line with the reason why tokens cannot be signed or checked.
+    /// A one-line reason why tokens cannot be signed or verified.
     pub fn new(config: &AuthConfig) -> Result<Self, String> {
         Ok(match &config.token {
             TokenKind::Off => Self::Off,
             TokenKind::Simple => {
-                // etcd warns. But such a token is random, and only the members know it.
+                // etcd logs a warning here. Debug level is enough, because the token is random and known only to the
+                // members.
                 tracing::debug!("simple token is not cryptographically signed");
                 Self::Simple(Mutex::new(SimpleTokens::new(config.token_ttl)))
             }
@@ -136,8 +137,8 @@ impl Auth {
         })
     }
 
-    /// The name of a caller for a log: the user of its token, or the common name of its certificate. The latter counts
-    /// while authentication is disabled too. Empty for a token that is not valid.
+    /// Returns the caller's name for logging: the token's user or the certificate's common name. The common name is
+    /// used even while authentication is disabled. Returns an empty string for an invalid token.
     pub fn caller_name(&self, who: &Credentials, now: impl FnOnce() -> Duration) -> String {
         let Some(fields) = &who.0 else { return String::new() };
         let Some(token) = fields.token.as_ref().filter(|_| self.is_enabled()) else {
@@ -219,14 +220,15 @@ impl Auth {
         }
     }
 
-    /// The token of a user whose login is applied: the `assigned` one if it is a simple token, otherwise a newly signed
-    /// one. Signing has a thread of its own. The threads for passwords have long queues, and a signature takes only a
-    /// hundredth of the time of a password, so one thread is enough. The threads for large reads may wait for each
-    /// other.
+    /// Returns the token for an applied login: `assigned` for simple tokens, otherwise a newly signed token.
+    ///
+    /// Signing uses a dedicated thread, because the password threads have long queues and the threads for large reads
+    /// may wait for each other. One thread is enough, since a signature takes a hundredth of the time of a password
+    /// hash.
     ///
     /// # Errors
-    /// [`Error::VerifyOnly`], [`Error::TooManyRequests`], [`Error::Stopped`]; [`Error::AuthFailed`] if there are no
-    /// tokens.
+    /// [`Error::VerifyOnly`], [`Error::TooManyRequests`], [`Error::Stopped`]; [`Error::AuthFailed`] if tokens are
+    /// disabled.
     pub async fn token(
         &self,
         username: String,
@@ -243,7 +245,7 @@ impl Auth {
         }
     }
 
-    /// Removes the tokens that a replay of the log has added, because the log does not say when they were last used.
+    /// Removes the tokens added during WAL replay, because the WAL does not record when they were last used.
     pub fn clear_tokens(&self) {
         if let TokenProvider::Simple(tokens) = &self.tokens {
             tokens.lock().clear();
@@ -251,7 +253,7 @@ impl Auth {
     }
 }
 
-/// The token in the header `authorization`.
+/// Extracts the token from an `authorization` header value.
 fn strip_bearer_prefix(text: &str) -> &str {
     text.strip_prefix("Bearer ").unwrap_or(text)
 }

@@ -1,5 +1,5 @@
-//! Hashes and checks passwords on threads of their own. By design, each password takes a core for a twentieth of a
-//! second, and other requests must not wait for it.
+//! Hashes and verifies passwords on dedicated threads. By design, each password takes about 50 ms of CPU time, which
+//! must not delay other requests.
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
@@ -77,10 +77,10 @@ impl Passwords {
             .await
     }
 
-    /// The hash of a password, in the encoding of requests to raft.
+    /// Hashes a password and encodes the hash in base64, as raft requests require.
     ///
     /// # Errors
-    /// Those of [`Self::hash`].
+    /// Same as [`Self::hash`].
     pub async fn hash_for_request(&self, password: String) -> Result<String, Error> {
         Ok(STANDARD.encode(self.hash(password).await?))
     }
@@ -106,7 +106,7 @@ impl Passwords {
             return Ok(Some(revision));
         }
         let turn = self.workers.acquire().await?;
-        // In the meantime, another login with the same password may have been checked.
+        // Another login may have verified the same password while this one was queued.
         let (hash, revision, digest, is_cached) = lookup()?;
         if is_cached {
             return Ok(Some(revision));
@@ -114,7 +114,7 @@ impl Passwords {
         let hash = hash.unwrap_or_else(|| format!("$2a${:02}${DUMMY_HASH}", self.cost).into());
         let password = password.to_owned();
         let fits = turn.run(move || {
-            // An invalid hash, such as an empty one, fits no password.
+            // An invalid hash, such as an empty one, matches no password.
             let hash = std::str::from_utf8(&hash).unwrap_or_default();
             bcrypt::verify(password, hash).unwrap_or(false)
         });
@@ -150,7 +150,7 @@ pub(crate) mod tests {
     const REVISION: u64 = 7;
     const RIGHT: Result<Option<u64>, Error> = Ok(Some(REVISION));
 
-    /// What is stored of a user at [`REVISION`].
+    /// Returns a user's stored password at [`REVISION`].
     fn stored(hash: Option<&str>) -> Result<Password, Error> {
         let hash = hash.map(|hash| hash.to_owned().into());
         Ok(Password { hash, revision: REVISION })
@@ -265,7 +265,7 @@ pub(crate) mod tests {
     }
 
     impl Passwords {
-        /// Keeps threads busy with this many jobs, or with as many as may wait.
+        /// Occupies the threads with `jobs` jobs, or with as many as the queue accepts.
         pub(crate) async fn occupy(&self, jobs: usize) -> Busy<'_> {
             let mut busy = Busy { gates: Vec::new(), waiting: Vec::new() };
             while busy.waiting.len() < jobs {

@@ -22,14 +22,14 @@ use tokio::time::Instant;
 
 /// Time since the last login after which a password is hashed again. It is twice the lifetime of a token.
 const TTL: Duration = Duration::from_secs(600);
-/// Largest number of digests. Further passwords are not remembered.
+/// Maximum number of digests. Further passwords are not cached.
 const CAPACITY: usize = 10_000;
 
 /// A digest of a password and its bcrypt hash.
 pub(super) type Digest = [u8; 32];
 
 pub(super) struct PasswordCache {
-    /// The first login creates the key, because the first random numbers of a process take a tenth of a second.
+    /// Created on the first login, because a process's first random numbers take about 100 ms.
     key: LazyLock<hmac::Key>,
     state: Arc<Mutex<CacheState>>,
 }

@@ -1,6 +1,6 @@
-//! Threads for long computations, so that other requests do not wait.
+//! A thread pool for CPU-heavy work, so that it does not block other requests.
 //!
-//! If no thread is free, a caller waits in a queue. A caller that gives up leaves nothing behind.
+//! Callers queue while no thread is free. A canceled caller is removed from the queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,8 +10,8 @@ use etched_apply::error::Error;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// The most waiting requests. A further one is refused, because the passwords ahead of it would take half an hour of
-/// CPU time at the default cost. This is far more than the number of clients that lose their tokens together.
+/// Maximum number of queued requests. Further ones are rejected, because the queue already holds half an hour of CPU
+/// time at the default cost. This far exceeds the number of clients that lose their tokens at once.
 pub(super) const WAITING_MAX: usize = 30_000;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -82,7 +82,7 @@ impl WorkerPool {
     /// Runs `work` on one of the threads.
     ///
     /// # Errors
-    /// Those of [`Self::acquire`].
+    /// Same as [`Self::acquire`].
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -125,7 +125,7 @@ impl WorkerPermit<'_> {
         let (sender, receiver) = oneshot::channel();
         let permit = self.permit;
         let job = Box::new(move || {
-            // The caller may have given up.
+            // The caller may have been canceled.
             let _ = sender.send(work());
             drop(permit);
         });
@@ -142,7 +142,7 @@ impl ThreadGroup {
         permit.map(|permit| WorkerPermit { group: self, permit }).map_err(|_| Error::Stopped)
     }
 
-    /// Starts threads until there is one for each turn that is taken.
+    /// Starts threads until there is one for each acquired permit.
     fn start_threads(&self) -> Result<(), Error> {
         let mut started = self.started.lock();
         while *started < self.threads - self.permits.available_permits() {
