@@ -1,16 +1,16 @@
-//! The audit log: one line of JSON for each write, refusal and login, and for each lease that expires.
+//! The audit log: one JSON line for each write, rejected request, login and lease expiry.
 //!
 //! ```text
 //! end of a call ──> subject: its keys and names ──┐
 //!                                                 ├──> line ──> queue ──> thread ──> output
-//! apply ──> revocations: who wanted this one ─────┘
+//! apply ──> revocations: who requested it ────────┘
 //! ```
 //! Invariants:
-//! - A line has only the fields that `subject` names. So no value, password or token gets into it.
-//! - Nobody waits for the output. A line that is not written is counted.
-//! - Each member logs the calls that it receives, and the expiries that it proposes as the leader.
-//! - A member can be killed before it has logged a deletion. So each member also logs the deletions of the others, and
-//!   those that it applies again at its start.
+//! - A line contains only the fields that `subject` selects, so it never contains a value, password or token.
+//! - No request blocks on the output. Dropped lines are counted.
+//! - Each member logs the calls that it receives, and the expiries that it proposes as leader.
+//! - A member can be killed before it logs a deletion. Each member therefore also logs deletions proposed by its peers,
+//!   and those that it replays at startup.
 
 mod line;
 mod queue;
@@ -33,21 +33,22 @@ use subject::Subject;
 pub use queue::Counts;
 pub use subject::is_always_logged;
 
-/// Deleted keys in one line. More keys have several lines.
+/// Maximum number of deleted keys per line. Larger deletions span several lines.
 const LINE_KEYS_MAX: usize = 500;
-/// Keys of a [`Deletion`] that are named. More of them would fill the queue, so the line then has a range around them.
+/// Maximum number of keys listed for a [`Deletion`]. More would fill the queue, so the line gives an enclosing range
+/// instead.
 const DELETED_KEYS_MAX: usize = 10_000;
 
 /// A revision that may have deleted keys, and whose request this process did not receive from a client.
 #[derive(Debug, Clone, Default)]
 pub struct Deletion {
-    /// The revision of the store after it.
+    /// The store revision after the deletion.
     pub revision: i64,
-    /// The user in its entry. It is empty while authentication is disabled.
+    /// The user in the raft entry. Empty while authentication is disabled.
     pub user: String,
     /// The lease that was revoked or has expired, or 0.
     pub lease: i64,
-    /// Whether the entry is older than this start.
+    /// Whether the entry predates this process's startup.
     pub is_replayed: bool,
 }
 
@@ -68,11 +69,11 @@ pub struct Origin {
 /// How a call ended.
 #[derive(Debug, Clone, Copy)]
 pub enum Outcome<'a> {
-    /// With this response. It is empty for a stream.
+    /// The call succeeded with this response, which is empty for a stream.
     Done(&'a Bytes),
-    /// With this error, and without an effect.
+    /// The call failed with this error and had no effect.
     Refused(&'a str),
-    /// With this error, or because the client left. It may still have its effect.
+    /// The call failed with this error, or the client disconnected. It may still take effect.
     Unknown(&'a str),
 }
 
@@ -122,7 +123,7 @@ impl Audit {
         if let Some(lease) = request.and_then(|request| subject::revoked_lease(method, request)) {
             self.0.revocations.remove_call(lease, origin);
             if response.is_some() {
-                // Apply has logged it, with the keys.
+                // Apply has already logged this call, including its keys.
                 return;
             }
         }
@@ -133,7 +134,7 @@ impl Audit {
             (outcome, subject::method_name(method)),
             (Outcome::Unknown(_), "Lock" | "Campaign")
         ) {
-            // A caller that gives up leaves the queue.
+            // A canceled lock or election call removes its key from the wait queue.
             subject
                 .keys
                 .extend(subject.keys.first().map(|keys| keys.with_operation(Operation::Delete)));
@@ -211,7 +212,7 @@ impl Audit {
         }
     }
 
-    /// Waits until all lines are written, but not long for an output that hangs.
+    /// Waits until all lines are written, with a short timeout in case the output hangs.
     pub fn flush(&self) {
         self.0.queue.flush();
     }

@@ -1,7 +1,7 @@
-//! One line of the audit log, as JSON.
+//! Formats one line of the audit log as JSON.
 //!
-//! A key is any bytes. Those that are no printable text are written as `\xNN`, and so is the backslash. The console and
-//! `printf` read this notation.
+//! Keys are arbitrary bytes. Non-printable bytes and backslashes are escaped as `\xNN`, which both the console and
+//! `printf` understand.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use jiff::Timestamp;
 
-/// Bytes of a key or a name. The rest is replaced by `\...`, which no whole text can contain.
+/// Maximum number of bytes logged for a key or name. The rest is replaced by `\...`, which cannot occur in untruncated
+/// text.
 const TEXT_BYTES_MAX: usize = 4096;
 
 /// What a call does with keys.
@@ -20,7 +21,7 @@ pub(crate) enum Operation {
     Read,
     Compare,
     Watch,
-    /// A role gets or loses a permission for them.
+    /// A permission on the keys is granted to or revoked from a role.
     Permission,
 }
 
@@ -52,7 +53,7 @@ impl KeyAccess {
         Self { deleted: count.into(), ..self }
     }
 
-    /// Whether all of these keys have the prefix. A permission is no change of its keys.
+    /// Whether all of these keys start with `prefix`. Always false for a permission, which does not change the keys.
     pub(crate) fn is_within(&self, prefix: &[u8]) -> bool {
         let ends_inside = match (&self.range_end[..], prefix.split_last()) {
             ([], _) => true,
@@ -75,7 +76,7 @@ pub(crate) enum FieldValue {
     Bool(bool),
 }
 
-/// A line that is being made.
+/// A line under construction.
 pub(crate) struct Line(String);
 
 impl Line {
@@ -90,7 +91,7 @@ impl Line {
         self.text("user", user);
         self.0.push_str(",\"address\":\"");
         if let Some(address) = address {
-            // A socket for both families shows an address of IPv4 as one of IPv6.
+            // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.
             _ = write!(self.0, "{}", SocketAddr::new(address.ip().to_canonical(), address.port()));
         }
         self.0.push('"');

@@ -1,7 +1,7 @@
-//! Takes lines without waiting, and writes them on a thread of its own.
+//! Queues lines without blocking, and writes them on a dedicated thread.
 //!
-//! The thread collects lines for [`LINGER`], so a request causes no system call. A line is dropped if the queue is full or
-//! the output fails. As soon as the output works again, a line says how many were dropped.
+//! The thread batches lines for [`LINGER`], so a request makes no system call. A line is dropped if the queue is full
+//! or the output fails. Once the output recovers, a line reports how many were dropped.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -11,25 +11,25 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::line::{FieldValue, Line};
 
-/// The most bytes of queued lines. Further lines are dropped. The thread may hold the same amount while it writes.
+/// Maximum size of the queue in bytes. Further lines are dropped. The thread may hold as much again while it writes.
 pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
-/// How long the first line waits for others.
+/// How long to collect further lines before writing a batch.
 const LINGER: Duration = Duration::from_millis(100);
 /// Once this many bytes are queued, the thread writes them without further delay.
 const BATCH_BYTES: usize = 256 << 10;
-/// Bytes of one write, unless a single line is longer. A file is rotated only between writes.
+/// Maximum size of one write, unless a single line is longer. Files are rotated only between writes.
 const WRITE_BYTES: usize = 64 << 10;
-/// How long a stop waits for the output.
+/// How long shutdown waits for the output.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a failure of the output, the time until the report of dropped lines is tried again.
+/// Delay before retrying the report of dropped lines after the output fails.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Lines since the start.
+/// Line counts since startup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Those that the output has taken.
+    /// Number of lines written to the output.
     pub written: u64,
-    /// Those that were dropped.
+    /// Number of lines dropped.
     pub dropped: u64,
 }
 
@@ -51,7 +51,7 @@ struct Shared {
     is_idle: Condvar,
 }
 
-/// The way to the output. The thread ends when this is dropped.
+/// Handle to the writer thread, which exits when this is dropped.
 pub(crate) struct Queue(Arc<Shared>);
 
 impl Queue {
@@ -102,7 +102,7 @@ impl Drop for Queue {
 struct Writer {
     member: String,
     output: Box<dyn Write + Send>,
-    /// Whether the last write failed. It may have left the beginning of a line.
+    /// Whether the last write failed, possibly leaving a partial line.
     has_failed: bool,
 }
 

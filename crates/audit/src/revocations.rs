@@ -1,5 +1,5 @@
-//! Why a lease is revoked. Only apply knows the keys that this deletes, and its entry does not tell a client's call from
-//! an expiry.
+//! Tracks why a lease is revoked. Only apply knows which keys a revocation deletes, but the raft entry does not
+//! distinguish a client's call from an expiry.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,21 +7,22 @@ use parking_lot::Mutex;
 
 use crate::Origin;
 
-/// Expiries that are proposed and not applied. With more, the oldest one is forgotten, and its cause is unknown.
+/// Maximum number of proposed but unapplied expiries to track. Beyond this, the oldest is forgotten and its cause
+/// becomes unknown.
 const EXPIRIES_MAX: usize = 100_000;
 
 pub(crate) enum Cause {
     Expiry,
     Call(Origin),
-    /// The call has ended before, or the member has restarted. Its entry may name the user.
+    /// The call has already ended, or the member has restarted. The raft entry may still name the user.
     Unknown(Origin),
 }
 
 #[derive(Default)]
 pub(crate) struct Revocations {
-    /// The calls in progress, by their lease.
+    /// In-flight LeaseRevoke calls, by lease id.
     calls: Mutex<HashMap<i64, Vec<Origin>>>,
-    /// The ids of the requests.
+    /// Request ids of the proposed expiries.
     expiries: Mutex<BTreeSet<u64>>,
 }
 
@@ -49,8 +50,8 @@ impl Revocations {
         }
     }
 
-    /// The cause of a request of this member that has revoked `lease`. `user` is the one in its entry, which is empty
-    /// while authentication is disabled. Of several calls of a user, the first one counts.
+    /// Returns the cause of a locally proposed request that revoked `lease`. `user` comes from the raft entry, and is
+    /// empty while authentication is disabled. If the user has several calls in flight, the first is used.
     pub(crate) fn cause(&self, request: u64, user: &str, lease: i64) -> Cause {
         let mut expiries = self.expiries.lock();
         if expiries.remove(&request) {

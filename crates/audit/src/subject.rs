@@ -1,6 +1,6 @@
-//! What a call is about: its keys, and the names and ids in it.
+//! Extracts the subject of a call: the keys, names and ids that it refers to.
 //!
-//! Each field that may be logged is named here. Everything else in a request or a response stays out of the log.
+//! Only the fields listed here are logged. Everything else in a request or response is omitted.
 
 use bytes::Bytes;
 use etched_proto::authpb::Permission;
@@ -28,7 +28,8 @@ pub(crate) fn method_name(method: &str) -> &str {
     method.rsplit('/').next().unwrap_or(method)
 }
 
-/// Whether a call of this method is logged even if it succeeds. A snapshot counts, because it has all keys and passwords.
+/// Whether successful calls of this method are logged. This includes Snapshot, because it exposes all keys and
+/// passwords.
 pub fn is_always_logged(method: &str) -> bool {
     !matches!(
         method_name(method),
@@ -54,7 +55,7 @@ pub fn is_always_logged(method: &str) -> bool {
     )
 }
 
-/// The lease of a call of LeaseRevoke.
+/// Returns the lease id if the call is a LeaseRevoke.
 pub(crate) fn revoked_lease(method: &str, request: &Bytes) -> Option<i64> {
     let call = method.ends_with("/LeaseRevoke").then_some(Call { method, request, response: None });
     Some(call?.request::<pb::LeaseRevokeRequest>()?.id)
@@ -95,7 +96,7 @@ impl Call<'_> {
         M::decode(self.request.clone()).ok().or_else(|| M::decode(self.normalized_request()?).ok())
     }
 
-    /// The server accepts some requests that prost refuses. They must not escape the log.
+    /// Re-encodes the request. The server accepts some requests that prost rejects, and those must still be logged.
     fn normalized_request(&self) -> Option<Bytes> {
         as_go::rewrite(Schema::get().method(self.method)?.input, self.request).ok()
     }
@@ -166,7 +167,7 @@ impl Subject {
         })
     }
 
-    /// A transaction with a response names the writes that it has made. Without any, it names its comparisons.
+    /// Describes a transaction. If it has a response, lists the writes that it made, or its compares if it made none.
     fn describe_txn(mut self, call: &Call<'_>) -> Option<Self> {
         let decoded = txn::decode(call.request.clone()).ok();
         let txn = decoded.or_else(|| txn::decode(call.normalized_request()?).ok())?;
@@ -200,7 +201,7 @@ impl Subject {
         })
     }
 
-    /// The key of a caller in a lock or an election is its name, a slash and its lease.
+    /// A participant's key in a lock or election consists of the name, a slash and the lease id.
     fn describe_lock_or_election(self, call: &Call<'_>) -> Option<Self> {
         let join = |subject: Self, name: Bytes, lease: i64, key: Option<Bytes>| {
             let own = if lease == 0 { String::new() } else { format!("{lease:x}") };
@@ -309,7 +310,7 @@ impl Subject {
         })
     }
 
-    /// A URL may have a password before its host.
+    /// Adds the peer URLs without their userinfo, which may contain a password.
     fn peer_urls(self, urls: &[String]) -> Self {
         let without_user = |url: &String| match (url.split_once("://"), url.rsplit_once('@')) {
             (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{host}"),

@@ -1,4 +1,5 @@
-//! The lines for calls and leases, and an output that fails. `compat-tests/console/audit_test.go` has real clients.
+//! Tests of the lines logged for calls and leases, and of output failures. `compat-tests/console/audit_test.go` tests
+//! with real clients.
 
 use std::sync::mpsc;
 
@@ -13,7 +14,7 @@ const PUT: &str = "etcdserverpb.KV/Put";
 const DONE: Outcome<'static> = Outcome::Done(&EMPTY);
 static EMPTY: Bytes = Bytes::new();
 
-/// An output that gives each write to the test, and does what the test answers.
+/// An output that sends each write to the test, which can decide whether it succeeds.
 struct Output(mpsc::Sender<Vec<u8>>, Option<mpsc::Receiver<bool>>);
 
 impl Write for Output {
@@ -35,7 +36,7 @@ fn start(works: Option<mpsc::Receiver<bool>>) -> (Audit, mpsc::Receiver<Vec<u8>>
     (audit.expect("a thread"), written)
 }
 
-/// All lines, after the end of the log.
+/// Closes the audit log and returns all its lines.
 fn lines((audit, written): (Audit, mpsc::Receiver<Vec<u8>>)) -> Vec<Value> {
     drop(audit);
     let text = String::from_utf8(written.iter().flatten().collect()).expect("text");
