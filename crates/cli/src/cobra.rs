@@ -1,7 +1,7 @@
-//! Parses arguments, and lists flags, as Go's library cobra does, which etcdutl and etcd's proxies use.
+//! Parses arguments and lists flags in the same way as cobra, the Go library that etcdutl and etcd's proxies use.
 //!
-//! A flag is `--flag value`, `--flag=value`, `-f value` or `-fvalue`, at any place. `--` ends the flags.
-//! The crate clap has other help texts and error messages.
+//! A flag is written as `--flag value`, `--flag=value`, `-f value` or `-fvalue`, in any position. `--` ends the flags.
+//! We do not use clap, because its help texts and error messages differ from cobra's.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +27,13 @@ pub struct Flag {
 pub enum Kind {
     /// Any text.
     Text,
-    /// Texts with commas between them. The values of a repeated flag are added up.
+    /// A comma-separated list of strings. The values of a repeated flag accumulate.
     Texts,
-    /// A whole number, not negative.
+    /// An unsigned integer.
     Number,
-    /// A whole number of 32 bits, not negative.
+    /// An unsigned 32-bit integer.
     Number32,
-    /// A whole number.
+    /// A signed integer.
     Signed,
     /// A duration in Go's notation.
     Duration,
@@ -72,10 +72,10 @@ pub struct ParsedArguments {
 }
 
 impl ParsedArguments {
-    /// Parses `arguments` with these flags.
+    /// Parses `arguments` against the given flag definitions.
     ///
     /// # Errors
-    /// The first that does not parse.
+    /// Returns the error for the first invalid argument.
     pub fn parse(arguments: &[String], flags: &[Flag]) -> Result<Self, ArgumentError> {
         let mut given = Self::default();
         let mut rest = arguments.iter();
@@ -194,7 +194,7 @@ impl ParsedArguments {
 /// etcd's, so only the manual page and the completion list the flag.
 const ETCHED_ONLY_PREFIX: &str = "Only in etched:";
 
-/// A line for each flag, in the order of their names. `command` is the name that `--help` mentions.
+/// Formats one line per flag, sorted by name. `command` is the name that the `--help` line mentions.
 pub fn format_flags(flags: &[Flag], command: Option<&str>) -> String {
     let mut lines: Vec<_> =
         flags.iter().filter(|flag| !flag.help.starts_with(ETCHED_ONLY_PREFIX)).map(line).collect();
@@ -207,7 +207,7 @@ pub fn format_flags(flags: &[Flag], command: Option<&str>) -> String {
     lines.collect()
 }
 
-/// Name, beginning and description of a flag in the list.
+/// Returns the name, the left column and the description of a flag in the help output.
 fn line(flag: &Flag) -> (&'static str, String, String) {
     let short = flag.short.map_or("    ".to_owned(), |short| format!("-{short}, "));
     let (kind, default) = match flag.kind {

@@ -26,7 +26,7 @@ pub enum NumberError {
 }
 
 impl NumberError {
-    /// What Go's `flag` package says.
+    /// Returns the corresponding error of Go's `flag` package.
     pub fn flag_error(self) -> ValueError {
         ValueError(match self {
             Self::Syntax => "parse error".into(),
@@ -34,7 +34,7 @@ impl NumberError {
         })
     }
 
-    /// What Go's `strconv` package says.
+    /// Returns the corresponding error of Go's `strconv` package.
     pub fn strconv_error(self, function: &str, text: &str) -> ValueError {
         let reason = match self {
             Self::Syntax => "invalid syntax",
@@ -63,7 +63,7 @@ pub fn quote(text: &str) -> String {
     quoted
 }
 
-/// What went wrong with a file, in the words of Go: `no such file or directory`.
+/// Formats an I/O error as Go does, for example `no such file or directory`.
 pub fn io_reason(error: &std::io::Error) -> String {
     with_go_error_texts(&error.to_string()).into_owned()
 }
@@ -147,11 +147,11 @@ pub fn parse_signed(text: &str) -> Result<i64, NumberError> {
     i64::try_from(if negative { -size } else { size }).map_err(|_| NumberError::Range)
 }
 
-/// A span of time as Go counts it: nanoseconds, also negative ones.
+/// A signed number of nanoseconds, like Go's `time.Duration`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GoDuration(pub i64);
 
-/// Nanoseconds in each unit; both ways to write the micro sign.
+/// Nanoseconds per unit. Includes both Unicode characters for the micro sign.
 const UNITS: [(&str, i128); 8] = [
     ("ns", 1),
     ("us", 1_000),
@@ -252,7 +252,7 @@ impl fmt::Display for GoDuration {
     }
 }
 
-/// `number / 10^places`, without zeros at the end.
+/// Formats `number / 10^places` without trailing zeros.
 fn decimal(number: u64, places: u32) -> String {
     let unit = 10u64.pow(places);
     let text = format!("{}.{:0width$}", number / unit, number % unit, width = places as usize);

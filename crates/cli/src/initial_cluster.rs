@@ -15,7 +15,7 @@ pub struct InitialCluster {
     pub members: BTreeMap<String, Vec<Url>>,
 }
 
-/// A cluster cannot be started like this.
+/// An error in the bootstrap configuration of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapError {
     /// A peer URL is invalid.
@@ -30,11 +30,11 @@ pub enum BootstrapError {
     JoinsAndDiscovers,
     /// Two members have the same URL.
     DuplicateUrl(InitialCluster),
-    /// This member's URLs in the cluster are not those that it advertises.
+    /// The local member's URLs in the initial cluster differ from its advertised URLs.
     Mismatch {
         /// This member.
         name: String,
-        /// `name=url` of those that are in the cluster only.
+        /// The URLs that are in the initial cluster but not advertised, as `name=url`.
         missing: Vec<String>,
         /// URLs that are advertised.
         advertised: Vec<Url>,

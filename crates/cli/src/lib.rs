@@ -1,4 +1,5 @@
-//! What the commands `etched` and `etchedutl` share: flags and values as Go reads them, completion, and manual pages.
+//! Code shared by `etched` and `etchedutl`: Go-compatible parsing of flags and values, shell completion, and manual
+//! pages.
 
 pub mod cobra;
 pub mod completion;

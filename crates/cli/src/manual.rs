@@ -5,7 +5,7 @@
 pub struct Page(String);
 
 impl Page {
-    /// The page of a command, with its head and the section NAME.
+    /// Starts the page of a command with its title line and NAME section.
     pub fn new(command: &str, about: &str) -> Self {
         let title = escaped(&command.to_uppercase());
         let version = env!("CARGO_PKG_VERSION");
@@ -38,7 +38,7 @@ impl Page {
         self.line(".PP\n.nf").line(&all).line(".fi")
     }
 
-    /// Adds a word, and below it what it means.
+    /// Adds a term with its description below it.
     #[must_use]
     pub fn entry(self, word: &str, meaning: &str) -> Self {
         self.line(".TP").line(&format!("\\fB{}\\fR", escaped(word))).line(&escaped(meaning))
@@ -56,7 +56,7 @@ impl Page {
     }
 }
 
-/// A line of text that `man` prints as it is: a backslash, a dash and a dot at the beginning have a meaning there.
+/// Escapes a line so that `man` prints it literally. Backslashes, dashes and a leading dot are special in roff.
 fn escaped(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-").replace('"', "\\(dq");
     if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }

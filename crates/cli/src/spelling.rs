@@ -9,7 +9,7 @@ pub fn nearest<'n>(wrong: &str, names: impl IntoIterator<Item = &'n str>) -> Opt
     near.filter(|(edits, _)| *edits <= limit).min().map(|(_, name)| name)
 }
 
-/// The number of bytes that must be inserted, removed or replaced to make one text of the other.
+/// Returns the number of single-byte insertions, deletions and substitutions that turn `from` into `to`.
 fn edit_distance(from: &[u8], to: &[u8]) -> usize {
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (done, old) in from.iter().enumerate() {

@@ -12,14 +12,14 @@ use crate::go_values::quote;
 /// A URL that a server can listen on or advertise.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
-    /// As Go prints it; first, because lists are sorted by it.
+    /// The URL as Go prints it. This field comes first because it determines the sort order.
     text: String,
     scheme: Scheme,
     authority: String,
     path: String,
 }
 
-/// How to talk to the other side.
+/// The transport that a URL selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
     /// Plain TCP.
@@ -45,10 +45,10 @@ impl fmt::Display for UrlError {
 impl std::error::Error for UrlError {}
 
 impl Url {
-    /// The URL in `text`, without spaces around it.
+    /// Parses a URL, ignoring surrounding whitespace.
     ///
     /// # Errors
-    /// [`UrlError`] when etcd would not take it.
+    /// [`UrlError`] if etcd would reject the URL.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let parts =
@@ -97,12 +97,12 @@ impl Url {
         self.scheme
     }
 
-    /// `host:port`, or what stands between `//` and the path of a unix URL.
+    /// Returns `host:port`, or for a unix URL the text between `//` and the path.
     pub fn authority(&self) -> &str {
         &self.authority
     }
 
-    /// The host without brackets; for unix URLs whatever stands there.
+    /// Returns the host without brackets, or the whole authority if it has no port, as in a unix URL.
     pub fn host(&self) -> &str {
         split_host_port(&self.authority).map_or(&self.authority, |(host, _)| host)
     }
@@ -140,18 +140,18 @@ impl fmt::Display for Url {
 }
 
 impl Scheme {
-    /// A unix socket.
+    /// Whether the scheme uses a unix socket.
     pub fn is_unix(self) -> bool {
         matches!(self, Self::Unix | Self::Unixs)
     }
 
-    /// TLS.
+    /// Whether the scheme uses TLS.
     pub fn is_tls(self) -> bool {
         matches!(self, Self::Https | Self::Unixs)
     }
 }
 
-/// The URLs with commas between them.
+/// Joins the URLs with commas.
 pub fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }
@@ -174,7 +174,7 @@ struct Parts {
     path: String,
 }
 
-/// The generic part of a URL, in the order in which Go looks at it.
+/// Splits a URL into its generic components, checking them in the same order as Go.
 fn split(text: &str) -> Result<Parts, String> {
     if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
         return Err("net/url: invalid control character in URL".into());
@@ -190,7 +190,7 @@ fn split(text: &str) -> Result<Parts, String> {
     }
     let (authority, path) = match rest.strip_prefix("//") {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
-        // `unix:name` has neither: Go calls it opaque.
+        // `unix:name` has neither an authority nor a path. Go calls such a URL opaque.
         None if !rest.starts_with('/') && !scheme.is_empty() => ("", ""),
         None => ("", rest),
     };
@@ -213,7 +213,7 @@ fn split_scheme(text: &str) -> Result<(String, &str), String> {
     Ok((String::new(), text))
 }
 
-/// Host and port, with an address's zone as programs write it: `[fe80::1%eth0]:2379` for `[fe80::1%25eth0]:2379`.
+/// Parses the host and port, and unescapes an IPv6 zone: `[fe80::1%25eth0]:2379` becomes `[fe80::1%eth0]:2379`.
 fn parse_host(scheme: &str, host: &str) -> Result<String, String> {
     match host.rfind('[') {
         Some(0) => return parse_ip_literal(host),
@@ -226,7 +226,7 @@ fn parse_host(scheme: &str, host: &str) -> Result<String, String> {
     Ok(host.to_owned())
 }
 
-/// An address in brackets, which only IPv6 has.
+/// Parses a bracketed address, which must be IPv6.
 fn parse_ip_literal(host: &str) -> Result<String, String> {
     let end = host.rfind(']').ok_or("missing ']' in host")?;
     let address = &host[1..end];
@@ -259,7 +259,7 @@ fn check_port(port: &str) -> Result<(), String> {
 }
 
 fn check_characters(host: &str) -> Result<(), String> {
-    // Only bytes outside ASCII may be escaped in a host, and the sign before an address's zone.
+    // In a host, only non-ASCII bytes and the `%` before an IPv6 zone may be escaped.
     check_escapes(host, |byte| byte >= 0x80 || byte == b'%')?;
     let allowed = |character: char| {
         !character.is_ascii()

@@ -1,8 +1,8 @@
-//! For bash, from 3.2 on.
+//! The completion script for bash 3.2 and later.
 
 use super::{Tool, ValueHint, case_pattern, spellings};
 
-/// What does not depend on the commands: where on the line we are.
+/// The fixed start of the script, which works out the context of the word being completed.
 const BEGIN: &str = r#"# bash completion for @TOOL@. To load it: source <(@TOOL@ completion bash)
 _@TOOL@() {
     local word="${COMP_WORDS[COMP_CWORD]}" flag="" at="" words="" flags="" file="" place IFS=$'\n'

@@ -1,4 +1,4 @@
-//! For fish, from 3.0 on.
+//! The completion script for fish 3.0 and later.
 
 use super::{Tool, ValueHint};
 

@@ -13,7 +13,7 @@ mod zsh;
 
 use crate::cobra::Flag;
 
-/// Shells that there are scripts for.
+/// The supported shells.
 pub const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 
 /// A program whose arguments are completed.
@@ -30,13 +30,13 @@ pub struct Tool {
 /// The completions that are offered after one command.
 #[derive(Debug)]
 pub struct CompletionContext {
-    /// The commands before, separated by blanks; empty at the beginning.
+    /// The preceding subcommands, separated by spaces. Empty for the root command.
     pub command_path: String,
-    /// Commands or other words, with what they are for.
+    /// Subcommands or other words, each with its description.
     pub words: Vec<(&'static str, &'static str)>,
-    /// The flags that can stand there.
+    /// The flags that are valid in this context.
     pub flags: Vec<Flag>,
-    /// A file is wanted.
+    /// Whether the command takes a file as an argument.
     pub takes_file: bool,
 }
 
@@ -76,7 +76,7 @@ impl Tool {
             .collect()
     }
 
-    /// All flags with such a value, as they are written, without repetition.
+    /// Returns the sorted, deduplicated spellings of all flags whose value hint satisfies `wanted`.
     fn flags_with(&self, wanted: impl Fn(ValueHint) -> bool) -> Vec<String> {
         let flags = self.contexts.iter().flat_map(|place| &place.flags);
         let mut names: Vec<String> =
@@ -86,7 +86,7 @@ impl Tool {
         names
     }
 
-    /// The flags that take one of some words, with these words.
+    /// Returns the flags that have a fixed set of values, each with those values.
     fn choices(&self) -> Vec<(Vec<String>, &'static [&'static str])> {
         let flags = self.contexts.iter().flat_map(|place| &place.flags);
         let mut choices: Vec<_> = flags
@@ -112,7 +112,7 @@ fn long_names(names: &[String]) -> Vec<&str> {
     names.iter().filter(|name| name.starts_with("--")).map(String::as_str).collect()
 }
 
-/// Alternatives of a pattern. A pattern needs one at least; no flag has the name `--`.
+/// Joins `names` into a `case` pattern. A pattern cannot be empty, so an empty list yields `--`, which matches no flag.
 fn case_pattern<T: AsRef<str>>(names: &[T]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     if names.is_empty() { "--".to_owned() } else { names.join("|") }

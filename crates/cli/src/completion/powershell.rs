@@ -1,4 +1,4 @@
-//! For PowerShell, from 5.0 on.
+//! The completion script for PowerShell 5.0 and later.
 
 use super::{Tool, ValueHint, quoted};
 

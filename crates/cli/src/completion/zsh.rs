@@ -1,4 +1,4 @@
-//! For zsh, from 5.0 on.
+//! The completion script for zsh 5.0 and later.
 
 use super::{Tool, ValueHint, case_pattern, long_names, quoted, spellings};
 
@@ -86,7 +86,7 @@ pub(super) fn script(tool: &Tool) -> String {
     (script + END).replace("@TOOL@", tool.name)
 }
 
-/// A word and what it is for, as `_describe` takes them.
+/// Formats a word and its description for zsh's `_describe`.
 fn described(word: &str, about: &str) -> String {
     let colon = if about.is_empty() { "" } else { ":" };
     quoted(&format!("{word}{colon}{}", about.replace(':', "\\:")), "'\\''")
