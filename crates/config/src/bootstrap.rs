@@ -1,17 +1,17 @@
-//! The members that a new cluster starts with.
+//! The initial members of a new cluster.
 //!
-//! These settings count only for an empty data directory. A member with data finds its cluster there, and etcd then
-//! does not read them. So the code that opens the data directory asks for them only when it is empty.
+//! These settings apply only to an empty data directory. A member that has data loads its membership from there, and
+//! etcd then ignores them. They are therefore evaluated only when the data directory is empty.
 
 use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
 use etched_server::{ClusterState, find_members};
 
 use crate::settings::Settings;
 
-/// Asks the domain of `--discovery-srv`, if there is one, and stores the members that it lists as `--initial-cluster`.
+/// Looks up the SRV records of `--discovery-srv`, if it is set, and stores the members found as `--initial-cluster`.
 ///
 /// # Errors
-/// [`BootstrapError`]: the domain does not list this member.
+/// [`BootstrapError`] if the records do not list the local member.
 pub fn find_by_dns(settings: &mut Settings) -> Result<(), BootstrapError> {
     let Some(dns) = &settings.dns else { return Ok(()) };
     let name = &dns.name;
@@ -40,7 +40,7 @@ pub fn initial_cluster(settings: &Settings) -> Result<InitialCluster, BootstrapE
     }
     let advertised = match settings.config.initial_cluster_state {
         ClusterState::New => Some(&settings.urls.advertise_peer[..]),
-        // Its URLs are known to the cluster already.
+        // The existing cluster already knows the local member's URLs.
         ClusterState::Existing => None,
     };
     cluster.checked(&settings.config.name, advertised)

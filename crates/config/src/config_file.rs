@@ -1,8 +1,8 @@
-//! Settings from a YAML or JSON file with etcd's keys.
+//! Reads settings from a YAML or JSON file with etcd's keys.
 //!
-//! When there is a file, arguments and environment count for nothing. Flags of the kind duration are integers in
-//! nanoseconds; lists of URLs are one text with commas; `log-outputs`, `cipher-suites` and lists of
-//! names are lists. Keys that nobody knows are accepted, as in etcd, but named in the log.
+//! A config file replaces all arguments and environment variables. Durations are integers in nanoseconds, and URL lists
+//! are comma-separated strings. `log-outputs`, `cipher-suites` and lists of names are YAML lists. As in etcd, unknown
+//! keys are accepted, but etched logs a warning for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,7 +18,7 @@ use crate::yaml::Node;
 use etched_cli::go_values::{GoDuration, ValueError, io_reason};
 use etched_cli::spelling::nearest;
 
-/// The config file keeps the server from starting.
+/// An error in the config file that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigFileError {
     /// It cannot be read.
@@ -39,16 +39,16 @@ pub enum ConfigFileError {
     WrongKind {
         /// The key, with dots for nesting.
         key: String,
-        /// What it takes.
+        /// The expected type.
         wanted: &'static str,
-        /// What it holds.
+        /// What was found instead.
         found: String,
     },
     /// `feature-gates` is invalid.
     Gates(ValueError),
     /// `initial-cluster-state` is neither `new` nor `existing`.
     ClusterState(String),
-    /// A key holds the right kind of value, but not a good one.
+    /// A value has the right type, but is invalid.
     InvalidValue {
         /// The key, with dots for nesting.
         key: String,
@@ -78,7 +78,7 @@ impl fmt::Display for ConfigFileError {
 
 impl std::error::Error for ConfigFileError {}
 
-/// The values in the file at `path`; what it does not name has its default.
+/// Loads the config file at `path`. Settings that it omits keep their defaults.
 ///
 /// # Errors
 /// [`ConfigFileError`].
@@ -168,7 +168,7 @@ fn section_and_name(key: &str) -> (&str, &str) {
     key.split_once('.').unwrap_or(("", key))
 }
 
-/// What to write instead of an unknown key. `known` are the keys of its section.
+/// Suggests a replacement for an unknown key. `known` contains the valid keys of the same section.
 fn hint(name: &str, known: &BTreeSet<&str>) -> Option<String> {
     let Some(flag) = flags::find(name) else {
         return nearest(name, known.iter().copied()).map(|key| format!("did you mean {key}?"));
@@ -180,7 +180,7 @@ fn hint(name: &str, known: &BTreeSet<&str>) -> Option<String> {
     })
 }
 
-/// The node under a key with dots; none when it is not there or null.
+/// Looks up a dotted key. Returns `None` if it is missing or null.
 fn find<'a>(root: &'a Node, key: &'a str) -> Result<Option<&'a Node>, ConfigFileError> {
     let mut nodes = vec![root];
     for (at, part) in key.split('.').enumerate() {
@@ -194,7 +194,7 @@ fn find<'a>(root: &'a Node, key: &'a str) -> Result<Option<&'a Node>, ConfigFile
     Ok(nodes.pop())
 }
 
-/// The value that a node means for a flag; none when it leaves the default.
+/// Converts a node to the value of `flag`. Returns `None` if the flag keeps its default.
 fn parse_value(flag: &Flag, key: &str, node: &Node) -> Result<Option<Value>, ConfigFileError> {
     let invalid = |reason| ConfigFileError::InvalidValue { key: key.into(), reason };
     Ok(Some(match flag.kind {

@@ -1,11 +1,11 @@
-//! Settings from `ETCD_` variables, for flags that no argument set.
+//! Reads settings from `ETCD_` environment variables, for flags that are not on the command line.
 //!
-//! A variable that an argument shadows is fatal, as in etcd: one of the two is a mistake. Variables
-//! that no flag answers to are warned about, by name only, since a value may be a secret. Only the password of root has
-//! a variable and no flag: everybody on a machine can read the arguments of its processes.
+//! As in etcd, setting both a flag and its variable is a fatal error, because one of the two is a mistake. Unknown
+//! variables cause a warning that omits the value, which may be a secret. The root password has a variable but no flag,
+//! because any user on a machine can read process arguments.
 //!
-//! A container image has its own defaults, in variables such as `ETCHED_DEFAULT_DATA_DIR`. Arguments and `ETCD_` variables
-//! replace them. As arguments or as `ETCD_` variables of the image, they would conflict with those of its users.
+//! A container image sets its defaults in variables such as `ETCHED_DEFAULT_DATA_DIR`, which arguments and `ETCD_`
+//! variables override. If the image used arguments or `ETCD_` variables instead, they would conflict with the user's.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,21 +19,21 @@ use crate::flags::{self, Flag};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{self, ValueError, quote};
 
-/// The password of root, and a file that has it. Bitnami's image of etcd has the same variables.
+/// The variables for the root password and for a file that contains it. Bitnami's etcd image uses the same names.
 const ROOT_PASSWORD: &str = "ETCD_ROOT_PASSWORD";
 const ROOT_PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 
-/// How a variable with a default begins, where etcd's variable begins with `ETCD_`.
+/// The prefix that replaces `ETCD_` in a variable that only sets a default.
 const DEFAULT_PREFIX: &str = "ETCHED_DEFAULT_";
 
-/// Gates in addition to those of `--feature-gates`. A manifest sets it, and leaves the flag to its users. etcd and older
-/// releases ignore it, but would refuse an unknown gate in the flag.
+/// Feature gates in addition to `--feature-gates`, so that a manifest can set gates and leave the flag to its users.
+/// etcd and older etched releases ignore this variable, but would reject an unknown gate in the flag.
 const BASE_GATES: &str = "ETCHED_FEATURE_GATES";
 
 /// The environment, sorted by name.
 pub type Environment = BTreeMap<String, String>;
 
-/// The environment keeps the server from starting.
+/// An error in the environment variables that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnvironmentError {
     /// An argument sets the same flag.
@@ -74,8 +74,8 @@ pub fn from_process() -> Environment {
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
 }
 
-/// The secret that a member needs to join by the gate `AutoJoin`. Kubernetes makes variables from files, so white space
-/// and a byte order mark around it do not count.
+/// Returns the secret that a member needs to join with the `AutoJoin` feature gate. Surrounding whitespace and a byte
+/// order mark are stripped, because Kubernetes fills variables from files.
 pub fn join_secret(environment: &Environment) -> Option<String> {
     let secret = environment.get("ETCHED_JOIN_SECRET")?.trim_start_matches('\u{feff}').trim();
     (!secret.is_empty()).then(|| secret.to_owned())
@@ -86,8 +86,8 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
     environment.get("ETCD_CONFIG_FILE").map(String::as_str).filter(|path| !path.is_empty())
 }
 
-/// The password for the user root, if there is one. Unlike other variables, it also counts when there is a config file:
-/// without it, the store would be open to everybody.
+/// Returns the root password, if one is set. Unlike other variables, it applies even with a config file, because
+/// ignoring it would leave the store unprotected.
 pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     let given = |name| environment.get(name).filter(|value| !value.is_empty());
     // Editors add a line break or a byte order mark to a file, and Kubernetes makes variables from files.
@@ -108,12 +108,12 @@ pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     ))
 }
 
-/// Sets the flags that are still at their default from `environment`.
+/// Applies `environment` to the flags that are still at their defaults.
 ///
-/// An empty variable counts as not there.
+/// An empty variable is treated as unset.
 ///
 /// # Errors
-/// [`EnvironmentError`]: the first shadowed variable, else the last invalid value.
+/// [`EnvironmentError`] for the first shadowed variable or, if there is none, the last invalid value.
 pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), EnvironmentError> {
     let mut environment = environment.clone();
     if let Some(value) = environment.remove("ETCD_VERSION").filter(|value| !value.is_empty()) {
@@ -164,7 +164,7 @@ pub fn warn_of_unused_gates(environment: &Environment) {
     }
 }
 
-/// Switches the gates of [`BASE_GATES`] that `--feature-gates` does not name.
+/// Applies the gates in [`BASE_GATES`] that `--feature-gates` does not set.
 fn use_base_gates(environment: &Environment, values: &mut Values) -> Result<(), EnvironmentError> {
     let Some(list) = environment.get(BASE_GATES) else { return Ok(()) };
     let invalid = |reason| EnvironmentError::InvalidValue {

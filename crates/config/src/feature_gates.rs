@@ -11,7 +11,7 @@ const GATES: &[Gate] = Gate::ALL;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeatureGates {
     on: [bool; GATES.len()],
-    /// Whether a list has named each gate.
+    /// Whether each gate was set explicitly.
     named: [bool; GATES.len()],
     /// Whether `AllAlpha` and `AllBeta` are set.
     stages: [bool; 2],
@@ -33,12 +33,12 @@ impl FeatureGates {
         self.on[gate as usize]
     }
 
-    /// Switches what a list such as `LeaseCheckpoint=true,AllBeta=false` says.
+    /// Applies a list such as `LeaseCheckpoint=true,AllBeta=false`.
     ///
-    /// `AllAlpha` and `AllBeta` come first, wherever they stand: a gate named by itself wins.
+    /// `AllAlpha` and `AllBeta` are applied first, regardless of their position, so an individual gate overrides them.
     ///
     /// # Errors
-    /// [`ValueError`] in etcd's words: unknown gate, no value, no boolean.
+    /// [`ValueError`] with etcd's message for an unknown gate, a missing value or an invalid boolean.
     pub fn with(mut self, list: &str) -> Result<Self, ValueError> {
         let mut single = Vec::new();
         for item in list.split(',').map(str::trim).filter(|item| !item.is_empty()) {
@@ -65,7 +65,7 @@ impl FeatureGates {
         Ok(self)
     }
 
-    /// The list of the gates that `base` names and this one does not.
+    /// Returns the list of gates that are set explicitly in `base` but not in `self`.
     pub fn inherited_from(&self, base: &Self) -> String {
         let missing = (0..GATES.len()).filter(|at| base.named[*at] && !self.named[*at]);
         missing
@@ -74,13 +74,13 @@ impl FeatureGates {
             .join(",")
     }
 
-    /// Gates away from their default.
+    /// Returns the gates that differ from their defaults.
     pub fn changed(&self) -> impl Iterator<Item = (Gate, bool)> {
         let on = self.on;
         GATES.iter().copied().zip(on).filter(|(gate, on)| gate.is_on_by_default() != *on)
     }
 
-    /// Every gate and the two that stand for a stage, by name: name, whether it is a beta gate, whether it is on.
+    /// Returns `(name, is_beta, is_on)` for `AllAlpha`, `AllBeta` and every gate.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, bool, bool)> {
         let stages = [("AllAlpha", false, self.stages[0]), ("AllBeta", true, self.stages[1])];
         let gates = GATES.iter().zip(self.on).map(|(gate, on)| (gate.name(), gate.is_beta(), on));
@@ -98,7 +98,7 @@ impl FeatureGates {
 }
 
 impl fmt::Display for FeatureGates {
-    /// The gates away from their default, as a list that [`FeatureGates::with`] reads.
+    /// Formats the non-default gates as a list that [`FeatureGates::with`] accepts.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list: Vec<_> =
             self.changed().map(|(gate, on)| format!("{}={on}", gate.name())).collect();

@@ -1,11 +1,14 @@
-//! Gives the settings of etcd 3.4 to 3.6 their effect, with one warning for each.
+//! Translates settings of etcd 3.4 to 3.6 to their current equivalents, with one warning for each.
 //!
-//! A setting of today wins over the old one that it replaces. An old flag is refused if its value is invalid, or if it
-//! asks for something that the server would then not do.
+//! A current setting overrides the old one that it replaces. An old flag is rejected if its value is invalid, or if it
+//! requests something that the server would not do.
 //!
-//! etcd 3.7 and earlier releases of etched ignore old variables and config keys. So one that would prevent the start has no
-//! effect. Only the v2 proxy and v2 discovery are refused, where etcd 3.5 would use them: the server would do something else.
-//! Those for the log have no effect either. etcd has ignored them since 3.5, so their owners have usually forgotten them.
+//! etcd 3.7 and earlier etched releases ignore old variables and config keys, so any that would prevent startup are
+//! ignored here too. The exceptions are the v2 proxy and v2 discovery. They are rejected where etcd 3.5 would use them,
+//! because the server would behave differently.
+//!
+//! Old variables and config keys for logging are also ignored. etcd has ignored them since 3.5, so they are usually
+//! forgotten leftovers.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +31,7 @@ const OLD_VALUES: [(&str, &str, &str); 3] = [
     ("v2-deprecation", "not-yet", "there is no v2 store"),
 ];
 
-/// Whose data the member starts with.
+/// Which server wrote the existing data directory, if there is one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingData {
     None,
@@ -37,7 +40,7 @@ pub enum ExistingData {
 }
 
 impl ExistingData {
-    /// Looks into the data directory that the values name.
+    /// Inspects the configured data directory.
     pub fn detect(values: &Values) -> Self {
         let data_dir = match values.text("data-dir") {
             "" => PathBuf::from(format!("{}.etcd", values.text("name"))),
@@ -51,13 +54,13 @@ impl ExistingData {
     }
 }
 
-/// Tries whether the machine allows the flag of this name with these values.
+/// Checks whether this machine supports the named flag with the given values.
 pub type SettingCheck = fn(&str, &Values) -> Result<(), String>;
 
-/// Replaces the old settings among `values` by those of today.
+/// Replaces the old settings in `values` with their current equivalents.
 ///
 /// # Errors
-/// The first refused setting, and the reason.
+/// The first rejected setting, and the reason.
 pub fn translate(
     values: &mut Values,
     data: ExistingData,
@@ -69,7 +72,7 @@ pub fn translate(
             warn!("{name}={old} is a setting of an older etcd; it has no effect: {why}");
         }
     }
-    // With a retention, it is not clear whether the history is to be compacted. Then the empty mode stays an error.
+    // If a retention is set, it is unclear whether the user wants compaction, so an empty mode remains an error.
     let mode = flag("auto-compaction-mode");
     if values.text(mode.name).is_empty()
         && matches!(values.text("auto-compaction-retention"), "" | "0")
@@ -83,7 +86,7 @@ pub fn translate(
             if old.is_flag() || (data == ExistingData::None && replaces_bootstrap(&old, values)) {
                 apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.name))?
             } else {
-                // The checks log warnings that the start will log again.
+                // Suppress the warnings of the checks, because startup logs them again.
                 let quiet = Dispatch::new(NoSubscriber::new());
                 dispatcher::with_default(&quiet, || apply_if_it_starts(&old, values, data, trial))
                     .unwrap_or_else(|reason| format!("it has no effect: {reason}"))
@@ -93,8 +96,8 @@ pub fn translate(
     Ok(())
 }
 
-/// Whether etcd 3.5 without data would become a proxy, or ask a v2 service for its cluster. It refuses other values of
-/// `proxy`, and `discovery` beside another source of members. So these can only be left over.
+/// Whether etcd 3.5 with no data would run as a proxy or use v2 discovery. It rejects other values of `proxy`, and
+/// `discovery` combined with another source of members, so those can only be leftovers.
 fn replaces_bootstrap(old: &OldSetting, values: &Values) -> bool {
     let is_given = |name: &&str| values.is_set(name) && !values.text(name).is_empty();
     match old.successor {
@@ -106,7 +109,7 @@ fn replaces_bootstrap(old: &OldSetting, values: &Values) -> bool {
     }
 }
 
-/// As [`apply`], but fails without a change if the setting is a new reason to refuse the start.
+/// Like [`apply`], but fails and leaves `values` unchanged if the setting would cause a new startup error.
 fn apply_if_it_starts(
     old: &OldSetting,
     values: &mut Values,

@@ -10,7 +10,7 @@ use crate::values::Values;
 /// Why the sources cannot be combined.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The arguments hold the cluster version, but the config file that replaces them does not.
+    /// The arguments enable `HoldClusterVersion`, but the config file that replaces them does not.
     #[error(
         "--feature-gates has no effect with a config file: put HoldClusterVersion=true in its key feature-gates"
     )]
@@ -34,7 +34,8 @@ pub fn merge_sources(mut values: Values, environment: &Environment) -> Result<Va
     };
     if let Some(path) = path {
         let from_file = config_file::load(path).map_err(SourceError::ConfigFile)?;
-        // Other flags are only ignored, as in etcd. But a cluster version that has risen stays.
+        // Other flags are simply ignored, as in etcd. This one is an error, because a raised cluster version stays
+        // raised.
         let holds = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
         if holds(&values) && !holds(&from_file) {
             return Err(SourceError::IgnoredHold);

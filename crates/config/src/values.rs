@@ -11,25 +11,25 @@ use etched_cli::urls::Url;
 /// The value of a flag.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// Of a text or a choice.
+    /// A string or a choice.
     Text(String),
-    /// Of a boolean.
+    /// A boolean.
     Bool(bool),
-    /// Of a number from 0 on.
+    /// An unsigned integer.
     Unsigned(u64),
-    /// Of a number with a sign.
+    /// A signed integer.
     Signed(i64),
-    /// Of a span of time.
+    /// A duration.
     Duration(GoDuration),
-    /// Of a list of URLs.
+    /// A list of URLs.
     Urls(Vec<Url>),
-    /// Of origins.
+    /// The allowed CORS origins.
     Origins(Allowed),
-    /// Of a list or a set of texts.
+    /// A list or set of strings.
     Texts(Vec<String>),
-    /// Of switches.
+    /// Feature gates.
     Gates(FeatureGates),
-    /// Of a flag that is ignored.
+    /// The placeholder for an ignored flag.
     Nothing,
 }
 
@@ -87,7 +87,7 @@ impl Values {
         entry.2 = source;
     }
 
-    /// Notes a setting of an older etcd. If it is given twice, the last one counts.
+    /// Records a setting of an older etcd. If it is given twice, the last value wins.
     pub fn add_old(&mut self, setting: OldSetting) {
         self.old.retain(|earlier| earlier.name != setting.name);
         self.old.push(setting);
@@ -97,7 +97,7 @@ impl Values {
         std::mem::take(&mut self.old)
     }
 
-    /// Who set the flag.
+    /// Returns where the flag's value came from.
     pub fn source(&self, name: &str) -> ValueOrigin {
         self.entries[position(name)].2
     }
@@ -182,7 +182,7 @@ impl Values {
 }
 
 impl Kind {
-    /// The value that `text` means; `current` is what the flag holds so far.
+    /// Parses `text` as a value of this kind. `current` is the flag's value so far.
     fn parse(self, text: &str, current: &Value) -> Result<Value, ValueError> {
         Ok(match self {
             Self::Text => Value::Text(text.to_owned()),
@@ -217,7 +217,7 @@ impl Kind {
     }
 }
 
-/// The value of a flag that nobody set.
+/// Returns the default value of a flag.
 pub fn default_value(flag: &Flag) -> Value {
     match flag.kind {
         Kind::Urls if flag.default.is_empty() => Value::Urls(Vec::new()),
@@ -238,7 +238,7 @@ pub fn parse_origins(text: &str) -> Result<Allowed, ValueError> {
     Ok(Allowed::Only(urls.iter().map(Url::to_string).collect()))
 }
 
-/// The different items of a comma-separated list, sorted.
+/// Returns the distinct items of a comma-separated list, sorted.
 pub fn parse_set(text: &str) -> Vec<String> {
     let items: BTreeSet<&str> = text.split(',').collect();
     items.into_iter().map(str::to_owned).collect()

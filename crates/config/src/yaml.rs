@@ -1,10 +1,10 @@
-//! Parses a config file in YAML. Plain words get the same types as in etcd.
+//! Parses a YAML config file, giving plain scalars the same types as etcd does.
 //!
 //! ```text
-//! bytes --> text --> parser's events --> plain words resolved as by etcd's library --> Node
+//! bytes --> text --> parser events --> plain scalars resolved as by etcd's library --> Node
 //! ```
-//! The parser says what is YAML. What a plain word means is decided here, because etcd's library still goes by
-//! YAML 1.1, where `yes` and `on` are true. A [`Node`] is what JSON can say: etcd's decoder gets no more.
+//! The parser checks the syntax. This module resolves plain scalars, because etcd's library follows YAML 1.1, where
+//! `yes` and `on` are true. A [`Node`] holds only JSON values, which is all that etcd's decoder receives.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -19,11 +19,11 @@ use etched_cli::go_values::{parse_signed, parse_unsigned};
 pub(crate) enum Node {
     Null,
     Bool(bool),
-    /// A number as JSON has it: `8589934592` for `8.589934592e+09`.
+    /// A number in JSON form, such as `8589934592` for `8.589934592e+09`.
     Number(String),
     Text(String),
     List(Vec<Self>),
-    /// Of equal keys the last one of the file counts.
+    /// If a key is duplicated, its last occurrence wins.
     Map(BTreeMap<String, Self>),
 }
 
@@ -35,10 +35,10 @@ const NODES_MAX: usize = 10_000;
 const WITHOUT_EXPONENT: Range<f64> = 1e-6..1e21;
 
 impl Node {
-    /// The first document in `text`; an empty one is null.
+    /// Parses the first document in `text`. An empty document is null.
     ///
     /// # Errors
-    /// A sentence with the place of what is no YAML.
+    /// A message with the position of the syntax error.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
         // A concatenated file can have byte order marks in the middle too. etcd ignores what follows one.
         let text = utf8(text)?.replace("\n\u{feff}", "\n");
@@ -58,7 +58,7 @@ impl Node {
         }
     }
 
-    /// All nodes under a key, whose case does not matter; where several count, the last one does.
+    /// Returns all values of `key`, compared case-insensitively. If there are several, the last one takes precedence.
     pub(crate) fn get_all<'n>(&'n self, key: &'n str) -> impl Iterator<Item = &'n Self> {
         let entries = match self {
             Self::Map(entries) => Some(entries),
@@ -68,12 +68,12 @@ impl Node {
         entries.filter(move |(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, node)| node)
     }
 
-    /// The node under a key that counts.
+    /// Returns the effective value of `key`.
     pub(crate) fn get<'n>(&'n self, key: &'n str) -> Option<&'n Self> {
         self.get_all(key).last()
     }
 
-    /// The list under a key. Another node is a list of one.
+    /// Returns the list under `key`. Any other non-null value is treated as a one-element list.
     pub(crate) fn items<'n>(&'n self, key: &'n str) -> &'n [Self] {
         match self.get(key) {
             None | Some(Self::Null) => &[],
@@ -94,7 +94,7 @@ impl Node {
         }
     }
 
-    /// What it is, in a word.
+    /// Describes the node's type for error messages.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Null => "nothing",
@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Puts the entries of a map, or of several ones, in the place of `<<`; of several the first counts.
+/// Applies a `<<` merge key whose value is a map or a list of maps. Earlier maps take precedence.
 fn merge(entries: &mut BTreeMap<String, Node>, value: Node) -> Result<(), String> {
     let maps = match value {
         Node::List(maps) => maps,
@@ -211,7 +211,7 @@ fn merge(entries: &mut BTreeMap<String, Node>, value: Node) -> Result<(), String
     Ok(())
 }
 
-/// A key is text, whatever it looks like.
+/// Converts a scalar key to a string, whatever its type.
 fn key_to_string(node: Node) -> Result<String, String> {
     match node {
         Node::Text(text) | Node::Number(text) => Ok(text),
@@ -228,7 +228,7 @@ fn size(node: &Node) -> usize {
     }
 }
 
-/// What a word means; without a tag it is text unless it is plain.
+/// Resolves a scalar. An untagged scalar is a string unless it is plain.
 fn scalar(text: String, tag: Option<&Tag>, plain: bool) -> Result<Node, String> {
     let core = tag.map(|tag| if tag.is_yaml_core_schema() { tag.suffix.as_str() } else { "" });
     match core {
@@ -248,7 +248,7 @@ fn scalar(text: String, tag: Option<&Tag>, plain: bool) -> Result<Node, String> 
     if fits { Ok(node) } else { Err(format!("cannot decode `{text}` as a !!{tag}")) }
 }
 
-/// What a plain word means.
+/// Resolves a plain scalar.
 fn resolve(text: &str) -> Result<Node, String> {
     Ok(match text {
         "" | "~" | "null" | "Null" | "NULL" => Node::Null,
@@ -268,7 +268,7 @@ fn is_infinite_or_nan(text: &str) -> bool {
     matches!(number, ".inf" | ".Inf" | ".INF") || matches!(text, ".nan" | ".NaN" | ".NAN")
 }
 
-/// The number that a plain word is, as Go's encoder of JSON writes it.
+/// Parses a plain scalar as a number, and formats it as Go's JSON encoder does.
 fn number(text: &str) -> Option<String> {
     if !text.starts_with(|first: char| first.is_ascii_digit() || "+-.".contains(first)) {
         return None;
@@ -318,7 +318,7 @@ mod tests {
         Node::Map(entries.map(|(key, node)| (key.to_owned(), node)).into())
     }
 
-    /// What the encoder of JSON makes of it.
+    /// Formats the node as Go's JSON encoder does.
     fn json(node: &Node) -> String {
         let join = |items: Vec<String>| items.join(",");
         match node {
@@ -334,7 +334,7 @@ mod tests {
         }
     }
 
-    /// What the library refuses, or passes over, for no good reason.
+    /// Documents that we accept, although etcd's library rejects or partly ignores them for no good reason.
     const TAKEN: [&str; 4] = [
         "name: a\n\u{feff}data-dir: b\n",
         "%YAML 1.2\n---\na: 5",
@@ -342,7 +342,7 @@ mod tests {
         "a: b\n \nc: d\n\t\n",
     ];
 
-    /// Each line of the file has a document and what etcd's library makes of it.
+    /// Each line of the file contains a document and the result of parsing it with etcd's library.
     #[test]
     fn documents_mean_what_they_mean_to_etcd() {
         let mut wrong = Vec::new();

@@ -1,17 +1,17 @@
-//! Hints for common slips in settings. They follow etcd's error, which stays as it is.
+//! Hints for common configuration mistakes. A hint is appended to etcd's error message, which is left unchanged.
 
 use etched_cli::spelling::nearest;
 
 use crate::flags::{self, Flag, Group, Kind};
 use etched_cli::go_values::GoDuration;
 
-/// For a flag that the server does not have.
+/// Returns a hint for an unknown flag.
 pub fn for_flag(wrong: &str) -> Option<String> {
     let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
     nearest(wrong, shown.map(|flag| flag.name)).map(|name| format!("did you mean --{name}?"))
 }
 
-/// For a value that a flag has refused.
+/// Returns a hint for an invalid flag value.
 pub fn for_value(flag: &Flag, value: &str) -> Option<String> {
     match flag.kind {
         Kind::Urls => {
@@ -47,7 +47,7 @@ fn parse_size(text: &str) -> Option<u64> {
     (1.0..1e18).contains(&bytes).then_some(bytes as u64)
 }
 
-/// For a word among the flags.
+/// Returns a hint for an unexpected positional argument.
 pub fn for_positional(word: &str) -> Option<String> {
     Some(match word {
         "help" | "version" => format!("use etched --{word}"),

@@ -16,7 +16,7 @@ pub enum ArgumentError {
     Syntax(String),
     /// There is no such flag.
     NotDefined(String),
-    /// It stands last and needs a value.
+    /// The flag needs a value, but is the last argument.
     NeedsArgument(String),
     /// Its value is of the wrong kind.
     InvalidValue {
@@ -29,7 +29,7 @@ pub enum ArgumentError {
     },
     /// It is not UTF-8.
     Encoding(String),
-    /// Not an error: somebody asks for help.
+    /// Not an error: the user asked for help.
     Help,
 }
 
@@ -70,13 +70,12 @@ fn write_hint(formatter: &mut fmt::Formatter<'_>, hint: Option<String>) -> fmt::
     hint.map_or(Ok(()), |hint| write!(formatter, "\n{hint}"))
 }
 
-/// Sets `values` from the arguments behind the program's name and returns the words left over.
+/// Sets `values` from the arguments after the program name, and returns the remaining positional arguments.
 ///
-/// Reading stops at the first word that is no flag, at `-` and behind `--`.
+/// Parsing stops at the first non-flag argument, at `-`, or after `--`.
 ///
 /// # Errors
-/// [`ArgumentError`] of the first argument that cannot be read; [`ArgumentError::Help`] for `-h`
-/// and `-help`.
+/// [`ArgumentError`] for the first invalid argument, or [`ArgumentError::Help`] for `-h` and `-help`.
 pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, ArgumentError> {
     let mut rest = arguments.iter();
     while let Some(argument) = rest.as_slice().first() {
@@ -119,7 +118,7 @@ pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, A
     Ok(rest.cloned().collect())
 }
 
-/// The arguments with secrets made unreadable, for the log.
+/// Returns the arguments with secrets redacted, for logging.
 pub fn without_secrets(arguments: &[String]) -> Vec<String> {
     let secret = |text: &str| {
         let name = text.trim_start_matches('-');

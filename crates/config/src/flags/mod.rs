@@ -1,7 +1,7 @@
 //! The table of flags.
 //!
-//! Only this table has the names of the flags, their kinds, defaults and keys in a config file, and whether they have an
-//! effect. The help, the environment, the config file and the warnings use it.
+//! This table is the single source of each flag's name, type, default, config file key and support status. The help
+//! output, the environment and config file parsers, and the warnings all use it.
 
 mod clustering;
 mod member;
@@ -16,15 +16,15 @@ pub struct Flag {
     pub name: &'static str,
     /// Where help shows it.
     pub group: Group,
-    /// What it takes.
+    /// The type of its value.
     pub kind: Kind,
     /// Its default, as it would be written.
     pub default: &'static str,
     /// What it is for, in one sentence.
     pub help: &'static str,
-    /// Its key in a config file, dots for nesting; none when a file cannot set it.
+    /// Its dotted key in a config file, or `None` if a config file cannot set it.
     pub yaml: Option<&'static str>,
-    /// Whether it does something.
+    /// Whether the flag has an effect in etched.
     pub support: FlagSupport,
 }
 
@@ -64,17 +64,17 @@ pub enum Kind {
     Text,
     /// A boolean; needs no value on the command line.
     Bool,
-    /// A number of 64 bits from 0 on.
+    /// An unsigned 64-bit integer.
     Unsigned,
-    /// A number of 32 bits from 0 on.
+    /// An unsigned 32-bit integer.
     Unsigned32,
-    /// A number of 64 bits with a sign.
+    /// A signed 64-bit integer.
     Signed,
-    /// A span of time.
+    /// A duration.
     Duration,
     /// A comma-separated list of URLs.
     Urls,
-    /// The same for browsers' origins, or `*`.
+    /// A comma-separated list of CORS origins, or `*`.
     Origins,
     /// A comma-separated set of texts.
     TextSet,
@@ -84,9 +84,9 @@ pub enum Kind {
     Choice(&'static [&'static str]),
     /// A list of deprecation stages of the v2 store.
     V2Deprecation,
-    /// A list of switches.
+    /// A list of feature gates.
     Gates,
-    /// Anything; thrown away.
+    /// Any value, which is discarded.
     Ignored,
 }
 
@@ -95,7 +95,7 @@ pub enum Kind {
 pub enum FlagSupport {
     /// The flag works as documented.
     Effective,
-    /// Nothing, for this reason; a value other than the default is warned about.
+    /// The flag has no effect, for the given reason. A non-default value causes a warning.
     NoEffect(&'static str),
 }
 
@@ -115,7 +115,7 @@ pub const GROUPS: [(Group, &[Flag]); 12] = [
     (Group::Ignored, IGNORED),
 ];
 
-/// Flags that etcd takes and throws away; values need the `=` form.
+/// Flags that etcd accepts and ignores. A value must use the `=` form.
 const IGNORED: &[Flag] = &[
     Flag::ignored("cluster-active-size"),
     Flag::ignored("cluster-remove-delay"),
@@ -164,7 +164,7 @@ impl Flag {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
-    /// Whether it stands for true when no value follows.
+    /// Whether the flag means true when given without a value.
     pub fn is_switch(&self) -> bool {
         matches!(self.kind, Kind::Bool | Kind::Ignored)
     }

@@ -5,19 +5,19 @@ use super::Flag;
 /// What became of an old flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Successor {
-    /// This flag takes its value.
+    /// The value is passed to this flag.
     Flag(&'static Flag),
-    /// It switches this feature gate.
+    /// The old flag sets this feature gate.
     Gate(&'static str),
-    /// It switches the log level `debug` on.
+    /// The old flag sets the log level to `debug`.
     Debug,
     /// `log-outputs` takes its value.
     LogOutput,
     /// It has no effect, for this reason.
     NoEffect(&'static str),
-    /// It makes the server a server or a proxy of the v2 API, unless it is off.
+    /// The old flag enables the v2 API, unless its value turns it off.
     V2Api,
-    /// The proxy of that API. The process would be a member instead.
+    /// The old flag selects the v2 proxy. Ignoring it would start a member instead.
     V2Proxy,
     /// It names the v2 service through which a new member finds its cluster.
     V2Discovery,
@@ -76,7 +76,7 @@ pub fn successor(name: &str) -> Option<Successor> {
     })
 }
 
-/// Whether the old flag `name` stands for true when no value follows.
+/// Whether the old flag `name` means true when given without a value.
 pub fn is_switch(name: &str) -> bool {
     match successor(name) {
         Some(Successor::Flag(flag)) => flag.is_switch(),
@@ -85,7 +85,7 @@ pub fn is_switch(name: &str) -> bool {
     }
 }
 
-/// An old setting that somebody has given.
+/// An old setting that the user has set.
 #[derive(Debug, Clone)]
 pub struct OldSetting {
     /// The flag with its dashes, the variable or the key.
@@ -96,7 +96,8 @@ pub struct OldSetting {
 }
 
 impl OldSetting {
-    /// Whether it is on the command line. An etcd that does not know it refuses it there, and ignores it elsewhere.
+    /// Whether the setting is a command-line flag. etcd rejects unknown flags, but ignores unknown variables and config
+    /// keys.
     pub fn is_flag(&self) -> bool {
         self.name.starts_with('-')
     }

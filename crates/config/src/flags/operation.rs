@@ -1,4 +1,4 @@
-//! Flags of the groups that are about operation: auth, logs, metrics, spans, limits, risks.
+//! Flags of the operational groups: auth, logging, monitoring, tracing, limits and unsafe options.
 
 use super::{Flag, Group, Kind};
 

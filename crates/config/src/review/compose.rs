@@ -50,7 +50,8 @@ impl Project {
         words::substitute(&text, &|name| self.variables.get(name).cloned())
     }
 
-    /// Other services can have what this module cannot read, so nothing is an error here.
+    /// Whether the service runs etcd. Never fails, because unrelated services may use syntax that this module cannot
+    /// parse.
     fn runs_server(&self, service: &Node) -> bool {
         let text = |key| {
             let node = service.get(key);
@@ -73,7 +74,7 @@ impl Project {
                 line => words::split(&self.text(line)?),
             }?);
         }
-        // Then the image names the program.
+        // The image's entrypoint supplies the program name.
         if command.first().is_none_or(|word| word.starts_with('-')) {
             command.insert(0, "etcd".to_owned());
         }
@@ -114,7 +115,8 @@ impl Project {
         Ok(found)
     }
 
-    /// Paths in the container with those on this machine. A mount comes before the one that contains it.
+    /// Returns the bind mounts, which map container paths to host paths. A nested mount precedes the one that contains
+    /// it.
     fn bind_mounts(&self, service: &Node) -> Result<Vec<(PathBuf, PathBuf)>, String> {
         let mut mounts = Vec::new();
         for volume in service.items("volumes") {

@@ -1,6 +1,6 @@
-//! Finds the kind of a file with settings. Reads files of variables and static pods itself.
+//! Detects the format of a settings file, and parses environment files and static pod manifests.
 //!
-//! Invariant: a file in which the settings are not found is an error. Otherwise it would pass with the defaults.
+//! Invariant: a file in which no settings are found is an error. Otherwise the review would pass with the defaults.
 
 use std::path::Path;
 
@@ -59,8 +59,8 @@ fn from_variables(all: Environment) -> Result<Invocation, String> {
     Ok(Invocation { arguments, environment, ..Invocation::default() })
 }
 
-/// Whether the variable has arguments of the server. Only the unit says so for certain, and the file can have the options
-/// of other programs too. So a name counts only if it cannot be that of another program.
+/// Whether the variable contains server arguments. Only the systemd unit can tell for certain, and the file may also
+/// hold options for other programs. A name therefore matches only if it cannot belong to another program.
 fn has_server_flags(name: &str, value: &str) -> bool {
     const GENERIC_WORDS: [&str; 10] = [
         "ETCD",

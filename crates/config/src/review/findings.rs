@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What the server makes of a file with settings.
+/// The result of reviewing a settings file.
 #[derive(Debug, Clone, Default)]
 pub struct Review {
     /// Why the server would not start.
     pub refused: Vec<String>,
-    /// Why it would start, but refuse all connections of a kind that etcd accepts.
+    /// Why the server would start, but reject a whole class of connections that etcd accepts.
     pub lockouts: Vec<String>,
-    /// What it would refuse at other members that were not asked. It starts if they are all stopped.
+    /// A startup condition on other members that were not contacted. The server starts if they are all stopped.
     pub condition: Option<String>,
     /// Warnings of the server, and what could not be checked.
     pub notes: Vec<String>,
@@ -20,10 +20,10 @@ pub struct Review {
     pub member: Option<MemberSettings>,
 }
 
-/// The settings that matter for a move.
+/// The settings that matter for a migration.
 #[derive(Debug, Clone)]
 pub struct MemberSettings {
-    /// `--data-dir`, if the file has it. Otherwise it may be in a unit of systemd.
+    /// `--data-dir`, if the file sets it. Otherwise a systemd unit may set it.
     pub data_dir: Option<PathBuf>,
     /// `--wal-dir`.
     pub wal_dir: Option<PathBuf>,
@@ -33,7 +33,7 @@ pub struct MemberSettings {
     pub has_gates_variable: bool,
     /// Whether etcd serves the v2 API with these settings.
     pub serves_v2: bool,
-    /// None is no limit.
+    /// The storage quota. `None` means unlimited.
     pub quota_bytes: Option<u64>,
     /// `--heartbeat-interval` and `--election-timeout`.
     pub timing: (Duration, Duration),
@@ -46,6 +46,6 @@ pub struct Directory {
     pub data_dir: PathBuf,
     /// `--wal-dir`.
     pub wal_dir: Option<PathBuf>,
-    /// Whether it is a copy for a rehearsal, so that no other member is asked.
+    /// Whether the directory is a copy for a rehearsal, in which case no other member is contacted.
     pub is_copy: bool,
 }

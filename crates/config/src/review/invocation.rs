@@ -12,9 +12,9 @@ pub(super) struct Invocation {
     pub(super) environment: Environment,
     /// The name in a compose file.
     pub(super) service: Option<String>,
-    /// Whether it runs in a pod, whose volumes are not followed.
+    /// Whether the server runs in a pod. Pod volumes are not resolved.
     pub(super) is_pod: bool,
-    /// For a service of a compose file, the directories of this machine that it sees. Its other paths mean nothing here.
+    /// For a Compose service, the host directories mounted into it. Its other paths do not exist on the host.
     pub(super) mounts: Option<Vec<PathBuf>>,
 }
 
@@ -54,7 +54,7 @@ impl Invocation {
         Err("it has no command".to_owned())
     }
 
-    /// Replaces the files and directories in the settings for which `map` knows another path.
+    /// Rewrites each file and directory path in the settings for which `map` returns a replacement.
     pub(super) fn map_paths(&mut self, map: impl Fn(&Path) -> Option<PathBuf>) {
         let mapped = |name: &str, value: &str| {
             if name.ends_with("-auth-token") || name == "ETCD_AUTH_TOKEN" {
@@ -90,7 +90,7 @@ impl Invocation {
         }
     }
 
-    /// Whether the server would find at `path` what this process finds there.
+    /// Whether `path` refers to the same file for the server as for this process.
     pub(super) fn shares_path(&self, path: &Path) -> bool {
         self.mounts.as_ref().is_none_or(|mounts| mounts.iter().any(|mount| path.starts_with(mount)))
     }

@@ -1,6 +1,6 @@
-//! Tells `etchedutl migrate` what a start on etcd's data would make of a file with settings.
+//! Predicts for `etchedutl migrate` how the server would handle a settings file when it starts on etcd's data.
 //!
-//! The settings go through the same steps as in a start. Nothing is written, and no log or port is opened.
+//! The settings go through the same steps as at startup. Nothing is written, and no log or port is opened.
 
 mod compose;
 mod file;
@@ -104,7 +104,7 @@ fn check(
     review.refused.extend(missing_log_directory(invocation, &logging));
     review.lockouts = lockouts(&config);
     if let Some(Directory { data_dir, wal_dir, is_copy }) = directory.cloned() {
-        // The members of a compose file reach each other in a network of their own.
+        // The members of a Compose file talk to each other on a private network.
         let cannot_ask = is_copy || invocation.service.is_some();
         let step = if cannot_ask { MoveStep::Rehearsal } else { MoveStep::Check };
         let verdict = check_move(&Config { data_dir, wal_dir, ..config.clone() }, step);
@@ -126,7 +126,7 @@ fn check(
     Ok(())
 }
 
-/// The sides whose TLS ports ask for certificates, but trust no CA.
+/// Reports the client and peer TLS listeners that require client certificates but have no trusted CA.
 fn lockouts(config: &Config) -> Vec<String> {
     let for_clients = [&config.client, &config.client_http, &config.metrics];
     let clients_use_tls = for_clients.into_iter().flatten().any(|address| address.secure);
@@ -147,7 +147,8 @@ fn lockouts(config: &Config) -> Vec<String> {
     found
 }
 
-/// The start would create a log file, but its directory only for a rotated one.
+/// Reports a missing log directory. The server creates a log file, but creates its directory only if rotation is
+/// enabled.
 fn missing_log_directory(invocation: &Invocation, logging: &Logging) -> Option<String> {
     logging.outputs.iter().find_map(|output| {
         let Output::File(path) = output else { return None };
@@ -159,7 +160,7 @@ fn missing_log_directory(invocation: &Invocation, logging: &Logging) -> Option<S
     })
 }
 
-/// The flags and gates that etcd refuses: those that `values` set, or all.
+/// Returns the flags and gates that etcd rejects: those set in `values`, or all of them if `values` is `None`.
 fn etched_only_settings(values: Option<&Values>) -> Vec<String> {
     let flags = flags::all().filter(|flag| flag.group == Group::Audit);
     let flags = flags.filter(|flag| values.is_none_or(|values| values.is_set(flag.name)));

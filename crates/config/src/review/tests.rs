@@ -1,4 +1,4 @@
-//! Files of settings in their ordinary spellings.
+//! Tests with settings files in their common formats.
 
 use etched_fuzz::{Target, shape};
 

@@ -1,4 +1,4 @@
-//! Reads a service unit of systemd, with its drop-ins and its files of variables.
+//! Reads a systemd service unit, including its drop-ins and environment files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,8 @@ use super::invocation::{Invocation, base_name};
 use super::{variables, words};
 use crate::environment::Environment;
 
-/// The directories of units. A drop-in in a later one replaces that of the same name in an earlier one.
+/// The systemd unit directories. A drop-in in a later directory overrides one with the same name in an earlier
+/// directory.
 const UNIT_DIRS: [&str; 4] = [
     "/lib/systemd/system",
     "/usr/lib/systemd/system",
@@ -40,7 +41,7 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Invocation, String> {
     Ok(found)
 }
 
-/// The drop-ins of a unit, in the order in which they count.
+/// Returns the drop-ins of a unit, in the order in which they apply.
 fn drop_ins(unit: &Path) -> Result<Vec<PathBuf>, String> {
     let own =
         std::path::absolute(unit.with_added_extension("d")).map_err(|error| io_reason(&error))?;
@@ -155,7 +156,7 @@ impl Service<'_> {
         let mut command = Vec::new();
         for word in words::split(line.trim_start_matches(['-', '+', '!']))? {
             let value = words::substitute(&word, &lookup)?;
-            // Only `$NAME` as a whole word gives several words, or none.
+            // Only a standalone `$NAME` expands to zero or more words.
             if word.strip_prefix('$').is_some_and(words::is_name) {
                 command.extend(words::split(&value)?);
             } else {

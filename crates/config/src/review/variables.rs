@@ -48,7 +48,7 @@ pub(super) fn parse(text: &str) -> Option<Environment> {
         .collect()
 }
 
-/// Reads a file of variables that another file names. An optional one may be missing, but not unreadable.
+/// Reads an environment file that another file refers to. An optional file may be missing, but not unreadable.
 pub(super) fn load(path: &Path, is_optional: bool) -> Result<Environment, String> {
     load_lines(path, is_optional, |line| line)
 }

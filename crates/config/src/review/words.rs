@@ -1,6 +1,6 @@
-//! Splits command lines into words, and substitutes variables, as systemd, Compose and a shell have it in common.
+//! Word splitting and variable substitution, in the syntax common to systemd, Compose and the shell.
 
-/// A longer result of a substitution is refused: variables can refer to each other.
+/// Maximum length of a substitution result. The limit is needed because variables can refer to each other.
 const BYTES_MAX: usize = 1 << 20;
 
 /// Splits at white space outside of quotes, and removes quotes and escapes.

@@ -1,4 +1,4 @@
-//! Makes the settings from the values of single flags, with etcd's defaults and minimums.
+//! Builds the settings from individual flag values, applying etcd's defaults and minimums.
 
 use std::net::UdpSocket;
 use std::path::PathBuf;
@@ -47,7 +47,8 @@ pub fn logging(values: &Values) -> Result<Logging, SettingsError> {
 /// `log_outputs` are the outputs of the server's log.
 fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>, String> {
     let given = |flag| {
-        // An item of a list in a config file is exact. A text may have spaces after its commas, or be a whole file.
+        // List items from a config file are used verbatim. Other values may have spaces after commas, or be the
+        // contents of a file.
         let is_exact = values.source(flag) == ValueOrigin::File;
         let items = values.texts(flag).iter().flat_map(|text| match is_exact {
             true => vec![text.as_str()],
@@ -101,8 +102,8 @@ fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Set
     Rotation::parse(json).map(Some).map_err(SettingsError::Rotation)
 }
 
-/// The settings that the values mean. Nothing is checked yet: what has no meaning gets a default
-/// here and is refused by `validate`, which goes in etcd's order.
+/// Builds the settings without validating them. An invalid value gets a default here, and `validate` rejects it later,
+/// in etcd's order.
 pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> Settings {
     let urls = urls(values);
     let config = config(values, &urls, token);
@@ -138,7 +139,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         wal_dir: path(values, "wal-dir"),
         client: listen(&urls.listen_client),
         client_http: listen(&urls.listen_client_http),
-        // As in etcd, the unix sockets of these two never have TLS.
+        // As in etcd, unix sockets for metrics and peers never use TLS.
         metrics: without_unixs(listen(&urls.listen_metrics)),
         peer: without_unixs(listen(&urls.listen_peer)),
         client_tls: tls(values, "auto-tls", client_tls(values)),
@@ -191,7 +192,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
             .unsigned("bootstrap-defrag-threshold-megabytes")
             .saturating_mul(1 << 20),
         downgrade_check_time: duration(values, "downgrade-check-time"),
-        // etcd exits at the start for a negative one. Here nothing is checked, as with zero.
+        // etcd exits at startup if this is negative. etched disables the check, as it does for zero.
         corrupt_check_time: duration(values, "corrupt-check-time"),
         compact_hash_check_time: duration(values, "compact-hash-check-time"),
         warning_apply: duration(values, "warning-apply-duration"),
@@ -231,7 +232,7 @@ fn urls(values: &Values) -> Urls {
     let listen_peer = flag_urls("listen-peer-urls");
     let listen_client = flag_urls("listen-client-urls");
     let mut clients = flag_urls("advertise-client-urls");
-    // On the command line, own client URLs need own advertised ones; a file keeps the default.
+    // Setting the client listen URLs by flag or variable requires advertised URLs too. A config file keeps the default.
     let given = values.source("listen-client-urls") == ValueOrigin::Given;
     if given && !values.is_set("advertise-client-urls") {
         clients.clear();
@@ -253,7 +254,7 @@ fn urls(values: &Values) -> Urls {
     }
 }
 
-/// The service that knows the other members, if there is one.
+/// Returns the discovery service settings, if any endpoints are configured.
 fn discovery(values: &Values) -> Option<Discovery> {
     let user = values.text("discovery-user");
     let password = values.text("discovery-password");
@@ -267,7 +268,7 @@ fn discovery(values: &Values) -> Option<Discovery> {
         cert_file: path(values, "discovery-cert"),
         key_file: path(values, "discovery-key"),
         ca_file: path(values, "discovery-cacert"),
-        // etcd's client does not log in with one of the two alone.
+        // etcd's client authenticates only if both the user and the password are set.
         user: (!user.is_empty() && !password.is_empty())
             .then(|| (user.to_owned(), password.to_owned())),
     })
@@ -311,7 +312,7 @@ fn default_host(listen: &[Url], advertise: &[Url], default_url: &str) -> Option<
     if first.host() != "0.0.0.0" || join(advertise) != default_url {
         return None;
     }
-    // Binds and connects a datagram socket: that asks the routing table and sends nothing.
+    // Connecting a UDP socket consults the routing table without sending a packet.
     let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
     let host = socket.connect(("192.0.2.1", 9)).and_then(|()| socket.local_addr());
     match host {
@@ -327,7 +328,7 @@ fn default_host(listen: &[Url], advertise: &[Url], default_url: &str) -> Option<
     }
 }
 
-/// How much history stays; needs a known mode.
+/// Returns the auto-compaction settings. The mode must be valid.
 pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, SettingsError> {
     // As in etcd, an empty value means 0: unit files and charts have `--x=${X}`.
     let retention = Some(values.text("auto-compaction-retention")).filter(|text| !text.is_empty());
@@ -362,7 +363,7 @@ pub(super) fn tls_version(
     }
 }
 
-/// None allows each name.
+/// Returns the allowed host names, or `None` if all are allowed.
 fn host_whitelist(values: &Values) -> Option<Vec<String>> {
     match values.texts("host-whitelist") {
         [] => None,

@@ -1,12 +1,12 @@
-//! The checked values of the flags, with etcd's defaults and minimums applied.
+//! The validated flag values, with etcd's defaults and minimums applied.
 //!
 //! ```text
 //! flags, environment or config file --> Values --> build --> validate --> Settings
 //! ```
 //!
-//! What stands here is *effective*: a default that etcd fills in at start (a data dir, 2 GiB of
-//! quota, ten minutes between progress notifications) is filled in already, and a value that etcd
-//! raises to a minimum is raised.
+//! These are the *effective* values. Defaults that etcd fills in at startup are already present, such as the data
+//! directory, the 2 GiB quota and the ten-minute progress notification interval. Values below etcd's minimums have been
+//! raised.
 
 mod build;
 mod refused;
@@ -31,7 +31,8 @@ pub struct Settings {
     pub logging: Logging,
     /// The URLs as the user wrote them, for checks and messages.
     pub urls: Urls,
-    /// The text of `initial-cluster`. [`crate::bootstrap`] checks it, because it counts only while there is no data.
+    /// The unparsed `initial-cluster`. [`crate::bootstrap`] validates it, because it applies only to a member without
+    /// data.
     pub initial_cluster: String,
     /// The domain that lists the members.
     pub dns: Option<DnsDiscovery>,
@@ -40,15 +41,15 @@ pub struct Settings {
 /// The URLs of a member. Each list is sorted, and has no duplicates.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Urls {
-    /// Bound for other members.
+    /// The listen URLs for peers.
     pub listen_peer: Vec<Url>,
-    /// Bound for clients.
+    /// The listen URLs for clients.
     pub listen_client: Vec<Url>,
-    /// Bound for HTTP only. If there is one, the other client URLs serve only gRPC.
+    /// The listen URLs for HTTP only. If there are any, the other client URLs serve only gRPC.
     pub listen_client_http: Vec<Url>,
-    /// Bound for metrics and health.
+    /// The listen URLs for metrics and health checks.
     pub listen_metrics: Vec<Url>,
-    /// Told to other members.
+    /// The URLs advertised to peers.
     pub advertise_peer: Vec<Url>,
     /// Published in the member list.
     pub advertise_client: Vec<Url>,
@@ -59,7 +60,7 @@ pub struct Urls {
 pub struct Logging {
     /// Where lines go. Default stderr.
     pub outputs: Vec<Output>,
-    /// Least level that is written. Default info.
+    /// The minimum level that is logged. Defaults to info.
     pub level: Level,
     /// The log format. None if it is not set; then a terminal gets console, and anything else gets JSON.
     pub format: Option<Format>,
@@ -70,10 +71,10 @@ pub struct Logging {
 }
 
 impl Settings {
-    /// The settings that the values of the flags mean, with the log as [`logging`] gave it.
+    /// Builds and validates the settings. `logging` is the result of [`logging`].
     ///
     /// # Errors
-    /// [`SettingsError`] for what etcd refuses, and for what has an effect only in a later version.
+    /// [`SettingsError`] for settings that etcd rejects, or that take effect only in a later version.
     pub fn new(values: &Values, logging: Logging) -> Result<Self, SettingsError> {
         let token = token::parse(values.text("auth-token"));
         let settings = build::settings(values, logging, token.clone().unwrap_or_default());
@@ -84,7 +85,8 @@ impl Settings {
 
     /// Sets the text of `initial-cluster`, and all that follows from it.
     pub fn set_initial_cluster(&mut self, text: String) {
-        // As in etcd, members that DNS lists with `https` have certificates for the domain, if the system's CAs sign them.
+        // As in etcd, `https` peers found through DNS must have certificates for the discovery domain, unless a trusted
+        // CA file is set.
         let is_for_domain =
             text.contains("https://") && self.config.peer_tls.info.trusted_ca_file.is_none();
         self.config.peer_server_name =

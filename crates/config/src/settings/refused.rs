@@ -1,16 +1,16 @@
-//! Why settings were refused, in etcd's words where etcd has any.
+//! Errors for invalid settings. They use etcd's message where etcd has one.
 
 use etched_cli::go_values::{GoDuration, ValueError, quote};
 use etched_cli::urls::{Url, join};
 use etched_logging::OutputError;
 
-/// A combination of settings that no server starts with.
+/// A setting, or a combination of settings, that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     /// `--logger` is not `zap`.
     #[error("unknown logger option {}", quote(.0))]
     Logger(String),
-    /// `--log-level` is no level.
+    /// `--log-level` is not a valid level.
     #[error("unrecognized level: {}", quote(.0))]
     LogLevel(String),
     /// `--log-format` is neither json nor console.
@@ -22,25 +22,25 @@ pub enum SettingsError {
     /// Rotation without exactly one file. The misspelt flag is etcd's.
     #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
     RotationWithoutFile,
-    /// `--log-rotation-config-json` is no good.
+    /// `--log-rotation-config-json` is invalid.
     #[error("{0}")]
     Rotation(String),
     /// The flags of the audit log are wrong, for this reason.
     #[error("{0}")]
     Audit(String),
-    /// A URL to listen on names a host.
+    /// A listen URL has a host name instead of an IP address.
     #[error("expected IP in URL for binding ({0})")]
     BindHost(Url),
     /// A URL to listen on has a port above 65535.
     #[error("listen tcp: address {0}: invalid port")]
     BindPort(Url),
-    /// A URL to advertise to members has no host: all of them, and that one.
+    /// An advertised peer URL has no host. Contains the whole list and the invalid URL.
     #[error(
         "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host ({url}))",
         quote(&join(.0)), url = .1
     )]
     AdvertisePeerHost(Vec<Url>, Url),
-    /// A URL to advertise to clients has no host: all of them, and that one.
+    /// An advertised client URL has no host. Contains the whole list and the invalid URL.
     #[error(
         "--advertise-client-urls {} must be in the format \"host:port\", \"unix:/path/to/socket\" \
          or \"unixs:/path/to/socket\" (unexpected empty host ({url}))",
@@ -88,7 +88,7 @@ pub enum SettingsError {
     /// `--auto-compaction-mode` is unknown.
     #[error("unknown auto-compaction-mode {}", quote(.0))]
     CompactionMode(String),
-    /// `--auto-compaction-retention` is no time.
+    /// `--auto-compaction-retention` is not a valid duration.
     #[error("error parsing CompactionRetention: {0}")]
     CompactionRetention(ValueError),
     /// `--auto-compaction-retention` is negative.
@@ -121,7 +121,7 @@ pub enum SettingsError {
         /// `--tls-max-version`.
         max: String,
     },
-    /// Cipher suites when all of TLS is 1.3.
+    /// Cipher suites are configured, but only TLS 1.3 is enabled.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     CipherSuites,
     /// TLS for clients, but no certificate.
@@ -134,7 +134,7 @@ pub enum SettingsError {
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
     )]
     MetricsCertificate,
-    /// The same URL for all clients and for HTTP alone.
+    /// The same URL is in both `--listen-client-urls` and `--listen-client-http-urls`.
     #[error(
         "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {0}"
     )]

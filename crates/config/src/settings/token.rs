@@ -1,4 +1,4 @@
-//! `--auth-token`: a kind, then options as `name=value`, all with commas between.
+//! Parses `--auth-token`: a token type followed by comma-separated `name=value` options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use etched_server::{JwtOptions, TokenKind};
 /// The default TTL of a JWT.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 
-/// What the flag's value means. None if it cannot be read.
+/// Parses the flag's value. Returns `None` if it is invalid.
 pub(super) fn parse(text: &str) -> Option<TokenKind> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
