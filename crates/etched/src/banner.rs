@@ -1,4 +1,4 @@
-//! The greeting for a person at a terminal. It is printed when the server is ready, after the log lines of its start.
+//! The startup banner for interactive terminals. It is printed once the server is ready, after the startup log lines.
 
 use std::fmt::{Debug, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,14 +16,14 @@ use crate::terminal::print_err;
 use etched_cli::urls::{Url, join};
 use etched_config::settings::Settings;
 
-/// The line by which scripts, too, know that etcd and etched are ready.
+/// The log message that signals readiness in both etcd and etched. Scripts rely on it too.
 const READY: &str = "ready to serve client requests";
-/// More lines follow that one. The banner waits for a pause of this length in the log,
+/// More lines follow the ready message, so the banner waits until the log has been quiet for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
-/// but at most this long.
+/// Maximum time that the banner waits for a quiet log.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The same log, which also prints this text once the server is ready, whatever its level is.
+/// Wraps `log` so that `text` is printed once the server is ready, regardless of the log level.
 pub(crate) fn when_ready(log: Dispatch, text: String) -> Dispatch {
     // One waiting signal is enough: others are dropped.
     let (lines, logged) = mpsc::sync_channel(1);
@@ -92,7 +92,7 @@ impl Subscriber for BannerSubscriber {
     fn exit(&self, _: &Id) {}
 }
 
-/// Where the server listens, where its data lies, and how to end it.
+/// Returns the banner, which shows the listen URLs, the data directory and how to stop the server.
 pub fn text(settings: &Settings) -> String {
     let Settings { config, urls, .. } = settings;
     let data_dir = std::path::absolute(&config.data_dir);

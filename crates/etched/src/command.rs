@@ -23,7 +23,7 @@ use etched_config::values::Values;
 use etched_config::{flags, old_settings};
 use etched_logging::{Level, LogSubscriber, Options, Output};
 
-/// Runs the command of this process to its end.
+/// Runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
     etched_server::disable_huge_pages();
     let arguments: Vec<String> =
@@ -85,15 +85,15 @@ pub enum Plan {
         /// To stderr.
         err: String,
     },
-    /// Say what is wrong with an argument and how the command is called; exit code 2.
+    /// Print the argument error and the usage, and exit with code 2.
     Usage(ArgumentError),
     /// Exit with this code. The reason has been logged.
     Refuse(u8),
     /// Start a server.
     Start {
-        /// With these settings.
+        /// The server's settings.
         settings: Box<Settings>,
-        /// Writing this log.
+        /// The opened log.
         log: Dispatch,
     },
 }
@@ -182,7 +182,7 @@ fn translate_old_settings(mut values: Values) -> Result<Values, Failure> {
     Ok(values)
 }
 
-/// Tries the flag `name`, if the machine can refuse it.
+/// Checks that this machine supports the flag `name`, for flags that depend on the machine.
 fn try_setting(name: &str, values: &Values) -> Result<(), String> {
     match name {
         "memory-mlock" if values.bool(name) => etched_server::try_memory_lock(),
@@ -249,7 +249,7 @@ fn refuse(arguments: &[String], failure: Failure) -> Plan {
     }
 }
 
-/// The log for what happens before the log's own settings are known.
+/// Opens the log that is used until the logging settings are known.
 fn bootstrap_log() -> Result<Dispatch, impl fmt::Display> {
     let options = Options {
         level: Level::Info,

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
-/// The version of etcd whose place this server takes.
+/// The version of etcd that this server is compatible with.
 pub use etched_server::ETCD_VERSION;
 
 use etched_config::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
 
-/// How the command is called; goes to stderr, also after an argument that cannot be read.
+/// The usage text. It is printed to stderr, for `--help` and after an invalid argument.
 pub const USAGE: &str = "\
 Usage:
 
@@ -30,16 +30,16 @@ Every flag can also be set by an environment variable: --data-dir by ETCD_DATA_D
 /// This server's own version.
 pub const ETCHED_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit that it was built from, when the build said so in `ETCHED_GIT_SHA`.
+/// The commit of this build, if `ETCHED_GIT_SHA` was set at build time.
 pub const GIT_SHA: &str = match option_env!("ETCHED_GIT_SHA") {
     Some(sha) => sha,
     None => "Not provided",
 };
 
-/// Stands where etcd has the version of Go.
+/// The placeholder for the Go version in etcd's output.
 pub(crate) const GO_VERSION: &str = "none (etched is written in Rust)";
 
-/// System and processor by the names that Go has for them.
+/// Returns the operating system and the architecture under their Go names.
 pub(crate) fn platform() -> (&'static str, &'static str) {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-// Requests allocate and free many small pieces, often on one thread for another.
+// Requests make many small allocations, which are often freed on another thread.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -13,10 +13,9 @@ use etched_config::bootstrap::{self, find_by_dns};
 use etched_config::settings::Settings;
 use etched_logging::AuditOptions;
 
-/// Runs a server with these settings until it ends; what keeps it from starting or goes wrong later is one
-/// line of the log and exit code 1.
+/// Runs a server until it stops. A startup or runtime failure is logged as one line, and yields exit code 1.
 pub fn start(mut settings: Settings) -> ExitCode {
-    // A member that has data finds its cluster there; then these settings are not even looked at.
+    // A member that has data loads its membership from there, and ignores the bootstrap settings.
     if !has_log(&settings.config.paths().wal)
         && let Err(reason) =
             find_by_dns(&mut settings).and_then(|()| bootstrap::initial_cluster(&settings))

@@ -1,7 +1,7 @@
-//! Logs the line that has both versions and every setting of a server that starts.
+//! Logs the startup line, which contains the etcd and etched versions and every setting.
 //!
-//! It is etcd's `starting an etcd server` with etcd's fields in etcd's order. The flags that etcd leaves out of it follow by
-//! their names. Secrets are in no field.
+//! The line is etcd's `starting an etcd server`, with the same fields in the same order. Flags that etcd omits are
+//! appended under their flag names. Secrets are never included.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,14 +17,14 @@ use etched_config::settings::Settings;
 use etched_config::values::{Allowed, Value, Values};
 use etched_server::{AutoCompaction, Gate};
 
-/// Flags whose value stands in a field of another name.
+/// Flags that are logged under a different field name.
 const RENAMED_FIELDS: [(&str, &str); 3] = [
     ("corrupt-check-time", "corrupt-check-time-interval"),
     ("compact-hash-check-time", "compact-check-time-interval"),
     ("downgrade-check-time", "downgrade-check-interval"),
 ];
 
-/// Writes the line; `initialized` is whether the member has a log already.
+/// Logs the startup line. `initialized` is true if the member already has a WAL.
 pub(crate) fn report(settings: &Settings, values: &Values, initialized: bool) {
     let mut fields = Fields::default();
     fields.add_build_info();
@@ -53,7 +53,7 @@ impl Fields {
         self.names.insert(name);
     }
 
-    /// A flag under its own name, or that of etcd's line.
+    /// Adds each flag under its own name, or under the name that etcd logs it with.
     fn flags<const N: usize>(&mut self, values: &Values, names: [&'static str; N]) {
         for name in names {
             let otherwise = RENAMED_FIELDS.iter().find(|(flag, _)| *flag == name);
@@ -122,13 +122,13 @@ impl Fields {
         self.add("advertise-client-urls", texts(&settings.urls.advertise_client));
         self.add("listen-client-urls", texts(&urls.listen_client));
         self.flags(values, ["listen-metrics-urls"]);
-        // Members are dialed from whatever address the system chooses.
+        // The operating system chooses the source address of peer connections.
         self.add("local-address", "");
         self.flags(values, ["cors", "host-whitelist"]);
     }
 
     fn add_cluster(&mut self, settings: &Settings, values: &Values, initialized: bool) {
-        // A member that has a log finds its cluster there.
+        // A member that has a WAL ignores the bootstrap settings.
         let only_new = |text: &str| if initialized { String::new() } else { text.to_owned() };
         let quota = settings.config.quota_bytes;
         self.add("initial-cluster", only_new(&settings.initial_cluster));

@@ -1,8 +1,8 @@
-//! Decides whether a person reads stderr. If so, the log has readable lines, otherwise etcd's JSON. `--log-format`
-//! overrides this.
+//! Detects whether stderr is an interactive terminal. If so, the log defaults to the console format instead of etcd's
+//! JSON. `--log-format` overrides this.
 //!
-//! A terminal by itself says little: `docker run -t` in the background, test harnesses and supervisors make one that nobody
-//! looks at, and collect its lines. Such a terminal has no size, because no window shows it.
+//! A TTY alone is not enough: a detached `docker run -t`, test harnesses and supervisors allocate one only to collect
+//! output. Such a TTY has no window size.
 
 use std::env;
 use std::io::{IsTerminal, Write as _, stderr, stdout};
@@ -24,12 +24,12 @@ pub(crate) fn default_format() -> Format {
     if is_interactive() { Format::Console } else { Format::Json }
 }
 
-/// Prints to stderr; a closed one is no reason to fail.
+/// Prints to stderr, ignoring errors such as a closed stream.
 pub(crate) fn print_err(text: &str) {
     let _ = stderr().write_all(text.as_bytes());
 }
 
-/// Prints to stdout; a reader that went away (`| head`) is no reason to fail.
+/// Prints to stdout, ignoring errors such as a broken pipe (`| head`).
 pub(crate) fn print_out(text: &str) {
     let _ = stdout().write_all(text.as_bytes());
 }

@@ -23,7 +23,7 @@ Other commands:
 To read and write keys, use etcd's client etcdctl.
 ";
 
-/// Prints the text that the arguments ask for, if they do. They start with the program's name.
+/// Runs `completion` or `man` if the arguments select one of them. `arguments` starts with the program name.
 pub fn run(arguments: &[String]) -> Option<ExitCode> {
     let words: Vec<&str> = arguments.iter().skip(1).map(String::as_str).collect();
     let text = match words[..] {
@@ -81,7 +81,7 @@ fn tool() -> Tool {
     Tool { name: "etched", contexts: places, value_hint: value }
 }
 
-/// A flag of the server, as the other commands have theirs.
+/// Converts a server flag to the cobra form that the other commands use.
 fn as_cobra(flag: &flags::Flag) -> Flag {
     let kind = if flag.kind == Kind::Bool { cobra::Kind::Switch } else { cobra::Kind::Text };
     Flag { name: flag.name, short: None, kind, default: flag.default, help: flag.help }

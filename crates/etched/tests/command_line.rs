@@ -64,7 +64,7 @@ fn help_goes_to_stdout_and_the_usage_to_stderr() {
 
 #[test]
 fn a_negative_retention_is_refused() {
-    // etcd ends with a nil pointer.
+    // etcd crashes with a nil pointer dereference.
     let output = run(&["--auto-compaction-retention=-5m"], &[]);
     assert_eq!(output.status.code(), Some(1));
     let log = log(&output);
@@ -108,7 +108,7 @@ fn variables_set_flags_and_unknown_ones_are_named_without_their_value() {
     assert_eq!(used[0]["variable-value"], "1");
     let unknown = of("unrecognized environment variable");
     let names: Vec<_> = unknown.iter().map(|line| &line["environment-variable"]).collect();
-    // An empty variable counts as not there, and so as one that nobody used. etcd logs the value too.
+    // An empty variable is treated as unset, and so is reported as unused. etcd also logs the value.
     assert_eq!(names, ["ETCD_SECRET", "ETCD_WAL_DIR"]);
     assert!(!text(&output.stderr).contains("hidden"));
     assert!(log.last().unwrap()["error"].as_str().unwrap().starts_with("--election-timeout[1ms]"));

@@ -1,4 +1,4 @@
-//! The tool on directories of its own, as a command.
+//! Runs the `etchedutl` binary on temporary directories.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Of real etcd 3.7.1, which said this HashKV of itself at revision 14, compacted at 6.
+/// A snapshot from etcd 3.7.1. `HASH` is the HashKV that etcd reported for it at revision 14, compacted at 6.
 const SNAPSHOT: &[u8] = include_bytes!("../../bolt/tests/fixtures/etcd-3.7.1.snapshot");
 const HASH: &str = "1178598391, 14, 6\n";
 
@@ -15,14 +15,14 @@ fn run(directory: &Path, line: &str) -> Output {
     command.current_dir(directory).args(line.split_whitespace()).output().unwrap()
 }
 
-/// What a command prints that must succeed.
+/// Runs a command that must succeed, and returns its stdout.
 fn said(directory: &Path, line: &str) -> String {
     let output = run(directory, line);
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The error of one that must fail.
+/// Runs a command that must fail, and returns its error output.
 fn refused(directory: &Path, line: &str) -> String {
     let output = run(directory, line);
     assert_eq!(output.status.code(), Some(1), "{line}");
@@ -147,7 +147,7 @@ fn the_default_place_of_the_log_may_be_spelled_out_and_others_inside_are_refused
 fn a_restore_that_fails_leaves_nothing_and_the_next_one_works() {
     let mut damaged = SNAPSHOT.to_vec();
     let at = damaged.windows(9).position(|bytes| bytes == [b'z'; 9]).unwrap();
-    // The first page of the leaf of keys: its number is wrong now.
+    // Corrupt the page number in the first page of the leaf that holds the keys.
     let page = (0..=at / 4096).rev().find(|page| damaged[page * 4096 + 8] == 2).unwrap();
     damaged[page * 4096] ^= 0x40;
     let (_kept, directory) = directory_with("damaged", &damaged);

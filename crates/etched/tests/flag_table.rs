@@ -1,7 +1,7 @@
-//! The table of flags against the facts about etcd 3.7.1's flags.
+//! Compares the flag table with the flags of etcd 3.7.1.
 //!
-//! `flag_facts.tsv` has one line a flag: kind of line, name, type, default, variable, key in a config
-//! file. It was written down from the real binary and is not made from the table.
+//! `flag_facts.tsv` has one line per flag: line kind, name, type, default, variable and config file key. It was
+//! recorded from the real binary, not generated from the table.
 
 use std::collections::BTreeSet;
 
@@ -74,7 +74,7 @@ fn every_flag_has_the_type_the_default_and_the_key_of_etcd() {
 
 #[test]
 fn every_flag_has_the_variable_of_etcd() {
-    // --version has one by the rule, but it is taken out of the environment; dots stay as they are.
+    // `--version` has a variable by the naming rule, but it is removed from the environment. Dots in names are kept.
     for fact in facts().iter().filter(|fact| fact.variable.starts_with("ETCD_")) {
         assert_eq!(flags::find(fact.name).unwrap().variable(), fact.variable);
     }

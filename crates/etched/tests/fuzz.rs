@@ -1,4 +1,4 @@
-//! Config files, arguments and variables with anything in them.
+//! Fuzzes config files, arguments and environment variables.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -12,7 +12,7 @@ use etched_fuzz::{Target, outcome, shape};
 
 const DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The settings that the values mean, as far as they mean any.
+/// Builds settings from the values, and returns a hash of the outcome.
 fn settled(values: &Values) -> u64 {
     match logging(values).and_then(|logging| Settings::new(values, logging)) {
         Ok(settings) => {
@@ -42,7 +42,7 @@ fn fuzzed_config_files_are_settings_or_an_error() {
         "a: &a [1, 2]\nb: *a\nelection-timeout: 1_000\nauth-token: jwt,pub-key=a,sign-method=RS256,ttl=1h\n",
     ];
     let target = Target::new(DIRECTORY, "config").seeds(seeds).dictionary(&names());
-    // Text of YAML costs some twenty times itself until it is settings.
+    // Parsing YAML into settings takes about twenty times the input size in memory.
     target.memory(512 << 10, 512).run(|input| match config_file::read(input) {
         Ok(values) => settled(&values),
         Err(error) => outcome(&error.to_string()),

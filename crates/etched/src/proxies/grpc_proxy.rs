@@ -307,7 +307,7 @@ fn version(given: &ParsedArguments, flag: &Flag) -> Result<Option<TlsVersion>, S
     }
 }
 
-/// A limit in bytes, or `default` for none.
+/// Returns the flag's limit in bytes, or `default` if it is not positive.
 fn bytes(given: &ParsedArguments, flag: &Flag, default: usize) -> usize {
     usize::try_from(number(given, flag)).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
 }
@@ -360,7 +360,7 @@ fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
             timeout: time(&DIAL_KEEPALIVE_TIMEOUT),
             without_calls: given.is_on(PERMIT_WITHOUT_STREAM.name),
         },
-        // What etcd's client library takes without a limit.
+        // The defaults are those of etcd's client library.
         max_send_bytes: bytes(given, &SEND_BYTES, 2 << 20),
         max_recv_bytes: bytes(given, &RECEIVE_BYTES, i32::MAX as usize),
         advertise_url: text(&ADVERTISE),

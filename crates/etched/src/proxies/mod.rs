@@ -119,7 +119,7 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
     })
 }
 
-/// The first argument that is neither a flag nor a flag's value. Before it, cobra takes every flag for one with a value.
+/// Returns the index of the first positional argument. Until then, cobra assumes that every flag takes a value.
 fn first_positional(arguments: &[String]) -> Option<usize> {
     let mut at = 0;
     while let Some(argument) = arguments.get(at).filter(|argument| *argument != "--") {

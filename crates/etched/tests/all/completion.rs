@@ -1,5 +1,5 @@
-//! The scripts in the shells they are for. bash is everywhere; `cargo xtask test` installs the others, and
-//! names them in `ZSH_BIN` and `FISH_BIN`.
+//! Runs the completion scripts in real shells. bash is always available. `cargo xtask test` installs the others, and
+//! passes their paths in `ZSH_BIN` and `FISH_BIN`.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -84,7 +84,7 @@ fn bash_is_offered_what_can_come() {
     assert_eq!(offered(&["etchedutl", "hashkv", "--rev", ""]), "");
 }
 
-/// Types these keys into an interactive shell on a terminal; what the terminal shows.
+/// Types `keys` into an interactive shell on a terminal, and returns the terminal's output.
 fn typed(directory: &Path, shell: &str, keys: &str) -> String {
     let mut child = Command::new("script")
         .current_dir(directory)
@@ -99,7 +99,7 @@ fn typed(directory: &Path, shell: &str, keys: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Stands for the tool: says what it was called with.
+/// A stub of the tool that prints its arguments.
 const ECHO: &str = "etchedutl() { printf 'called:%s;' \"$@\"; }\n";
 
 #[test]

@@ -135,7 +135,7 @@ fn no_text_makes_the_reader_panic() {
     for text in
         ["\u{0}", "&a *a", "? - a\n: b", "a: *b", "!!binary x", "%YAML 9.9\n---\n", "{", "\t"]
     {
-        // Whatever comes out, it comes out.
+        // Any result is fine, as long as parsing returns.
         let _ = read(text);
     }
 }

@@ -1,4 +1,4 @@
-//! What values of flags come to mean as settings.
+//! Tests how flag values become settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -180,7 +180,7 @@ fn an_initial_cluster_is_checked_in_the_words_of_etcd() {
     let several = "--initial-cluster=default=http://localhost:2380,b=http://b:1";
     let of = |arguments: &[&str]| initial_cluster(&settings(arguments));
     assert_eq!(of(&[several]).expect("two members").members.len(), 2);
-    // Who joins has told the cluster of its URLs already; only that they are no one else's is looked at.
+    // A joining member has already registered its URLs, so they are checked only for duplicates.
     let joins = "--initial-cluster-state=existing";
     assert!(of(&[joins, "--initial-cluster=default=http://localhost:1,b=http://b:1"]).is_ok());
     assert!(refused(&[joins, "--initial-cluster=b=http://b:1"]).starts_with("couldn't find"));

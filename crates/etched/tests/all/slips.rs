@@ -1,4 +1,4 @@
-//! What the server tells somebody who has made a common mistake, or looks for a command.
+//! Tests the hints for common mistakes and for commands that belong to another tool.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -38,7 +38,7 @@ fn the_help_names_the_other_commands() {
     }
 }
 
-/// The log of a server with this config file. A last key keeps it from starting.
+/// Returns the server's log for this config file. An invalid key is appended to prevent startup.
 fn log_with(config: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("{config}\nauto-compaction-mode: never\n")).unwrap();
@@ -72,7 +72,7 @@ fn a_key_in_the_wrong_section_of_a_config_file_is_told_its_right_one() {
 fn each_key_of_the_sample_has_an_effect() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/etched.yaml");
     let sample = std::fs::read_to_string(path).unwrap();
-    // A comment has one space after its sign.
+    // A real comment has exactly one space after the `#`.
     let is_comment =
         |line: &&str| *line == "#" || line.starts_with("# ") && !line.starts_with("#  ");
     let keys = sample.lines().filter(|line| !is_comment(line));
