@@ -10,7 +10,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// What this process uses. Values that cannot be read are 0.
 #[derive(Debug, Default)]
 pub struct Process {
-    /// Bytes in memory.
+    /// Resident memory in bytes.
     pub resident: f64,
     /// Open files.
     pub open_fds: f64,
@@ -91,7 +91,7 @@ fn count_entries(directory: &str) -> f64 {
     std::fs::read_dir(directory).map_or(0.0, |entries| entries.count() as f64)
 }
 
-/// Bytes in memory. `/proc/self/stat` counts them in pages, which have several sizes.
+/// Returns the resident memory in bytes. `/proc/self/stat` is not used, because it counts pages, whose size varies.
 fn resident_bytes(status: &str) -> f64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes = line.and_then(|line| line.split_whitespace().next());
@@ -106,7 +106,7 @@ fn boot_time() -> f64 {
         .unwrap_or_default()
 }
 
-/// A soft limit. No limit is the largest number, as in etcd's library.
+/// Returns a soft resource limit. Unlimited is reported as the largest number, as in etcd's library.
 fn soft_limit(name: &str) -> f64 {
     let limits = read("/proc/self/limits");
     let soft = limits

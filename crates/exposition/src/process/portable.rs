@@ -33,7 +33,8 @@ fn task() -> Option<libc::proc_taskallinfo> {
     let mut task = std::mem::MaybeUninit::<libc::proc_taskallinfo>::zeroed();
     let bytes = i32::try_from(size_of_val(&task)).ok()?;
     let process = i32::try_from(std::process::id()).ok()?;
-    // SAFETY: The call writes at most `bytes` bytes, which `task` has. It consists of integers, so all bytes are valid.
+    // SAFETY: The call writes at most `bytes` bytes, the size of `task`. The struct contains only integers, so any bit
+    // pattern is valid.
     unsafe {
         let buffer = task.as_mut_ptr().cast();
         let written = libc::proc_pidinfo(process, libc::PROC_PIDTASKALLINFO, 0, buffer, bytes);
