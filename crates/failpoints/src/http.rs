@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::Error;
 use crate::registry::{Registry, Settings};
 
-/// The connection of a longer request is closed.
+/// Maximum size of a request. A longer request closes the connection.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The connection of a client that is idle for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ fn serve_connection(mut connection: TcpStream, registry: &Registry) -> io::Resul
         }
         bytes.extend_from_slice(&piece[..read]);
     };
-    // No failpoint can end the process before the response is written.
+    // Holding the lock keeps any failpoint from ending the process before the response is written.
     let mut settings = registry.lock();
     let (status, body) = respond(&request, &mut settings);
     let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n");

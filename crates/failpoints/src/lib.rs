@@ -70,7 +70,7 @@ pub fn start() -> Result<(), Error> {
     served.map(drop).map_err(|source| Error::Listen { address, source })
 }
 
-/// Does what a test has set for this failpoint. The thread may sleep, or the process may end.
+/// Performs the action configured for this failpoint. The thread may sleep, or the process may exit.
 #[inline]
 pub fn hit(failpoint: Failpoint) {
     if let Some(time) = hit_without_sleeping(failpoint) {
@@ -78,7 +78,7 @@ pub fn hit(failpoint: Failpoint) {
     }
 }
 
-/// As [`hit`], but returns the time of a sleep. This is for a thread that serves other clients too.
+/// Like [`hit`], but returns the sleep duration instead of sleeping. Use it on threads that also serve other clients.
 #[inline]
 #[must_use]
 pub fn hit_without_sleeping(failpoint: Failpoint) -> Option<Duration> {
@@ -93,7 +93,7 @@ fn act(failpoint: Failpoint) -> Option<Duration> {
         Action::Print => eprintln!("failpoint print: {}", failpoint.name()),
         Action::Sleep(time) => return Some(time),
         Action::Panic => {
-            // A panic of Rust would run destructors, which a crash does not.
+            // A Rust panic would run destructors, unlike a real crash.
             eprintln!("panic: failpoint panic: {}", failpoint.name());
             std::process::exit(PANIC_EXIT_CODE);
         }

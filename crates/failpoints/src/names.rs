@@ -22,21 +22,21 @@ macro_rules! failpoints {
 }
 
 failpoints! {
-    /// The log has written records, and has not synced them.
+    /// Records are written to the WAL, but not yet fsynced.
     WalBeforeSync = "walBeforeSync",
-    /// The log has synced its records.
+    /// The WAL records are fsynced.
     WalAfterSync = "walAfterSync",
-    /// Entries and the hard state are about to go to the log.
+    /// Entries and the hard state are about to be written to the WAL.
     RaftBeforeSave = "raftBeforeSave",
-    /// The log has the entries and the hard state. Nobody knows that yet.
+    /// The entries and the hard state are in the WAL, but have not been acknowledged.
     RaftAfterSave = "raftAfterSave",
     /// A leader is about to send its messages.
     RaftBeforeLeaderSend = "raftBeforeLeaderSend",
-    /// A member that does not lead is about to send its messages.
+    /// A non-leader is about to send its messages.
     RaftBeforeFollowerSend = "raftBeforeFollowerSend",
-    /// The store of a received snapshot is complete. The log has no mark for it.
+    /// The database file of a received snapshot is complete. The WAL has no snapshot record for it yet.
     RaftBeforeSaveSnap = "raftBeforeSaveSnap",
-    /// The log has the mark of a received snapshot, and no commit index that makes it valid.
+    /// The WAL has the record of a received snapshot, but not the commit index that makes it valid.
     RaftAfterSaveSnap = "raftAfterSaveSnap",
     /// The member is about to restart on a received snapshot.
     RaftBeforeApplySnap = "raftBeforeApplySnap",
@@ -50,11 +50,11 @@ failpoints! {
     BeforeApplyOneEntryNormal = "beforeApplyOneEntryNormal",
     /// A membership change is about to be applied.
     BeforeApplyOneConfChange = "beforeApplyOneConfChange",
-    /// A write transaction of the store's file is about to begin.
+    /// A write transaction on the database file is about to begin.
     BeforeStartDbTxn = "beforeStartDBTxn",
     /// That transaction has begun.
     AfterStartDbTxn = "afterStartDBTxn",
-    /// The transaction has the changes, and not the applied index.
+    /// The transaction contains the changes, but not yet the applied index.
     CommitBeforePreCommitHook = "commitBeforePreCommitHook",
     /// The transaction has the applied index too.
     CommitAfterPreCommitHook = "commitAfterPreCommitHook",
@@ -66,17 +66,17 @@ failpoints! {
     BeforeWritebackBuf = "beforeWritebackBuf",
     /// Readers see the commit.
     AfterWritebackBuf = "afterWritebackBuf",
-    /// The revision of a compaction is about to go to the file.
+    /// The compaction revision is about to be written to the database file.
     CompactBeforeCommitScheduledCompact = "compactBeforeCommitScheduledCompact",
-    /// The file has the revision of the compaction.
+    /// The compaction revision has been written to the database file.
     CompactAfterCommitScheduledCompact = "compactAfterCommitScheduledCompact",
-    /// The file is about to lose some compacted records.
+    /// A batch of compacted records is about to be deleted from the database file.
     CompactBeforeCommitBatch = "compactBeforeCommitBatch",
-    /// The file has lost these records.
+    /// The batch of compacted records has been deleted.
     CompactAfterCommitBatch = "compactAfterCommitBatch",
-    /// The file is about to be told that a compaction is complete.
+    /// The compaction is about to be marked as finished in the database file.
     CompactBeforeSetFinishedCompact = "compactBeforeSetFinishedCompact",
-    /// The file says that the compaction is complete.
+    /// The compaction has been marked as finished in the database file.
     CompactAfterSetFinishedCompact = "compactAfterSetFinishedCompact",
     /// The new file of a defragmentation exists, and is empty.
     DefragBeforeCopy = "defragBeforeCopy",

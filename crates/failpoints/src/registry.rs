@@ -1,4 +1,4 @@
-//! The registry has the terms that tests have set, for each failpoint.
+//! Stores the terms that tests have set for each failpoint.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -19,7 +19,7 @@ pub(crate) enum Action {
 
 #[derive(Debug)]
 enum Condition {
-    /// It holds this many more times.
+    /// The condition is true this many more times.
     Count(u64),
     Percent(f64),
 }
@@ -34,7 +34,7 @@ struct Term {
 #[derive(Debug)]
 pub(crate) struct Terms {
     pub(crate) text: String,
-    /// How often a term has given an action.
+    /// The number of hits that have matched a term.
     pub(crate) count: u64,
     terms: Vec<Term>,
 }
@@ -89,7 +89,7 @@ impl Condition {
                 *left -= 1;
                 true
             }
-            // Each `RandomState` has other keys.
+            // Each `RandomState` has different keys, so the hash is random.
             Self::Percent(percent) => {
                 (RandomState::new().hash_one(()) % 1_000_000) as f64 / 10_000.0 < *percent
             }
