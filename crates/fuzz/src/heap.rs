@@ -17,7 +17,7 @@ pub struct Allocated {
 
 thread_local! {
     static ALLOCATED: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
-    /// Held now: below zero on a thread that frees what others allocated.
+    /// Bytes currently allocated. Negative on a thread that frees memory allocated by other threads.
     static LIVE: Cell<i64> = const { Cell::new(0) };
     static PEAK: Cell<i64> = const { Cell::new(0) };
 }
@@ -27,7 +27,7 @@ pub fn allocated() -> Allocated {
     ALLOCATED.get()
 }
 
-/// Runs `work`, and also returns the most bytes that it had allocated on this thread at one time.
+/// Runs `work`, and returns its result and its peak memory use on this thread, in bytes.
 pub fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let before = LIVE.get();
     PEAK.set(before);
@@ -60,7 +60,7 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
     unsafe_code,
     reason = "an allocator cannot be had without; each call goes to the system's as it came"
 )]
-// SAFETY: what is promised to these functions and by them is passed on unchanged.
+// SAFETY: Every call is forwarded unchanged to the system allocator, which has the same contract.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size());

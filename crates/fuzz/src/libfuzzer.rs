@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-/// Writes the first inputs and the words into `directory`, and returns libFuzzer's arguments. Inputs that reach new code stay
-/// in this directory, so the next run continues with them.
+/// Writes the seed inputs and the dictionary to `directory`, and returns libFuzzer's arguments. Inputs that reach new
+/// code stay in this directory, so the next run continues with them.
 pub(crate) fn prepare(
     directory: &Path,
     inputs: &[Vec<u8>],

@@ -1,10 +1,10 @@
-//! Changes of an input that often break decoders.
+//! Input mutations that tend to break decoders.
 
 use crate::rng::Rng;
 
-/// Changes of one input at most.
+/// Maximum number of mutations per input.
 const MUTATIONS_MAX: usize = 6;
-/// Longest piece that is inserted, removed or copied at once, mostly.
+/// The usual maximum length of a range that is inserted, removed or copied.
 const PIECE_MAX: usize = 64;
 
 /// Boundary values of the integer types that hold lengths and counts.
@@ -75,7 +75,7 @@ fn random_position(input: &[u8], rng: &mut Rng) -> usize {
     rng.below(input.len() + 1)
 }
 
-/// A piece of `input`, now and then a long one.
+/// Returns a random range of `input`, which is occasionally longer than `PIECE_MAX`.
 fn random_range(input: &[u8], rng: &mut Rng) -> std::ops::Range<usize> {
     let from = random_position(input, rng);
     let left = input.len() - from;

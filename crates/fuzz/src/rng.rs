@@ -35,17 +35,17 @@ impl Rng {
         self.below_u64(bound as u64) as usize
     }
 
-    /// The same for a number of 64 bits.
+    /// Like `below`, for `u64`.
     pub fn below_u64(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }
 
-    /// One of `all`, of which there is one at least.
+    /// Returns a reference to a random element of `all`, which must not be empty.
     pub fn one_of<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         &all[self.below(all.len())]
     }
 
-    /// One of `all`, of which there is one at least.
+    /// Returns a copy of a random element of `all`, which must not be empty.
     pub fn pick<T: Copy>(&mut self, all: &[T]) -> T {
         *self.one_of(all)
     }

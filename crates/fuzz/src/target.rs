@@ -16,9 +16,10 @@ use crate::{heap, libfuzzer};
 const INPUTS: usize = 2000;
 /// The timeout for one input. It is over a hundred times the usual time, to allow for a loaded machine.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Inputs that are kept for mutation, beside seeds and corpus. With more, one is replaced.
+/// Maximum number of inputs kept for mutation, in addition to the seeds and the corpus. Further inputs replace existing
+/// ones.
 const POOL_MAX: usize = 512;
-/// Letters of a text that [`outcome`] looks at: the rest often repeats the input.
+/// Number of letters of a message that [`outcome`] hashes. The rest often repeats the input.
 const OUTCOME_LETTERS: usize = 48;
 
 /// A decoder and what it is fed with.
@@ -48,7 +49,7 @@ impl Target {
         }
     }
 
-    /// Good inputs, to begin with.
+    /// Adds valid inputs as starting points for mutation.
     #[must_use]
     pub fn seeds<B: Into<Vec<u8>>>(mut self, seeds: impl IntoIterator<Item = B>) -> Self {
         self.seeds.extend(seeds.into_iter().map(Into::into));
@@ -62,7 +63,7 @@ impl Target {
         self
     }
 
-    /// Longest input; 4096 unless said.
+    /// Sets the maximum input length. The default is 4096 bytes.
     #[must_use]
     pub fn bytes_max(mut self, bytes_max: usize) -> Self {
         self.bytes_max = bytes_max;
@@ -84,12 +85,12 @@ impl Target {
         self
     }
 
-    /// Runs `check` with the seeds, the corpus and their mutations. `check` returns a hash of the outcome; see [`outcome`]
-    /// and [`shape`].
+    /// Runs `check` with the seeds, the corpus and their mutations. `check` returns a hash of the outcome; see
+    /// [`outcome`] and [`shape`].
     ///
     /// # Panics
-    /// When the check does, or holds too much memory; the input is kept. The process ends when an input takes too
-    /// long.
+    /// Panics if `check` panics or exceeds the memory limit, and saves the input. Aborts the process if an input times
+    /// out.
     pub fn run(self, mut check: impl FnMut(&[u8]) -> u64) {
         let mut rng = Rng::for_test(self.name);
         let mut pool = self.seeds.clone();
