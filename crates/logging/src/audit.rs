@@ -1,4 +1,4 @@
-//! The outputs of the audit log. They are those that the server's log can have, and a file is always rotated.
+//! The outputs of the audit log. It supports the same outputs as the server log, but files are always rotated.
 
 use std::io::{self, Write};
 

@@ -9,7 +9,7 @@ use tracing::{Event, Metadata};
 use super::{Format, Level};
 use etched_cli::go_values::with_go_error_texts;
 
-/// Message and level of an event: what has to be known before it is worth encoding.
+/// The message and level of an event, which are needed to decide whether to encode it.
 #[derive(Default)]
 pub(super) struct Summary {
     pub(super) message: String,
@@ -32,7 +32,7 @@ impl Visit for Summary {
     }
 }
 
-/// The line of an event, with its end.
+/// Encodes an event as one line, including the newline.
 pub(super) fn line(
     format: Format,
     time: Timestamp,
@@ -70,7 +70,7 @@ pub(super) fn line(
     line
 }
 
-/// The line that says how many others were lost.
+/// Returns the warning that reports the number of dropped lines.
 pub(super) fn dropped_lines_warning(format: Format, time: Timestamp, lines: u64) -> String {
     const TEXT: &str = "lines of the log were lost: its outputs did not take them in time";
     match format {
@@ -112,7 +112,7 @@ pub(super) fn caller(metadata: &Metadata<'_>) -> String {
     }
 }
 
-/// Collects the fields of an event behind the message.
+/// Collects the fields that follow an event's message.
 struct Fields {
     format: Format,
     text: String,

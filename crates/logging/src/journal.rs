@@ -1,7 +1,7 @@
-//! The systemd journal as a place for the log, by its native protocol: a datagram of fields for each line.
+//! Logs to the systemd journal with its native protocol, which sends one datagram of fields per line.
 //!
-//! The fields are etcd's. The crates that speak this protocol are bound to a logger of their own, with priorities of their
-//! own.
+//! The fields are the same as etcd's. Existing crates for this protocol are tied to their own loggers and priority
+//! mappings.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -35,7 +35,7 @@ impl Journal {
         Ok(Self { socket, identifier })
     }
 
-    /// Sends a line. Its address is looked for each time, because the journal may have started again.
+    /// Sends a line. The socket path is resolved on every call, because the journal may have restarted.
     pub(super) fn write(
         &self,
         level: Level,
@@ -57,7 +57,7 @@ impl Journal {
     }
 }
 
-/// syslog's numbers.
+/// Returns the syslog priority of a level.
 const fn priority(level: Level) -> &'static str {
     match level {
         Level::Debug => "7",
@@ -68,7 +68,7 @@ const fn priority(level: Level) -> &'static str {
     }
 }
 
-/// A value of several lines has its length before it.
+/// Appends a field. A multi-line value is prefixed with its length.
 fn add(fields: &mut Vec<u8>, name: &str, value: &[u8]) {
     fields.extend(name.as_bytes());
     if value.contains(&b'\n') {

@@ -1,18 +1,18 @@
-//! The log in etcd's shape: one JSON object a line, or tab-separated text for people.
+//! Logging in etcd's formats: one JSON object per line, or tab-separated text for the console.
 //!
 //! ```text
 //! tracing event --> level, origin --> sampler --> encoder (json | console) --> writer --> every output
 //! ```
 //!
-//! How an event becomes a line:
-//! - its message is `msg`, its other fields follow in their order, with the names they have;
-//! - field `level` with "fatal" or "panic" raises an error event to etcd's levels above error;
-//! - a target that somebody wrote out (`target: "raft"`) becomes `logger`;
-//! - `caller` is the file below the crate (`server/listen.rs:12`);
-//! - a debug-formatted list of strings stays a JSON list;
-//! - field `fields` holds any number of fields, already encoded as JSON, because a tracing event has at most 32.
+//! An event is encoded as follows:
+//! - The message becomes `msg`. The other fields follow in order, under their own names.
+//! - A `level` field of "fatal" or "panic" raises an error event to that etcd level.
+//! - An explicit target (`target: "raft"`) becomes `logger`.
+//! - `caller` is the source file with its parent directory (`server/listen.rs:12`).
+//! - A debug-formatted list of strings becomes a JSON array.
+//! - The `fields` field holds any number of fields, already encoded as JSON, because a tracing event has at most 32.
 //!
-//! Events of other crates are written from warn on only. Spans are not used. Unlike etcd, errors
+//! Events from third-party crates are logged only at warn level and above. Spans are not used. Unlike in etcd, errors
 //! carry no stack trace.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
@@ -43,13 +43,13 @@ pub enum Format {
 /// The severity of a line; zap's levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// For people who look for a fault.
+    /// Details for troubleshooting.
     Debug,
-    /// What happens.
+    /// Normal operation.
     Info,
-    /// What may be wrong.
+    /// A possible problem.
     Warn,
-    /// What failed.
+    /// A failure.
     Error,
     /// A violated invariant.
     Panic,
@@ -58,7 +58,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// The level of that name, in whatever case.
+    /// Parses a level name, ignoring case.
     pub fn parse(name: &str) -> Option<Self> {
         Some(match name.to_ascii_lowercase().as_str() {
             "debug" => Self::Debug,

@@ -38,12 +38,13 @@ impl fmt::Display for OutputError {
 impl std::error::Error for OutputError {}
 
 impl Output {
-    /// The places that `--log-outputs` names; sorted, each once.
+    /// Parses `--log-outputs` into a sorted list without duplicates.
     ///
-    /// `/dev/null` among them silences all others, as in etcd.
+    /// As in etcd, `/dev/null` disables all other outputs.
     ///
     /// # Errors
-    /// [`OutputError`] for "default" or the journal beside others, and schemes other than `file`.
+    /// [`OutputError`] if "default" or the journal is combined with other outputs, or for a URL scheme other than
+    /// `file`.
     pub fn parse_list(names: &[String]) -> Result<Vec<Self>, OutputError> {
         if names.len() > 1 && names.iter().any(|name| name == "default") {
             let words = "multi logoutput for \"default\" is not supported yet";

@@ -1,8 +1,9 @@
-//! A log file that is renamed when it has grown, and replaced by a new one.
+//! Size-based rotation of log files.
 //!
-//! `etcd.log` becomes `etcd-2026-11-23T04-38-24.748.log` in the same directory, as in etcd. Crates for log rotation put the
-//! time behind the extension. Old files are deleted when they are too old or too many. A thread compresses them if the
-//! settings say so, and adds `.gz` to their names, so that no line has to wait.
+//! As in etcd, `etcd.log` is renamed to `etcd-2026-11-23T04-38-24.748.log` in the same directory. Existing rotation
+//! crates put the timestamp after the extension instead. Rotated files are deleted when they exceed the age or count
+//! limit. If compression is enabled, a background thread compresses them to `.gz` files, so that logging does not
+//! block.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
@@ -28,13 +29,13 @@ const BACKUP_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 pub struct Rotation {
     /// Size above which a new file is begun. Default 100 MiB.
     pub max_bytes: u64,
-    /// Files older than this are deleted; none = none is too old.
+    /// Rotated files older than this are deleted. `None` means no age limit.
     pub max_age: Option<Duration>,
     /// The number of old files to keep; None keeps all.
     pub max_backups: Option<usize>,
-    /// The time in their names is the machine's, not UTC.
+    /// Whether file names use local time instead of UTC.
     pub local_time: bool,
-    /// They are compressed.
+    /// Whether rotated files are compressed.
     pub compress: bool,
 }
 
@@ -65,17 +66,17 @@ impl Rotation {
             .filter(|key| !KEYS.contains(&&*key.to_ascii_lowercase()))
     }
 
-    /// What `--log-rotation-config-json` says.
+    /// Parses `--log-rotation-config-json`.
     ///
     /// # Errors
-    /// A sentence for what is no JSON or has wrong types.
+    /// A message if the JSON is malformed or a value has the wrong type.
     pub fn parse(json: &str) -> Result<Self, String> {
         let given: Option<Map<String, Value>> =
             serde_json::from_str(json).map_err(|error| match error.classify() {
                 serde_json::error::Category::Data => invalid(&error),
                 _ => format!("improperly formatted log rotation config: {error}"),
             })?;
-        // Go's decoder does not mind the case of a key, and passes over null.
+        // Go's decoder matches keys case-insensitively, and ignores nulls.
         let given = given.unwrap_or_default().into_iter().filter(|(_, value)| !value.is_null());
         let given = given.map(|(key, value)| (key.to_ascii_lowercase(), value));
         let json = Value::Object(given.collect());
@@ -126,7 +127,7 @@ impl RotatingFile {
         let path = &self.backups.path;
         let old = fs::metadata(path).or_else(|_| self.file.metadata());
         match fs::rename(path, self.backups.name_at(now)) {
-            // Somebody has moved or deleted the file. Without a new one, no line would be written any more.
+            // The file was moved or deleted externally. Create a new one anyway, or logging would stop.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
@@ -139,7 +140,7 @@ impl RotatingFile {
         if self.backups.rotation.compress && is_free {
             let backups = self.backups.clone();
             let work = move || {
-                // What fails stays as it is, and is tried again.
+                // A file that fails to compress is left in place and retried later.
                 let _ = backups.compress();
             };
             let thread = std::thread::Builder::new().name("log-compress".to_owned());
@@ -163,7 +164,7 @@ fn create_like(path: &Path, old: &Metadata) -> io::Result<File> {
     if !old.is_file() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // Nobody else may open the file before it has its mode.
+    // Keep the file private until its final mode is set.
     let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(path)?;
     if let Err(error) = copy_access(old, &file) {
         fs::remove_file(path)?;
@@ -172,7 +173,8 @@ fn create_like(path: &Path, old: &Metadata) -> io::Result<File> {
     Ok(file)
 }
 
-/// Fails if a reader of `old` would lose access. Root and a group that may not read lose nothing.
+/// Copies the owner, group and mode of `old`. Fails if a reader would lose access, which cannot happen to root or to a
+/// group without read permission.
 fn copy_access(old: &Metadata, file: &File) -> io::Result<()> {
     let new = file.metadata()?;
     if new.gid() != old.gid()
@@ -207,7 +209,8 @@ impl RotatedFiles {
         self.path.with_file_name(format!("{prefix}{time}{extension}"))
     }
 
-    /// All of them by the time in their names, the oldest first. While one is being compressed there are two files.
+    /// Returns the rotated files by timestamp, oldest first. A timestamp has two files while compression is in
+    /// progress.
     fn files(&self) -> io::Result<BTreeMap<String, Vec<PathBuf>>> {
         let (prefix, extension) = self.name_parts();
         let directory = match self.path.parent() {
@@ -261,7 +264,7 @@ impl RotatedFiles {
         Ok(())
     }
 
-    /// What stands before and after the time in the name of a file set aside.
+    /// Returns the parts of a rotated file's name before and after the timestamp.
     fn name_parts(&self) -> (String, String) {
         let stem = self.path.file_stem().unwrap_or_default().to_string_lossy();
         let extension = self.path.extension().map(|text| format!(".{}", text.to_string_lossy()));
@@ -371,7 +374,7 @@ mod tests {
             let path = directory.path().join("log");
             let mut file = RotatingFile::open(&path, Rotation { compress: true, ..SMALL }).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
-            // Only root can give a file away.
+            // Only root can change the owner of a file.
             let _ = fchown(&file.file, Some(54321), Some(54322));
             let access = |name: &str| {
                 let found = fs::metadata(directory.path().join(name)).unwrap();

@@ -11,7 +11,7 @@ const INITIAL: u64 = 100;
 const THEREAFTER: u64 = 100;
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Slots per level; lines whose messages share one are counted together, which only matters in a
+/// Number of counters per level. Messages that hash to the same slot are counted together, which matters only in a
 /// flood.
 const SLOTS: usize = 512;
 

@@ -14,14 +14,14 @@ use super::sample::Sampler;
 use super::writer::{Line, Writer};
 use super::{Format, Level};
 
-/// What a log is like.
+/// The configuration of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// Least level that is written.
+    /// The minimum level that is logged.
     pub level: Level,
     /// How lines look.
     pub format: Format,
-    /// Where they go; nowhere when empty.
+    /// The outputs. If the list is empty, all lines are discarded.
     pub outputs: Vec<Output>,
     /// Rotation of the files among the outputs.
     pub rotation: Option<Rotation>,

@@ -1,14 +1,15 @@
-//! Writes log lines on a thread of its own, so that an output that nobody reads cannot stop the server.
+//! Writes log lines on a dedicated thread, so that a blocked output cannot stall the server.
 //!
 //! ```text
 //! event ──> line ──> queue ──> log writer's thread ──> every output
 //!   └── waits until its line is written, but not for long
 //! ```
-//! A pipe that nobody reads, or a disk that hangs, can block this thread without limit. A caller waits for its line for
-//! [`WRITE_TIMEOUT`] at most; after one such timeout, no caller waits until the queue is empty again. A line that would take the
-//! queue above [`QUEUED_BYTES_MAX`] is dropped; the number of dropped lines is written when the queue is empty.
-//! As long as the outputs work, a line is written when the call returns. A fatal line has the reason for an exit, so its
-//! caller always waits, for [`FLUSH_TIMEOUT`] at most.
+//! An unread pipe or a hung disk can block this thread indefinitely. A caller waits at most [`WRITE_TIMEOUT`] for its
+//! line. After one such timeout, callers stop waiting until the queue has drained. A line that would grow the queue
+//! beyond [`QUEUED_BYTES_MAX`] is dropped, and the number of dropped lines is logged once the queue is empty.
+//!
+//! While the outputs keep up, a line has been written when the call returns. A fatal line explains an exit, so its
+//! caller always waits, for at most [`FLUSH_TIMEOUT`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,7 +26,7 @@ use super::output::Sink;
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a fatal line, or the end of the log, waits for the queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Bytes of lines that may wait for the outputs.
+/// Maximum total size of the queued lines.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 /// A line and what an output needs to know of it.
@@ -66,10 +67,10 @@ impl Queue {
 pub(super) struct Writer(Arc<Queue>);
 
 impl Writer {
-    /// Starts the thread; `report` makes the line that says how many were lost.
+    /// Starts the writer thread. `report` builds the warning about dropped lines.
     ///
     /// # Errors
-    /// The system starts no thread.
+    /// The thread cannot be spawned.
     pub(super) fn start(
         sinks: Vec<Sink>,
         report: impl Fn(u64) -> Line + Send + 'static,
@@ -81,7 +82,7 @@ impl Writer {
         Ok(Self(queue))
     }
 
-    /// Writes a line, or leaves it to the thread when that takes long.
+    /// Queues a line, and waits briefly for it to be written.
     pub(super) fn write(&self, line: Line) {
         let mut state = self.0.lock();
         let bytes = line.text.len();
