@@ -67,12 +67,12 @@ impl TimedRequest {
 
 /// Client versions whose counters are cached: `unknown`, and the version of etcd's own client.
 const COMMON_VERSIONS: [&str; 2] = ["unknown", API_VERSION];
-/// Client versions that are counted by name; more than there will ever be releases in use at once.
+/// Maximum number of client versions with their own label value. It exceeds the number of releases ever in use at once.
 const CLIENT_VERSIONS_MAX: usize = 200;
-/// Longest client version that is counted by name.
+/// Maximum length of a client version that is used as a label value.
 const CLIENT_VERSION_BYTES_MAX: usize = 64;
 
-/// Everything that is counted.
+/// The metrics of one member.
 pub struct Metrics {
     registry: Registry,
     /// Bytes of gRPC messages from clients.
@@ -93,7 +93,7 @@ pub struct Metrics {
     pub wal_write: Histogram,
     pub wal_fsync: Histogram,
     pub log_times: log_times::LogTimes,
-    /// How late the ticks of raft come. They wait for no disk, so this shows a lack of CPU time.
+    /// Delays of raft ticks. Ticks never wait for the disk, so a delay indicates CPU starvation.
     pub tick_delays: recent::RecentDurations,
     /// Time of one commit of the store.
     pub backend_commit: Histogram,
@@ -103,7 +103,7 @@ pub struct Metrics {
     pub defrag: Histogram,
     /// 1 while a defragmentation runs.
     pub defrag_inflight: Gauge,
-    /// How far the check of the store's file is, and when the last one ended.
+    /// The progress of the database file check, and the time when the last check finished.
     pub store_check_progress: Gauge,
     pub store_check_completed: Gauge,
     /// Time of applying an entry, by operation.
@@ -112,13 +112,13 @@ pub struct Metrics {
     common_apply: [[Histogram; 2]; Operation::COMMON.len()],
     /// Applies slower than `--warning-apply-duration`.
     pub slow_apply: IntCounter,
-    /// Times of requests by kind; failures before successes. A series begins with its first request.
+    /// Request durations, indexed by kind and then by success. Each series is created by its first request.
     requests: [[OnceLock<Histogram>; 2]; TimedRequest::COUNT],
     request_family: HistogramVec,
     /// Time of each pause of a compaction for requests, and of a whole compaction, in milliseconds.
     pub compaction_pause: Histogram,
     pub compaction_total: Histogram,
-    /// Time that apply stands still for a compaction of the index, in milliseconds.
+    /// Time for which index compaction blocks the apply loop, in milliseconds.
     pub index_pause: Histogram,
     /// Times of preparing responses of watches.
     pub watch_control: Histogram,
@@ -132,12 +132,12 @@ pub struct Metrics {
     pub slow_read_indexes: IntCounter,
     pub heartbeat_send_failures: IntCounter,
     pub learner_promote_successes: IntCounter,
-    /// By the reason.
+    /// Failed learner promotions, by reason.
     pub learner_promote_failures: IntCounterVec,
     /// Scrapes in flight, and completed scrapes by HTTP status.
     scrapes_in_flight: Gauge,
     scrapes: IntCounterVec,
-    /// Time of a range; failures before successes.
+    /// Range durations, indexed by success.
     pub range: [Histogram; 2],
     /// Time of HashKV.
     pub hash_rev: Histogram,
@@ -156,7 +156,7 @@ pub struct Metrics {
     pub lease_renewed: IntCounter,
     pub lease_expired: IntCounter,
     pub lease_ttl: Histogram,
-    /// `/health` answers.
+    /// Successful and failed `/health` responses.
     pub health_success: IntCounter,
     pub health_failures: IntCounter,
     /// Results and runs of the single checks of `/livez` and `/readyz`.
@@ -164,7 +164,7 @@ pub struct Metrics {
     pub healthchecks: IntCounterVec,
     /// Alarms raised (+1) and cleared (-1).
     pub alarms: GaugeVec,
-    /// 1 for the cluster's version, 0 for those it had.
+    /// 1 for the current cluster version, and 0 for previous versions.
     cluster_version: GaugeVec,
     feature_gates: GaugeVec,
     states: States,
@@ -172,7 +172,7 @@ pub struct Metrics {
 
 macro_rules! states {
     ($($field:ident = $name:literal, $help:literal;)*) => {
-        /// Gauges that are set when somebody scrapes.
+        /// Gauges that are set at each scrape.
         struct States { $($field: Gauge),* }
         /// The values of these gauges for one scrape.
         #[derive(Debug, Default, Clone)]
@@ -583,7 +583,7 @@ impl Metrics {
         self.stream_failures.with_label_values(&[kind, api]).inc();
     }
 
-    /// An entry was applied.
+    /// Records the duration of applying one entry.
     pub fn observe_apply(&self, operation: Operation, success: bool, took: Duration) {
         let success = usize::from(success);
         let took = took.as_secs_f64();
@@ -607,7 +607,7 @@ impl Metrics {
         self.feature_gates.with_label_values(&[name, stage]).set(f64::from(enabled));
     }
 
-    /// The cluster's version is `now`, major and minor.
+    /// Sets the cluster version gauge to `now` (major and minor version), and resets the series for `before`.
     pub fn set_cluster_version(&self, before: Option<&str>, now: &str) {
         if let Some(before) = before {
             self.cluster_version.with_label_values(&[before]).set(0.0);

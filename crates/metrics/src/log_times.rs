@@ -1,4 +1,4 @@
-//! The present speed of the write-ahead log. A histogram counts since the start, and lacks a sync that never ends.
+//! Tracks the current WAL latency. A histogram accumulates since startup, and never shows an fsync that hangs.
 
 use std::time::{Duration, Instant};
 

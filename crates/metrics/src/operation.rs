@@ -1,4 +1,4 @@
-//! The operations of apply, as the label of its histogram names them.
+//! The operation label of the apply duration histogram.
 
 use etched_apply::raft_request::{AuthRequest, Request};
 
@@ -7,7 +7,7 @@ use etched_apply::raft_request::{AuthRequest, Request};
 pub enum Operation {
     /// An index into [`Self::COMMON`].
     Common(usize),
-    /// One that is rare.
+    /// A rare operation, identified by name.
     Named(&'static str),
 }
 

@@ -15,7 +15,7 @@ fn network_family<'t>(text: &'t mut String, name: &str, kind: &str, help: &str) 
     Family::new(text, format!("etcd_network_{name}"), kind, help)
 }
 
-/// A counter appears when it has counted something.
+/// Adds a counter sample, unless it is zero.
 fn count(family: &mut Family<'_>, labels: &str, value: u64) {
     if value > 0 {
         family.sample(labels, value);
@@ -39,7 +39,7 @@ fn histogram<const N: usize>(
     }
 }
 
-/// The members of the cluster, and those that were removed from it; `own` is this one.
+/// Renders the current and removed members of the cluster. `own` is the local member's ID.
 pub fn render_known_peers(text: &mut String, own: u64, cluster: &Cluster) {
     let members = cluster.members.keys().map(|id| (id, 1));
     let removed = cluster.removed.iter().map(|id| (id, 0));
@@ -52,7 +52,7 @@ pub fn render_known_peers(text: &mut String, own: u64, cluster: &Cluster) {
 
 type Pick = fn(&PeerMetrics) -> u64;
 
-/// The lost segments appear with the sent ones, so that a rate includes the first loss.
+/// Renders lost segments as soon as any are sent, so that a rate query includes the first loss.
 fn render_segments(text: &mut String, peers: &[(u64, Arc<PeerMetrics>)]) {
     let counters: [(&str, &str, Pick); 2] = [
         (
@@ -72,7 +72,7 @@ fn render_segments(text: &mut String, peers: &[(u64, Arc<PeerMetrics>)]) {
     }
 }
 
-/// All families of other members; `own` is this one.
+/// Renders all peer metrics. `own` is the local member's ID.
 pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     let peers = metrics.peers();
     let between = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");

@@ -1,7 +1,7 @@
-//! Times of received snapshots.
+//! Duration metrics for received snapshots.
 //!
-//! A member starts again on a snapshot that it received, and its other metrics begin at 0. These belong to the process,
-//! as all metrics of etcd do. Otherwise nobody could read them.
+//! A member restarts in-process after it receives a snapshot, which resets its other metrics. These metrics are
+//! process-wide, like all of etcd's, because they would otherwise be reset before they could be scraped.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// An older sample is overwritten.
+/// Number of samples kept. A new sample replaces the oldest.
 pub(crate) const SAMPLES_MAX: usize = 9;
-/// One long sample says little.
+/// Minimum number of samples for a median, because a single slow sample is not significant.
 const SAMPLES_MIN: usize = 3;
 /// Older samples do not count, so that an idle member forgets a fault that has passed.
 pub(crate) const AGE_MAX: Duration = Duration::from_secs(20);
