@@ -16,13 +16,13 @@ use bytes::Bytes;
 
 use crate::schema::{Field, Kind, MessageId, Schema};
 
-/// Messages inside each other that Go decodes; the outermost counts.
+/// Maximum message nesting that Go decodes, including the outermost message.
 const MESSAGES_MAX: usize = 10_000;
-/// Groups inside each other that Go passes over.
+/// Maximum group nesting that Go skips.
 const GROUPS_MAX: usize = MESSAGES_MAX + 1;
-/// Largest number of a field.
+/// The largest valid field number.
 const NUMBER_MAX: u64 = (1 << 29) - 1;
-/// The same inside a group that is passed over.
+/// The largest field number that Go accepts inside a skipped group.
 const NUMBER_IN_GROUP_MAX: u64 = i32::MAX as u64;
 
 const VARINT: u64 = 0;
@@ -32,14 +32,14 @@ const GROUP_START: u64 = 3;
 const GROUP_END: u64 = 4;
 const FOUR_BYTES: u64 = 5;
 
-/// What Go's decoder refuses too. The texts are Go's.
+/// An error that Go's decoder also reports, with Go's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Malformed {
-    /// No protobuf.
+    /// Invalid wire format.
     Wire,
     /// A string that is not UTF-8.
     Text,
-    /// Messages inside each other, too many.
+    /// Messages are nested too deeply.
     Depth,
 }
 
@@ -55,10 +55,11 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// The message `message` in `bytes`, as long as it was, so that prost reads in it what Go does. Does not recurse.
+/// Rewrites an encoded `message` without changing its length, so that prost decodes the same value as Go. Does not
+/// recurse.
 ///
 /// # Errors
-/// What Go refuses; the first that it meets.
+/// The first error that Go's decoder would report.
 pub fn rewrite(message: MessageId, bytes: &[u8]) -> Result<Bytes, Malformed> {
     let schema = Schema::get();
     let mut out = bytes.to_vec();
@@ -103,7 +104,7 @@ pub fn rewrite(message: MessageId, bytes: &[u8]) -> Result<Bytes, Malformed> {
     Ok(out.into())
 }
 
-/// Whether `wire` is how the field is written, of its kinds that are no text and no message.
+/// Whether `wire` is a valid wire type for a numeric or bytes field. Always false for strings and messages.
 fn takes(field: &Field, wire: u64) -> bool {
     match field.kind {
         Kind::Bytes => wire == LENGTH_DELIMITED,
@@ -112,7 +113,7 @@ fn takes(field: &Field, wire: u64) -> bool {
     }
 }
 
-/// Looks at numbers that stand behind one length.
+/// Validates the varints of a packed repeated field.
 fn packed(field: &Field, value: &[u8], wire: u64) -> Result<(), Malformed> {
     if field.kind == Kind::Bytes || wire != LENGTH_DELIMITED {
         return Ok(());
@@ -124,7 +125,8 @@ fn packed(field: &Field, value: &[u8], wire: u64) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Makes it numbers in field 15, which no message that is asked for has. A field takes two bytes at least.
+/// Overwrites `field` with zero varints in field 15, which no message decoded here uses. A field is at least two bytes
+/// long.
 fn hide(field: &mut [u8]) {
     const KEY: u8 = 15 << 3;
     let odd = field.len() % 2;
@@ -132,13 +134,13 @@ fn hide(field: &mut [u8]) {
         pair.copy_from_slice(&[KEY, 0]);
     }
     if odd == 1 {
-        // The last of them in three bytes: a zero may be written longer than it is.
+        // For an odd length, the last field takes three bytes, with a padded encoding of zero.
         let last = field.len() - 3;
         field[last..].copy_from_slice(&[KEY, 0x80, 0]);
     }
 }
 
-/// The place behind a value of any type.
+/// Returns the offset just past a value of any wire type.
 fn behind(body: &[u8], at: usize, number_of_it: u64, wire: u64) -> Result<usize, Malformed> {
     let mut groups = Vec::new();
     let mut at = at;
@@ -177,7 +179,7 @@ fn number(key: u64, most: u64) -> Result<u32, Malformed> {
     if number == 0 || number > most { Err(Malformed::Wire) } else { Ok(number as u32) }
 }
 
-/// Where what stands behind a length begins and ends.
+/// Returns the start and end offsets of a length-delimited payload.
 fn delimited(body: &[u8], at: usize) -> Result<(usize, usize), Malformed> {
     let (length, start) = varint(body, at)?;
     if length > (body.len() - start) as u64 {

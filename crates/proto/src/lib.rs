@@ -4,7 +4,8 @@
 //! the JSON form of etcd's gateway ([`json`]), and the cases in which Go's decoder differs from prost ([`as_go`],
 //! [`txn`]). It depends on no other part of the server.
 
-// All other crates of the server are built after this one, or are empty on Windows. So this is the only error there.
+// Every other server crate depends on this one or is empty on Windows, so this is the only error that a Windows build
+// shows.
 #[cfg(windows)]
 compile_error!(
     "etched does not run on Windows: use WSL 2 or the container image (docs/INSTALL.md)"
@@ -21,7 +22,7 @@ macro_rules! generated {
 generated!(
     /// Users, roles and permissions.
     authpb,
-    /// The client API, and what a log entry holds.
+    /// The client API and the payload of raft log entries.
     etcdserverpb,
     /// Leases as they are stored.
     leasepb,

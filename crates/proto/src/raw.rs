@@ -1,7 +1,7 @@
-//! Answers whose records are already encoded.
+//! Responses whose records are already encoded.
 //!
 //! ```text
-//! stored record (encoded mvccpb.KeyValue) ──> Vec<Bytes> in a reply ──> one buffer on the wire
+//! stored record (encoded mvccpb.KeyValue) ──> Vec<Bytes> in a response ──> one buffer on the wire
 //! ```
 //! A record is encoded once, when it is written. Range responses, `prev_kv` and watch events carry those same bytes as
 //! the body of a sub-message. Each response here encodes to exactly the same bytes as its generated counterpart, which
@@ -39,9 +39,9 @@ pub struct RawRangeResponse {
     pub header: Option<ResponseHeader>,
     /// Field 2: each one an encoded `mvccpb.KeyValue`.
     pub kvs: Vec<Bytes>,
-    /// Field 3: the limit cut the result.
+    /// Field 3: whether the limit truncated the result.
     pub more: bool,
-    /// Field 4: keys in the range, whatever the limit.
+    /// Field 4: the number of keys in the range, regardless of the limit.
     pub count: i64,
 }
 
@@ -59,7 +59,7 @@ pub struct RawPutResponse {
 pub struct RawDeleteRangeResponse {
     /// Field 1; the server fills it in.
     pub header: Option<ResponseHeader>,
-    /// Field 2: how many keys are gone.
+    /// Field 2: the number of deleted keys.
     pub deleted: i64,
     /// Field 3: each one an encoded `mvccpb.KeyValue`.
     pub prev_kvs: Vec<Bytes>,
@@ -70,7 +70,7 @@ pub struct RawDeleteRangeResponse {
 pub struct RawTxnResponse {
     /// Field 1; the server fills it in.
     pub header: Option<ResponseHeader>,
-    /// Field 2: all compares held.
+    /// Field 2: whether all comparisons succeeded.
     pub succeeded: bool,
     /// Field 3: one response for each operation of the branch taken.
     pub responses: Vec<RawResponseOp>,

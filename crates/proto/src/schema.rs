@@ -26,11 +26,11 @@ pub struct Schema {
 /// A message.
 #[derive(Debug)]
 pub struct Message {
-    /// With its package.
+    /// The fully qualified name.
     pub name: String,
     /// In the order of the `.proto` file.
     pub fields: Vec<Field>,
-    /// Names of the groups of which only one field may be set.
+    /// The names of the message's oneofs.
     pub oneofs: Vec<String>,
 }
 
@@ -41,11 +41,11 @@ pub struct Field {
     pub name: String,
     /// In lowerCamelCase.
     pub json_name: String,
-    /// On the wire.
+    /// The field number.
     pub number: u32,
     /// Type of one value.
     pub kind: Kind,
-    /// A list.
+    /// Whether the field is repeated.
     pub repeated: bool,
     /// Index into [`Message::oneofs`].
     pub oneof: Option<usize>,
@@ -171,7 +171,7 @@ impl Field {
         }
     }
 
-    /// Whether the field can be set to its zero value: else that is the same as not set.
+    /// Whether an explicit zero value is distinct from an unset field.
     pub fn has_presence(&self) -> bool {
         self.oneof.is_some() || matches!(self.kind, Kind::Message(_))
     }
@@ -226,7 +226,7 @@ impl Method {
 /// Everything that has a name, before references to it are resolved.
 #[derive(Default)]
 struct SymbolTable<'a> {
-    /// By the name with a leading dot, as references have it.
+    /// Types by fully qualified name, with the leading dot that type references use.
     ids: HashMap<String, Kind>,
     messages: Vec<(String, &'a MessageDescriptor)>,
     enums: Vec<Vec<(String, i32)>>,
@@ -251,7 +251,7 @@ impl<'a> SymbolTable<'a> {
 }
 
 const LABEL_REPEATED: i32 = 3;
-/// Most fields of a message.
+/// Maximum number of fields in a message.
 pub(crate) const FIELDS_MAX: usize = 64;
 
 /// The parts of `google.protobuf.FileDescriptorSet` that are needed here.
@@ -380,8 +380,8 @@ mod tests {
 
     #[test]
     fn fields_stand_in_the_order_of_their_numbers() {
-        // JSON is written in the order of the `.proto` file, and messages are encoded in that of their numbers:
-        // while both are the same, nothing has to be sorted.
+        // JSON lists fields in `.proto` order, and protobuf encodes them in field number order. As long as the two
+        // orders agree, the encoder does not need to sort.
         let schema = Schema::get();
         for method in schema.methods.values() {
             let numbers = schema.message(method.output).fields.iter().map(|field| field.number);

@@ -1,16 +1,16 @@
-//! Requests as short text for the log: `key:"a" range_end:"b" limit:5`.
+//! Formats requests as short text for logging: `key:"a" range_end:"b" limit:5`.
 //!
-//! As etcd's log has them: a value is only its size, a password is left out. Keys are quoted, and cut where they are long, so
-//! that nobody can fill a log by a request.
+//! As in etcd's log, values are replaced by their size and passwords are omitted. Keys are quoted and truncated, so
+//! that a request cannot flood the log.
 
 use std::fmt::Write;
 
 use crate::json::{FieldValue, next_field};
 use crate::schema::{Field, Kind, MessageId, Schema};
 
-/// Bytes that are shown of a key or another text.
+/// Maximum number of bytes shown of a key or string.
 const SHOWN_MAX: usize = 256;
-/// Bytes of the whole text; what comes behind them is left out.
+/// Length in bytes after which the remaining fields are omitted.
 const TEXT_MAX: usize = 4096;
 /// The deepest nesting of messages that is shown.
 const NESTING_MAX: usize = 8;

@@ -64,8 +64,8 @@ fn merge(txn: &mut TxnRequest, body: &mut Bytes) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Later fields of the oneof replace earlier ones; of one kind they are merged, as protobuf has it. What is replaced
-/// has to be well formed all the same.
+/// Decodes one operation. As protobuf specifies, a later oneof field replaces an earlier one, or is merged with it if
+/// it is the same field. A replaced field must still be well formed.
 fn decode_op(mut body: Bytes) -> Result<RequestOp, DecodeError> {
     let mut op = RequestOp::default();
     while body.has_remaining() {
@@ -196,7 +196,7 @@ mod tests {
         outer.to_vec()
     }
 
-    /// `depth` transactions inside each other, made from the inside out.
+    /// Encodes `depth` nested transactions, starting with the innermost.
     fn nested(depth: usize) -> Vec<u8> {
         (1..depth).fold(Vec::new(), |body, _| wrap(SUCCESS, &wrap(REQUEST_TXN, &body)))
     }

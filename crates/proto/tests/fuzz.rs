@@ -45,7 +45,7 @@ fn nested(levels: usize) -> pb::TxnRequest {
     })
 }
 
-/// Transactions inside each other and operations, the branches not taken included.
+/// Counts the nested transactions, comparisons and operations in both branches.
 fn size(txn: &pb::TxnRequest) -> usize {
     let ops = txn.success.iter().chain(&txn.failure);
     let inner = ops.map(|op| match &op.request {
@@ -55,14 +55,14 @@ fn size(txn: &pb::TxnRequest) -> usize {
     1 + txn.compare.len() + inner.sum::<usize>()
 }
 
-/// The entry in the log is what the client sent, or what [`as_go`] made of it. Members that run etcd decode it by
-/// Go's rules: they take more than prost does, which is what `as_go` is for. What is taken here has to be taken by both,
-/// and to mean the same; what prost refuses but for its depth, once rewritten, Go has to refuse too.
+/// A raft log entry contains the client's bytes, or their rewrite by [`as_go`]. Members that run etcd decode it by Go's
+/// more lenient rules, which is why `as_go` exists. Input that we accept must be accepted by both decoders, with the
+/// same meaning. If prost rejects the rewritten input for a reason other than depth, Go must reject it too.
 #[test]
 fn fuzzed_transactions_are_what_prost_decodes() {
     let seeds = [1, 2, 3, 10].map(|levels| nested(levels).encode_to_vec());
     let message = Schema::get().find("etcdserverpb.TxnRequest").unwrap();
-    // A compare of two bytes becomes a struct of some hundred.
+    // A two-byte comparison decodes to a struct of a few hundred bytes.
     Target::new(DIRECTORY, "transactions").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let bytes = Bytes::copy_from_slice(input);
         let depth = txn::depth(input);
@@ -99,7 +99,7 @@ fn fuzzed_transactions_are_what_prost_decodes() {
     });
 }
 
-/// Messages that clients send, and then those that they get.
+/// Returns the request types, followed by the response types.
 fn messages() -> Vec<MessageId> {
     let schema = Schema::get();
     let method = |path| schema.method(path).expect("it is listed");
@@ -107,7 +107,7 @@ fn messages() -> Vec<MessageId> {
     inputs.chain(schema.methods().map(|path| method(path).output)).collect()
 }
 
-/// The first byte chooses the message, the rest is it.
+/// Splits the input: the first byte selects the message type, and the rest is the message.
 fn chosen<'a>(ids: &[MessageId], input: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
     let (first, rest) = input.split_first()?;
     Some((ids[usize::from(*first) % ids.len()], rest))
@@ -196,7 +196,7 @@ fn fuzzed_messages_become_json_in_pieces_as_in_one() {
     let ids = messages();
     let place = place_of(&ids, "etcdserverpb.TxnRequest");
     let seeds = [1, 2, 5].map(|levels| [vec![place], nested(levels).encode_to_vec()].concat());
-    // A number of one byte may have a name of thirty.
+    // A one-byte number can expand to a 30-byte name.
     Target::new(DIRECTORY, "messages").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let Some((id, wire)) = chosen(&ids, input) else { return 0 };
         let whole = text_of(id, wire);

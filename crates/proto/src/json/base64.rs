@@ -18,10 +18,10 @@ pub(super) fn encode(bytes: &[u8], out: &mut Vec<u8>) {
     STANDARD_PADDED.encode_slice(bytes, &mut out[start..]).expect("four letters for three bytes");
 }
 
-/// Decodes `text` and appends the bytes to `out`. None if it is not valid base64.
+/// Decodes `text` and appends the bytes to `out`. Returns `None` if it is not valid base64.
 ///
-/// A `-` or `_` anywhere means the URL alphabet, a length that is no multiple of four means that there is no
-/// padding. Line ends are passed over, and bits that are left over may be anything.
+/// Any `-` or `_` selects the URL alphabet. A length that is not a multiple of four means no padding. Line breaks and
+/// trailing bits are ignored.
 pub(super) fn decode(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let url = text.contains(['-', '_']);
     let encoded = match text.contains(['\r', '\n']) {

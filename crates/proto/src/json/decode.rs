@@ -9,10 +9,10 @@ use super::token::{Cursor, Token, TokenKind, parse_integer};
 use super::{NESTING_MAX, base64};
 use crate::schema::{Field, Kind, Message, MessageId, Schema};
 
-/// The message `id` that `text` stands for, encoded. The text is one value that a [`super::Scanner`] has found.
+/// Converts JSON to the wire encoding of message `id`. `text` must be one value found by a [`super::Scanner`].
 ///
 /// # Errors
-/// Why Go's protojson would refuse it.
+/// The error that Go's protojson would report.
 pub fn decode(id: MessageId, text: &[u8]) -> Result<Vec<u8>, Error> {
     let mut decoder = Decoder {
         schema: Schema::get(),
@@ -36,9 +36,9 @@ struct Decoder<'a> {
 enum FieldPosition {
     /// A singular field, with its own key. A zero value is left out unless the field [`Field::has_presence`].
     Single,
-    /// In a list, behind its key.
+    /// An element of a repeated field, with its own key.
     Element,
-    /// In a list of numbers, which has one key.
+    /// An element of a packed repeated field, whose elements share one key.
     Packed,
 }
 
@@ -49,7 +49,7 @@ struct SeenFields {
     oneofs: u64,
 }
 
-/// Marks `index`; false when it was marked.
+/// Sets bit `index`. Returns false if it was already set.
 fn mark(seen: &mut u64, index: usize) -> bool {
     let bit = 1_u64 << index;
     let fresh = *seen & bit == 0;
@@ -84,7 +84,7 @@ impl<'a> Decoder<'a> {
         Ok(())
     }
 
-    /// The value of field `index` that is called `name` in the text.
+    /// Decodes the value of field `index`. `name` is the field's key in the JSON text.
     fn member(
         &mut self,
         message: &'static Message,
@@ -166,7 +166,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// None when the token is no value of the field.
+    /// Encodes a scalar. Returns `None` if the token is not a valid value for the field.
     fn scalar(&mut self, field: &Field, place: FieldPosition, token: &Token<'a>) -> Option<()> {
         let number = match (field.kind, &token.kind) {
             (Kind::String, TokenKind::String(text)) => {
@@ -180,7 +180,7 @@ impl<'a> Decoder<'a> {
                 return Some(());
             }
             (Kind::Bool, TokenKind::Bool(value)) => u64::from(*value),
-            // A name that is not known is passed over.
+            // Unknown enum names are ignored.
             (Kind::Enum(id), TokenKind::String(name)) => match self.schema.enum_number(id, name) {
                 Some(number) => i64::from(number) as u64,
                 None => return Some(()),
@@ -226,7 +226,7 @@ fn find_field(message: &Message, name: &str) -> Option<usize> {
     message.fields.iter().position(|field| field.json_name == name || field.name == name)
 }
 
-/// A whole number in the range of its type, as it is on the wire.
+/// Parses an integer, checks the range of its type, and returns its wire value.
 fn number(kind: Kind, token: &Token<'_>) -> Option<u64> {
     let text: Cow<'_, [u8]> = match &token.kind {
         TokenKind::Number => token.raw.into(),
@@ -247,9 +247,9 @@ fn number(kind: Kind, token: &Token<'_>) -> Option<u64> {
 #[derive(Default)]
 struct WireBuilder {
     bytes: Vec<u8>,
-    /// In the order of their places.
+    /// The length prefixes to insert, ordered by offset.
     lengths: Vec<PendingLength>,
-    /// Bytes that the lengths closed so far will take.
+    /// Total encoded size of the length prefixes that have been closed so far.
     prefix_bytes: usize,
 }
 

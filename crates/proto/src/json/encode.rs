@@ -12,9 +12,9 @@ use crate::schema::{Field, Kind, MessageId, Schema};
 /// Which characters of strings are escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Escape {
-    /// What JSON asks for.
+    /// Only the characters that JSON requires to be escaped.
     Plain,
-    /// Also what has a meaning in HTML and JavaScript; Go's encoding/json does this.
+    /// Also the characters that are special in HTML and JavaScript, as in Go's encoding/json.
     Html,
 }
 
@@ -25,7 +25,7 @@ pub struct Malformed;
 /// Writes one message.
 pub struct Encoder {
     object: ObjectWriter,
-    /// A field that has not come as a whole yet.
+    /// The buffered start of an incomplete field.
     rest: Vec<u8>,
 }
 
@@ -87,7 +87,7 @@ struct ObjectWriter {
     style: Style,
     nesting: usize,
     is_started: bool,
-    /// The number of the list that is open.
+    /// The field number of the currently open array.
     list: Option<u32>,
 }
 
@@ -226,9 +226,9 @@ impl ObjectWriter {
 /// A field: its number, its value if it is of a known form, and what follows.
 pub(crate) type NextField<'a> = (u32, Option<FieldValue<'a>>, &'a [u8]);
 
-/// The first field of `wire`; None when it is not there as a whole.
+/// Parses the first field of `wire`. Returns `None` if it is incomplete.
 pub(crate) fn next_field(wire: &[u8]) -> Result<Option<NextField<'_>>, Malformed> {
-    /// Longest key and length.
+    /// Maximum size of a field's key and length prefix.
     const HEAD_MAX: usize = 20;
     let incomplete = |rest: &[u8]| if rest.len() < HEAD_MAX { Ok(None) } else { Err(Malformed) };
     let mut rest = wire;

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-/// Most bytes of the client's own text that an error repeats; Go repeats all of it.
+/// Maximum number of bytes of client input that an error quotes. Go quotes all of it.
 const EXCERPT_BYTES_MAX: usize = 1024;
 
 /// Why a text cannot be decoded as a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Error {
-    /// It ends inside of a value.
+    /// The input ends inside a value.
     UnexpectedEnd,
-    /// It is no JSON.
+    /// The input is not valid JSON.
     Character {
         /// The first unexpected byte.
         byte: u8,
@@ -21,11 +21,11 @@ pub enum Error {
     TruncatedEscape,
     /// Messages are nested deeper than the limit.
     TooNested,
-    /// It is JSON, but not of this message.
+    /// The input is valid JSON, but does not match the message type.
     At {
-        /// From 1.
+        /// The 1-based line number.
         line: usize,
-        /// From 1, in characters.
+        /// The 1-based column, in characters.
         column: usize,
         /// What is wrong there.
         problem: Problem,
@@ -37,7 +37,7 @@ pub enum Error {
 pub enum Problem {
     /// An unexpected token, with its text.
     Token(String),
-    /// Bytes of a string that are no UTF-8.
+    /// A string contains invalid UTF-8.
     Utf8,
     /// An unpaired surrogate, with the text that follows it.
     Escape(String),
@@ -50,19 +50,19 @@ pub enum Problem {
         /// The value's text.
         text: String,
     },
-    /// A field that was there already: its name as written.
+    /// A duplicate field, with its name as written.
     Duplicate(String),
-    /// A second field of a group of which one may be set.
+    /// A second field of the same oneof.
     Oneof {
         /// The field's name as written.
         name: String,
-        /// The group with its package and message.
+        /// The fully qualified name of the oneof.
         oneof: String,
     },
 }
 
 impl Problem {
-    /// Go calls some of them errors of syntax.
+    /// Whether Go reports this problem as a syntax error.
     fn is_syntax(&self) -> bool {
         matches!(self, Self::Token(_) | Self::Utf8 | Self::Escape(_))
     }
@@ -104,7 +104,7 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Error {}
 
-/// The beginning of what a client wrote.
+/// Truncates client input for use in an error message.
 pub(super) fn excerpt(text: &[u8]) -> String {
     String::from_utf8_lossy(&text[..text.len().min(EXCERPT_BYTES_MAX)]).into_owned()
 }

@@ -13,7 +13,7 @@ const DEPTH_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// A value is due.
+    /// A value is expected.
     Value,
     /// A value, or the end of an empty array.
     FirstElement,
@@ -38,7 +38,7 @@ enum State {
     Literal(&'static str, usize),
 }
 
-/// What is open around a value.
+/// The container that encloses the current value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Container {
     ObjectKey,
@@ -61,7 +61,7 @@ impl Default for Scanner {
 }
 
 impl Scanner {
-    /// Whether more than white space has come.
+    /// Whether anything other than whitespace has been read.
     pub fn has_started(&self) -> bool {
         self.started
     }
@@ -234,7 +234,7 @@ fn invalid_character<T>(byte: u8, place: &str) -> Result<T, Error> {
     Err(Error::Character { byte, place: place.to_owned() })
 }
 
-/// How many bytes of a string can be passed over at once.
+/// Returns the number of leading string bytes that need no special handling.
 fn unescaped_len(bytes: &[u8]) -> usize {
     bytes.iter().position(|&byte| matches!(byte, b'"' | b'\\' | 0..=0x1f)).unwrap_or(bytes.len())
 }

@@ -1,4 +1,4 @@
-//! Cases by hand, and messages and texts made by chance.
+//! Handwritten and randomized tests of the JSON conversion.
 
 use etched_fuzz::Rng;
 use prost::Message as _;
@@ -122,7 +122,7 @@ fn of_a_oneof_one_field_may_be_set_and_null_sets_none() {
     assert_eq!(compare(r#"{"version":1,"lease":2}"#), Err(expected.to_owned()));
     let wire = compare(r#"{"version":null,"value":"","lease":null}"#).expect("one");
     let target = pb::Compare::decode(&*wire).expect("a message").target_union;
-    // A field of a oneof is set to its zero value where others would not be set.
+    // Unlike other fields, a oneof field is set even to its zero value.
     assert_eq!(target, Some(pb::compare::TargetUnion::Value(Default::default())));
 }
 
@@ -296,7 +296,7 @@ fn messages_of_the_other_packages_are_known() {
     assert_eq!(to_wire("authpb.Permission", &text), Ok(permission.encode_to_vec()));
 }
 
-/// A message in JSON, of which `depth` levels may follow.
+/// Generates a random JSON message with at most `depth` further levels of nesting.
 fn message_text(chance: &mut Rng, id: MessageId, depth: usize) -> String {
     let message = Schema::get().message(id);
     let mut members = Vec::new();

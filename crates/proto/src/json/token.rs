@@ -7,12 +7,12 @@ use std::borrow::Cow;
 
 use super::error::{Error, Problem, excerpt};
 
-/// A token and where it stands.
+/// A token and its position.
 #[derive(Debug)]
 pub(super) struct Token<'a> {
     pub(super) kind: TokenKind<'a>,
     pub(super) offset: usize,
-    /// As it is written.
+    /// The token's source text.
     pub(super) raw: &'a [u8],
 }
 
@@ -24,7 +24,7 @@ pub(super) enum TokenKind<'a> {
     ArrayClose,
     Null,
     Bool(bool),
-    /// Its text is the token's.
+    /// A number, whose text is in the token's `raw` field.
     Number,
     /// A value or a key.
     String(Cow<'a, str>),
@@ -73,7 +73,7 @@ impl<'a> Cursor<'a> {
         Ok(Token { kind, offset: place, raw: &rest[..length] })
     }
 
-    /// Passes over one value.
+    /// Skips one value.
     pub(super) fn skip(&mut self) -> Result<(), Error> {
         let mut open = 0_usize;
         loop {
@@ -88,7 +88,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// What is wrong at `place`.
+    /// Builds an error with the line and column of the offset `place`.
     pub(super) fn error(&self, place: usize, problem: Problem) -> Error {
         let before = &self.text[..place];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -121,7 +121,7 @@ impl<'a> Cursor<'a> {
         Ok(Token { kind: TokenKind::String(whole), offset: place, raw: &self.text[place..=at] })
     }
 
-    /// The character of the escape at `at`, and how long it is written; the string begins at `place`.
+    /// Decodes the escape sequence at `at`, and returns its character and its length. The string starts at `place`.
     fn escape(&self, place: usize, at: usize) -> Result<(char, usize), Error> {
         let rest = &self.text[at..];
         let simple = match rest.get(1).ok_or(Error::UnexpectedEnd)? {
@@ -153,14 +153,14 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// The four hexadecimal digits behind `\u`.
+/// Parses the four hexadecimal digits after `\u`.
 fn utf16_code_unit(escape: &[u8]) -> Option<u32> {
     let digits = std::str::from_utf8(escape.get(2..6)?).ok()?;
     u32::from_str_radix(digits, 16).ok()
 }
 
-/// A whole number as protojson reads it: also with a fraction or an exponent, if the value is whole. The text of a
-/// string may go on behind the number.
+/// Parses an integer as protojson does. A fraction or an exponent is allowed if the value is integral. In a string,
+/// other text may follow the number.
 pub(super) fn parse_integer(text: &[u8]) -> Option<String> {
     let (negative, rest) = match text.strip_prefix(b"-") {
         Some(rest) => (true, rest),
@@ -207,7 +207,8 @@ fn exponent(text: &[u8]) -> Option<(&str, &[u8])> {
     Some((std::str::from_utf8(&behind[..length]).ok()?, rest))
 }
 
-/// The digits of a number with its point moved; None when it is not whole, or has more digits than any integer.
+/// Shifts the decimal point by `exponent`. Returns `None` if the result is not integral, or has too many digits for any
+/// integer type.
 fn apply_exponent(whole: &[u8], fraction: &[u8], exponent: &str) -> Option<String> {
     const DIGITS_MAX: usize = 20;
     if whole.is_empty() && fraction.is_empty() {
