@@ -12,7 +12,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     tools::run(program(arguments))
 }
 
-/// The program. It gets the commands of the gate, so that it has no list of its own that could differ.
+/// Builds the command. It is passed the gate's test commands, so that it needs no copy that could go stale.
 pub(crate) fn program(arguments: &[String]) -> Command {
     let words = |command: &Command| -> Value {
         let words = std::iter::once(command.get_program()).chain(command.get_args());

@@ -1,7 +1,7 @@
-//! `cargo xtask dist`: makes the files of a release page, and installs them in empty systems.
+//! `cargo xtask dist`: builds the release artifacts, and installs them on clean systems.
 //!
-//! The work is done by `packaging/dist`, because Python's standard library writes tar and zip files and images. Its
-//! first file says what it makes, and `--help` lists the options.
+//! `packaging/dist` does the work, because Python's standard library can write tar files, zip files and images. Its
+//! first file describes the artifacts, and `--help` lists the options.
 
 use std::process::Command;
 

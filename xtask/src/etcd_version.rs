@@ -1,15 +1,15 @@
-//! `cargo xtask etcd-version`: the release of etcd that etched speaks as, in every file that names it.
+//! `cargo xtask etcd-version`: updates the etcd version that etched reports, in every file that mentions it.
 //!
-//! To follow a new patch release, change `ETCD_VERSION` in the sources and run this command. It writes the number into the
-//! Go modules that build the real etcd for the tests, into image tags and into titles; `tidy` fails where another one
-//! stands. Sentences about what was tried with an older release keep its number.
+//! To follow a new patch release, change `ETCD_VERSION` in the sources and run this command. It updates image tags,
+//! titles, and the Go modules that build the real etcd for the tests. `tidy` fails if any of them has a different
+//! version. Sentences about tests with an older release are left unchanged.
 
 use std::process::Command;
 
 use crate::tidy::TextFile;
 
 const CONSTANT: &str = "pub const ETCD_VERSION: &str = \"";
-/// What stands before the number outside of Go's modules.
+/// The prefixes that precede the version number, outside of Go modules.
 const MARKS: [&str; 6] = [
     "example.com/etcd:",
     "imageTag: ",
@@ -22,7 +22,7 @@ const MODULES: [&str; 3] = ["compat-tests", "compat-tests/long/common", "compat-
 /// The modules of the load generator and of the suites. They are not available for each release.
 const TOOLS: [&str; 2] = ["go.etcd.io/etcd/v3 ", "go.etcd.io/etcd/tests/v3 "];
 
-/// Writes the number where it is missing.
+/// Updates every file that has a different version.
 pub(crate) fn run() -> Result<(), String> {
     let files = crate::tidy::tracked_files()?;
     let version = version(&files)?;
@@ -55,7 +55,7 @@ pub(crate) fn check(files: &[TextFile]) -> Result<Vec<String>, String> {
         .collect())
 }
 
-/// The number in the sources, which counts.
+/// Returns the authoritative version, `ETCD_VERSION` in the sources.
 fn version(files: &[TextFile]) -> Result<&str, String> {
     let found = files.iter().filter(|file| file.path.starts_with("crates/")).find_map(|file| {
         let (_, rest) = file.text.split_once(CONSTANT)?;

@@ -3,15 +3,15 @@
 //! ```text
 //! cargo xtask test     the main tests, `all` tests, or the stages named
 //! cargo xtask compare  parts of compat-tests, or single tests, on etcd and on etched
-//! cargo xtask bench    etched beside etcd
+//! cargo xtask bench    compare the performance of etched and etcd
 //! cargo xtask fuzz     decoders under libFuzzer
 //! cargo xtask sim      clusters under faults, for longer than the tests do
 //! cargo xtask mutants  whether the tests notice small changes of the code
 //! cargo xtask bugs     whether the tests find known bugs
 //! cargo xtask dist     archives, packages, an image and a wheel for a release
 //! cargo xtask compat   the tables of docs/COMPAT.md from docs/compat.tsv
-//! cargo xtask tidy     the rules that no compiler holds
-//! cargo xtask etcd-version   the number of the etcd release that etched speaks as, in every file that names it
+//! cargo xtask tidy     project rules that the compiler cannot enforce
+//! cargo xtask etcd-version   update the etcd version in every file that mentions it
 //! cargo xtask codegen  the messages and services of proto/
 //! ```
 //! This is a library with an example that runs it, because `cargo install --git` refuses a repository in which several

@@ -1,11 +1,11 @@
-//! Programs that the project's commands call, and where they and their output lie.
+//! The external programs that xtask runs, and the locations of their binaries and output.
 //!
 //! ```text
 //! target/release/etched      the server, by cargo
 //! target/compat/etcd/        etcd, etcdctl, etcdutl, benchmark, by the Go module in compat-tests
 //! target/compat/NAME-N/      a package of conda-forge, by micromamba
 //! ```
-//! Nothing is installed outside of `target`: what is missing is named, with the package that brings it.
+//! Nothing is installed outside `target`. A missing tool is reported along with the package that provides it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,7 +26,7 @@ pub(crate) fn etcd_directory() -> PathBuf {
     target().join("compat").join("etcd")
 }
 
-/// A program this project needs beside cargo: how to see that it works, and where it comes from.
+/// A required external program, with a command that probes for it and advice on installing it.
 pub(crate) struct Tool {
     probe: &'static [&'static str],
     advice: &'static str,
@@ -63,7 +63,7 @@ pub(crate) const UTIL_LINUX: Tool = Tool {
     advice: "install util-linux: `apt-get install util-linux bsdutils` or `dnf install util-linux util-linux-script`",
 };
 
-/// Whether tests can have ports, processes and mounts of their own.
+/// Whether tests can run in their own network, PID and mount namespaces.
 pub(crate) fn has_namespaces() -> bool {
     let probe = ["--map-root-user", "--net", "--pid", "--mount-proc", "--fork", "true"];
     command(".", "unshare", &probe).output().is_ok_and(|output| output.status.success())
@@ -103,7 +103,7 @@ pub(crate) struct Conda {
     version: &'static str,
     /// The program that the tests run.
     program: &'static str,
-    /// The standard libraries that a Rust needs. If there are some, no other dependencies are installed.
+    /// The standard library packages for a Rust toolchain. If there are any, no other dependencies are installed.
     parts: &'static [&'static str],
 }
 
@@ -184,7 +184,7 @@ pub(crate) fn command(directory: &str, program: &str, arguments: &[&str]) -> Com
     command
 }
 
-/// The same command as the last arguments of another one.
+/// Wraps `command` in the `outer` command, which receives it as trailing arguments.
 pub(crate) fn through(outer: &[&str], command: &Command) -> Command {
     let mut whole = Command::new(outer[0]);
     whole.args(&outer[1..]);
@@ -196,7 +196,7 @@ pub(crate) fn through(outer: &[&str], command: &Command) -> Command {
     whole
 }
 
-/// `cargo`, the one that runs this.
+/// Builds a command for the same `cargo` that runs xtask.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     command(".", &cargo, arguments)
@@ -209,7 +209,7 @@ pub(crate) fn go_build(package: &str, to: &Path) -> Command {
     build
 }
 
-/// Runs a command to its end; its failure is the error.
+/// Runs a command to completion, and returns an error if it fails.
 pub(crate) fn run(mut command: Command) -> Result<(), String> {
     let status = command.status().map_err(|error| format!("{command:?}: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("{command:?}: {status}")) }

@@ -1,4 +1,4 @@
-//! Our own load generator, `compat-tests/bench/load`: how it is called and what it tells.
+//! Runs our load generator, `compat-tests/bench/load`, and parses its report.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,12 +8,12 @@ use serde_json::Value;
 
 use super::server::Server;
 
-/// One measured stretch of a load.
+/// One measured phase of a load.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Part {
     pub(super) name: String,
     pub(super) operations: f64,
-    /// What the server lost, if that is counted, and the first reason.
+    /// The number of losses, if the load counts them. `why` is the reason for the first one.
     pub(super) lost: f64,
     pub(super) why: String,
     pub(super) seconds: f64,
@@ -25,13 +25,13 @@ pub(super) struct Part {
     /// User and system time of the server, and of the generator.
     pub(super) server_cpu_seconds: f64,
     pub(super) load_cpu_seconds: f64,
-    /// Resident memory of the server: when the part began, and at most in it.
+    /// The server's resident memory at the start of the phase, and its peak during the phase.
     pub(super) memory_before: f64,
     pub(super) memory_peak: f64,
 }
 
 impl Part {
-    /// Processor time of an operation, the server's or the generator's, in microseconds.
+    /// Converts the server's or the generator's total CPU seconds to microseconds per operation.
     pub(super) fn each(&self, seconds: f64) -> f64 {
         seconds / self.operations.max(1.0) * 1e6
     }
@@ -48,7 +48,7 @@ pub(super) struct Sample {
     pub(super) disk: f64,
 }
 
-/// All that one call of the generator tells.
+/// The results of one run of the load generator.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     parts: Vec<Part>,
@@ -78,8 +78,8 @@ impl Report {
     }
 }
 
-/// Runs a command of the generator to its end. A request that failed is an error, and so is a wrong
-/// answer: their figures would flatter.
+/// Runs a generator command to completion. A failed request or a wrong response is an error, because it would make the
+/// results look better than they are.
 pub(super) fn run(program: &Path, server: &Server, arguments: &[String]) -> Result<Report, String> {
     let pids: Vec<String> = server.pids().iter().map(u32::to_string).collect();
     let mut flags = vec![format!("-pid={}", pids.join(","))];
@@ -89,7 +89,7 @@ pub(super) fn run(program: &Path, server: &Server, arguments: &[String]) -> Resu
     run_at(program, &server.endpoint, &[&flags, arguments].concat())
 }
 
-/// The same for some endpoints, of which nothing is measured unless a flag says of what.
+/// Like `run`, for the given endpoints. No process is monitored unless a flag names one.
 pub(super) fn run_at(
     program: &Path,
     endpoint: &str,

@@ -1,27 +1,28 @@
-//! `cargo xtask bench`: etched beside etcd, in one run on one machine.
+//! `cargo xtask bench`: compares etched with etcd, in one run on one machine.
 //!
 //! ```text
 //! bench [--short] [--rounds N] [--requests N] [--keys N] [--seconds N]
 //!       [--json FILE] [--before COMMAND] [--strace] [--without-etcd]
 //!       [SCENARIO or GROUP...]
-//! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
-//! bench calls [--only REGEX]       each call at two sizes, the worst first
-//! bench cloud|largest [--scale X] [--rate X] [--seconds N] [--directory PATH] [--without-etcd]     a throttled disk; 30 GB
-//! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
-//! bench headline [--short]         the load of Kubernetes alone, and fills its table
-//! bench --write SCENARIO...        these loads, and fills their rows of the tables
-//! bench --from FILE [--write]      shows what an earlier run wrote to its JSON file, or fills the tables with it
+//! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers and leases, on 1 and 3 members
+//! bench calls [--only REGEX]       measures each call at two sizes, and lists the worst first
+//! bench cloud|largest [--scale X] [--rate X] [--seconds N] [--directory PATH] [--without-etcd]
+//!                                  a throttled disk, or a 30 GB store
+//! bench page [--short]             measures everything in docs/PERFORMANCE.md, and fills its tables
+//! bench headline [--short]         runs only the Kubernetes load, and fills its table
+//! bench --write SCENARIO...        runs these scenarios, and fills their table rows
+//! bench --from FILE [--write]      shows the JSON results of an earlier run, or fills the tables from them
 //!
 //! build etcd, benchmark and load (Go module) and etched
 //!   └─> each round, each group, etcd then etched (the next round etched then etcd):
 //!         load the store ──> each scenario: figures ──> table, JSON, documents
 //! ```
-//! Both servers run with their defaults, fsync on, on loopback, one at a time, each group on an empty
-//! directory under the target directory. Nothing is compared across runs: a ratio is of one run. A scenario
-//! that fails is told and the others go on; the command then fails at its end.
+//! Both servers run one at a time on loopback, with default settings and fsync enabled. Each group starts with an empty
+//! directory under the target directory. Ratios always compare results from the same run. A failed scenario is reported
+//! and the others continue; the command then fails at the end.
 //!
-//! Under many clients both servers are there at a time and take turns at each load. There a lost lease, event or request
-//! is a failure too, and so is an etched that is far behind etcd.
+//! In the many-clients benchmarks, both servers run at once and take turns at each load. There, a lost lease, event or
+//! request is also a failure, as is a result far behind etcd's.
 
 mod calls;
 mod load;
@@ -98,15 +99,15 @@ struct Bench {
     rates: Rates,
     table: Table,
     began: Instant,
-    /// What was called, kept beside the figures.
+    /// The command line, which is saved with the results.
     command: String,
 }
 
 impl Bench {
     fn rounds(&mut self) -> Result<(), String> {
         for round in 0..self.options.scale.rounds {
-            // etcd is first at first, since its maximum sets the rates of both; then who goes first
-            // changes, so that neither always finds the warmer machine
+            // etcd goes first in the first round, because its maximum throughput sets the rates for both servers. The
+            // order then alternates, so that neither server always gets the warmer machine.
             let order = if round % 2 == 0 { [1, 0] } else { [0, 1] };
             for group in &GROUPS {
                 let chosen = self.options.chosen(group, round);
@@ -121,7 +122,7 @@ impl Bench {
                     self.wait()?;
                     let store = self.turn(group, turn, server, round, stores[server].take());
                     stores[server] = store.filter(|_| group.many_clients);
-                    // an hour of figures is not lost with the run
+                    // Save as we go, so that an interrupted run does not lose an hour of results.
                     self.save()?;
                 }
             }
@@ -129,14 +130,14 @@ impl Bench {
         Ok(())
     }
 
-    /// Runs what is to run before each server's turn, such as a wait for the machine to be quiet.
+    /// Runs the `--before` command ahead of each server's turn, for example to wait until the machine is idle.
     fn wait(&self) -> Result<(), String> {
         let before = self.options.before.as_ref();
         before.map_or(Ok(()), |command| tools::run(Command::new(command)))
     }
 
-    /// Some scenarios of a group on one server; gives what they leave. The store is loaded for the first, and again
-    /// after one that failed.
+    /// Runs some scenarios of a group on one server, and returns the store that they leave. The store is loaded before
+    /// the first scenario, and again after a failure.
     fn turn(
         &mut self,
         group: &Group,
@@ -167,7 +168,7 @@ impl Bench {
         store
     }
 
-    /// One scenario; gives its first figures in words.
+    /// Runs one scenario, and returns a summary of its first figures.
     fn scenario(
         &mut self,
         scenario: &Scenario,
@@ -208,13 +209,13 @@ impl Bench {
         Ok(store)
     }
 
-    /// Progress, with the time since the start.
+    /// Prints a progress message with the elapsed time.
     fn say(&self, what: &str) {
         let seconds = self.began.elapsed().as_secs();
         eprintln!("{:3}:{:02} {what}", seconds / 60, seconds % 60);
     }
 
-    /// Writes what there is so far to the files that were asked for.
+    /// Writes the results so far to the JSON file.
     fn save(&self) -> Result<(), String> {
         let mut json = self.table.json();
         json["command"] = self.command.as_str().into();
@@ -239,7 +240,7 @@ impl Bench {
     }
 }
 
-/// Fills the tables of the page. A run of smaller loads only shows how it would look, in the target directory.
+/// Fills the tables of the performance page. A reduced-scale run only writes a preview to the target directory.
 fn write_page(table: &Table) -> Result<(), String> {
     if let failures @ 1.. = table.failures().len() {
         return Err(format!("{failures} scenarios failed, so the page was not changed"));

@@ -6,11 +6,11 @@ use super::page;
 use super::scenarios::{GROUPS, Group, LONG, Scale, Scenario};
 use crate::tools;
 
-/// The name of all groups of many clients.
+/// Selects all many-clients groups.
 const MANY_CLIENTS: &str = "clients";
-/// Asks for all that the documents show.
+/// Selects every scenario on the performance page.
 const PAGE: &str = "page";
-/// Asks for the first table of the page alone.
+/// Selects only the first table of the performance page.
 const HEADLINE: &str = "headline";
 /// Writes the figures of the named loads to the page.
 const WRITE: &str = "--write";
@@ -31,9 +31,9 @@ pub(super) struct Options {
     pub(super) without_etcd: bool,
     /// A program that runs before each server's turn at a group.
     pub(super) before: Option<PathBuf>,
-    /// Names of scenarios and groups; all but the long groups and the loads of many clients when there is none.
+    /// The selected scenarios and groups. If empty, everything runs except the long groups and the many-clients groups.
     names: Vec<String>,
-    /// Of those only the scenarios in whose name this text is.
+    /// Restricts the selection to scenarios whose name contains this text.
     only: String,
 }
 

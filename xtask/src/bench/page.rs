@@ -232,7 +232,7 @@ pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
     runs && grids.chain(lists).chain([HEADLINE]).any(|name| name == scenario.name)
 }
 
-/// What ran, in words for the page.
+/// Describes the run for the performance page.
 pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String> {
     let [etched, etcd] = [("etched", 0), ("etcd", 1)].map(|(name, server)| {
         let output = Command::new(&programs.servers[server]).arg("--version").output();
@@ -254,7 +254,7 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
     ))
 }
 
-/// The page with the figures of this run. A row for which it has none stays as it is.
+/// Returns the page updated with this run's figures. Rows that were not measured are left unchanged.
 pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
     let mut text = page.to_owned();
     for ((name, new), (_, blank)) in tables(table).zip(tables(&Table::new(true, String::new()))) {
@@ -337,7 +337,7 @@ fn cell([ours, theirs, ratio]: [f64; 3]) -> String {
     }
 }
 
-/// Two or three digits that say something, and commas in large numbers.
+/// Formats a number with two or three significant digits, or with thousands separators if it is large.
 fn readable(number: f64) -> String {
     match number {
         0.0 => "0".to_owned(),
@@ -356,7 +356,7 @@ fn grouped(number: u64) -> String {
     if rest == 0 { last.to_string() } else { format!("{},{last:03}", grouped(rest)) }
 }
 
-/// Both medians and their ratio; not numbers if there are none.
+/// Returns both medians and their ratio, or NaN if they are missing.
 fn numbers(table: &Table, scenario: &str, figure: &str) -> [f64; 3] {
     let is_it = |row: &&super::table::Row| row.scenario == scenario && row.figure == figure;
     table.rows.iter().find(is_it).map_or([f64::NAN; 3], |row| {

@@ -1,8 +1,9 @@
-//! The offered rate that both servers are compared at: a part of etcd's maximum in the same run.
+//! The request rate at which both servers are compared: a fraction of etcd's maximum throughput in the same run.
 
 use std::collections::BTreeMap;
 
-/// Which part: latency at saturation mostly tells the length of the queue, and far below it little.
+/// The fraction of etcd's maximum. At saturation, latency mostly reflects the queue length; far below it, latency
+/// reveals little.
 const PART_OF_MAXIMUM: f64 = 0.7;
 
 /// Rates by scenario. The first round of etcd sets one; it stays for all rounds of both servers.
@@ -12,7 +13,7 @@ pub(super) struct Rates {
 }
 
 impl Rates {
-    /// The rate for a scenario, once etcd has told its maximum.
+    /// Returns the rate for a scenario. etcd's maximum must have been measured first.
     pub(super) fn rate(
         &mut self,
         scenario: &'static str,

@@ -1,5 +1,5 @@
-//! One run of a server under measurement, one member or several: started on loopback with fsync on, watched
-//! from outside (`/proc`), and ended by process id.
+//! A server or cluster under test. It runs on loopback with fsync enabled, is monitored through `/proc`, and is stopped
+//! by process ID.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -10,21 +10,21 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-/// Ten million keys of an etcd's are taken over in minutes.
+/// The startup timeout. Taking over ten million keys from etcd takes minutes.
 const START_LIMIT: Duration = Duration::from_secs(900);
-/// How often a starting server is asked.
+/// The interval for polling a starting server.
 const READY_POLL: Duration = Duration::from_millis(1);
 /// Where ports are looked for.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// The unit of the times in `/proc/<pid>/stat`; Linux fixes it at a hundredth of a second for users.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// A server that serves, with the time its start took.
+/// A running server or cluster, and its startup time.
 pub(super) struct Server {
     members: Vec<Child>,
     places: Vec<Place>,
     binary: PathBuf,
-    /// `host:port` for clients; of several members with commas between them.
+    /// The client `host:port` of each member, separated by commas.
     pub(super) endpoint: String,
     /// From the start of the first process to the first linearizable read that each member answered.
     pub(super) ready_after: Duration,
@@ -43,7 +43,7 @@ struct Place {
 }
 
 impl Place {
-    /// Free ports for each of so many members; a lone one's data lie in the directory itself.
+    /// Allocates free ports for `members` members. A single member uses `data_dir` itself as its data directory.
     fn all(
         members: usize,
         data_dir: &Path,
@@ -110,9 +110,8 @@ impl Place {
 }
 
 impl Server {
-    /// Starts so many members with etcd's flags and their own defaults, and waits until all serve. If there is a
-    /// wrapper, a program with its arguments, it must put the server in its own place: the process that is
-    /// started here is the one that is measured and ended.
+    /// Starts `members` members with etcd's flags and otherwise default settings, and waits until all are serving. A
+    /// wrapper command must `exec` the server, because the spawned process is the one that is measured and stopped.
     pub(super) fn start_under(
         wrapper: &[String],
         binary: &Path,
@@ -159,7 +158,7 @@ impl Server {
         self.places.first()?.certificates.as_deref()
     }
 
-    /// Ends a member at once.
+    /// Kills a member, and waits for it to exit.
     pub(super) fn kill_member(&mut self, number: usize) -> Result<(), String> {
         let member = &mut self.members[number];
         member.kill().and_then(|()| member.wait()).map_err(|error| error.to_string()).map(drop)
@@ -172,8 +171,8 @@ impl Server {
         Ok(())
     }
 
-    /// Starts one more member of a single one, when `announce` has added its peer URL to the cluster. Does not wait for
-    /// it. Returns it, and the time of its start.
+    /// Starts a second member of a single-member cluster, after `announce` has added its peer URL. Returns the member
+    /// and its start time, without waiting for it to be ready.
     pub(super) fn start_new_member(
         &self,
         data_dir: &Path,
@@ -201,7 +200,7 @@ impl Server {
         Ok(ended.is_some())
     }
 
-    /// The processes, for those who look at them from outside; in the order of the endpoints.
+    /// Returns the process IDs, in the order of the endpoints.
     pub(super) fn pids(&self) -> Vec<u32> {
         self.members.iter().map(Child::id).collect()
     }
@@ -228,12 +227,12 @@ impl Server {
         self.pids().into_iter().map(|pid| memory(pid, which)).sum()
     }
 
-    /// Asks the server to end, and waits for it; gives how long that took.
+    /// Sends SIGTERM, and returns how long the server took to exit.
     pub(super) fn stop(self) -> Result<Duration, String> {
         self.signal("TERM")
     }
 
-    /// Ends the server at once.
+    /// Sends SIGKILL, and returns how long the server took to exit.
     pub(super) fn kill(self) -> Result<Duration, String> {
         self.signal("KILL")
     }
@@ -256,7 +255,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // Both fail only when the process is gone already, which is what they are for.
+            // These calls fail only if the process has already exited.
             let _ = member.kill();
             let _ = member.wait();
         }
@@ -270,7 +269,7 @@ pub(super) enum Memory {
     Peak,
 }
 
-/// The same of any process.
+/// Returns the current or peak resident memory of a process, in bytes.
 pub(super) fn memory(pid: u32, which: Memory) -> Result<f64, String> {
     let field = match which {
         Memory::Now => "VmRSS:",
@@ -313,8 +312,8 @@ fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))
 }
 
-/// A port that nobody listens on, below those that Linux gives to outgoing connections: a member that
-/// was killed comes again on it. Another process could still take it first; the start then says so.
+/// Returns a free port below Linux's ephemeral range, so that a killed member can restart on the same port. Another
+/// process could still take it first, in which case startup reports an error.
 pub(super) fn free_port() -> Result<u16, String> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let own = (std::process::id() as u16).wrapping_mul(97);
@@ -352,8 +351,8 @@ fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(files)
 }
 
-/// Lets go of what the system holds of a directory's files in memory, written back first. `dd` asks for
-/// it file by file; all of the machine's cache would be others' too.
+/// Flushes a directory's files and evicts them from the page cache. This uses `dd` on each file, because dropping the
+/// whole cache would affect other processes.
 pub(super) fn drop_page_cache(directory: &Path) -> Result<(), String> {
     for file in files(directory)? {
         let mut drop = Command::new("dd");

@@ -14,11 +14,11 @@ pub(super) struct Programs {
     pub(super) servers: [PathBuf; 2],
     /// Our load generator.
     pub(super) load: PathBuf,
-    /// etcd's.
+    /// etcd's `benchmark` tool.
     pub(super) benchmark: PathBuf,
 }
 
-/// A data directory and the server on it, if one runs. Both end with it.
+/// A data directory and the server running on it, if any. Dropping it stops the server and deletes the directory.
 pub(super) struct Store {
     binary: PathBuf,
     directory: PathBuf,
@@ -72,7 +72,8 @@ impl Store {
         self.start_with(&[], members)
     }
 
-    /// A new cluster in place of the server and all its data, by way of a program that becomes each member.
+    /// Replaces the server and its data with a new cluster. Each member is started through `wrapper`, which must `exec`
+    /// it.
     pub(super) fn start_anew(&mut self, wrapper: &[String], members: usize) -> Result<(), String> {
         self.server = None;
         let data = self.data_dir();
@@ -99,12 +100,12 @@ impl Store {
         self.server.as_mut().ok_or_else(|| "no server runs".to_owned())
     }
 
-    /// Asks the server to end, and waits for it; gives how long that took.
+    /// Stops the server gracefully, and returns how long that took.
     pub(super) fn stop(&mut self) -> Result<Duration, String> {
         self.server.take().ok_or("no server runs")?.stop()
     }
 
-    /// Ends the server at once.
+    /// Kills the server.
     pub(super) fn kill(&mut self) -> Result<Duration, String> {
         self.server.take().ok_or("no server runs")?.kill()
     }
@@ -113,7 +114,7 @@ impl Store {
 impl Drop for Store {
     fn drop(&mut self) {
         self.server = None;
-        // What cannot be removed lies under the target directory, where the next run does not look.
+        // Any leftovers are under the target directory, where the next run ignores them.
         let _ = std::fs::remove_dir_all(&self.directory);
     }
 }

@@ -1,27 +1,26 @@
-//! Reads what strace wrote of a server, and checks the order that durability rests on.
+//! Parses a server's strace output, and checks the ordering that durability depends on.
 //!
 //! ```text
-//! read of a request ──> fdatasync of the log begins ──> it completes ──> write of the response begins
+//! read of a request ──> fdatasync of the WAL begins ──> it completes ──> write of the response begins
 //! ```
-//! Requests and answers are told by their size and connection: in the load that is traced every
-//! connection has one request under way, whose value is larger than whatever else a client sends, and
-//! a response is larger than what HTTP/2 sends for itself.
+//! Requests and responses are identified by size and connection. In the traced load, each connection has one request in
+//! flight, which is larger than anything else a client sends. A response is larger than HTTP/2's control frames.
 
 use std::collections::BTreeMap;
 
 /// A request carries a value of 256 bytes.
 const REQUEST_BYTES_MIN: i64 = 200;
-/// A response to a Put has 62 or more. What HTTP/2 sends for itself (settings, window updates, pings)
-/// stays below, also when some go together: etcd writes two window updates and a ping, 47 bytes.
+/// A Put response is at least 62 bytes. HTTP/2 control frames (settings, window updates, pings) are smaller, even when
+/// batched: etcd writes two window updates and a ping in 47 bytes.
 const RESPONSE_BYTES_MIN: i64 = 56;
-/// The log's files lie in a directory of this name, for both servers.
+/// Both servers keep their WAL files in a directory with this name.
 const LOG: &str = "/wal/";
 
 /// One system call: its place in the trace when it began and when it ended.
 #[derive(Clone, Debug, PartialEq)]
 struct Call {
     name: String,
-    /// What strace tells of its first argument: a path or a connection.
+    /// The path or connection that strace shows for the first argument.
     file: String,
     began: usize,
     ended: usize,
@@ -35,8 +34,7 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    /// Takes strace's lines, each with its thread first. Lines that are no calls are passed over, and
-    /// so are calls that did not end.
+    /// Parses strace output in which each line starts with a thread ID. Skips other lines and unfinished calls.
     pub(super) fn parse(text: &str) -> Self {
         let mut trace = Self::default();
         let mut open: BTreeMap<&str, Call> = BTreeMap::new();
@@ -63,7 +61,7 @@ impl Trace {
 /// The call that a line begins: its name, and in angle brackets the file of its first argument.
 fn begun(line: &str, at: usize) -> Option<Call> {
     let (name, arguments) = line.split_once('(')?;
-    // a connection is shown with an arrow, so the brackets end where the argument does
+    // A connection contains `->`, so look for the `>` that ends the argument.
     let (_, file) = arguments.split_once('<')?;
     let end = file.find(">,").or_else(|| file.find(">)")).or_else(|| file.find("> <unf"))?;
     Some(Call {
@@ -84,7 +82,7 @@ fn result(line: &str) -> Option<i64> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SyncReport {
     pub(super) responses: u64,
-    /// Answers before which no fdatasync of the log began after the request was read and completed.
+    /// Responses sent without a complete WAL fdatasync that began after the request was read.
     pub(super) unsafe_responses: u64,
     pub(super) log_syncs: u64,
     pub(super) all_syncs: u64,
@@ -96,11 +94,11 @@ pub(super) fn judge(trace: &Trace, endpoint: &str) -> SyncReport {
     let local = format!("[{endpoint}->");
     let syncs: Vec<&Call> = trace.calls.iter().filter(|call| call.is_sync()).collect();
     let of_log: Vec<&&Call> = syncs.iter().filter(|call| call.file.contains(LOG)).collect();
-    // when the request that waits on a connection had been read
+    // For each connection, the position at which its pending request was read.
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     let mut calls: Vec<&Call> =
         trace.calls.iter().filter(|call| call.file.contains(&local)).collect();
-    // a client may have the response, and its next request be read, before the write of it ends
+    // A client may receive the response, and its next request may be read, before the write call returns.
     calls.sort_by_key(|call| if call.is_write() { call.began } else { call.ended });
     for call in calls {
         if call.is_read() && call.result >= REQUEST_BYTES_MIN {

@@ -26,7 +26,7 @@ pub(super) struct Table {
     failures: Vec<String>,
     /// What ran, in words.
     pub(super) about: String,
-    /// Whether the store of many keys has as many as the absolute targets speak of.
+    /// Whether the large store has the full number of keys, which the absolute targets assume.
     pub(super) full: bool,
 }
 
@@ -51,7 +51,7 @@ impl Table {
                     target: target.copied(),
                     rounds: [Vec::new(), Vec::new()],
                 };
-                // what only the second server has stays with its scenario
+                // Keep a figure that only the second server reports next to the other rows of its scenario.
                 let before = self.rows.iter().rposition(|row| row.scenario == scenario.name);
                 let at = before.map_or(self.rows.len(), |before| before + 1);
                 self.rows.insert(at, row);
@@ -102,7 +102,7 @@ impl Table {
         json!({ "about": self.about, "full": self.full, "figures": rows, "failures": self.failures })
     }
 
-    /// The table that [`Table::json`] was made of. What is no scenario any more is left out.
+    /// Rebuilds a table from the output of [`Table::json`], skipping scenarios that no longer exist.
     pub(super) fn saved(json: &Value) -> Self {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -111,7 +111,7 @@ impl Table {
             let Some(scenario) = Scenario::named(&text(&row["scenario"])) else { continue };
             for (server, name) in SERVERS.iter().enumerate() {
                 let numbers: Vec<f64> = list(&row[name]).iter().filter_map(Value::as_f64).collect();
-                // the program ends with the table
+                // Leaking is fine, because the table lives until the program exits.
                 let unit: &'static str = text(&row["unit"]).leak();
                 let figure = |value| Figure { name: text(&row["figure"]), unit, value };
                 numbers.into_iter().for_each(|one| table.add(scenario, server, vec![figure(one)]));
@@ -207,7 +207,7 @@ pub(super) fn markdown(
     text
 }
 
-/// The middle one; of an even count the mean of the two in the middle.
+/// Returns the median, which for an even count is the mean of the two middle values.
 fn median(numbers: &[f64]) -> f64 {
     let mut sorted = numbers.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -1,6 +1,6 @@
-//! What is aimed at: a bound on a figure, kept beside the scenario that gives it.
+//! Performance targets: bounds on figures, declared with the scenario that measures them.
 
-/// So much more than etcd's is behind etcd.
+/// A figure counts as behind etcd if it exceeds etcd's by more than this factor.
 const BEHIND: f64 = 2.0;
 
 /// What a figure is compared with.
@@ -10,14 +10,14 @@ pub(super) enum Want {
     RatioAtMost(f64),
     /// The ratio of etched to etcd, at least.
     RatioAtLeast(f64),
-    /// The same, but only with the full number of keys: it falls as they grow.
+    /// Like `RatioAtMost`, but checked only with the full number of keys, because the ratio falls as the store grows.
     RatioAtMostWhenFull(f64),
-    /// At most [`BEHIND`] times etcd's figure; what is not above the number is never too much, for it would be judged by
-    /// chance.
+    /// At most [`BEHIND`] times etcd's figure. Values up to the given threshold always pass, because their ratio is
+    /// mostly noise.
     NotBehind(f64),
     /// etched's figure by itself, at most.
     AtMost(f64),
-    /// The same, but only with the full number of keys: it grows with them.
+    /// Like `AtMost`, but checked only with the full number of keys, because the figure grows with the store.
     AtMostWhenFull(f64),
 }
 
@@ -30,14 +30,14 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Whether it speaks of that figure, or of that figure of a part of the scenario.
+    /// Whether the target applies to `figure`, either for the whole scenario or for one of its parts.
     pub(super) fn is_of(&self, figure: &str) -> bool {
         let rest = figure.strip_prefix(self.figure);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(OF_PART))
     }
 }
 
-/// Stands between a figure and the part that it is of, where a scenario has several.
+/// Separates a figure's name from the part's name, in a scenario with several parts.
 pub(super) const OF_PART: &str = " of ";
 
 /// Whether a target is met.
@@ -45,7 +45,7 @@ pub(super) const OF_PART: &str = " of ";
 pub(super) enum TargetOutcome {
     Met,
     Missed,
-    /// It says nothing at the size that was run, or one of the servers has no figure.
+    /// The target does not apply at this scale, or one of the servers has no figure.
     Unknown,
 }
 
@@ -92,7 +92,7 @@ impl Want {
     }
 }
 
-/// At most three decimals, and none that say nothing.
+/// Formats a number with at most three decimals and no trailing zeros.
 fn short(number: f64) -> String {
     let text = format!("{number:.3}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

@@ -1,4 +1,4 @@
-//! The loads of many clients, a line each: they have the same few figures, and every one of those has a bound.
+//! Formats the many-clients loads, one per line. They all report the same few figures, each with a target.
 
 use super::scenarios::has_many_clients;
 use super::table::{Row, SERVERS, Table, shown};
@@ -15,10 +15,10 @@ const FIGURES: [(&str, &str); 5] = [
     ("peak memory", "MiB"),
 ];
 
-/// Stands behind what is worse than it may be.
+/// Marks a figure that misses its target.
 const WORSE: &str = " **(!)**";
 
-/// A table of Markdown, whose columns are as wide as their widest cell; nothing without such loads.
+/// Returns a Markdown table with aligned columns, or no lines if no many-clients load ran.
 pub(super) fn lines(table: &Table) -> Vec<String> {
     let mut rows: Vec<Vec<String>> = Vec::new();
     for row in rows_with_many_clients(table) {
@@ -43,7 +43,7 @@ pub(super) fn lines(table: &Table) -> Vec<String> {
     aligned(&rows)
 }
 
-/// As the row's own, but nothing is said when etcd has lost some of the load: it then had less to do.
+/// Returns the row's verdict, but draws no conclusion if etcd dropped part of the load and so did less work.
 pub(super) fn verdict(table: &Table, row: &Row) -> Option<TargetOutcome> {
     let verdict = row.verdict(table.full)?;
     let (figure, part) = row.figure.split_once(OF_PART).unwrap_or((&row.figure, ""));
@@ -56,7 +56,7 @@ pub(super) fn verdict(table: &Table, row: &Row) -> Option<TargetOutcome> {
     Some(if figure != LOST && etcd_lost { TargetOutcome::Unknown } else { verdict })
 }
 
-/// How many figures are worse than they may be.
+/// Counts the figures that miss their targets.
 pub(super) fn missed(table: &Table) -> usize {
     rows_with_many_clients(table)
         .filter(|row| verdict(table, row) == Some(TargetOutcome::Missed))

@@ -30,7 +30,7 @@ struct Target {
     program: PathBuf,
     /// The directory of its crate.
     directory: PathBuf,
-    /// With its modules.
+    /// The test's name, including its module path.
     test: String,
 }
 
@@ -164,7 +164,7 @@ fn output(command: &mut Command) -> Result<String, String> {
 #[derive(Debug, PartialEq, Eq)]
 struct Plan {
     minutes: u64,
-    /// What the test harness is to look for.
+    /// The name filters for the test harness.
     filters: Vec<String>,
 }
 

@@ -1,13 +1,14 @@
-//! Modules of a crate that import each other in a circle: a reader would have to know all of them to understand one.
+//! Detects import cycles between the modules of a crate. A reader must know every module in a cycle to understand any
+//! one of them.
 //!
-//! A module may import its parents, because it is a part of them. Tests may import everything. The modules of
-//! `crates/member` also have layers.
+//! A module may import its parents, because it is a part of them. Tests may import anything. The modules of
+//! `crates/member` must also respect layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::TextFile;
 
-/// Circles that are left, by crate.
+/// The number of known import cycles, by crate.
 const LEFT: [(&str, usize); 1] = [
     // A group of watchers and the stream that serves it refer to each other: watchers move between them.
     ("proxy", 1),
@@ -26,7 +27,7 @@ const MEMBER_LAYERS: [&str; 4] = [
 /// The modules of a crate by their paths, such as `watch::hub`, with their sources. The root has an empty path.
 type Modules<'f> = BTreeMap<String, &'f str>;
 
-/// Sentences about crates with more or fewer circles than [`LEFT`] says.
+/// Reports crates whose number of import cycles differs from [`LEFT`].
 pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     let mut crates: BTreeMap<&str, Modules<'_>> = BTreeMap::new();
     for file in files.iter().filter(|file| file.is_rust() && !file.is_test()) {
@@ -40,7 +41,7 @@ pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     failures
 }
 
-/// Sentences about modules that are in no layer, or import from a higher one.
+/// Reports modules that are in no layer, or that import from a higher layer.
 fn upward_imports(modules: &Modules<'_>) -> Vec<String> {
     let mut failures = Vec::new();
     for module in modules.keys().filter(|module| !module.is_empty()) {
@@ -118,7 +119,7 @@ fn tests(path: &str, text: &str) -> Vec<String> {
     declared.collect()
 }
 
-/// All modules that one imports, itself or by others.
+/// Returns all modules that a module imports, directly or transitively.
 fn reach(path: &str, modules: &Modules<'_>) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     let mut next = vec![path.to_owned()];
@@ -132,7 +133,7 @@ fn reach(path: &str, modules: &Modules<'_>) -> BTreeSet<String> {
     reached
 }
 
-/// The modules that one imports itself, without its parents.
+/// Returns the direct imports of a module, excluding its parents.
 fn imports(module: &str, modules: &Modules<'_>) -> BTreeSet<String> {
     let code = modules[module].lines().filter(|line| !line.trim_start().starts_with("//"));
     let code = code.collect::<Vec<_>>().join("\n");
@@ -140,7 +141,7 @@ fn imports(module: &str, modules: &Modules<'_>) -> BTreeSet<String> {
     targets.filter(|target| !is_within(module, target)).collect()
 }
 
-/// The module that has what `path` names, when `module` says it.
+/// Resolves `path`, as written in `module`, to the module that contains the item.
 fn target(path: &str, module: &str, modules: &Modules<'_>) -> Option<String> {
     let mut words = path.split("::").peekable();
     let mut target = match words.peek()? {
@@ -161,7 +162,7 @@ fn target(path: &str, module: &str, modules: &Modules<'_>) -> Option<String> {
     Some(target)
 }
 
-/// All paths in a source; those in braces as if each were written out.
+/// Returns all paths in a source file, with `{...}` groups expanded.
 fn paths(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut rest = code;
@@ -172,7 +173,7 @@ fn paths(code: &str) -> Vec<String> {
     found
 }
 
-/// Adds the paths that begin with `path` and go on with `rest`; what comes behind them.
+/// Adds the paths that start with `path` and continue in `rest`. Returns the remaining text.
 fn write_out<'c>(path: &str, rest: &'c str, found: &mut Vec<String>) -> &'c str {
     let Some(mut group) = rest.strip_prefix('{') else {
         let length = rest.find(|letter| !is_of_word(letter)).unwrap_or(rest.len());

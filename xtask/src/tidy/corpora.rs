@@ -1,10 +1,10 @@
-//! Corpora of fuzz targets: each directory belongs to a target, which else would never look into it.
+//! Checks that each corpus directory belongs to a fuzz target. Otherwise its inputs would never run.
 
 use std::collections::BTreeSet;
 
 use super::TextFile;
 
-/// Sentences about directories that no target reads.
+/// Reports corpus directories that no target reads.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
     let directory = |path: &String| {
         let (owner, rest) = path.split_once("/corpus/")?;
@@ -19,7 +19,8 @@ pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// A target's name stands in quotes in the file that makes it, if not always where it does.
+/// Looks for the quoted name anywhere in a file that creates a target, since it is not always in the `Target::new`
+/// call.
 fn is_target(files: &[TextFile], owner: &str, name: &str) -> bool {
     let quoted = format!("\"{name}\"");
     let mut own = files.iter().filter(|file| {

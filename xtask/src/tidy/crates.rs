@@ -1,10 +1,9 @@
-//! Which crate may know which.
+//! Checks the allowed dependencies between crates.
 //!
-//! `docs/ARCHITECTURE.md` says why. Direct dependencies on our own crates come from `cargo metadata`;
-//! what a crate must not know even through others comes from `cargo tree`, which resolves features for
-//! that crate alone.
+//! `docs/ARCHITECTURE.md` gives the reasons. Direct dependencies on workspace crates come from `cargo metadata`.
+//! Forbidden transitive dependencies are checked with `cargo tree`, which resolves features for that crate alone.
 
-/// What one crate may and must not know.
+/// The allowed and forbidden dependencies of one crate.
 struct CrateRule {
     name: &'static str,
     /// Our own crates it may depend on.
@@ -388,7 +387,7 @@ struct Edge {
     only_in_tests: bool,
 }
 
-/// Sentences about edges that must not be.
+/// Reports forbidden dependencies.
 pub(super) fn check() -> Result<Vec<String>, String> {
     let metadata = super::metadata(&["--no-deps"])?;
     let packages = super::list_of(&metadata, "packages");

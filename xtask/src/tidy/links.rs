@@ -1,10 +1,10 @@
-//! Links and paths in documents that lead nowhere: to a file that git does not know, or to a heading that is not there.
+//! Finds broken links and paths in documents: those to an untracked file or to a missing heading.
 
 use std::collections::HashSet;
 
 use super::TextFile;
 
-/// Sentences about dead links and paths. `paths` are all files that git knows, binary ones too.
+/// Reports broken links and paths. `paths` lists all tracked files, including binary ones.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
     let documents = files.iter().filter(|file| file.path.ends_with(".md"));
     documents
@@ -13,8 +13,8 @@ pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Pages of the manual, and their headings, that a message, an alert or a comment names and that are not there.
-/// `released_links.txt` has those of released programs and alerts.
+/// Reports missing manual pages and headings that a message, an alert or a comment refers to. `released_links.txt`
+/// lists the links in released binaries and alerts.
 fn dead_mentions(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<String> {
     let places = ["crates/", "packaging/", "xtask/src/tidy/released_links.txt"];
     if !places.iter().any(|place| file.path.starts_with(place)) || !file.text.contains("docs/") {

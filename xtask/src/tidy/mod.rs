@@ -1,19 +1,19 @@
-//! House rules that no compiler holds; `cargo xtask tidy` prints them, a test of each fails on them.
+//! Project rules that the compiler cannot enforce. `cargo xtask tidy` prints violations, and each rule also has a test.
 //!
 //! ```text
-//! cargo metadata, cargo tree ──> crates    which crate may know which
+//! cargo metadata, cargo tree ──> crates    allowed dependencies between crates
 //!                            ├─> features  whether all tests share one build
-//!                            └─> programs  which package has programs
+//!                            └─> programs  which package has binaries
 //! git ls-files               ──> sources   length, module doc, dead files
-//!                            ├─> circles   modules that import each other
-//!                            ├─> corpora   inputs of fuzz targets that there are
+//!                            ├─> circles   import cycles between modules
+//!                            ├─> corpora   fuzz corpora without a target
 //!                            ├─> texts     banned words
 //!                            ├─> links     dead links in documents
-//!                            ├─> compat    rows of docs/compat.tsv, and the document made of them
-//!                            └─> etcd_version  the release of etcd that files name
+//!                            ├─> compat    rows of docs/compat.tsv, and the document generated from them
+//!                            └─> etcd_version  the etcd version that files mention
 //! ```
-//! A rule is a function from what it looks at to a list of sentences; an empty list is a pass. It reads
-//! the working tree only, and changes nothing.
+//! A rule is a function that returns a list of violation messages; an empty list is a pass. Rules only read the working
+//! tree.
 
 mod circles;
 mod corpora;
@@ -27,7 +27,7 @@ mod texts;
 use std::path::Path;
 use std::process::Command;
 
-/// Prints what a reviewer should look at and fails on what must not be.
+/// Prints warnings for reviewers, and fails if any rule is violated.
 pub(crate) fn run() -> Result<(), String> {
     let files = tracked_files()?;
     for warning in sources::long_files(&files, sources::LINES_WARN) {
@@ -137,13 +137,13 @@ fn list_of<'a>(value: &'a serde_json::Value, field: &str) -> &'a [serde_json::Va
     value[field].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// A file as a test makes it up.
+/// Builds an in-memory file for a test.
 #[cfg(test)]
 pub(crate) fn file(path: &str, text: &str) -> TextFile {
     TextFile { path: path.to_owned(), text: text.to_owned() }
 }
 
-/// Passes when a rule has nothing to say.
+/// Asserts that a rule found no violations.
 #[cfg(test)]
 pub(crate) fn nothing_in(failures: &[String]) {
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));

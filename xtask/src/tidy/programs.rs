@@ -1,5 +1,5 @@
-//! Only the package `etched` has programs. If others had some too, `cargo install --git URL` would stop and ask for the
-//! name of a package. An example is no program for cargo, so a tool of the project can be one.
+//! Checks that only the `etched` package has binaries. Otherwise `cargo install --git URL` would fail and ask for a
+//! package name. Cargo does not count examples as binaries, so project tools can be examples.
 
 use serde_json::Value;
 

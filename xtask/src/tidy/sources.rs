@@ -2,12 +2,12 @@
 
 use super::TextFile;
 
-/// Above this a file is worth a look.
+/// A longer file causes a warning.
 pub(super) const LINES_WARN: usize = 500;
-/// Above this there is a second noun in the file: find it and move it out.
+/// A longer file is an error. It probably covers a second subject, which should move to its own file.
 const LINES_MAX: usize = 800;
 
-/// Sentences about files that must not be so.
+/// Reports source files that break these rules.
 pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     let mut failures = long_files(files, LINES_MAX);
     failures.extend(without_doc(files));
@@ -30,7 +30,7 @@ fn lines_before_tests(text: &str) -> usize {
     before.unwrap_or_default().lines().count()
 }
 
-/// A newcomer opens a file and reads first what it is for.
+/// Reports files without a module comment, which tells a newcomer what the file is for.
 fn without_doc(files: &[TextFile]) -> Vec<String> {
     let own = files.iter().filter(|file| file.is_rust() && !file.is_test());
     own.filter(|file| !file.text.starts_with("//! "))

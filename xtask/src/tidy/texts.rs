@@ -1,4 +1,4 @@
-//! Words that must not be committed, and crates that the code map forgets.
+//! Finds banned words, and crates that are missing from the code map.
 
 use super::TextFile;
 
@@ -12,7 +12,7 @@ const DIRECTORIES: [&str; 6] = [
     concat!("/var/fol", "ders/"),
 ];
 
-/// Hosts of package registries: which of them a build asks is a matter of its machine.
+/// Package registry hosts. Which registry a build uses depends on the machine.
 const REGISTRIES: [&str; 5] = [
     concat!("static.cra", "tes.io"),
     concat!("index.cra", "tes.io"),
@@ -21,10 +21,10 @@ const REGISTRIES: [&str; 5] = [
     concat!("files.pyth", "onhosted.org"),
 ];
 
-/// Work that was put off: it belongs to the issue tracker, not to the code.
+/// Markers of deferred work, which belongs in the issue tracker.
 const PUT_OFF: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
 
-/// Rust that pretends, that was left from a search, or that hides a failing test.
+/// Placeholder macros, debugging leftovers, and the attribute that hides a failing test.
 const MACROS: [&str; 4] = [
     concat!("todo", "!("),
     concat!("unimple", "mented!("),
@@ -32,7 +32,7 @@ const MACROS: [&str; 4] = [
     concat!("#[ig", "nore"),
 ];
 
-/// Sentences about texts that must not be so.
+/// Reports banned words and crates that are missing from the code map.
 pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     let mut failures: Vec<String> = files.iter().flat_map(banned_words).collect();
     failures.extend(crates_missing_in_code_map(files));
@@ -77,7 +77,8 @@ fn is_a_word(line: &str, word: &str) -> bool {
     })
 }
 
-/// The code map names every crate, so a newcomer finds each. One that is a workspace by itself is a tool of some test.
+/// The code map must list every crate, so that a newcomer can find it. A crate with its own workspace is a test tool,
+/// and is exempt.
 fn crates_missing_in_code_map(files: &[TextFile]) -> Vec<String> {
     let map = files.iter().find(|file| file.path == "docs/ARCHITECTURE.md");
     let Some(map) = map else { return vec!["docs/ARCHITECTURE.md is missing".to_owned()] };

@@ -1,5 +1,5 @@
-//! The same keys overwritten again and again with a compaction each time around: what hours of a busy
-//! cluster do, in minutes. Memory and disk must come to a plateau.
+//! Overwrites the same keys repeatedly, with a compaction after each pass, to simulate hours of a busy cluster in
+//! minutes. Memory and disk usage must level off.
 
 use super::super::load::Sample;
 use super::super::server::bytes_on_disk;
@@ -34,7 +34,7 @@ const TARGETS: &[Target] = &[
 
 fn churn(run: &mut Run, load: &str) -> Result<(), String> {
     let directory = run.store.data_dir();
-    // Five million Puts are more than etcd does in the ten minutes that a load may take.
+    // etcd cannot finish five million Puts within the default deadline of ten minutes.
     let words = format!("churn -deadline=2h {load} -data-dir={}", directory.display());
     let report = run.load(&words)?;
     run.add_part(report.part("puts")?, "");
@@ -48,8 +48,8 @@ fn churn(run: &mut Run, load: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The highest point of the last quarter of a curve to that of the second quarter: the first one fills
-/// what is then reused.
+/// Returns the ratio of the peak in the last quarter of a curve to the peak in the second quarter. The first quarter is
+/// skipped, because it allocates the space that is later reused.
 fn plateau(curve: &[Sample], of: fn(&Sample) -> f64) -> f64 {
     let end = curve.last().map_or(0.0, |sample| sample.operations);
     let highest = |from: f64, to: f64| {

@@ -1,7 +1,8 @@
-//! Loads of many clients, on a lone member and on three, where the clients are at the leader or at the followers.
+//! Loads with many clients, on a single member and on three members, with the clients connected to the leader or to the
+//! followers.
 //!
-//! What the server loses of them is counted (`-losses`): connections that rest, requests, leases that are kept alive, and
-//! events of watchers. Numbers are in proportion to [`Scale::clients`].
+//! The `-losses` flag counts what the server drops: idle connections, requests, leases that are kept alive, and watch
+//! events. All counts scale with [`Scale::clients`].
 
 use std::time::Duration;
 
@@ -69,7 +70,7 @@ pub(super) const CLUSTER: Group = Group {
     ],
 };
 
-/// What is below the number is too short, or too little, for a ratio that means something.
+/// Values below each `NotBehind` threshold are too small for a meaningful ratio.
 const TARGETS: &[Target] = &[
     target("time", NotBehind(1.0)),
     target("longest wait", NotBehind(5000.0)),
@@ -92,7 +93,8 @@ fn prepare(run: &mut Run, members: usize) -> Result<(), String> {
     run.load(&format!("fill -batch=100 -keys={}", run.scale.few_keys)).map(drop)
 }
 
-/// Leases come last and find new members: etcd takes minutes to end so many, and would do that beside the next load.
+/// Starts a new cluster for a lease scenario. These run last, because etcd takes minutes to expire so many leases,
+/// which would disturb the next load.
 fn afresh(run: &mut Run, members: usize) -> Result<(), String> {
     run.store.start_anew(&[], members)
 }
@@ -137,7 +139,7 @@ fn behind(scale: &Scale) -> String {
     format!("behind -watchers={} -conns=50 -history=1000", scale.clients / 5)
 }
 
-/// Values so large that what waits for the slow ones is more than any buffer on the way holds.
+/// Uses values large enough that the backlog of the slow watchers exceeds every buffer on the path.
 fn slow(scale: &Scale) -> String {
     let watchers = scale.clients / 5;
     format!("slow -watchers={watchers} -streams=50 -clients=10 -total=200 -value-size=4096")
@@ -164,7 +166,7 @@ fn permissions(scale: &Scale) -> String {
     format!("permissions -ranges={} -total={} -conns=50", 2 * clients, 10 * clients)
 }
 
-/// They are held for as long as one lives, so a short run has short ones.
+/// Leases are held for one TTL, so a short run uses a short TTL.
 fn leases(scale: &Scale) -> String {
     let clients = scale.clients;
     format!("hold -total={} -ttl={}", 10 * clients, 5 + clients / 700)
@@ -202,7 +204,8 @@ fn add(run: &mut Run, part: &Part, of: &str) {
     run.add(format!("peak memory{of}"), "MiB", part.memory_peak / MEBIBYTE);
 }
 
-/// The load ends the server, which is started again here. Processor time and memory are those of the new process.
+/// The load generator stops the server, and this function restarts it. CPU time and memory are measured for the new
+/// process.
 fn restart(run: &mut Run) -> Result<(), String> {
     let watchers = 4 * run.scale.clients;
     let server = run.store.server_mut()?;
@@ -229,5 +232,5 @@ fn restart(run: &mut Run) -> Result<(), String> {
     Ok(())
 }
 
-/// How often the server is asked whether it has ended.
+/// The interval for polling whether the server has exited.
 const LOOK_EVERY: Duration = Duration::from_millis(2);

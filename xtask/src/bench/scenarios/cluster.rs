@@ -1,5 +1,5 @@
-//! Three members on one machine: what replication costs, and what a stalled disk does. Figures are of all
-//! members together; connections are spread over them, a lone one goes to the leader.
+//! Three members on one machine: the cost of replication, and the effect of a stalled disk. Figures are totals over all
+//! members. Connections are spread across the members, but a single connection goes to the leader.
 
 use std::time::Instant;
 
@@ -27,7 +27,7 @@ pub(super) const GROUP: Group = Group {
         Scenario {
             name: "catch-up",
             what: "3 members, many keys: one that was away returns, until it has all",
-            // the store is large after it
+            // This scenario leaves a large store behind.
             rounds: 1,
             targets: &[target("start to all keys", RatioAtMost(THIRD))],
             run: catch_up,
@@ -51,7 +51,7 @@ pub(super) const GROUP: Group = Group {
 };
 
 const MEMBERS: usize = 3;
-/// So many fill a store while a member is away.
+/// The number of transactions that fill the store while a member is down.
 const TRANSACTIONS: u64 = 20_000;
 const THIRD: f64 = 1.0 / 3.0;
 const PUT: &[Target] = &[
@@ -65,7 +65,8 @@ const GET: &[Target] = &[target("server CPU per op", RatioAtMost(0.5))];
 const STALL: &[Target] = &[target("changes of the leader", AtMost(0.0))];
 const HANG: &[Target] =
     &[target("longest without a write", AtMost(10.0)), target("until another leads", AtMost(10.0))];
-/// What is not over after so many seconds has this for its figure. Writes that a server has lost fail after seven.
+/// Maximum duration of a stall measurement in seconds, also reported if the cluster has not recovered by then. Writes
+/// that a server has lost fail after seven seconds.
 const STALL_LIMIT: u64 = 20;
 
 fn prepare(run: &mut Run) -> Result<(), String> {
@@ -77,7 +78,7 @@ fn command(run: &Run, words: &str) -> String {
     format!("{words} -keys={}", run.scale.few_keys)
 }
 
-/// More transactions than etcd keeps of its log for others by default, so that etcd sends a snapshot.
+/// Writes more transactions than etcd retains for slow followers by default, so that etcd sends a snapshot.
 fn catch_up(run: &mut Run) -> Result<(), String> {
     let keys = run.scale.moved_keys;
     let leader = run.load("leader")?.value("place")? as usize;
@@ -96,8 +97,8 @@ fn catch_up(run: &mut Run) -> Result<(), String> {
     Ok(())
 }
 
-/// Stops the leader's disk while 500 writes a second are offered to the members. They are a new cluster, for they ask
-/// before each sync, which costs time that no other scenario is to pay.
+/// Stalls the leader's disk under a load of 500 writes per second. This uses a new cluster, because intercepting each
+/// fsync adds overhead that must not affect other scenarios.
 fn stop_disk(run: &mut Run, how: &str) -> Result<Report, String> {
     let stallable = [run.programs.load.display().to_string(), "stallable".to_owned()];
     run.store.start_anew(&stallable, MEMBERS)?;

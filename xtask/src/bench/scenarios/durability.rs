@@ -1,4 +1,4 @@
-//! Durability is checked, not believed: the system calls of a server under a small load of puts.
+//! Verifies durability by tracing the server's system calls under a small load of puts.
 
 use std::process::Command;
 
@@ -36,7 +36,7 @@ fn durability(run: &mut Run) -> Result<(), String> {
     }
     let file = run.store.directory().join("trace");
     let output = format!("--output={}", file.display());
-    // as a grandchild, so that the server is the process that was started
+    // Run strace as a grandchild, so that the spawned process is the server itself.
     let words =
         ["strace", "--daemonize=grandchild", "-f", "-yy", "-s", "0", "-e", SYSTEM_CALLS, &output];
     run.store.start_under(&words.map(str::to_owned))?;

@@ -1,5 +1,5 @@
-//! A quiet client, while another process floods the same member: alone, and on three members at the leader and at a
-//! follower. Each load finds new members, so that its peak of memory is its own.
+//! Measures a low-traffic client while another process floods the same member: a single member, or the leader or a
+//! follower of three. Each load starts a new cluster, so that earlier loads do not affect its peak memory.
 
 use super::super::target::Target;
 use super::super::target::Want::{AtMost, RatioAtLeast, RatioAtMost};
@@ -103,7 +103,7 @@ fn wait(run: &mut Run, (members, at): Place, kind: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The most memory that a member has during each flood. Both servers read `GOMEMLIMIT`.
+/// Measures a member's peak memory during each flood. Both servers read `GOMEMLIMIT`.
 fn memory(run: &mut Run, limit: &str) -> Result<(), String> {
     let wrapper = ["env".to_owned(), format!("GOMEMLIMIT={limit}")];
     for kind in KINDS {

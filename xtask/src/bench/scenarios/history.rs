@@ -1,4 +1,4 @@
-//! A store with a long history: watchers that resume, compaction, defragmentation, each beside puts.
+//! A store with a long history: resuming watchers, compaction and defragmentation, each with concurrent puts.
 
 use super::super::target::Want::{AtMost, RatioAtMost};
 use super::{Group, MEBIBYTE, Run, Scenario, target};

@@ -1,6 +1,6 @@
-//! Writes as those of Kubernetes, at three fixed rates and at full rate, to three members with mutual TLS.
-//! `compat-tests/bench/load` has the shape of the load, in `kubernetes.go`. Figures are of all members together, unless they name
-//! the leader.
+//! A Kubernetes-like write load on three members with mutual TLS, at three fixed rates and at full rate. The load is
+//! defined in `kubernetes.go` in `compat-tests/bench/load`. Figures are totals over all members, unless they name the
+//! leader.
 
 use std::process::Command;
 
@@ -37,11 +37,11 @@ const RATES: [(u64, &str, f64); 4] =
 /// The clients at a fixed rate, and at full rate.
 const PACED_CLIENTS: u64 = 99;
 const FULL_RATE_CLIENTS: u64 = 60;
-/// So many clients make long queues and large batches, as a thread does that has reached its limit.
+/// Enough clients to cause long queues and large batches, as a saturated thread does.
 const QUEUED_CLIENTS: u64 = 600;
 const LEADER_THREADS: [&str; 5] = ["peers", "network", "apply", "flusher", "log"];
 
-/// Creates the objects. The writes after that are not measured: the servers still store what was created.
+/// Creates the objects, and runs an unmeasured warm-up while the servers are still persisting them.
 fn prepare(run: &mut Run) -> Result<(), String> {
     let mut make = Command::new(&run.programs.load);
     make.arg("certificates").arg(run.store.directory());
@@ -82,7 +82,8 @@ fn writes(run: &mut Run) -> Result<(), String> {
     add_leader(run, &report, &suffix)
 }
 
-/// Adds the leader's CPU time for a write. etcd's threads have no fixed jobs, so each of ours stands beside its whole time.
+/// Adds the leader's CPU time per write. etcd's threads have no fixed roles, so each etched thread is compared with
+/// etcd's total.
 fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String> {
     let part = report.last()?;
     run.add(
@@ -104,7 +105,8 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
     Ok(())
 }
 
-/// Each rate has its own order of objects, so that none finds those of the rate before in a cache.
+/// Each rate visits the objects in a different order, so that it does not benefit from caches warmed by the previous
+/// rate.
 fn offer(run: &Run, clients: u64, rate: u64, seconds: f64) -> Result<Report, String> {
     let connections = 3 * MEMBERS;
     let seed = rate as f64 * seconds;

@@ -1,4 +1,4 @@
-//! A store of many keys: what it takes, how it restarts, and reads of many keys at a time.
+//! A store with many keys: resource usage, restart time and large range reads.
 
 use super::super::server::{Memory, bytes_on_disk, drop_page_cache};
 use super::super::target::Target;
@@ -48,14 +48,15 @@ const ALL_FIVE: &[Target] = &[
     target("memory growth less 64 MiB, in answers", AtMostWhenFull(1.0)),
 ];
 const STREAM: &[Target] = &[target("memory growth", AtMost(32.0))];
-/// Five times cheaper, and a thousand times: processor time, not throughput.
+/// These targets are 5 and 1,000 times less CPU time than etcd. They do not concern throughput.
 const KEYS_ONLY: &[Target] = &[target("server CPU per op", RatioAtMost(0.2))];
 const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
 /// Bytes of a response for each of its keys: key, value, and the numbers and tags around them.
 const RESPONSE_BYTES_A_KEY: f64 = 306.0;
-/// A walk reads about so many pages, evenly spread, since etcd takes long for each.
+/// The approximate number of pages that a scan reads. They are an evenly spaced sample, because etcd is slow for each
+/// page.
 const PAGES_OF_A_WALK: u64 = 100;
 const PAGE_KEYS: u64 = 500;
 /// More keys do not fit into the default quota, and are written in transactions to save time.
@@ -106,7 +107,7 @@ fn restarted(run: &mut Run, [ready, cpu, memory]: [&str; 3]) -> Result<(), Strin
         run.add(name, unit, value);
     }
     run.holds_all(run.scale.keys)?;
-    // so that a `kill -9` finds a log that is ahead of the store
+    // Write some more, so that the WAL is ahead of the database file at the `kill -9`.
     let some = (run.scale.keys / 50).max(1);
     run.load(&command(run, &format!("put -total={some}"))).map(drop)
 }
@@ -123,12 +124,12 @@ fn count_only(run: &mut Run) -> Result<(), String> {
 
 fn pages(run: &mut Run, revision: u64) -> Result<(), String> {
     let every = (run.scale.keys / PAGE_KEYS / PAGES_OF_A_WALK).max(1);
-    // the seconds are the least; a whole walk is read in any case
+    // The duration is a minimum; the scan always runs to completion.
     let words = format!("pages -every={every} -rate=1000 -seconds=1 -revision={revision}");
     run.load_once(&command(run, &words)).map(drop)
 }
 
-/// Creates as many keys again behind those there are, then reads at the revision before.
+/// Doubles the number of keys by appending new ones, then reads at the earlier revision.
 fn pages_created(run: &mut Run) -> Result<(), String> {
     let keys = run.scale.keys;
     let now = run.load(&format!("pages -keys={keys} -every={keys} -rate=0 -seconds=0"))?;
@@ -137,7 +138,7 @@ fn pages_created(run: &mut Run) -> Result<(), String> {
     pages(run, revision)
 }
 
-/// A server that has not read all keys before: what it then holds on to would hide its growth.
+/// Runs a read on a restarted server. Memory retained from an earlier full read would hide the growth.
 fn read_by_a_new_process(run: &mut Run, words: &str) -> Result<f64, String> {
     run.store.stop()?;
     run.store.start()?;

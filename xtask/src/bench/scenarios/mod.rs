@@ -1,13 +1,13 @@
-//! What is measured. A scenario runs on one server and gives its figures; it knows nothing of rounds,
-//! of the other server or of the table.
+//! The benchmark scenarios. A scenario runs on one server and records figures. It is independent of the rounds, the
+//! other server and the results table.
 //!
 //! ```text
-//! group: what its scenarios find in the store, loaded once; a file of this directory each
+//! group: one file in this directory; loads the store once for its scenarios
 //!   │
-//!   └─ scenario: a function and its targets, run in this order; the next finds what it leaves
+//!   └─ scenario: a function and its targets; runs in order, on the store that the previous one left
 //! ```
-//! A new one is a function and an entry in its group. A scenario that fails ends the server and its
-//! data; the group is then loaded again for the next.
+//! To add a scenario, write a function and list it in its group. When a scenario fails, its server and data are
+//! discarded, and the group's store is loaded again for the next one.
 
 mod churn;
 mod clients;
@@ -43,13 +43,13 @@ pub(super) struct Figure {
     pub(super) value: f64,
 }
 
-/// Something both servers do.
+/// A workload that runs on both servers.
 pub(super) struct Scenario {
     /// Its name on the command line and in the JSON.
     pub(super) name: &'static str,
     /// One line for the table.
     pub(super) what: &'static str,
-    /// At most so many rounds, where one takes minutes.
+    /// Maximum number of rounds, for scenarios that take minutes.
     pub(super) rounds: u64,
     pub(super) targets: &'static [Target],
     /// Runs it on one server. What it added before it failed is kept.
@@ -115,7 +115,7 @@ const fn scenario(
     Scenario { name, what, rounds: u64::MAX, targets, run }
 }
 
-/// How much of everything.
+/// The sizes and durations of the workloads.
 #[derive(Clone, Debug)]
 pub(super) struct Scale {
     pub(super) rounds: u64,
@@ -125,11 +125,11 @@ pub(super) struct Scale {
     pub(super) keys: u64,
     /// Keys that move to another member.
     pub(super) moved_keys: u64,
-    /// Keys of the others.
+    /// The number of keys in all other stores.
     pub(super) few_keys: u64,
-    /// What a stretch at a fixed rate takes.
+    /// The duration of a fixed-rate phase.
     pub(super) seconds: u64,
-    /// The same for the load of Kubernetes, whose stretches need compactions and a thousand writes.
+    /// The duration of a phase of the Kubernetes load, which must include compactions and a thousand writes.
     pub(super) kubernetes_seconds: u64,
     /// Versions that a compaction finds.
     pub(super) old_versions: u64,
@@ -139,9 +139,9 @@ pub(super) struct Scale {
     pub(super) leases: u64,
     /// How often the churn overwrites its keys.
     pub(super) overwrites: u64,
-    /// Clients of the loads of many; their other numbers are in proportion.
+    /// The number of clients in the many-clients loads. Their other parameters scale with it.
     pub(super) clients: u64,
-    /// What all floods together take.
+    /// The total duration of all floods.
     pub(super) flood_seconds: u64,
 }
 
@@ -164,7 +164,7 @@ impl Scale {
         clients: 5000,
         flood_seconds: 600,
     };
-    /// For all that the documents show.
+    /// The scale for the performance page.
     pub(super) const PAGE: Self = Self {
         requests: 30_000,
         moved_keys: 300_000,
@@ -175,7 +175,7 @@ impl Scale {
         clients: 500,
         ..Self::FULL
     };
-    /// Ends within four minutes if nothing else runs; shows that all works, and where to look.
+    /// Finishes within four minutes on an idle machine. Shows that everything works, and where to look closer.
     pub(super) const SHORT: Self = Self {
         rounds: 1,
         requests: 10_000,
@@ -197,7 +197,7 @@ impl Scale {
     }
 }
 
-/// The surroundings of one scenario on one server, and what it has found so far.
+/// The context of one scenario on one server, and its figures so far.
 pub(super) struct Run<'a> {
     pub(super) programs: &'a Programs,
     pub(super) scale: Scale,
@@ -223,7 +223,7 @@ impl Run<'_> {
         load::run(&self.programs.load, self.store.server()?, &words)
     }
 
-    /// Runs it for some of the members.
+    /// Runs the load generator against the given endpoints.
     fn load_at(&self, endpoint: &str, words: &str) -> Result<Report, String> {
         let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
         load::run_at(&self.programs.load, endpoint, &words)
@@ -245,14 +245,14 @@ impl Run<'_> {
         }
     }
 
-    /// One load, whose last part is the figure.
+    /// Runs one load, and records the figures of its last phase.
     fn load_once(&mut self, words: &str) -> Result<Part, String> {
         let part = self.load(words)?.last()?.clone();
         self.add_part(&part, "");
         Ok(part)
     }
 
-    /// A load as fast as it goes, which is given back, then at the rate that both servers share.
+    /// Runs a load at saturation, then at the rate shared by both servers. Returns the result at saturation.
     fn load_at_both_rates(&mut self, words: &str, total: u64) -> Result<Part, String> {
         let fastest = self.load_once(&format!("{words} -total={total}"))?;
         let rate = self.rates.rate(self.scenario, self.is_etcd, fastest.per_second)?;
@@ -262,8 +262,7 @@ impl Run<'_> {
         Ok(fastest)
     }
 
-    /// What a load beside something else has: the figures of both stretches, and how the second's
-    /// p99 is to the first's.
+    /// Records the figures before and during a concurrent operation, and the ratio of their p99 latencies.
     fn add_before_and_during(&mut self, report: &Report) -> Result<(), String> {
         let before = report.part("before")?;
         let during = report.part("during")?;
@@ -274,8 +273,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Fails unless the server counts so many keys: one that lost or never got them
-    /// would be flattered.
+    /// Fails unless the server holds exactly `keys` keys. A server with missing keys would look better than it is.
     fn holds_all(&self, keys: u64) -> Result<(), String> {
         self.load(&format!("countonly -clients=1 -conns=1 -total=1 -keys={keys}")).map(drop)
     }

@@ -1,11 +1,11 @@
-//! A store of many keys moves: etcd's directory is looked at, taken over, saved, goes back to etcd, and the snapshot is
-//! restored.
+//! Migrates a large store: checks etcd's data directory, takes it over, saves a snapshot, migrates back to etcd, and
+//! restores the snapshot.
 //!
 //! ```text
 //! etcd fills its directory ──> start on it ──> snapshot save ──> snapshot restore, by each server's own tool
-//! etched beside that:  migrate --check before the start,  migrate --to etcd after the end
+//! etched only:  migrate --check before the start,  migrate --to etcd after the stop
 //! ```
-//! etcd's own figure of the start is that of a restart, since it has nothing to take over.
+//! For etcd, the startup figure is a plain restart, since it has nothing to take over.
 
 use std::fs::File;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub(super) const GROUP: Group = Group {
     scenarios: &[Scenario {
         name: "moving",
         what: "many keys move from etcd to etched and back; snapshot and restore",
-        // it takes minutes, and the store is away after it
+        // This scenario takes minutes, and consumes the store.
         rounds: 1,
         targets: &[
             target("save", RatioAtMostWhenFull(1.0)),
@@ -38,10 +38,10 @@ pub(super) const GROUP: Group = Group {
     }],
 };
 
-/// How often a tool's memory is looked at; its peak is kept by the system.
+/// The interval for polling a tool's memory. The kernel tracks the peak.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// The directory is etcd's for both servers. A million keys take 2 GB in it.
+/// Both servers start from a data directory written by etcd. A million keys take 2 GB in it.
 fn prepare(run: &mut Run) -> Result<(), String> {
     let mut etcd = Store::new(&run.programs.servers[ETCD], run.store.directory().join("etcd"))?;
     etcd.raise_quota();
@@ -107,7 +107,7 @@ fn own_tool(run: &Run, words: &[&str], paths: &[(&str, &Path)]) -> Command {
     tool
 }
 
-/// Runs a tool, and adds how long it took and the most memory it had.
+/// Runs a tool, and records its duration and peak memory.
 fn watched(run: &mut Run, tool: Command, what: &str) -> Result<(), String> {
     let (took, peak) = finished(tool, &run.store.directory().join("tool.log"))?;
     run.add(what, "s", took.as_secs_f64());
@@ -134,7 +134,7 @@ fn finished(mut tool: Command, log: &Path) -> Result<(Duration, f64), String> {
                 Err(format!("{line}: {last}"))
             };
         }
-        // Nothing is said of a process that has just ended.
+        // A process that has just exited reports no memory.
         peak = memory(running.id(), Memory::Peak).unwrap_or(peak);
         std::thread::sleep(LOOK_EVERY);
     }

@@ -1,4 +1,4 @@
-//! The gRPC proxy of each program before its server: what it adds to a Put, and what many watchers of one range cost it.
+//! Each server behind its own gRPC proxy: the overhead of a Put, and the proxy's cost for many watchers of one range.
 
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -31,11 +31,11 @@ const WATCH: &[Target] = &[
 ];
 const PUT: &[Target] = &[target("added p50", RatioAtMost(0.5))];
 
-/// How often a Put to the server and one through the proxy take turns, so that both find the same disk.
+/// The number of times that direct and proxied Puts alternate, so that both see the same disk conditions.
 const TURNS: usize = 5;
 const START_LIMIT: Duration = Duration::from_secs(20);
 
-/// A proxy before the server of a run.
+/// A proxy in front of the server under test.
 struct Proxy {
     process: Child,
     address: String,
@@ -72,7 +72,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Both fail only when the process is gone already, which is what they are for.
+        // These calls fail only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

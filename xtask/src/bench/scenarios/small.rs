@@ -35,7 +35,7 @@ pub(super) const GROUP: Group = Group {
         Scenario {
             name: "expire",
             what: "leases that all end in one second, beside 1,000 Puts/s",
-            // etcd takes minutes for as many
+            // etcd takes minutes to expire this many leases.
             rounds: 1,
             targets: &[
                 target("until done", AtMost(2.0)),
@@ -105,7 +105,7 @@ fn put_1000(run: &mut Run) -> Result<(), String> {
 }
 
 fn put_1(run: &mut Run) -> Result<(), String> {
-    // one client waits for the disk each time, so fewer take as long
+    // A single client waits for the disk on every request, so it needs fewer requests for the same duration.
     put(run, "-clients=1 -conns=1", run.scale.requests / 20)
 }
 
@@ -116,14 +116,14 @@ fn put(run: &mut Run, clients: &str, total: u64) -> Result<(), String> {
     outcome
 }
 
-/// An operation is a delivered event here, and its latency from when the write was due.
+/// Here an operation is a delivered event. Its latency is measured from the scheduled time of the write.
 fn watch(run: &mut Run, flags: &str) -> Result<(), String> {
     run.load_once(&format!("watch {flags} -seconds={}", run.scale.seconds)).map(drop)
 }
 
 fn expire(run: &mut Run, leases: u64, keys: u64) -> Result<(), String> {
     let seconds = run.scale.seconds;
-    // room to grant them at a rate that both servers reach, then for the puts without
+    // Allow time to grant the leases at a rate that both servers reach, and then to measure puts without expiries.
     let at = leases / GRANTS_A_SECOND + seconds + 5;
     let report = run.load(&format!(
         "expire -keys={leases} -batch={keys} -at={at} -rate=1000 -seconds={seconds}"

@@ -1,4 +1,4 @@
-//! The first start, and what an idle server takes.
+//! The time of a first start, and the resource usage of an idle server.
 
 use super::super::server::Memory;
 use super::super::target::Want::AtMost;
