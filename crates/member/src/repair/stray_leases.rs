@@ -1,14 +1,14 @@
-//! Decides whether the set of leases counts when members compare their rolling hashes.
+//! Decides whether the set of leases is included when members compare their rolling hashes.
 //!
-//! etcd never compares leases, so its members can bring different ones along. That harms no key: a request that
-//! depends on such a lease changes the keys differently, which the hashes without leases show. So the difference is only
-//! reported. Leases count between processes that have had the same ones, because then apply has gone wrong.
+//! etcd never compares leases, so members migrated from etcd can have different ones. Such a difference is only logged.
+//! If a request that depends on such a lease changes keys differently, the hashes without leases detect that. Leases
+//! are included between processes whose leases once matched, because a difference then means that apply went wrong.
 
 use std::collections::BTreeMap;
 
 use crate::repair::evidence::protocol::{Hashed, RollingHash};
 
-/// What is known about the leases of the other members. Both maps have the nonce of a process by its member id.
+/// What is known about the peers' leases. Both maps go from a member id to the nonce of its process.
 #[derive(Debug, Default)]
 pub(super) struct StrayLeases {
     equal: BTreeMap<u64, Option<u64>>,
@@ -16,7 +16,8 @@ pub(super) struct StrayLeases {
 }
 
 impl StrayLeases {
-    /// Replaces all hashes by those without leases, unless the leases count. The first hash is that of this member.
+    /// Replaces each hash with its variant without leases, unless leases must be compared. The first hash is the local
+    /// member's.
     pub(super) fn exclude(&mut self, hashes: &mut [(u64, Hashed<RollingHash>)]) {
         let Some(((_, Hashed { hash: own, .. }), others)) = hashes.split_first() else { return };
         let mut were_equal = true;
@@ -72,7 +73,7 @@ mod tests {
         Hashed { hash, nonce: Some(nonce) }
     }
 
-    /// Whether a member with the keys 1 and the leases 1 finds a difference. A third member is behind.
+    /// Returns whether a member with key hash 1 and lease hash 1 differs from `other`. A third member is lagging.
     fn differs(leases: &mut StrayLeases, other: Hashed<RollingHash>) -> bool {
         let behind = Hashed { hash: RollingHash::default(), nonce: Some(9) };
         let mut hashes = [(1, process(0, 1, 1)), (2, other), (3, behind)];

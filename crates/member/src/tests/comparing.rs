@@ -1,4 +1,4 @@
-//! What a running member does about the hashes of the others.
+//! Tests how a running member reacts to its peers' hashes.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl Running {
         self.json(STORE_HASH, &request).await.unwrap()
     }
 
-    /// Begins to compare. The others answer that they have the same state.
+    /// Starts the comparison. The peers report the same state as the local member.
     fn compare(&self) {
         let hashes = self.state.repair.hashes.lock();
         self.tell([hashes.get(hashes.last(), hashes.last()); 2], 1);
@@ -49,7 +49,7 @@ impl Running {
         }
     }
 
-    /// Compares one more entry. The processes with this nonce have hashes of its changes that differ in these bits.
+    /// Applies and compares one more entry. The peers respond with `nonce`, and their change hashes differ in `bits`.
     async fn apply(&self, bits: [u32; 2], nonce: u64) {
         self.tell(Default::default(), nonce);
         let from = self.state.repair.hashes.lock().last();
@@ -80,7 +80,7 @@ impl Running {
 
 #[test]
 fn a_store_is_replaced_only_after_it_was_equal_to_that_of_the_same_process() {
-    // The nonces are those of the other processes at an equal entry, and then at a different one.
+    // `nonces` holds the peers' nonce at a matching entry, then at a differing one.
     for (stores_were_compared, nonces, wanted) in [
         (true, [1, 1], "repair"),
         (true, [1, 2], "stop"),

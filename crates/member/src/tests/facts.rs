@@ -1,4 +1,4 @@
-//! What a member concludes from the responses of the others, and what it remembers of them.
+//! Tests what a member concludes from its peers' responses, and what it remembers about its peers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who gets the store, a new id or a promotion from a running member.
+//! Tests when a running member grants a store transfer, a new id or a promotion.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -12,8 +12,8 @@ thread_local! {
     static LINES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Begins to collect lines. A subscriber of one thread could miss some, because `tracing` remembers for all threads that
-/// nobody has wanted a line.
+/// Starts collecting log lines. A thread-local subscriber could miss some, because `tracing` caches globally that no
+/// subscriber is interested in a call site.
 pub(super) fn collect() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| tracing::subscriber::set_global_default(Collector).unwrap());

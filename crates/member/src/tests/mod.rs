@@ -1,6 +1,6 @@
-//! Tests single decisions of repair. One member is real, and the test writes the responses of all others.
+//! Tests individual repair decisions. One member is real, and the test scripts the responses of its peers.
 //!
-//! The disk and the clock are simulated. Whole clusters repair themselves in `crates/sim`.
+//! The disk and the clock are simulated. Repairs of whole clusters are tested in `crates/sim`.
 
 mod comparing;
 mod facts;

@@ -1,4 +1,5 @@
-//! What a running member saves about its cluster, what it learns from the others, and when it gives way to them.
+//! Tests what a running member saves about its cluster, what it learns from its peers, and when it stops in their
+//! favour.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The other members, whose responses a test writes.
+//! Fake peers with scripted responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,7 +120,7 @@ pub(super) fn member(id: u64) -> Member {
     }
 }
 
-/// The settings of member 1. These gates do not have their default.
+/// Returns the settings of member 1, with the `flipped` gates set to the opposite of their default.
 pub(super) fn config(flipped: &[Gate]) -> Config {
     Config {
         name: member(1).name,

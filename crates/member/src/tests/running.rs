@@ -1,4 +1,4 @@
-//! A running member. Its raft is alone, but its table of members also has the voters 2 and 3.
+//! A running member. Its raft group has only one node, but its member table also lists voters 2 and 3.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,12 +39,12 @@ pub(super) struct Running {
     pub(super) stop: watch::Sender<bool>,
 }
 
-/// Runs `test` beside a new member. Its threads make turns while it has a quorum.
+/// Runs `test` with a new member. The member's threads are stepped while it has a quorum.
 pub(super) fn with_member(flipped: &[Gate], test: impl AsyncFnOnce(&Running) + Send) {
     with_config(config(flipped), test);
 }
 
-/// The same with any settings.
+/// Like `with_member`, but with custom settings.
 pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Send) {
     super::lines::collect();
     let run = async move || {
@@ -88,7 +88,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
                         && stepped.has_work(thread)
                     {
                         stepped.run_once(thread).and_then(|()| stepped.settle()).unwrap();
-                        // This stands for the quorum, also after a learner has joined.
+                        // Simulate a quorum, even after a learner has joined.
                         stepped.state.raft.status.is_sole_leader.store(true, Ordering::Release);
                     }
                 }
@@ -110,7 +110,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         .start_paused(true)
         .build()
         .unwrap();
-    // A member keeps timers in variables of its thread.
+    // A member keeps its timers in thread-local variables.
     std::thread::scope(|scope| drop(scope.spawn(|| runtime.block_on(run()))));
 }
 
@@ -163,7 +163,7 @@ impl Running {
         self.state.raft.status.leader.store(0, Ordering::Release);
     }
 
-    /// Lets the alarm CORRUPT name only this member.
+    /// Sets a CORRUPT alarm for member `id`, replacing all other alarms.
     pub(super) fn accuse(&self, id: u64) {
         self.state.cluster.write().alarms = [(id, AlarmType::Corrupt as i32)].into();
     }

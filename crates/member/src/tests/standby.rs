@@ -32,7 +32,7 @@ const HEALTHY: Change = |_| ();
 const RESTORED: Change = |view| view.history = Some(history(7, 20));
 
 impl Stopped {
-    /// Both others run, and give the id 11 to whoever asks.
+    /// Makes both peers run, and respond to any join request with id 11.
     fn beside(self, change: impl Fn(&mut ClusterView)) -> Self {
         for id in [2, 3] {
             let mut view = view(id);

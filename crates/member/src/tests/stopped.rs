@@ -35,7 +35,7 @@ pub(super) struct Stopped {
     pub(super) others: Others,
     /// The time after which a start gives up.
     pub(super) patience: Duration,
-    /// Those that call as soon as it listens.
+    /// The peers that connect as soon as the member listens.
     pub(super) callers: Vec<u64>,
     pub(super) pages: RefCell<Option<Arc<StandbyEndpoints>>>,
     pub(super) began: RefCell<Instant>,

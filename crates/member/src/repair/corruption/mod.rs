@@ -1,16 +1,16 @@
-//! Corruption checks: they compare the store's hash with those of the other members, at the start, periodically, and
-//! after compactions.
+//! Corruption checks, which compare the store's hash with the peers' hashes at startup, periodically, and after
+//! compactions.
 //!
 //! ```text
 //! --corrupt-check-time ──> hash, the others' hashes, read index, hash again ─┐
 //! gate CompactHashCheck ──> the hashes kept of compactions, the others' ─────┴──> verdict ──> alarm CORRUPT
 //! gate InitialCorruptCheck ──> hash, the others' hashes ──> they differ ──> no start
 //! ```
-//! Only the leader checks, except after an entry that an older etcd may have applied differently.
-//! A single member compares its own hashes of two moments. A check reads every record, so it
-//! also finds damaged bytes on the disk, by their checksums. Then the member ends, as it does at a start. Hashes are
-//! computed on threads of their own. These have a low priority, unless another member waits for the hash. This module
-//! never changes the store: it raises an alarm by an entry of the log.
+//! Only the leader runs checks, except after an entry that an older etcd may have applied differently. A single member
+//! compares two of its own hashes taken at different times. A check reads every record, so checksums also reveal
+//! damaged bytes on disk. The member then stops, as it would at startup. Hashes are computed on dedicated threads, at
+//! low priority unless a peer is waiting for the result. This module never modifies the store directly: it raises an
+//! alarm through a raft entry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,8 +37,8 @@ use verdict::{Comparison, LocalHashes};
 
 /// The pause before the second check of a disputed entry. It also limits how often clients can cause checks.
 const DISPUTE_RECHECK_DELAY: Duration = Duration::from_mins(1);
-/// How long the leader keeps asking members that have begun the newest compaction, but have no hash of it. Each request
-/// makes them read their whole stores. After the next compaction, the leader asks again.
+/// How long the leader keeps polling peers that have started the latest compaction but have no hash for it. Each
+/// request makes them read their whole store. The leader tries again after the next compaction.
 const COMPACTION_HASH_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// How far the hashes of compactions have been compared.
@@ -46,7 +46,7 @@ const COMPACTION_HASH_TIMEOUT: Duration = Duration::from_mins(2);
 struct CompactionProgress {
     /// The newest revision on which all members agreed. Older ones are not compared again.
     checked: i64,
-    /// The newest compaction that members have begun without giving its hash, and when that was first seen.
+    /// The latest compaction that peers have started without returning its hash, and when that was first seen.
     missing: Option<(i64, Instant)>,
 }
 
@@ -67,7 +67,7 @@ impl CompactionProgress {
 /// Why a check has no result.
 #[derive(Debug, PartialEq, Eq)]
 enum CheckError {
-    /// The member ends.
+    /// The member is stopping.
     Stopping,
     /// The next check may succeed.
     Temporary(String),
@@ -102,7 +102,7 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Checks every `--corrupt-check-time`, until the server ends.
+/// Runs a check every `--corrupt-check-time`, until the server stops.
 pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let interval = member.config.corrupt_check_time;
     if interval.is_zero() {
@@ -123,8 +123,8 @@ pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Rece
             Err(CheckError::Temporary(reason)) => {
                 tracing::warn!(error = reason, "failed to check hash KV");
             }
-            // The member ends, because further responses from this file could be wrong. That loses no acknowledged write:
-            // either the log has it, or the damage has destroyed it already.
+            // Stop the member, because further responses from this database file could be wrong. Stopping loses no
+            // acknowledged write: either the WAL contains it, or the damage has already destroyed it.
             Err(CheckError::Unreadable(reason)) => {
                 return member.raft.inbox.push(Event::unreadable(reason));
             }
@@ -132,7 +132,8 @@ pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Rece
     }
 }
 
-/// Checks after apply has refused an entry that a member of an older etcd may have applied. Runs until the server stops.
+/// Runs a check whenever apply rejects an entry that an older etcd member may have applied. Returns when the server
+/// stops.
 pub async fn run_dispute_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let checks = async {
         loop {
@@ -262,7 +263,7 @@ async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
     Ok(())
 }
 
-/// Computes the hash on a thread of its own with a low priority, because that can take long.
+/// Computes the hash on a dedicated low-priority thread, because hashing can take a long time.
 async fn hash_on_thread(state: &Arc<MemberState>) -> Result<(KvHash, bool), CheckError> {
     let (done, hash) = oneshot::channel();
     let member = Arc::clone(state);
@@ -350,7 +351,7 @@ mod tests {
         let disk = SimDisk::new();
         let config = Config {
             corrupt_check_time: Duration::from_millis(1),
-            // Else the file would be written to, which finds out as well.
+            // Avoid writes to the database file, which would also detect the damage.
             commit_bytes: usize::MAX,
             checkpoint_log_bytes: u64::MAX,
             ..testing::config()
@@ -363,7 +364,7 @@ mod tests {
             }
         });
         let booted = member();
-        // Else the flusher would count the pages, which finds out too.
+        // Otherwise the flusher would count the pages, which would also detect the damage.
         booted.state.store.count_pages().expect("a sound file");
         let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
         for key in 0..40_u64 {

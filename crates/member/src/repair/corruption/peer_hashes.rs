@@ -24,18 +24,18 @@ use crate::state::member::MemberState;
 
 /// Path that returns a hash.
 pub const HASH_KV: &str = "/members/hashkv";
-/// Most hashes that are computed for other members at the same time. Further requests wait. A leader asks for one hash
-/// at a time, and a former leader may still wait for its own.
+/// Maximum number of hashes computed for peers concurrently. Further requests wait. A leader requests one hash at a
+/// time, but a former leader's request may still be pending.
 pub const PEER_HASHES_MAX: usize = 2;
 
-/// What etcd answers for a revision that it has compacted.
+/// etcd's error text for a compacted revision.
 pub(super) const COMPACTED: &str = "mvcc: required revision has been compacted";
-/// What etcd answers for a future revision.
+/// etcd's error text for a future revision.
 pub(super) const FUTURE: &str = "mvcc: required revision is a future revision";
-/// What etcd answers to a member of another cluster.
+/// etcd's error text for a request from another cluster.
 pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// Why another member gets no hash. The text is that of the response.
+/// Why a peer's hash request failed. The message is sent as the response body.
 #[derive(Debug, thiserror::Error)]
 pub enum HashError {
     #[error("the member ends")]
@@ -202,12 +202,11 @@ fn parse_response(response: &PeerResponse, revision: i64) -> Result<PeerHash, Pe
     Ok(PeerHash { hash, compact_revision, current })
 }
 
-/// Computes the hash at `revision` for another member. The work ends when that member stops waiting. The error is the
-/// text of the response.
+/// Computes the hash at `revision` for a peer. Hashing stops if the peer cancels the request. The error's message is
+/// the response body.
 ///
-/// The thread has the normal priority. The other member waits only for the usual timeout, and its next request starts
-/// the work from the beginning. So with a low priority it might never get a response on a busy machine. A stored hash is
-/// returned at once.
+/// The thread runs at normal priority. The peer waits only for the usual timeout, and each retry starts from scratch,
+/// so a low-priority thread might never finish on a busy machine. A cached hash is returned immediately.
 pub async fn hash_for_peer(
     member: &Arc<MemberState>,
     revision: i64,
@@ -218,15 +217,15 @@ pub async fn hash_for_peer(
         Some(Err(Error::Compacted)) => Err(HashError::Compacted),
         Some(Err(Error::FutureRevision)) => Err(HashError::Future),
         Some(Err(error)) => {
-            // As in a check of this member, further responses from this file could be wrong.
+            // As in a local check, stop the member: further responses from this database file could be wrong.
             member.raft.inbox.push(Event::unreadable(error.to_string()));
             Err(HashError::Unreadable(error))
         }
     }
 }
 
-/// Returns the hash at `revision` (0: the newest), and the current revision of the store. The work ends when nobody
-/// waits for it any more. None if the member ends.
+/// Returns the hash at `revision` (0 means the latest) and the store's current revision, or `None` if the member is
+/// stopping. Hashing stops if the caller cancels.
 pub async fn hash_with_permit(
     state: &Arc<MemberState>,
     permits: &Arc<Semaphore>,

@@ -21,7 +21,7 @@ pub(super) struct LocalHashes {
     pub(super) comparable: bool,
 }
 
-/// Whether one of the two must be wrong: the same keys and history cannot have two hashes.
+/// Returns whether one of the two hashes must be wrong: they differ although they cover the same revisions.
 fn contradict(first: &KvHash, second: &KvHash) -> bool {
     let same_history =
         first.revision == second.revision && first.compact_revision == second.compact_revision;
@@ -93,7 +93,7 @@ fn proves_corruption(own: &LocalHashes, id: u64, hashed: &PeerHash) -> bool {
     is_ahead || is_compacted || is_other
 }
 
-/// At a start: whether this member's hash differs from the hash of another member.
+/// Returns whether the local hash differs from a peer's hash in the startup check.
 pub(super) fn is_inconsistent(own: &LocalHashes, results: &[PeerResult]) -> bool {
     let local = format!("{:x}", own.id);
     let hash = &own.first;
@@ -141,7 +141,8 @@ pub(super) enum Comparison {
     /// hash of an older compaction.
     Partial {
         checked: usize,
-        /// The rest have begun this compaction or a later one. Either they still compute the hash, or they have lost it.
+        /// Whether the remaining peers have started this compaction or a later one. If so, they are still computing the
+        /// hash or have lost it.
         has_begun: bool,
     },
     /// The ids of the corrupted members. The only id is 0, for the whole cluster, if no majority agrees.
@@ -188,7 +189,7 @@ pub(super) fn compare(leader: u64, hash: &KvHash, results: &[PeerResult]) -> Com
     }
 }
 
-/// The members whose hash is not that of the majority, or 0 if there is no majority.
+/// Returns the members whose hash differs from the majority's, or the single id 0 if there is no majority.
 fn minority_members(
     leader: u64,
     hash: &KvHash,

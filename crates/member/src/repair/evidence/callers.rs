@@ -1,5 +1,5 @@
-//! Collects the peer URLs of processes that take this one for a member of their cluster. Anybody can claim that, so they
-//! are only addresses to ask.
+//! Collects the peer URLs of processes that treat the local process as a member of their cluster. The URLs are
+//! unauthenticated, so they are used only as addresses to query.
 
 use etched_transport::peer_urls;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ const URLS_MAX: usize = 4;
 pub struct UnknownPeers(Mutex<Vec<Vec<String>>>);
 
 impl UnknownPeers {
-    /// Adds the sender of a raft request with this header `X-PeerURLs`.
+    /// Records the sender of a raft request, given its `X-PeerURLs` header.
     pub fn add(&self, header: &str) {
         let urls: Vec<String> = header.split(',').take(URLS_MAX).map(str::to_owned).collect();
         let mut callers = self.0.lock();

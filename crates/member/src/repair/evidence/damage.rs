@@ -1,4 +1,4 @@
-//! Tells damage from other failures, and says what an operator can do about it.
+//! Distinguishes data damage from other failures, and gives the operator advice on it.
 
 use std::path::Path;
 
@@ -20,11 +20,11 @@ use crate::state::gate::Gate;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DamageKind {
-    /// The store's file is damaged, missing or too old.
+    /// The database file is damaged, missing or too old.
     Store,
-    /// The store has departed from those of a quorum, with which it has agreed before.
+    /// The store has diverged from a quorum that it previously agreed with.
     Divergence,
-    /// The log is damaged or missing. The member must not vote under its id again.
+    /// The WAL is damaged or missing. The member must never vote under its current id again.
     Member,
 }
 
@@ -57,12 +57,12 @@ pub enum DataFault {
         "the other members have another history: one side was restored, rolled back, or has begun with empty directories"
     )]
     OtherHistory {
-        /// That of this member.
+        /// The local member's history.
         history: LogHistory,
-        /// The peer URLs of the members that it has asked.
+        /// The peer URLs of the members that were queried.
         others: Vec<Vec<String>>,
     },
-    /// A quorum has other data, and nothing shows which are right.
+    /// A quorum has different data, and there is no evidence of which side is right.
     #[error("{0}")]
     Outvoted(String),
     #[error("the disk is full, and the other members have the space to go on without this one")]
@@ -78,7 +78,7 @@ pub struct FullDisk {
 }
 
 impl DataFault {
-    /// Whether the settings let a member of a cluster wait in standby with this finding. Otherwise it exits.
+    /// Returns whether the settings allow a cluster member with this fault to wait in standby instead of exiting.
     pub fn allows_standby(&self, config: &Config) -> bool {
         let gate =
             if let Self::Damage(damage) = self { damage.kind.gate() } else { Gate::SelfRepair };
@@ -94,7 +94,7 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// The damage that has stopped a start. None for other errors, such as a full disk or a newer format.
+    /// Returns the damage that made a start fail, or `None` for other errors such as a full disk or a newer format.
     pub fn from_start_error(error: &StartError, disk: &impl Disk, paths: &Paths) -> Option<Self> {
         use etched_consensus::Error::{StoreAheadOfLog, Wal};
         let kind = match error {
@@ -119,13 +119,13 @@ impl Damage {
             | StartError::StoreBehindLog { .. } => DamageKind::Store,
             _ => return None,
         };
-        // A store that is lost together with its log leaves nothing to keep.
+        // If the WAL is lost as well as the store, nothing of the member can be kept.
         let kind =
             if etched_wal::exists(disk, &paths.wal).ok()? { kind } else { DamageKind::Member };
         Some(Self { kind, reason: error.to_string() })
     }
 
-    /// The line with which a member exits that is not repaired. `member` is its id, if that is known.
+    /// Returns the exit message for a member that will not be repaired. `member` is its id, if known.
     pub fn with_advice(&self, config: &Config, has_others: bool, member: Option<u64>) -> String {
         let reason = &self.reason;
         let dir = config.data_dir.display();

@@ -1,14 +1,14 @@
-//! The files of repairs in a data directory.
+//! The repair files in a data directory.
 //!
 //! ```text
-//! member/peers      the members and the history of the cluster, for the time when the store cannot tell
-//! member/damage     damage whose repair has not ended
-//! member/outvoted   why the store differs from those of a quorum
-//! member/repairs    the earlier repairs
-//! FILE.damaged-N    a file of the store or the log that repair number N has set aside
+//! member/peers      the cluster's members and history, for use when the store is unreadable
+//! member/damage     marks damage that has not been repaired yet
+//! member/outvoted   marks a store that differs from a quorum, with the reason
+//! member/repairs    the list of past repairs
+//! FILE.damaged-N    a database or WAL file quarantined by repair number N
 //! ```
-//! The first four are JSON. If `peers` or `repairs` cannot be read, it counts as missing. A marker that exists
-//! always counts, as `lost-entries` beside the log does.
+//! The first four are JSON. An unreadable `peers` or `repairs` file is treated as missing. A marker takes effect even
+//! if it is unreadable, like the `lost-entries` marker next to the WAL.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,9 +34,9 @@ pub(crate) const OUTVOTED: &str = etched_datadir::paths::OUTVOTED;
 const REPAIRS: &str = "repairs";
 const QUARANTINE_SUFFIX: &str = ".damaged-";
 
-/// A longer file is not ours.
+/// Maximum size of a repair file. A larger file was not written by etched.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Older repairs are forgotten.
+/// Maximum number of repairs to remember. The oldest are dropped.
 const PAST_REPAIRS_MAX: usize = 1000;
 
 /// The cluster, as a member last knew it.
@@ -51,12 +51,12 @@ pub struct PeersFile {
     pub removals: Removals,
     /// The `--wal-dir` with which the member has run.
     pub wal_dir: Option<PathBuf>,
-    /// Whether it has asked for its own promotion.
+    /// Whether the member has requested its own promotion.
     #[serde(default)]
     pub promotes_itself: bool,
 }
 
-/// A repair that has ended.
+/// A completed repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastRepair {
     /// Seconds since 1970.
@@ -64,7 +64,7 @@ pub struct PastRepair {
     pub kind: DamageKind,
 }
 
-/// These files of one member.
+/// Access to one member's repair files.
 #[derive(Debug, Clone)]
 pub struct RepairFiles<D> {
     pub(crate) disk: D,
@@ -76,7 +76,7 @@ impl<D: Disk> RepairFiles<D> {
         Self { disk, paths: config.paths() }
     }
 
-    /// Free bytes on the volume of the store or on that of the log, whichever has less.
+    /// Returns the free bytes on the database volume or the WAL volume, whichever has fewer.
     pub(crate) fn free_bytes(&self) -> u64 {
         let free_in = |dir| self.disk.free_bytes(dir).unwrap_or(u64::MAX);
         free_in(&self.paths.member).min(free_in(&self.paths.wal))
@@ -86,32 +86,35 @@ impl<D: Disk> RepairFiles<D> {
         self.read(PEERS)
     }
 
-    /// Does not make the directory. `kubeadm reset` deletes it while the member runs, and a later join needs it to stay away.
+    /// Writes the `peers` file without creating its directory. `kubeadm reset` deletes the directory while the member
+    /// is running, and a later join requires it to be absent.
     pub(crate) fn set_peers(&self, peers: &PeersFile) -> io::Result<()> {
         self.replace(PEERS, peers)
     }
 
     pub fn damage(&self) -> Option<Damage> {
-        // This kind takes a store only from a member with a quorum.
+        // Treat an unreadable marker as divergence, for which only a donor with a quorum is accepted.
         self.read_marker(DAMAGE, |reason| Damage { kind: DamageKind::Divergence, reason })
     }
 
-    /// Keeps later starts from serving the damaged data.
+    /// Writes the damage marker, which keeps later starts from serving the damaged data.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Returns any I/O error.
     pub fn set_damage(&self, damage: &Damage) -> io::Result<()> {
         self.write(DAMAGE, damage)
     }
 
+    /// Removes the damage marker.
+    ///
     /// # Errors
-    /// Those of the disk.
+    /// Returns any I/O error.
     pub fn clear_damage(&self) -> io::Result<()> {
         self.remove(DAMAGE)
     }
 
-    /// Why a quorum has outvoted the store. The verdict is dropped when an operator has moved that store away, or
-    /// `is_forced` to go on with it.
+    /// Returns why a quorum outvoted the store, if one did. Removes the marker if an operator has moved the database
+    /// file away, or if `is_forced` is set.
     pub(crate) fn outvoted(&self, is_forced: bool) -> io::Result<Option<String>> {
         let is_moved = || self.disk.open(&locate_store(&self.paths.store), OpenMode::Read).is_err();
         match self.read_marker(OUTVOTED, |reason| reason) {
@@ -135,7 +138,8 @@ impl<D: Disk> RepairFiles<D> {
         self.read(REPAIRS).unwrap_or_default()
     }
 
-    /// Makes the next start read and verify each record. After an error, it finds the damage by its later check.
+    /// Makes the next start read and verify every record. Errors are ignored, because a later check also finds the
+    /// damage.
     pub(crate) fn verify_at_next_start(&self) {
         let _ = self.disk.open(&self.paths.read_all_records(), OpenMode::Create);
     }
@@ -145,7 +149,7 @@ impl<D: Disk> RepairFiles<D> {
         self.write(REPAIRS, &self.past_repairs())
     }
 
-    /// Why there must be no further repair, if that is so.
+    /// Returns an error message if the member has reached the limit on repairs.
     pub fn repair_limit_error(&self) -> Option<String> {
         let since = unix_time().saturating_sub(REPAIRS_WINDOW.as_secs());
         let recent = self.past_repairs().iter().filter(|repair| repair.time > since).count();
@@ -158,10 +162,10 @@ impl<D: Disk> RepairFiles<D> {
         })
     }
 
-    /// Records the end of a repair.
+    /// Records a completed repair, and removes the damage marker.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Returns any I/O error.
     pub fn record_repair(&self, kind: DamageKind) -> io::Result<()> {
         let mut past = self.past_repairs();
         past.push(PastRepair { time: unix_time(), kind });
@@ -170,8 +174,8 @@ impl<D: Disk> RepairFiles<D> {
         self.clear_damage()
     }
 
-    /// Removes the files of earlier repairs, except those of the last one. These go too if the volume lacks the space for
-    /// a new store.
+    /// Deletes the files quarantined by earlier repairs. The latest repair's files are kept, unless the volume lacks
+    /// space for a new store.
     pub fn free_space(&self) {
         let store = self.disk.open(&self.paths.store, OpenMode::Read).and_then(|file| file.size());
         let free = self.disk.free_bytes(&self.paths.member).unwrap_or(u64::MAX);
@@ -184,11 +188,11 @@ impl<D: Disk> RepairFiles<D> {
         }
     }
 
-    /// Renames the store's file, and for [`DamageKind::Member`] those of the log too. Returns the pattern of their new names.
-    /// They stay in their directories, because these may be on different volumes.
+    /// Renames the database file, and for [`DamageKind::Member`] also the WAL files. Returns the pattern of the new
+    /// names. Each file stays in its directory, because the directories may be on different volumes.
     ///
     /// # Errors
-    /// Those of the disk. The next start goes on with the repair.
+    /// Returns any I/O error. The next start resumes the repair.
     pub fn quarantine(&self, damage: &Damage) -> io::Result<String> {
         self.set_damage(damage)?;
         let suffix = format!("{QUARANTINE_SUFFIX}{}", self.quarantined_files().1 + 1);
@@ -206,7 +210,7 @@ impl<D: Disk> RepairFiles<D> {
         Ok(format!("*{suffix}"))
     }
 
-    /// The directories of the store and of the log, if they exist, with the names in them.
+    /// Returns the database and WAL directories that exist, each with its file names.
     fn directories(&self) -> impl Iterator<Item = (&Path, Vec<String>)> {
         let directories = self.paths.store.parent().into_iter().chain([self.paths.wal.as_path()]);
         directories.filter_map(|directory| Some((directory, self.disk.list(directory).ok()?)))
@@ -225,7 +229,8 @@ impl<D: Disk> RepairFiles<D> {
         (files, last)
     }
 
-    /// None only if the marker does not exist. `garbled` makes the value of one that cannot be read.
+    /// Reads a marker file. Returns `None` only if it does not exist. `garbled` builds the value for an unreadable
+    /// marker.
     fn read_marker<T: DeserializeOwned>(&self, name: &str, garbled: fn(String) -> T) -> Option<T> {
         let path = self.paths.member.join(name);
         self.disk.open(&path, OpenMode::Read).ok()?;

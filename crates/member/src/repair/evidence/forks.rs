@@ -1,6 +1,7 @@
-//! Cuts a connected member off when a fork between both logs becomes visible.
+//! Cuts off a connected peer once its raft log turns out to have forked from the local one.
 //!
-//! A new history shows only with its first request. A member of the old one can connect just before that.
+//! A fork becomes visible only with the first request of the new history. A peer on the old history can connect just
+//! before that.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,14 +12,14 @@ use super::history::LogHistory;
 
 #[derive(Debug, Default)]
 pub(crate) struct Forks {
-    /// The history with which each member has last connected, and whether it contradicts that of this member by now.
+    /// For each peer: the history it sent when it last connected, and whether that now contradicts the local history.
     peers: Mutex<BTreeMap<u64, (LogHistory, bool)>>,
     /// Whether any peer is forked. This is the fast path for each raft message.
     any_forked: AtomicBool,
 }
 
 impl Forks {
-    /// Called when a member connects. etcd shows no history.
+    /// Called when a peer connects. etcd peers send no history.
     pub(crate) fn on_connected(&self, member_id: u64, mut history: LogHistory, own: &LogHistory) {
         // These two fields go stale quickly, so they are not kept.
         history.restored = None;
@@ -27,7 +28,7 @@ impl Forks {
         self.compare(own);
     }
 
-    /// Called when the history of this member has a new fact.
+    /// Rechecks all peers. Called when the local history gains a new fact.
     pub(crate) fn compare(&self, own: &LogHistory) {
         let mut shown = self.peers.lock();
         shown.values_mut().for_each(|(history, is_apart)| *is_apart = own.contradicts(history));

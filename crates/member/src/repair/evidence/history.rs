@@ -1,14 +1,15 @@
-//! Tells whether two members continue the same log.
+//! Determines whether two members share the same raft log.
 //!
-//! Ids follow from peer URLs and the token. So a cluster that was restored, rolled back or formed again has the ids of the
-//! old one, and raft would mix their logs. A [`LogHistory`] has a few facts about the committed entries of one member. Members
-//! of one cluster never have facts that contradict each other, however few of them each one knows.
+//! Ids are derived from the peer URLs and the cluster token. A cluster that was restored, rolled back or bootstrapped
+//! again therefore has the same ids as the old one, and raft would mix their logs. A [`LogHistory`] holds a few facts
+//! about one member's committed entries. Facts from members of the same cluster never contradict each other, however
+//! incomplete they are.
 //!
-//! Each fork begins with a restart, and so with a new term. The first request of a term has a random id.
+//! Every fork starts with a restart, and therefore with a new term. The first request of a term has a random id.
 
 use serde::{Deserialize, Serialize};
 
-/// The term of the entries with which a bootstrap or a restore begins a log. Each leader has a later one.
+/// The term of the initial entries written by a bootstrap or a restore. Every leader has a higher term.
 pub(crate) const FIRST_TERM: u64 = 1;
 /// The origin of a cluster that has begun with an empty store.
 pub(crate) const EMPTY_ORIGIN: i64 = 1;
@@ -22,9 +23,9 @@ const TERMS_MAX: usize = 24;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogHistory {
-    /// The revision of the store with which the log began. A member that has joined learns it from the others.
+    /// The store's revision when the raft log began. A member that joined later learns it from its peers.
     pub origin: Option<i64>,
-    /// The id of this member, if it was restored and has no entry of a leader yet.
+    /// The local member's id, if the member was restored and has not yet received an entry from a leader.
     pub restored: Option<u64>,
     /// The members that have served clients.
     pub served: Vec<u64>,
@@ -80,7 +81,7 @@ impl LogHistory {
         });
     }
 
-    /// Learns how the log began from a member of the same cluster.
+    /// Copies the facts about the start of the log from another member of the same cluster.
     pub(crate) fn inherit(&mut self, other: &Self) {
         assert!(!self.contradicts(other), "only facts of the same log are merged");
         self.origin = self.origin.or(other.origin);
@@ -90,8 +91,8 @@ impl LogHistory {
         }
     }
 
-    /// Keeps what is true of a log whose last committed entry is this one. The facts were saved apart from the log, which
-    /// an operator may have replaced since then.
+    /// Keeps only the facts that hold for a log whose last committed entry has this index and term. The facts are saved
+    /// separately from the WAL, which an operator may have replaced since.
     pub(crate) fn truncate(&mut self, index: u64, term: u64) {
         self.terms.retain(|known| known.first <= index);
         for known in &mut self.terms {
@@ -105,7 +106,7 @@ impl LogHistory {
         self.record(index, term, None);
     }
 
-    /// The facts that are worth saving. They do not change with each entry.
+    /// Returns the facts to persist, leaving out those that change with every entry.
     pub(crate) fn to_persistent(&self) -> Self {
         let mut lasting = self.clone();
         if let Some(newest) = lasting.terms.last_mut() {

@@ -1,4 +1,4 @@
-//! What a member knows about damage, histories and removals, and how members tell it to each other.
+//! What a member knows about damage, log histories and removals, and the protocol for sharing it with peers.
 
 pub mod callers;
 pub mod damage;

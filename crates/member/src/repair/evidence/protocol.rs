@@ -1,7 +1,7 @@
-//! The requests that members of etched send to each other's peer URLs for repairs. All are POSTs with JSON.
+//! The repair requests that etched members send to each other's peer URLs. All are POST requests with a JSON body.
 //!
-//! etcd and older releases answer them with 404. A refusal has the status 409 and a sentence. Each field that the
-//! previous release does not send has a default.
+//! etcd and older etched releases respond with 404. A rejected request gets status 409 and a one-sentence reason. Every
+//! field that the previous release does not send has a default.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,13 +43,13 @@ pub struct Caller {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct StatusRequest {
-    /// Whether to ask a quorum first.
+    /// Whether the receiver should confirm its view with a quorum before responding.
     pub confirm: bool,
     /// The peer URLs of the sender, if it waits for its repair.
     #[serde(default)]
     pub waiting: Vec<String>,
-    /// The peer URLs of a sender in standby, and the name of its reason. Its own ports for clients are closed, so the
-    /// metrics of the receiver show it. No decision depends on it.
+    /// If the sender is in standby: its peer URLs and the name of the reason. The sender's client ports are closed, so
+    /// the receiver reports this in its metrics. No decision depends on it.
     #[serde(default)]
     pub standby: Option<(Vec<String>, String)>,
 }
@@ -66,15 +66,16 @@ pub enum Status {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standby {
-    /// What is wrong with its data; None if it has none.
+    /// What is wrong with the process's data, or `None` if it has no data.
     pub damage: Option<String>,
-    /// Tells this process from another one with the same settings.
+    /// Distinguishes this process from another one with the same settings.
     pub nonce: u64,
-    /// The digest of the [`Ticket`] of its request, or an empty one. Only the previous release has None.
+    /// The digest of the current request's [`Ticket`], or empty if there is none. Only the previous release sends
+    /// `None`.
     pub digest: Option<Vec<u8>>,
-    /// The index of the last entry and the history, if it has a whole log.
+    /// The last index and the history of the WAL, if the WAL is intact.
     pub log: Option<(u64, LogHistory)>,
-    /// Each URL under which its settings or its files know it. etched 0.1 names none.
+    /// All peer URLs of this member found in its settings or its files. etched 0.1 sends none.
     pub peer_urls: Vec<String>,
 }
 
@@ -86,24 +87,24 @@ pub struct ClusterView {
     pub member_id: u64,
     pub members: Vec<Member>,
     pub is_leader: bool,
-    /// It has a leader, and an entry of its own has been committed since its start.
+    /// Whether the member has a leader, and one of its proposals has been committed since it started.
     pub has_leader: bool,
     /// A quorum has just confirmed this view.
     pub is_confirmed: bool,
-    /// Whether it answers at [`STORE`], and at [`JOIN`].
+    /// Whether the member serves [`STORE`] and [`JOIN`], respectively.
     pub sends_store: bool,
     pub admits: bool,
     /// The highest index that each member is known to have applied.
     pub applied: BTreeMap<u64, u64>,
-    /// Whether it has checked who told it these indexes. etched 0.1 can credit those of one member to another.
+    /// Whether the member verified which peer reported each index. etched 0.1 can attribute an index to the wrong peer.
     pub is_applied_verified: bool,
-    /// Whether it has asked for its own promotion.
+    /// Whether the member has requested its own promotion.
     pub promotes_itself: bool,
     pub history: Option<LogHistory>,
-    /// The greater of its commit index and the last index of its log at its start.
+    /// The member's commit index or its last log index at startup, whichever is greater.
     pub last_index: u64,
     pub removals: Removals,
-    /// Its disk is full, or nearly so.
+    /// Whether the member's disk is full or nearly full.
     pub has_little_space: bool,
     /// The member and the type of each active alarm.
     pub alarms: Vec<(u64, i32)>,
@@ -141,7 +142,7 @@ pub(crate) fn read_mark(header: &[u8]) -> Option<SnapshotMark> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinRequest {
-    /// Who the sender was, if it still knows that.
+    /// The sender's previous cluster id and member id, if it still knows them.
     pub former: Option<Caller>,
     /// A hash of `--initial-cluster-token`.
     pub token: u64,
@@ -152,9 +153,9 @@ pub struct JoinRequest {
     pub ticket: Option<Ticket>,
     /// Shows that the sender knows the secret for joining.
     pub proof: Vec<u8>,
-    /// Whether it has a log, which it cannot use. Then no wrong mount is the cause.
+    /// Whether the sender has a WAL, albeit an unusable one. That rules out a wrong mount as the cause.
     pub has_log: bool,
-    /// Whether it has the gate `AlwaysJoin`.
+    /// Whether the sender has the `AlwaysJoin` gate enabled.
     pub always: bool,
 }
 
@@ -177,9 +178,9 @@ pub struct RollingRequest {
 /// A field is None if the member has not applied these entries yet, or did so too long ago.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RollingHash {
-    /// Of the revision, the leases and the users after the last entry.
+    /// Hash of the revision, the leases and the users after the last entry.
     pub state: Option<u32>,
-    /// Of the changes that the entries have made.
+    /// Hash of the changes made by the entries.
     pub changes: Option<u32>,
     /// Both hashes without the set of leases. Members up to 0.1.1 do not send them.
     pub without_leases: Option<[Option<u32>; 2]>,
@@ -207,7 +208,7 @@ pub struct Hashed<T> {
     pub nonce: Option<u64>,
 }
 
-/// Why a request has no response.
+/// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("it runs etcd, or an etched without this feature")]
@@ -217,9 +218,9 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// The error of a response that is no success.
+    /// Builds the error for an unsuccessful response.
     pub fn from_response(status: StatusCode, body: &[u8]) -> Self {
-        /// The body comes from another program, and goes to the log.
+        /// Maximum length of the error text. The body comes from another program and gets logged.
         const TEXT_BYTES_MAX: usize = 1000;
         let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
         match status {
@@ -242,7 +243,7 @@ pub async fn call<T: DeserializeOwned>(
 ) -> Result<T, CallError> {
     let failed = |error: &dyn std::fmt::Display| CallError::Failed(error.to_string());
     let mut request = PeerRequest::post(path, serde_json::to_vec(body).map_err(|e| failed(&e))?);
-    // This one is sent twice a second, so its connection stays.
+    // This request is sent twice a second, so its connection is reused.
     request.idempotent = path == ROLLING_HASH;
     let mut last = failed(&"it has no peer URL");
     for url in urls {

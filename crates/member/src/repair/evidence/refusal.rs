@@ -1,10 +1,10 @@
-//! Why a running member does not do what another process asks of it. The other process logs the text.
+//! The reasons for which a running member rejects a repair request. The requesting process logs the message.
 
 use std::time::Duration;
 
 use etched_apply::error::Error;
 
-/// A member that has had this many repairs within [`REPAIRS_WINDOW`] gets no further one.
+/// Maximum number of repairs of one member within [`REPAIRS_WINDOW`].
 pub const REPAIRS_MAX: usize = 5;
 pub const REPAIRS_WINDOW: Duration = Duration::from_hours(24);
 
@@ -63,7 +63,7 @@ pub enum Refusal {
          or set the gate AlwaysJoin"
     )]
     TooManyWithoutLog(u64),
-    /// etcd's refusal of a change of the members, or the member stops.
+    /// A membership change was rejected with one of etcd's errors, or the member is stopping.
     #[error("{}", .0.status().1)]
     Etcd(Error),
     /// A failure of this member, such as a hash that it cannot compute.

@@ -1,13 +1,13 @@
-//! Remembers why members were removed, and decides from that whether a process may join without a command.
+//! Records why members were removed, and uses that to decide whether a process may join automatically.
 //!
-//! etcd's state has only the ids of removed members. So each member notes the rest while it applies a removal. The entry
-//! of a replacement has its [`Replaced`] as context, which etcd ignores.
+//! etcd's state contains only the ids of removed members, so each member records the details when it applies a removal.
+//! The raft entry for a replacement carries a [`Replaced`] as its context, which etcd ignores.
 
 use serde::{Deserialize, Serialize};
 
 use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW, Refusal};
 
-/// Older removals are forgotten.
+/// Maximum number of removals to remember. The oldest are dropped.
 const REMOVALS_MAX: usize = 64;
 
 /// A member was removed so that the process at its URLs could join again.
@@ -15,7 +15,7 @@ const REMOVALS_MAX: usize = 64;
 pub struct Replaced {
     /// Seconds since 1970.
     pub time: u64,
-    /// Whether its log was missing. A wrong mount or flag looks the same.
+    /// Whether the member's WAL was missing. A wrong mount or flag looks the same.
     pub without_log: bool,
 }
 
@@ -41,7 +41,7 @@ impl Removals {
         self.0.drain(..self.0.len().saturating_sub(REMOVALS_MAX));
     }
 
-    /// Adds what another member knows. This one may have got a snapshot in place of these entries.
+    /// Adds the removals known to a peer. The local member may have received a snapshot instead of those entries.
     pub(crate) fn merge(&mut self, other: &Self) {
         other.0.iter().for_each(|removal| self.add(removal.clone()));
     }
@@ -63,7 +63,7 @@ impl Removals {
             .is_some_and(|removal| removal.replaced.is_some())
     }
 
-    /// Refuses a process that is no member, if an operator has removed the last member at its URLs.
+    /// Rejects a joining non-member if an operator removed the last member at its URLs.
     pub(crate) fn check_rejoin(&self, urls: &[String]) -> Result<(), Refusal> {
         match self.0.iter().rfind(|removal| removal.has_any_url(urls)) {
             Some(Removal { replaced: None, .. }) => Err(Refusal::RemovedByOperator(urls.join(","))),
@@ -82,8 +82,8 @@ impl Removals {
         if count < REPAIRS_MAX { Ok(()) } else { Err(Refusal::ReplacedTooOften(id)) }
     }
 
-    /// Refuses to replace the voter `id`, whose log is missing, unless the voters that have not recently lost their
-    /// logs are a quorum. `others` are the URLs of the other voters.
+    /// Rejects the replacement of voter `id`, whose WAL is missing, unless the voters that have not recently lost their
+    /// WAL form a quorum. `others` holds the URLs of the other voters.
     pub(crate) fn check_quorum(
         &self,
         id: u64,

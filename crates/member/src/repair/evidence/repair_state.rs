@@ -1,4 +1,4 @@
-//! What a running member keeps about repairs, and the metrics that show it.
+//! The repair state of a running member, and its metrics.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -19,19 +19,20 @@ use super::rolling::RollingHashes;
 use super::ticket::{self, JoinSecret};
 use crate::state::clock;
 
-/// How long a peer counts as under repair after its last request. It sends none while it starts on its new store.
+/// How long a peer counts as under repair after its last request. A peer sends no requests while it starts up on its
+/// new store.
 const UNDER_REPAIR_TTL: Duration = Duration::from_secs(30);
 
-/// What a running member keeps for its own repair and for that of others.
+/// The state that a running member keeps to repair itself and its peers.
 #[derive(Debug)]
 pub struct RepairState {
     /// Set when a comparison with the others stops this member.
     pub(crate) fault: OnceLock<DataFault>,
     pub past_repairs: Vec<PastRepair>,
-    /// Tells this run of the member from others.
+    /// Distinguishes this run of the member from other runs.
     pub(crate) nonce: u64,
     pub(crate) secret: Option<JoinSecret>,
-    /// The time of the start since 1970.
+    /// The member's start time, since the Unix epoch.
     pub(crate) unix_start: Duration,
     /// Without [`LogHistory::served`], which follows from the members.
     pub(crate) history: Mutex<LogHistory>,
@@ -44,25 +45,25 @@ pub struct RepairState {
     pub(crate) peer_connected: Notify,
     /// Woken when apply has refused an entry that a member of an older etcd may have applied.
     pub(crate) disputed: Notify,
-    /// Processes of another history that are no members here.
+    /// Processes with a different history that are not members of this cluster.
     pub(crate) unknown_peers: UnknownPeers,
     pub(crate) hashes: Mutex<RollingHashes>,
-    /// The highest index that each other member is known to have applied. Its log must never end before that.
+    /// The highest index that each peer is known to have applied. A peer's log must never end before that index.
     pub(crate) applied: Mutex<BTreeMap<u64, u64>>,
-    /// One member at a time joins.
+    /// Allows only one join at a time.
     pub(crate) join_permit: Semaphore,
     /// When each other member was last known to be under repair.
     under_repair: Mutex<BTreeMap<u64, Instant>>,
     /// When each other member last said that it waits in standby, and why.
     waiting: Mutex<BTreeMap<u64, (Instant, &'static str)>>,
-    /// One member at a time gets the store.
+    /// Allows only one store transfer at a time.
     pub(crate) send_permit: Arc<Semaphore>,
     /// One hash of the whole store at a time.
     pub(crate) hash_permit: Arc<Semaphore>,
 }
 
 impl RepairState {
-    /// `saved` must be true of the member's log.
+    /// The history in `saved` must be valid for the member's WAL.
     pub(crate) fn new(
         saved: PeersFile,
         past_repairs: Vec<PastRepair>,
@@ -103,7 +104,7 @@ impl RepairState {
         self.waiting.lock().insert(member_id, (clock::now(), reason));
     }
 
-    /// The other members that have said within `recent` that they wait, and have not connected since.
+    /// Returns the peers that reported being in standby within `recent`, and have not connected since.
     pub(crate) fn peers_waiting(
         &self,
         recent: Duration,
@@ -116,7 +117,8 @@ impl RepairState {
         waiting.iter().map(|(id, (_, reason))| (*id, *reason)).collect()
     }
 
-    /// The other members that have lately asked for help. `connected_since` says since when a member is connected.
+    /// Returns the peers that recently asked for help. `connected_since` returns when a peer's connection was
+    /// established.
     pub fn peers_under_repair(&self, connected_since: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
         let mut others = self.under_repair.lock();
         others.retain(|id, asked| {
@@ -145,7 +147,7 @@ pub fn metrics(past: &[PastRepair], is_in_progress: bool) -> String {
     text
 }
 
-/// Appends the metric of the free space. A volume that reports no size has `u64::MAX`, and gets no line.
+/// Appends the free space metric. `u64::MAX` means that the volume reports no size, and appends nothing.
 pub fn render_free_space(text: &mut String, bytes: u64) {
     if bytes != u64::MAX {
         let help =

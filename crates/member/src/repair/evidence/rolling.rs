@@ -9,15 +9,16 @@ use std::collections::VecDeque;
 
 use super::protocol::RollingHash;
 
-/// The hashes of this many entries stay. They take two megabytes, and last for seconds at the highest rates.
+/// Maximum number of entries whose hashes are kept. They take two megabytes, and cover a few seconds at the highest
+/// write rates.
 const ENTRIES_MAX: usize = 1 << 17;
 
 /// The hashes of the last applied entries.
 #[derive(Debug, Default)]
 pub(crate) struct RollingHashes {
-    /// The index of the last one.
+    /// The index of the newest entry.
     last: u64,
-    /// The sum up to each entry, and the state after it.
+    /// For each entry: the running sum of change hashes, and the hash of the state after it.
     entries: VecDeque<([u32; 2], [u32; 2])>,
 }
 

@@ -14,7 +14,7 @@ use super::protocol::{
 use crate::peers::links::client::{PeerClient, PeerRequest};
 use crate::state::config::Config;
 
-/// The peer URLs of each other member: those that this member last knew, or else those of `--initial-cluster`.
+/// Returns the URLs of each peer: from the saved membership if there is one, otherwise from `--initial-cluster`.
 pub fn remote_peer_urls(config: &Config, known: Option<&PeersFile>) -> Vec<Vec<String>> {
     let configured = config.first_members().into_iter().filter(|member| member.name != config.name);
     let all: Vec<Vec<String>> = match known {
@@ -27,12 +27,12 @@ pub fn remote_peer_urls(config: &Config, known: Option<&PeersFile>) -> Vec<Vec<S
     all.into_iter().filter(|urls| !urls.iter().any(is_own)).collect()
 }
 
-/// The peer URLs of each other member, and its status or why it has given none.
+/// Each peer's URLs, with its status or the error from querying it.
 #[derive(Debug, Default)]
 pub struct Survey(pub(crate) Vec<(Vec<String>, Result<Status, CallError>)>);
 
 impl Survey {
-    /// Asks all `others` at the same time. `cluster_id` is that of the sender, if it knows its cluster.
+    /// Queries all `others` concurrently. `cluster_id` is the sender's cluster id, if known.
     pub async fn collect(
         client: &PeerClient,
         cluster_id: Option<u64>,
@@ -50,7 +50,7 @@ impl Survey {
         Self(join_all(asking).await)
     }
 
-    /// The views of the members that run.
+    /// Returns the views of the running members.
     pub(crate) fn views(&self) -> impl Iterator<Item = &ClusterView> {
         self.0.iter().filter_map(|(_, status)| match status {
             Ok(Status::Running(view)) => Some(view),
@@ -58,7 +58,7 @@ impl Survey {
         })
     }
 
-    /// The views of those that can be of the same cluster as the member `own` with this history.
+    /// Returns the views of the peers that may be in the same cluster as member `own` with `history`.
     pub(crate) fn with_same_history(
         &self,
         own: Caller,
@@ -68,7 +68,7 @@ impl Survey {
             .filter(move |view| view.cluster_id == own.cluster_id && !view.contradicts(history))
     }
 
-    /// The URLs of those that have the same cluster id, but another history.
+    /// Returns the URLs of the peers that have the same cluster id but a different history.
     pub(crate) fn forked_peer_urls(&self, own: Caller, history: &LogHistory) -> Vec<String> {
         let apart = self
             .views()
@@ -76,8 +76,8 @@ impl Survey {
         apart.map(|view| view.peer_urls().join(",")).collect()
     }
 
-    /// Whether a cluster with another history works, and expects a member at `urls`. etcd and the previous release would
-    /// mix both histories, so they count even without a leader.
+    /// Returns whether a cluster with a different history is active and expects a member at `urls`. Peers that run etcd
+    /// or the previous release count even without a leader, because they would mix the two histories.
     pub(crate) fn has_active_fork(
         &self,
         own: Caller,
@@ -92,7 +92,7 @@ impl Survey {
         })
     }
 
-    /// Whether the member `own` was replaced without a command, and the cluster still expects a member at `urls`.
+    /// Returns whether member `own` was replaced automatically, and the cluster still expects a member at `urls`.
     pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &LogHistory) -> bool {
         self.with_same_history(own, history).any(|view| {
             view.removals.has_replaced(own.member_id)
@@ -113,7 +113,7 @@ impl Survey {
             || members.iter().any(|member| member.id == own.member_id && member.is_learner)
     }
 
-    /// Whether the others can commit a change of the members. etcd does not tell whether it has a leader.
+    /// Returns whether the peers can commit a membership change. etcd peers do not report whether they have a leader.
     pub(crate) fn has_quorum(&self) -> bool {
         self.views().filter(|view| view.has_leader || view.member_id == 0).any(|view| {
             let running = self.0.iter().filter(|(urls, status)| {
@@ -125,12 +125,12 @@ impl Survey {
         })
     }
 
-    /// Whether all others run, and none of them `can` help.
+    /// Returns whether all peers are running and none of them satisfies `can`.
     pub(crate) fn no_peer_can_help(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
         self.views().filter(|view| !can(view)).count() == self.0.len()
     }
 
-    /// The highest index that any member of the same history knows this one to have applied.
+    /// Returns the highest index that any peer with the same history has seen member `own` apply.
     pub fn applied_by(&self, own: Caller, history: &LogHistory) -> u64 {
         let verified = self.with_same_history(own, history).filter(|view| view.is_applied_verified);
         let known = verified.filter_map(|view| view.applied.get(&own.member_id));
@@ -170,7 +170,8 @@ impl ClusterView {
         own.map_or(&[], |member| &member.peer_urls)
     }
 
-    /// Whether this member has another history. Of etcd's, only the members that have served are known.
+    /// Returns whether this member's history contradicts `other`. For an etcd member, the only known fact is which
+    /// members have served clients.
     pub(crate) fn contradicts(&self, other: &LogHistory) -> bool {
         let has_served =
             |member: &Member| Some(member.id) == other.restored && !member.client_urls.is_empty();
@@ -184,9 +185,10 @@ pub(crate) fn find_by_urls<'m>(members: &'m [Member], urls: &[String]) -> Option
     members.iter().find(|member| member.peer_urls.iter().any(|url| urls.contains(url)))
 }
 
-/// Refuses the status of a process that does not own these URLs, but has only got their address.
+/// Rejects a status from a process that is reachable at `urls` but does not own them.
 ///
-/// A survey names no recipient, because it has to show an owner that has a new id, another cluster or another history.
+/// Survey requests name no recipient, because they must also reach an owner with a new id, a different cluster or a
+/// different history.
 fn check_owner(
     status: Status,
     urls: &[String],
@@ -194,7 +196,7 @@ fn check_owner(
 ) -> Result<Status, CallError> {
     let is_owner = match &status {
         Status::Running(view) => match find_by_urls(&view.members, urls) {
-            // etcd does not tell its id, and a member that has just joined does not list itself.
+            // etcd does not report its id, and a member that has just joined does not list itself.
             Some(listed) => listed.id == view.member_id || view.peer_urls().is_empty(),
             // The cluster may know the member under another name by now.
             None => cluster_id.is_none_or(|id| id == view.cluster_id),

@@ -1,10 +1,10 @@
-//! Proves that a request comes from the process at a peer URL, and that this process knows the secret for joining.
+//! Proves that a request comes from the process at a peer URL, and that this process knows the join secret.
 //!
 //! ```text
 //! sender ── request with a random ticket ──> helper ── asks the sender's peer URL for its status ──> the ticket's digest
 //! ```
-//! Everybody can read the digest, but cannot get the ticket from it. The digest covers the URLs to which the ticket was
-//! sent, so its receiver cannot use it at another member.
+//! The digest is public, but the ticket cannot be derived from it. The digest covers the URLs that the ticket was sent
+//! to, so the receiver cannot replay the ticket to another member.
 
 use std::fmt;
 
@@ -20,13 +20,13 @@ impl Ticket {
         Self(random())
     }
 
-    /// What the sender shows in its status while it asks the member with these peer URLs.
+    /// Returns the digest that the sender publishes in its status during a request to the member at `helper`.
     pub(crate) fn digest(&self, helper: &[String]) -> Vec<u8> {
         hmac::sign(&Key::new(HMAC_SHA256, &self.0), helper.join(",").as_bytes()).as_ref().to_vec()
     }
 }
 
-/// The secret that a process needs to join without a command. `Debug` does not show it.
+/// The secret that a process needs to join automatically. `Debug` does not print it.
 #[derive(Clone)]
 pub struct JoinSecret(Box<[u8]>);
 
@@ -35,7 +35,7 @@ impl JoinSecret {
         Self(secret.into())
     }
 
-    /// The proof for a process at these peer URLs. It is of no use at other URLs.
+    /// Returns the proof for a process at these peer URLs. The proof is invalid for any other URLs.
     pub(crate) fn prove(&self, urls: &[String]) -> Vec<u8> {
         hmac::sign(&Key::new(HMAC_SHA256, &self.0), urls.join(",").as_bytes()).as_ref().to_vec()
     }
@@ -51,7 +51,7 @@ impl fmt::Debug for JoinSecret {
     }
 }
 
-/// A number that tells one run of a member from all others.
+/// Returns a random number that identifies one run of a member.
 pub(crate) fn nonce() -> u64 {
     u64::from_le_bytes(random())
 }

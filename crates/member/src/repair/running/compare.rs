@@ -1,10 +1,10 @@
-//! Compares this member's data with those of the other members of etched. This module has both sides.
+//! Compares the local data with those of the etched peers. This module both sends and handles the requests.
 //!
 //! ```text
 //! twice a second: the rolling hash of the new entries ─┬─> verdict
 //! once for each member that it meets: HashKV ──────────┘
 //! ```
-//! Each member judges only itself. So one with wrong data cannot stop a sound one.
+//! Each member judges only itself, so a member with wrong data cannot stop a healthy one.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,12 +40,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of attempts at an inconclusive comparison. If members still differ after them, the alarm is raised.
 const ATTEMPTS: u32 = 8;
-/// A member that does not know these requests is asked again after this time, because it may have been upgraded.
+/// How long to wait before retrying a peer that does not support these requests. It may have been upgraded by then.
 const UNSUPPORTED_TTL: Duration = Duration::from_secs(30);
 /// The hash of a large store takes minutes on a busy machine.
 const STORE_HASH_TIMEOUT: Duration = Duration::from_mins(30);
 
-/// Answers a member that compares its new entries.
+/// Handles a peer's request for the hash of a range of entries.
 pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Hashed<RollingHash> {
     for _ in 0..10 {
         if repair.hashes.lock().last() >= to {
@@ -56,10 +56,10 @@ pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Ha
     Hashed { hash: repair.hashes.lock().get(from, to), nonce: Some(repair.nonce) }
 }
 
-/// Answers a member that compares its whole store.
+/// Handles a peer's request for the hash of the whole store.
 ///
 /// # Errors
-/// Why there is no hash of that revision.
+/// Fails if the hash at `revision` cannot be computed.
 pub(super) async fn store_hash(
     state: &Arc<MemberState>,
     revision: i64,
@@ -112,12 +112,12 @@ pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool
     }
 }
 
-/// What both kinds of comparison know of the other members.
+/// The state shared by the entry comparisons and the store comparisons.
 struct Comparison {
     member: Arc<MemberState>,
-    /// Whether this process has joined without data. Then it has nothing that the others lack.
+    /// Whether this process joined without data. If so, it has nothing that its peers lack.
     has_joined: bool,
-    /// The members that have answered since this start.
+    /// The peers that have responded since startup.
     seen_peers: watch::Sender<BTreeSet<u64>>,
     /// The peers whose whole store has matched ours, each with the nonce of its process at the last match.
     agreed: RefCell<BTreeMap<u64, u64>>,
@@ -201,7 +201,7 @@ impl Comparison {
             || self.conclude(&votes.collect::<Vec<_>>(), attempt, &format!("at index {to}"))
     }
 
-    /// Compares the whole store whenever this member has met another one.
+    /// Compares the whole store each time a new peer is seen.
     async fn run_store_comparisons(&self) {
         let mut meetings = self.seen_peers.subscribe();
         self.member.lifecycle.published().await;
@@ -223,7 +223,7 @@ impl Comparison {
             member.reader.hash_now(should_continue)
         })
         .await;
-        // Without a key, sound members can have different hashes.
+        // If the store has no keys, healthy members can have different hashes.
         let Ok((own, true)) = own else { return true };
         let caller = state.as_caller();
         let history = Some(state.history());
@@ -256,7 +256,8 @@ impl Comparison {
         HashVote { member_id, hash, has_agreed: has_agreed || self.has_joined }
     }
 
-    /// Judges this member, and acts on the verdict. Returns whether the comparison is over.
+    /// Tallies the votes on the local member's data, and acts on the verdict. Returns whether the comparison is
+    /// finished.
     fn conclude(&self, all: &[Vec<HashVote>], attempt: u32, what: &str) -> bool {
         let state = &self.member;
         let voters = state.members().into_iter().filter(|member| !member.is_learner);
@@ -287,7 +288,7 @@ impl Comparison {
         true
     }
 
-    /// Sends a request to those other members that `is_asked` chooses, all at the same time.
+    /// Sends `request` concurrently to every peer for which `is_asked` returns true.
     async fn request_hashes<T: DeserializeOwned>(
         &self,
         is_asked: impl Fn(u64) -> bool,

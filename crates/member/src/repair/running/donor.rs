@@ -1,6 +1,6 @@
-//! Sends the store to another member whose own one is damaged.
+//! Sends the local store to a peer whose store is damaged.
 //!
-//! That needs no quorum: each applied state is committed, and the receiver checks that its log continues this state.
+//! No quorum is needed: any applied state is committed, and the receiver checks that its WAL continues from that state.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,10 +18,10 @@ use crate::repair::evidence::protocol::{self, StoreRequest};
 use crate::repair::evidence::refusal::Refusal;
 use crate::state::member::MemberState;
 
-/// Parts of the store that may wait for the connection.
+/// Maximum number of chunks queued for the connection.
 const CHANNEL_CAPACITY: usize = 8;
 
-/// The store on its way.
+/// A store transfer in progress.
 pub struct StoreStream {
     /// The value of the header [`MARK`](crate::repair::evidence::protocol::MARK).
     pub mark: String,

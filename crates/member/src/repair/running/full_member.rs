@@ -1,10 +1,11 @@
-//! Keeps the full disk of one member from stopping the writes of its cluster.
+//! Keeps one member's full disk from blocking writes in the whole cluster.
 //!
 //! ```text
 //! the disk is full ──> are the others a quorum with space? ─┬─ no ──> alarm NOSPACE; ask again later
 //!                                                           └─ yes ─> no alarm; standby, unless space gets free soon
 //! ```
-//! etcd exits on a full disk, and its cluster goes on. The alarm is better only if the cluster could not.
+//! etcd exits on a full disk, and its cluster keeps working. Raising the alarm is better only if the cluster could not
+//! continue without this member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::store::upkeep::alarm;
 /// The pause between two surveys. A follower has this time to free space, as one that replays a compaction does.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns when it has stopped the member.
+/// Watches for a full disk, and returns after stopping the member because of one.
 pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
     let disk = &member.store.disk;
     while member.config.has(Gate::SelfRepair) {
@@ -57,7 +58,7 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
             has_waited = true;
             tokio::time::sleep(INTERVAL).await;
         }
-        // Refused clients wait for an alarm that will not come.
+        // Wake the rejected clients, which are waiting for an alarm that will not be raised.
         member.raft.alarm_raised.notify_waiters();
     }
 }

@@ -1,11 +1,11 @@
-//! Gives a process without a usable log a new id as a learner.
+//! Admits a process without a usable WAL as a learner with a new id.
 //!
 //! ```text
 //! joiner ── POST join ──> helper: same cluster? ──> does the joiner listen at its URLs? ──> quorum? ──> earlier removals?
 //!                                 ──> remove the member that had these URLs ──> add a learner
 //! ```
-//! These are ordinary changes of the members, which etcd understands. A member is removed only for the process that now
-//! listens at its peer URLs, and never because it is silent.
+//! These are ordinary membership changes, which etcd understands. A member is removed only on behalf of the process
+//! that now listens at its peer URLs, never because it is unresponsive.
 
 use etched_audit::{Origin, Outcome};
 use etched_cluster::id;
@@ -29,7 +29,7 @@ pub(crate) fn token_hash(config: &Config) -> u64 {
     id::member_id(&[], &config.initial_cluster_token)
 }
 
-/// Answers a process that wants to join. It may ask again after any step.
+/// Handles a join request. The sender may safely retry after any step.
 pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<Joined, Refusal> {
     let malformed = || Refusal::Malformed("the peer URLs are not valid".to_owned());
     let urls =
@@ -43,7 +43,7 @@ pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<J
     let former = request.former.map(|of| of.member_id);
     let joined = |member_id, members| Joined { cluster_id: state.cluster_id, member_id, members };
     if let Some(old) = old.filter(|old| old.client_urls.is_empty() && Some(old.id) != former) {
-        // It was added, and has never served.
+        // This member was already added, and has never served clients.
         return Ok(joined(old.id, members.clone()));
     }
     let replaced = Replaced { time: state.unix_time().as_secs(), without_log: !request.has_log };
@@ -74,7 +74,8 @@ async fn check_sender(
     if secret.is_some_and(|secret| !secret.accepts(&request.peer_urls, &request.proof)) {
         return Err(Refusal::OtherSecret);
     }
-    // A member that an operator has added has no token. But ids are no secret, so they count only at their own URLs.
+    // A member added by an operator has no token, so its ids are accepted instead. Ids are not secret, so this applies
+    // only at peer URLs that the cluster knows.
     let is_listed = survey::find_by_urls(&member.members(), urls).is_some();
     let is_known = is_listed || member.repair.removals.lock().expects_rejoin(urls);
     match request.former {
@@ -93,7 +94,7 @@ async fn check_sender(
     Ok(())
 }
 
-/// Refuses before anything is removed, if the learner could not be added afterwards.
+/// Rejects the request before any member is removed, if adding the learner would fail afterwards.
 fn check_members(
     state: &MemberState,
     request: &JoinRequest,
@@ -141,7 +142,7 @@ fn check_removals(
     )
 }
 
-/// Logs a change of the members as the call that would have made it.
+/// Writes a membership change to the audit log as the equivalent gRPC call.
 pub(super) fn audit(
     member: &MemberState,
     call: &str,

@@ -19,9 +19,10 @@ use crate::repair::evidence::survey::Survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// The pause between two looks at the store's file during a write, and the shortest one between two surveys.
+/// The polling interval for store damage while the `peers` file is being written. Also the minimum time between
+/// surveys.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// The longest pause between two attempts to learn the origin. Beside members of etcd, none succeeds.
+/// Maximum delay between attempts to learn the origin. With etcd peers, no attempt ever succeeds.
 const LEARN_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the member stops.
@@ -43,7 +44,8 @@ pub(crate) async fn run<D: Disk>(
     }
 }
 
-/// Also stops the member if any reader has found damage, because redb then refuses other reads too.
+/// Keeps the `peers` file up to date. Also stops the member if any reader has found damage, because redb then fails
+/// other reads too.
 async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
     let mut saved = files.peers();
     let mut writing = None::<oneshot::Receiver<()>>;
@@ -101,7 +103,8 @@ async fn watch_histories(member: &MemberState) {
     let mut reported = Vec::new();
     while config.has(Gate::SelfRepair) {
         let mut others = member.repair.unknown_peers.take();
-        // A member that began empty may have lost its volume, and formed a second cluster. A restored one is meant to go on.
+        // A member that started empty may have lost its volume and formed a second cluster. A restored member is meant
+        // to keep running.
         if member.repair.history.lock().origin != Some(EMPTY_ORIGIN) {
             others.clear();
         }
@@ -140,7 +143,7 @@ async fn watch_histories(member: &MemberState) {
     }
 }
 
-/// Asks the others once after each start, and then until the origin is known.
+/// Queries the peers once after startup, then retries until the origin is known.
 async fn learn_origin(member: &MemberState) {
     member.lifecycle.published().await;
     let mut pause = INTERVAL;
@@ -152,10 +155,10 @@ async fn learn_origin(member: &MemberState) {
     }
 }
 
-/// Takes over what the other members know about the beginning of the log and about removals.
+/// Merges what the peers know about the start of the raft log and about removals.
 ///
 /// # Errors
-/// This member has no quorum, so it may not be of their cluster.
+/// Fails if the local member has no quorum, because it may then not belong to the peers' cluster.
 pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> {
     member.wait_for_linearizable_read().await?;
     let others = remote_peer_urls(member);
@@ -165,7 +168,7 @@ pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> 
     for view in survey.with_same_history(member.as_caller(), &own).filter(|view| view.has_leader) {
         member.repair.removals.lock().merge(&view.removals);
         let mut history = member.repair.history.lock();
-        // The same last term shows that it follows the same leader.
+        // An equal last term shows that the peer follows the same leader.
         let is_same =
             |other: &&LogHistory| other.last().1 == own.last().1 && !history.contradicts(other);
         if let Some(other) = view.history.as_ref().filter(is_same) {

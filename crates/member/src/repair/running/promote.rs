@@ -1,4 +1,5 @@
-//! With the gate `AutoJoin`, a learner has itself promoted when it has caught up. This module has both sides.
+//! With the `AutoJoin` gate, a learner requests its own promotion once it has caught up. This module both sends and
+//! handles that request.
 //!
 //! ```text
 //! learner ── POST promote ──> voter: has the process at the learner's URL that gate? ──> leader
@@ -26,11 +27,11 @@ use crate::state::member::MemberState;
 /// The first pause between two attempts of a learner to be promoted.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 
-/// Promotes a learner for a client with this token. Tools repeat that call until it succeeds, so it also succeeds for a
-/// learner that has promoted itself first.
+/// Promotes a learner on behalf of a client with this token. Tools retry the call until it succeeds, so it also
+/// succeeds if the learner has already promoted itself.
 ///
 /// # Errors
-/// Why it is no voter, or was never a learner.
+/// Fails if the member could not be promoted, or was never a learner.
 pub async fn for_client(
     member: &MemberState,
     id: u64,
@@ -47,7 +48,8 @@ pub async fn for_client(
     promoted
 }
 
-/// Promotes a learner without a login. Anybody can ask, so the learner must confirm that it would ask too.
+/// Promotes a learner without authentication. Anyone can send this request, so the learner must confirm that it wants
+/// to be promoted.
 pub(super) async fn for_learner(member: &MemberState, id: u64) -> Result<(), Refusal> {
     if !fetch_view(member, id).await?.admits {
         return Err(Error::PermissionDenied.into());
@@ -77,7 +79,7 @@ async fn fetch_view(state: &MemberState, id: u64) -> Result<ClusterView, Refusal
     }
 }
 
-/// Has this member promoted if it is a learner, as soon as it has caught up.
+/// If the local member is a learner, requests its promotion as soon as it has caught up.
 pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let caller = state.as_caller();
     let mut pause = BACKOFF_MIN;

@@ -1,4 +1,4 @@
-//! Checks who has sent a request for the store or for a new id, by calling a peer URL back.
+//! Verifies the sender of a store or join request by calling back its peer URL.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
@@ -22,8 +22,8 @@ pub(super) async fn fetch_status(
     status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
 }
 
-/// Returns the status of the process at `urls`, if that has sent `ticket` to this member. The previous release has no
-/// tickets, and passes without one. So the caller must make another check if `ticket` is None.
+/// Returns the status of the process at `urls`, provided that it sent `ticket` to the local member. The previous
+/// release has no tickets and passes without one, so the caller needs another check if `ticket` is `None`.
 pub(super) async fn check_ticket(
     member: &MemberState,
     urls: &[String],

@@ -30,10 +30,10 @@ pub enum RepairResponse {
     Store(StoreStream),
 }
 
-/// Answers a POST to `path` that has come from this address. A path whose gate is off does not exist.
+/// Handles a POST to `path` from the address `from`. A path whose feature gate is disabled is treated as not found.
 ///
 /// # Errors
-/// [`Refusal`].
+/// Returns a [`Refusal`] if the request is rejected.
 pub async fn handle(
     member: &Arc<MemberState>,
     from: Option<SocketAddr>,

@@ -1,11 +1,12 @@
-//! Replaces the store of a member by that of another one. The member keeps its id and its log.
+//! Replaces a member's store with a copy from a peer. The member keeps its id and its WAL.
 //!
 //! ```text
 //! donor: ticket is right ──> commit ──> rows at index S ──> new store ──> does the log have entry S? ──> rename
 //!                                                                          └─ no: a snapshot mark at S ─┘
 //! ```
-//! The member has promised its term, its vote, and the entries in its log. All of them stay, except entries that differ
-//! from the committed ones. So this is what raft does with a snapshot, while raft does not run.
+//! Raft requires the member to remember its term, its vote and its log entries. All of them are kept, except entries
+//! that conflict with committed ones. This is equivalent to installing a raft snapshot, but happens while raft is not
+//! running.
 
 use std::io;
 
@@ -25,7 +26,7 @@ use crate::repair::evidence::history::{EMPTY_ORIGIN, FIRST_TERM, LogHistory};
 use crate::repair::evidence::protocol::Caller;
 use crate::state::config::Config;
 
-/// The log of a member that does not run.
+/// The WAL of a member that is not running.
 #[derive(Debug, Clone)]
 pub struct LocalLog {
     pub caller: Caller,
@@ -36,15 +37,15 @@ pub struct LocalLog {
 }
 
 impl LocalLog {
-    /// Reads the log, and changes nothing.
+    /// Reads the WAL without modifying it.
     ///
     /// # Errors
-    /// The log is damaged too.
+    /// Fails if the WAL is damaged too.
     pub fn read<D: Disk>(files: &RepairFiles<D>) -> Result<Self, StartError> {
         Self::read_from(files, u64::MAX)
     }
 
-    /// Reads the log from its newest mark that is not after `index`.
+    /// Reads the WAL from its latest snapshot mark at or before `index`.
     fn read_from<D: Disk>(files: &RepairFiles<D>, index: u64) -> Result<Self, StartError> {
         let disk = &files.disk;
         let dir = &files.paths.wal;
@@ -59,7 +60,7 @@ impl LocalLog {
         Ok(Self { caller, hard_state: contents.hard_state, mark, entries })
     }
 
-    /// What the log has, for the operator.
+    /// Describes the WAL's contents for the operator.
     pub fn describe(&self) -> String {
         let (last, _) = self.last();
         let HardState { term, commit, .. } = self.hard_state;
@@ -71,7 +72,7 @@ impl LocalLog {
         self.entries.last().copied().unwrap_or((self.mark.index, self.mark.term))
     }
 
-    /// The history of this log. `saved` is that of the file `peers`.
+    /// Returns the history of this WAL. `saved` is the history from the `peers` file.
     pub(crate) fn history(&self, mut saved: LogHistory) -> LogHistory {
         let committed = self.entries.iter().rfind(|(index, _)| *index <= self.hard_state.commit);
         let (index, term) = committed.copied().unwrap_or((self.mark.index, self.mark.term));
@@ -83,7 +84,7 @@ impl LocalLog {
         saved
     }
 
-    /// This log, if it has all committed entries that a store at `at` lacks.
+    /// Returns the WAL if it contains every committed entry that a store at `at` lacks.
     pub(crate) fn covering<D: Disk>(
         &self,
         files: &RepairFiles<D>,
@@ -101,7 +102,7 @@ impl LocalLog {
         self.entries.contains(&entry) || entry == (self.mark.index, self.mark.term)
     }
 
-    /// Makes the log one that can go on after a store at `at`.
+    /// Prepares the WAL to continue from a store at `at`.
     fn continue_at<D: Disk>(
         &self,
         files: &RepairFiles<D>,
@@ -143,11 +144,11 @@ pub struct Replacement<'r, D> {
 }
 
 impl<D: Disk> Replacement<'_, D> {
-    /// Makes a store of the rows at `at`, and puts it in the place of the damaged one. Returns the new name of the
-    /// damaged one. After a crash at any step, the next start repeats the repair.
+    /// Builds a store from `rows` at position `at`, and swaps it in for the damaged one. Returns the damaged file's new
+    /// name. After a crash at any step, the next start repeats the repair.
     ///
     /// # Errors
-    /// Why the store is not replaced.
+    /// Fails if the store could not be replaced.
     pub fn run(&self, at: &SnapshotMark, rows: IncomingSnapshot) -> Result<String, StartError> {
         let Self { files, config, log, damage, open } = *self;
         let disk = &files.disk;

@@ -1,8 +1,8 @@
-//! Decides what follows when the hashes of members differ. No other module stops a member or replaces its data for that.
+//! Decides what to do when members' hashes differ. No other module stops a member or replaces its data for that reason.
 //!
-//! A vote does not show which data are right: the majority may have been restored from the wrong file. So a member is
-//! repaired only if it has departed from a process with which it has agreed before. The checks that etcd has too only
-//! raise its alarm, and the verdict does not depend on them.
+//! A vote does not show which data are right: the majority may have been restored from the wrong file. A member is
+//! therefore repaired only if it has diverged from a process that it previously agreed with. The etcd-compatible
+//! corruption checks only raise the CORRUPT alarm, and do not affect the verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,12 +16,12 @@ pub(super) struct HashVote {
     pub(super) has_agreed: bool,
 }
 
-/// The result of a comparison. Of several hashes, the greatest verdict counts.
+/// The result of a comparison. If several hashes are compared, the greatest outcome wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HashVoteOutcome {
     /// A quorum has this member's hash.
     Agreed,
-    /// Too few members have answered.
+    /// Too few members responded.
     Unknown,
     /// Voters differ, and no hash has a quorum. The alarm CORRUPT is raised.
     Split,
@@ -31,7 +31,7 @@ pub(super) enum HashVoteOutcome {
     Diverged,
 }
 
-/// `votes` begin with that of this member.
+/// Counts the votes. The first vote must be the local member's.
 pub(super) fn tally(votes: &[HashVote], voters: &BTreeSet<u64>) -> HashVoteOutcome {
     let mut sides = BTreeMap::<u32, Vec<&HashVote>>::new();
     for vote in votes.iter().filter(|vote| voters.contains(&vote.member_id)) {

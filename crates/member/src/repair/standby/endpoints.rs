@@ -13,7 +13,7 @@ use crate::repair::evidence::protocol::{Standby, Status};
 use crate::repair::evidence::repair_state::{metrics, render_free_space};
 use crate::repair::evidence::ticket::Ticket;
 
-/// The state that the rounds of standby share with the listeners.
+/// The state shared between the standby loop and the listeners.
 pub struct StandbyEndpoints {
     pub(super) standby: Mutex<Standby>,
     phase: Mutex<Phase>,
@@ -53,7 +53,7 @@ impl StandbyEndpoints {
         serde_json::to_string(&Status::Standby(self.standby.lock().clone())).unwrap_or_default()
     }
 
-    /// The response at `/metrics`. It has etcd's gauge of the leader, so that etcd's usual alert fires.
+    /// Returns the body for `/metrics`. It includes etcd's leader gauge, so that the usual etcd alert fires.
     pub fn metrics(&self) -> String {
         let phase = self.phase();
         let is_damaged = self.standby.lock().damage.is_some();

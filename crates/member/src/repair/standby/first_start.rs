@@ -1,14 +1,14 @@
-//! Decides what a member without data does, from the responses of the others.
+//! Decides what a member without data does, based on its peers' responses.
 //!
-//! | the others | with the gate `AutoJoin` |
+//! | the peers | action with the `AutoJoin` gate |
 //! | --- | --- |
-//! | know that the member at its URLs has served | it asks for a new id |
-//! | are empty, or run the cluster that its flags describe and began empty | it forms that cluster with them |
-//! | list it, and it has never served | it takes that id, as in etcd: without a quorum or a token |
-//! | run another cluster | it asks for a new id |
+//! | know that the member at the local URLs has served clients | request a new id |
+//! | are empty, or run the cluster that the flags describe and that began empty | form that cluster with them |
+//! | list this member, and it has never served clients | take that id, as in etcd: without a quorum or a token |
+//! | run a different cluster | request a new id |
 //!
-//! Any one of the others may be the only one that knows. So all must answer, or a quorum must confirm a response, unless
-//! the operator has said `--initial-cluster-state existing`.
+//! Any peer may be the only one that knows these facts. So either all peers must respond or a quorum must confirm a
+//! response, unless the operator has set `--initial-cluster-state existing`.
 
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
@@ -46,7 +46,7 @@ pub(super) fn decide(config: &Config, survey: &Survey) -> FirstStart {
                 && view.members.iter().any(|member| member.id == own.member_id)
         })
     };
-    // The start reports flags that describe no cluster, or that name nobody to join.
+    // The start itself reports flags that describe no cluster or name no peer to join.
     if survey.0.is_empty()
         || is_new && InitialCluster::for_new_cluster(config).map_or(true, is_configured)
     {
@@ -60,12 +60,12 @@ pub(super) fn decide(config: &Config, survey: &Survey) -> FirstStart {
     added.map_or(FirstStart::Join, FirstStart::Added)
 }
 
-/// Whether the member at this one's URLs has served clients.
+/// Returns whether the member listed at the local peer URLs has served clients.
 pub(super) fn has_served(config: &Config, survey: &Survey) -> bool {
     survey.listed_at(&config.advertise_peer_urls).any(|member| !member.client_urls.is_empty())
 }
 
-/// Refuses to begin with an empty store in a cluster that has begun with a snapshot.
+/// Refuses to start with an empty store in a cluster that was restored from a snapshot.
 pub(super) fn refuse_if_peers_restored(config: &Config, survey: &Survey) -> Result<(), StartError> {
     let own = InitialCluster::for_restart(config).filter(|_| !has_served(config, survey));
     let is_own =

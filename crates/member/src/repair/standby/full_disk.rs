@@ -12,7 +12,8 @@ use crate::state::clock;
 
 /// The member starts when a volume has gained this much free space.
 const GAINED_BYTES: u64 = 8 << 20;
-/// It also starts after this time. The volume does not show a raised quota, and the cluster may have less data by now.
+/// The member also starts after this long. Free space does not reflect a raised quota, and the cluster may hold less
+/// data by then.
 const RETRY_INTERVAL: Duration = Duration::from_mins(5);
 
 pub(super) fn step<D: Disk>(

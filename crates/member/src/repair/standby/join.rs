@@ -1,4 +1,4 @@
-//! Gets an id for a member without a usable log, and then sets its old files aside.
+//! Obtains an id for a member without a usable WAL, then quarantines its old files.
 
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
@@ -36,7 +36,7 @@ pub(super) async fn step<D: Disk>(
             let may_start = has_listened || survey.views().next().is_some();
             return Ok(if may_start { Step::Start } else { Step::wait_for_peers(has, None) });
         }
-        // The start refuses what it would refuse without the gate. It asks only the members that the flags name.
+        // The start performs the same checks as without the gate. It queries only the members named in the flags.
         (None, _) if is_hopeless && config.initial_cluster.len() > 1 => {
             tracing::warn!("this member has the gate AutoJoin, but the running ones do not");
             return first_start::refuse_if_peers_restored(config, survey).map(|()| Step::Start);
@@ -45,12 +45,12 @@ pub(super) async fn step<D: Disk>(
         (None, FirstStart::Wait) => return Ok(Step::wait_for_peers(has, None)),
         (Some(_), _) | (None, FirstStart::Join) => {}
     }
-    // All who need an id ask the same member, which admits one after the other.
+    // All joining processes pick the same helper, which admits them one at a time.
     let helpers = survey.views().filter(|view| view.admits && view.is_confirmed);
     let Some(helper) = helpers.min_by_key(|view| (!view.is_leader, view.member_id)) else {
         return Ok(Step::wait_for_peers(has, None));
     };
-    // Its store may be the last copy of its own history.
+    // The local store may be the last copy of this member's history.
     if damage.is_some()
         && round.saved.as_ref().is_some_and(|saved| helper.contradicts(&saved.history))
     {

@@ -1,4 +1,4 @@
-//! What a member does before it runs: it asks the others, and waits for a repair, for its cluster or for an operator.
+//! What a member does before it runs: it surveys its peers, and waits for a repair, for its cluster or for an operator.
 //!
 //! ```text
 //! files, finding ──> survey ─┬─ a damaged store ──> store: take that of another member ─────┬─> start
@@ -6,8 +6,8 @@
 //!                      │     └─ sound data ───────> sound: is it of the cluster that runs? ─┘     │
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
 //! ```
-//! Each round decides from the files and the responses of that moment, so a member goes on when a cause has passed. The
-//! ports and the threads are behind [`StandbyHost`], which the server and the simulation implement.
+//! Each round decides from the current files and responses, so the member proceeds once the reason for waiting is gone.
+//! [`StandbyHost`] provides the ports and threads. The server and the simulator both implement it.
 
 mod endpoints;
 mod first_start;
@@ -42,22 +42,22 @@ pub use endpoints::StandbyEndpoints;
 pub use round::StandbyHost;
 use round::{StandbyState, Step, Wait, io};
 
-/// The pause before the others are asked again.
+/// The delay between surveys of the peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two log lines of a member that waits.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// A member with sound data waits no longer than this for members that do not answer.
+/// Maximum time that a member with intact data waits for unresponsive peers.
 const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// A damaged member that gets no help checks its files again after this time, which doubles up to the second one.
+/// Initial delay before a damaged member that gets no help rechecks its files. It doubles up to `RECHECK_BACKOFF_MAX`.
 const RECHECK_BACKOFF_MIN: Duration = Duration::from_secs(5);
 const RECHECK_BACKOFF_MAX: Duration = Duration::from_mins(5);
-/// A store may be damaged together with its log, and that shows only during its repair.
+/// Maximum number of repairs per start. Repairing the store may reveal that the WAL is damaged too.
 const REPAIRS_PER_START: u32 = 2;
 
-/// What the others have told a member that is about to start.
+/// What a member has learned from its peers before it starts.
 #[derive(Debug, Default)]
 pub struct StartContext {
-    /// Set if it has just got its id.
+    /// Set if the member has just been assigned its id.
     pub joined: Option<InitialCluster>,
     pub survey: Survey,
 }
@@ -74,10 +74,12 @@ pub struct Start<'s, D> {
 }
 
 impl<'s, D: Disk> Start<'s, D> {
-    /// `finding` is what has stopped the member in this process. `has_panicked` says that a damaged store has done so.
+    /// `finding` is the fault that stopped the member earlier in this process. `has_panicked` is set if a damaged store
+    /// caused a panic.
     ///
     /// # Errors
-    /// Those of the disk; a marker of different data that the settings do not let this member resolve.
+    /// Fails on an I/O error, or if a marker records diverged data and the settings do not allow the member to resolve
+    /// that.
     pub fn new(
         config: &'s Config,
         secret: Option<&'s JoinSecret>,
@@ -86,7 +88,7 @@ impl<'s, D: Disk> Start<'s, D> {
         has_panicked: bool,
     ) -> Result<Self, StartError> {
         let files = RepairFiles::new(disk, config);
-        // A later start would serve these data until it has compared them.
+        // Record the fault. Otherwise a later start would serve these data until its first comparison.
         let noted = match &finding {
             Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Divergence => {
                 files.set_damage(damage)
@@ -102,7 +104,7 @@ impl<'s, D: Disk> Start<'s, D> {
             config.force_new_cluster || damage.kind == DamageKind::Store && !has_panicked
         };
         if recorded.take_if(is_unproven).is_some() {
-            // The fault may have passed. If not, the start finds it again.
+            // The fault may have been transient. If not, the start finds it again.
             files.verify_at_next_start();
             files.clear_damage().map_err(io("remove the record of damage"))?;
         }
@@ -116,7 +118,7 @@ impl<'s, D: Disk> Start<'s, D> {
         Ok(Self { config, secret, files, finding, recheck_after, repairs: 0 })
     }
 
-    /// Whether [`Self::prepare`] has anything to do. A single server with default settings asks nobody.
+    /// Returns whether [`Self::prepare`] has anything to do. A single server with default settings queries no peers.
     pub fn needs_peers(&self) -> bool {
         let config = self.config;
         let asks = config.has(Gate::AutoJoin)
@@ -124,10 +126,10 @@ impl<'s, D: Disk> Start<'s, D> {
         self.finding.is_some() || asks && !config.force_new_cluster
     }
 
-    /// Returns when the member may start.
+    /// Waits until the member may start.
     ///
     /// # Errors
-    /// Why it may not. Pass this to [`Self::on_failure`].
+    /// Fails if the member must not start. Pass the error to [`Self::on_failure`].
     pub async fn prepare(
         &mut self,
         machine: &impl StandbyHost,
@@ -179,10 +181,10 @@ impl<'s, D: Disk> Start<'s, D> {
         }
     }
 
-    /// Called when an attempt has failed. Another one follows, unless this returns the error.
+    /// Handles a failed attempt. The caller should retry if this returns `Ok`.
     ///
     /// # Errors
-    /// `error`, if no repair can remove its cause.
+    /// Returns `error` if no repair can remove its cause.
     pub fn on_failure(&mut self, error: StartError) -> Result<(), StartError> {
         let RepairFiles { disk, paths } = &self.files;
         let finding = match &error {
@@ -197,10 +199,10 @@ impl<'s, D: Disk> Start<'s, D> {
     }
 }
 
-/// Compares a member whose files are open with the others, before it takes part in raft.
+/// Checks a member against its peers after its files are opened and before it takes part in raft.
 ///
 /// # Errors
-/// Its log is an older copy, or its hash differs.
+/// Fails if the WAL is an outdated copy, or if the store's hash differs from a peer's.
 pub async fn check_opened<D: Disk>(
     parts: &MemberParts<D>,
     survey: &Survey,
@@ -210,7 +212,8 @@ pub async fn check_opened<D: Disk>(
     if had_log { corruption::initial_check(&parts.state).await } else { Ok(()) }
 }
 
-/// A start finds other damage again by itself. But without `SelfRepair`, it compares nothing with the other members.
+/// Refuses to start on data marked as diverged or outvoted. A start rediscovers other damage by itself, but without
+/// `SelfRepair` it does not compare its data with its peers.
 fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &DataFault) -> Result<(), StartError> {
     let marker = match finding {
         DataFault::Outvoted(_) => OUTVOTED,
@@ -242,7 +245,7 @@ pub(crate) async fn was_replaced(member: &MemberState) -> bool {
     survey.has_replaced(member.as_caller(), &urls, &member.history())
 }
 
-/// The line with which a member exits that is not repaired.
+/// Returns the exit message for a member that will not be repaired.
 pub fn advice<D: Disk>(config: &Config, files: &RepairFiles<D>, damage: &Damage) -> String {
     damage.with_advice(config, has_peers(config, files), files.peers().map(|peers| peers.member_id))
 }
@@ -264,7 +267,7 @@ async fn survey_peers<D: Disk>(
         _ => None,
     };
     let (request, wait) = match is_waiting {
-        // Connecting, TLS, the request and a read index.
+        // The timeout covers connecting, the TLS handshake, the request and a read index.
         true => (
             StatusRequest { confirm: true, waiting: waiting.unwrap_or_default(), standby },
             3 * config.election_timeout,
@@ -294,7 +297,7 @@ async fn step<D: Disk>(
     }
 }
 
-/// Says from time to time why the member waits.
+/// Periodically logs why the member is waiting.
 fn report(wait: &Wait, survey: &Survey, next: &mut Instant) {
     if clock::now() >= *next {
         *next = clock::now() + REPORT_INTERVAL;

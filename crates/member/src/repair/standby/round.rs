@@ -1,4 +1,5 @@
-//! What the steps of a member in standby share: its files, what it has found in them, and what it tells the others.
+//! The state shared by the standby steps: the member's files, any fault found in them, and the status reported to
+//! peers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,17 +27,17 @@ use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 
-/// A member asks no more processes than this, however many have called it.
+/// Maximum number of processes to query, however many have contacted this member.
 const PEERS_MAX: usize = 64;
 
-/// What a member in standby needs of its process.
+/// The services that a member in standby needs from its host process.
 pub trait StandbyHost {
     fn client(&self) -> &PeerClient;
 
-    /// Answers at the ports for peers and metrics, until [`Start::prepare`](super::Start::prepare) returns.
+    /// Serves the peer and metrics ports until [`Start::prepare`](super::Start::prepare) returns.
     ///
     /// # Errors
-    /// A port cannot be opened.
+    /// Fails if a port cannot be opened.
     fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError>;
 
     /// Whether to stop waiting for the others.
@@ -57,7 +58,7 @@ pub trait StandbyHost {
 /// The result of one round.
 pub(super) enum Step {
     Start,
-    /// It starts with a new store, or with this new id.
+    /// The member starts with a new store, or with the given new id.
     Repaired(Option<InitialCluster>),
     Wait(Wait),
 }
@@ -71,7 +72,7 @@ pub(super) struct Wait {
 }
 
 impl Step {
-    /// Waits because of this refusal, or because there is nobody to ask.
+    /// Waits because a peer rejected the request with `refusal`, or because no peer can help.
     pub(super) fn wait_for_peers(has: &str, refusal: Option<String>) -> Self {
         let advice = match refusal {
             Some(_) => "this member asks again by itself. If the error stays, remove its cause",
@@ -124,9 +125,9 @@ pub(super) struct StandbyState<'r, D, M> {
     pub(super) began: Instant,
     /// The members from which a transfer of the store has failed, once for each failure.
     pub(super) failed_donors: Vec<u64>,
-    /// The last position of another store that the log does not continue.
+    /// The last index of a donor's store from which the local WAL could not continue.
     pub(super) unusable_index: Option<u64>,
-    /// Whether any member has said that the one at these URLs has served.
+    /// Whether any peer has reported that the member at the local URLs has served clients.
     pub(super) has_served: bool,
     peer_urls: Vec<Vec<String>>,
     log: Option<Arc<(LocalLog, LogHistory)>>,
@@ -150,7 +151,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
             }
         }
         let mut others = survey::remote_peer_urls(config, saved.as_ref());
-        // Everybody can read the status, and the reason may name a key.
+        // The status is public, so omit the reason, which may contain a key.
         let damage = match &finding {
             Some(DataFault::Damage(damage)) => {
                 tracing::error!(
@@ -203,19 +204,19 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         })
     }
 
-    /// Whether it has no log, and finds its cluster by the gate `AutoJoin`.
+    /// Returns whether the member has no WAL and uses `AutoJoin` to find its cluster.
     pub(super) fn should_auto_join(&self) -> bool {
         !self.has_log && self.config.discovery.is_none() && self.config.has(Gate::AutoJoin)
     }
 
-    /// Whether a start could succeed because a fault of the disk has passed.
+    /// Returns whether a start could succeed if the disk fault was transient.
     pub(super) fn may_have_healed(&self) -> bool {
         self.has_log
             && matches!(self.finding, Some(DataFault::Damage(_)))
             && self.files.damage().is_none()
     }
 
-    /// The peer URLs of those to ask. The flags of a member without data may name only a part of its cluster.
+    /// Returns the URLs of the peers to query. The flags of a member without data may list only part of its cluster.
     pub(super) fn survey_targets(&self) -> Vec<Vec<String>> {
         let mut callers = self.endpoints.callers.take();
         let is_new =
@@ -224,7 +225,8 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         [self.peer_urls.clone(), callers].concat()
     }
 
-    /// Drops the responses of callers that have no member at this one's URLs. The other callers are asked from now on.
+    /// Drops the responses of callers whose cluster has no member at the local URLs. The remaining callers are included
+    /// in later surveys.
     pub(super) fn keep_callers(&mut self, mut survey: Survey) -> Survey {
         for (urls, status) in survey.0.split_off(self.peer_urls.len()) {
             if let Ok(Status::Running(view)) = &status
@@ -237,7 +239,8 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         survey
     }
 
-    /// The log and its history. It is read once. None while a thread of the previous run still has it locked.
+    /// Returns the WAL and its history, reading them on first use. Returns `None` while a thread from the previous run
+    /// still holds the WAL's lock.
     pub(super) fn log(&mut self) -> Result<Option<Arc<(LocalLog, LogHistory)>>, StartError> {
         if self.log.is_none() {
             let log = match LocalLog::read(self.files) {
@@ -259,7 +262,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         Ok(self.log.clone())
     }
 
-    /// The peer URLs that the cluster has for this member. One with data ignores its flags.
+    /// Returns the peer URLs that the cluster has for this member. A member with data ignores the URLs in its flags.
     pub(super) fn own_urls(&self) -> &[String] {
         let own = self
             .saved
@@ -268,7 +271,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         own.map_or(&self.config.advertise_peer_urls, |own| &own.peer_urls)
     }
 
-    /// The error of a member that none of the others can help.
+    /// Builds the error for a member that no peer can repair.
     pub(super) fn unrepairable_error(&self, damage: &Damage, survey: &Survey) -> StartError {
         let id = survey.listed_at(self.own_urls()).next().map(|member| member.id);
         StartError::Bootstrap(format!(
@@ -320,8 +323,8 @@ fn refuse_misplaced_data<D: Disk>(
     }
 }
 
-/// A first start that was interrupted leaves an empty store without a log. One that cannot be opened counts if
-/// the member `has_run`.
+/// Returns whether a non-empty store exists. An interrupted first start leaves an empty store and no WAL. A store that
+/// cannot be opened counts as non-empty if `has_run` is set.
 fn has_store_with_data<D: Disk>(
     files: &RepairFiles<D>,
     machine: &impl StandbyHost,

@@ -1,4 +1,5 @@
-//! Decides whether a member with sound files may start. It waits while they do not fit the cluster that runs.
+//! Decides whether a member with intact files may start. The member waits while its files conflict with the running
+//! cluster.
 
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
@@ -72,8 +73,8 @@ fn needs_log_check<D: Disk>(
     })
 }
 
-/// An older copy must not vote while any member has an entry that it has acknowledged and lost. It may be the first step of
-/// a rollback, so it is not replaced.
+/// Handles a WAL that is an outdated copy. The member must not vote while any peer has an entry that the member
+/// acknowledged and then lost. The copy may be the first step of a rollback, so it is not replaced.
 fn older_copy<D: Disk>(
     round: &StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,

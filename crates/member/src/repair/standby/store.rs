@@ -1,4 +1,4 @@
-//! Chooses the member that gives its store to a damaged one, and downloads that store.
+//! Chooses a donor for a member with a damaged store, and downloads the donor's store.
 
 use std::cmp::Reverse;
 
@@ -18,7 +18,7 @@ use crate::repair::evidence::survey::Survey;
 use crate::repair::running::store::{LocalLog, Replacement};
 use crate::state::clock;
 
-/// After this many transfers from one member that have failed, this one exits.
+/// Maximum number of failed transfers from one donor before the local member exits.
 const TRANSFERS_MAX: usize = 3;
 
 pub(super) async fn step<D: Disk>(
@@ -50,7 +50,8 @@ pub(super) async fn step<D: Disk>(
     }
     let mut donors: Vec<_> =
         survey.with_same_history(log.caller, history).filter(|view| view.sends_store).collect();
-    // Reading its whole store may show damage, and the cluster misses a follower less than its leader.
+    // Prefer followers: reading its whole store may reveal damage on the donor, and losing a follower disrupts the
+    // cluster less than losing the leader.
     donors.sort_by_key(|view| {
         (failures(round, view), !view.is_confirmed, view.is_leader, Reverse(view.last_index))
     });
@@ -84,7 +85,7 @@ fn failures<D, M>(round: &StandbyState<'_, D, M>, donor: &ClusterView) -> usize 
     round.failed_donors.iter().filter(|id| **id == donor.member_id).count()
 }
 
-/// Whether the log continues the store of a member that has no quorum, and so may be behind.
+/// Returns whether the local WAL continues from the store of a donor that has no quorum, and so may be behind.
 fn log_covers_donor<D: Disk, M>(
     round: &mut StandbyState<'_, D, M>,
     log: &LocalLog,
@@ -104,7 +105,8 @@ fn log_covers_donor<D: Disk, M>(
     is_continued
 }
 
-/// Gets the store of the member at `urls`. The outer error is a refusal, and the inner one a failure on the way.
+/// Downloads the store of the member at `urls`. The outer error is a rejected request, and the inner one a failed
+/// transfer.
 async fn transfer<D: Disk>(
     round: &StandbyState<'_, D, impl StandbyHost>,
     client: &PeerClient,
