@@ -8,9 +8,9 @@ use etched_net::tcp;
 
 /// A listening socket.
 pub enum ListenSocket {
-    /// Of `host:port`.
+    /// A TCP socket bound to `host:port`.
     Tcp(std::net::TcpListener),
-    /// Of a path.
+    /// A Unix domain socket bound to a path.
     Unix(std::os::unix::net::UnixListener),
 }
 
@@ -30,10 +30,10 @@ impl ListenSocket {
     }
 }
 
-/// Binds an address and listens there. To be called inside a runtime.
+/// Binds `place` and listens on it. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// The system's reason.
+/// Returns the operating system's error.
 pub fn bind(place: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket> {
     match place {
         ListenAddress::Tcp(name) => tcp::bind(name, reuse_port).map(ListenSocket::Tcp),

@@ -1,4 +1,4 @@
-//! Starts a member with checked settings, also those that [`Config`] does not have.
+//! Starts a member after validating its settings, including settings that are not part of [`Config`].
 
 use std::fmt;
 use std::fs::{File, TryLockError};
@@ -17,8 +17,8 @@ use crate::run::{self, ExtraConfig, Handle};
 /// The longest election timeout, as in etcd.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 
-/// Starts a member. Unlike [`start`](crate::start), it checks the settings first, and does not wait for a directory that
-/// another server uses.
+/// A builder for starting a member. Unlike [`start`](crate::start), it validates the settings first, and does not wait
+/// for a data directory that another server is using.
 ///
 /// ```
 /// use etched_server::{AuditLog, Builder, Config, Gate};
@@ -44,7 +44,7 @@ pub struct Builder {
     memory_limit: Option<usize>,
 }
 
-/// The settings of an audit log: one line of JSON for each write, refusal and login.
+/// The settings of an audit log, which gets one line of JSON for each write, rejected request and login.
 #[must_use]
 pub struct AuditLog {
     output: Box<dyn Write + Send>,
@@ -52,12 +52,13 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// A thread of its own gives whole lines to `output`. If that blocks or fails, lines are dropped and counted.
+    /// Creates settings for an audit log that is written to `output`. A dedicated thread writes whole lines. If
+    /// `output` blocks or fails, lines are dropped and counted.
     pub fn new(output: impl Write + Send + 'static) -> Self {
         Self { output: Box::new(output), excluded: Vec::new() }
     }
 
-    /// Leaves out the changes of keys with this prefix. Refusals are still logged.
+    /// Excludes changes to keys with this prefix. Rejected requests are still logged.
     pub fn exclude(mut self, prefix: impl Into<Vec<u8>>) -> Self {
         self.excluded.push(prefix.into());
         self
@@ -71,7 +72,7 @@ impl fmt::Debug for AuditLog {
 }
 
 impl Builder {
-    /// A member with these settings.
+    /// Creates a builder for a member with these settings.
     pub const fn new(config: Config) -> Self {
         Self { config, audit: None, join_secret: None, memory_limit: None }
     }
@@ -81,13 +82,13 @@ impl Builder {
         Self { audit: Some(audit), ..self }
     }
 
-    /// With [`Gate::AutoJoin`]: admits only members that have the same secret.
+    /// Sets the secret for [`Gate::AutoJoin`]. Only members with the same secret are admitted.
     pub fn join_secret(self, secret: impl AsRef<[u8]>) -> Self {
         Self { join_secret: Some(JoinSecret::new(secret.as_ref())), ..self }
     }
 
-    /// Sizes the queues and caches of this member for a limit of `bytes`, as `GOMEMLIMIT` does for all members of the
-    /// process. A lower limit of the process still applies.
+    /// Sizes this member's queues and caches for a memory limit of `bytes`, as `GOMEMLIMIT` does for all members in the
+    /// process. If the process has a lower limit, that limit applies.
     pub fn memory_limit(self, bytes: usize) -> Self {
         Self { memory_limit: Some(bytes), ..self }
     }
@@ -98,10 +99,12 @@ impl Builder {
         self
     }
 
-    /// Serves until SIGTERM or SIGINT, as [`run`](crate::run()) does. It waits for a directory that is in use, as etcd does.
+    /// Runs the member until SIGTERM or SIGINT, like [`run`](crate::run()). If the data directory is in use, waits for
+    /// it, as etcd does.
     ///
     /// # Errors
-    /// [`ErrorKind::Settings`], or [`ErrorKind::Other`] for a server that could not start or had to stop.
+    /// Returns [`ErrorKind::Settings`] for invalid settings, and [`ErrorKind::Other`] if the server could not start or
+    /// had to stop.
     pub fn run(self) -> Result<(), Error> {
         let (config, extras) = self.open()?;
         let end = run::run_with(config, extras.clone());
@@ -109,10 +112,10 @@ impl Builder {
         end.map_err(|reason| Error::new(ErrorKind::Other, reason))
     }
 
-    /// Starts the member in this process. [`Handle::ready`] waits until it serves.
+    /// Starts the member in this process. Use [`Handle::ready`] to wait until it serves clients.
     ///
     /// # Errors
-    /// Why the member cannot start.
+    /// Fails if the settings are invalid, the data directory is in use, or the member cannot start for another reason.
     pub fn start(self) -> Result<Handle, Error> {
         refuse_used_directory(&self.config)?;
         let (config, extras) = self.open()?;
@@ -132,7 +135,7 @@ impl Builder {
     }
 }
 
-/// The checks of the command that concern a [`Config`].
+/// Validates a [`Config`] by the same rules as the command line.
 fn check(config: &Config) -> Result<(), &'static str> {
     if config.heartbeat_interval < Duration::from_millis(1) {
         Err("heartbeat_interval must be at least 1 ms")
@@ -152,7 +155,7 @@ fn check(config: &Config) -> Result<(), &'static str> {
     }
 }
 
-/// A running server, etched or etcd, has locked the store's file.
+/// Fails if a running etched or etcd server has locked the database file.
 fn refuse_used_directory(config: &Config) -> Result<(), Error> {
     // The start itself reports a file that cannot be opened.
     let Ok(file) = File::open(config.paths().store) else { return Ok(()) };

@@ -1,6 +1,6 @@
-//! Replaces port 0 in the settings by ports that the system chooses, before the member starts.
+//! Replaces port 0 in the settings with ephemeral ports before the member starts.
 //!
-//! etcd tells its clients and the other members the port 0, which leads nowhere.
+//! etcd advertises port 0 unchanged, so clients and peers cannot connect to it.
 
 use etched_api::http::PortKind;
 use etched_member::state::config::{Config, Listen, ListenAddress};
@@ -11,8 +11,8 @@ use crate::service::Service;
 /// Hosts that had port 0, and the port that each of them got.
 type ChosenPorts = Vec<(String, u16)>;
 
-/// The settings with a port for each port 0: where the member listens, and in the URLs that it tells others. From now on
-/// `ports` has these sockets. To be called inside a runtime.
+/// Replaces port 0 in the listen addresses and advertised URLs with ephemeral ports. `ports` keeps the bound sockets.
+/// Must be called within a tokio runtime.
 pub(crate) fn assign_ports(mut config: Config, ports: &Ports) -> Config {
     let reuse_port = config.reuse_port;
     let port_for = |service| move |host: &str| ports.bind_ephemeral(service, host, reuse_port);
@@ -26,8 +26,8 @@ pub(crate) fn assign_ports(mut config: Config, ports: &Ports) -> Config {
     config
 }
 
-/// Replaces port 0 in the addresses of one kind. One without a new port keeps port 0, and the start says what is wrong
-/// with it.
+/// Replaces port 0 in one group of listen addresses. An address that cannot be bound keeps port 0, and the start
+/// reports the error.
 pub(crate) fn assign_listen_ports(
     listens: &mut [Listen],
     mut port_for: impl FnMut(&str) -> Option<u16>,
@@ -53,7 +53,8 @@ pub(crate) fn fill_in_peer_urls(config: &mut Config, chosen: &ChosenPorts) {
     }
 }
 
-/// Replaces port 0 in URLs: by the port of the same host, or by the first one if the member does not listen on that host.
+/// Replaces port 0 in each URL with the port chosen for its host, or with the first chosen port if the member does not
+/// listen on that host.
 fn replace_zero_ports(urls: &mut [String], chosen: &ChosenPorts) {
     for url in urls {
         let Some(start) = url.strip_suffix(":0") else { continue };

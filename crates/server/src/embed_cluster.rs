@@ -12,14 +12,14 @@ use crate::run::{Handle, start};
 use crate::{chosen_ports, system};
 use etched_net::tcp;
 
-/// Starts the members of a new cluster in this process. Each one needs a name and a directory of its own.
+/// Starts the members of a new cluster in this process. Each member needs a unique name and data directory.
 ///
-/// This function fills in [`Config::initial_cluster`], so peer URLs may have port 0. To start a member again later, give
-/// [`start`] the settings that [`Handle::config`] returned. A cluster that is started again by another process needs peer
-/// URLs with fixed ports, because its members find each other by them.
+/// This function fills in [`Config::initial_cluster`], so peer URLs may use port 0. To restart a member later, pass the
+/// settings from [`Handle::config`] to [`start`]. To restart the cluster from another process, use fixed ports in the
+/// peer URLs, because members find each other through those URLs.
 ///
 /// # Errors
-/// [`StartError`] of the first member that cannot start. The others are stopped.
+/// Returns the [`StartError`] of the first member that fails to start. The other members are stopped.
 pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Handle>, StartError> {
     let mut configs: Vec<Config> = configs.into_iter().collect();
     let mut names = BTreeSet::new();
@@ -27,7 +27,7 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
         let text = format!("several members have the name {:?}", config.name);
         return Err(StartError::Bootstrap(text));
     }
-    // The second member would wait for the first one without end.
+    // With a shared directory, the second member would wait forever for the first one's lock.
     let mut dirs = BTreeSet::new();
     if let Some(config) = configs.iter().find(|config| !dirs.insert(&config.data_dir)) {
         let text = format!("several members have the directory {}", config.data_dir.display());
@@ -50,7 +50,7 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
     configs.into_iter().zip(held).map(start_one).collect()
 }
 
-/// Refuses port 0 for a member that has data: the others know it by the port of its first start.
+/// Rejects port 0 for a member that has data, because its peers know it by the port from its first start.
 fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
     let has_port_0 = |listen: &Listen| match &listen.place {
         ListenAddress::Tcp(address) => address.ends_with(":0"),
@@ -65,8 +65,9 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Replaces port 0 in the peer URLs. As long as the sockets exist, the system gives their ports to nobody who asks for
-/// any port. The sockets do not listen, so on Linux the member can.
+/// Replaces port 0 in the peer URLs, and returns sockets that reserve the chosen ports. While the sockets exist, the
+/// system does not hand out their ports as ephemeral ports. The sockets do not listen, so on Linux the member can still
+/// bind the same ports.
 fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
     let mut held = Vec::new();
     let chosen = chosen_ports::assign_listen_ports(&mut config.peer, |host| {

@@ -2,7 +2,8 @@
 
 use etched_datadir::error::StartError;
 
-/// Why [`Builder`](crate::Builder) could not start or run a member. Its text is one line that names the cause.
+/// The error returned when [`Builder`](crate::Builder) cannot start or run a member. Its message is one line that names
+/// the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
@@ -15,15 +16,16 @@ pub struct Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// A setting is invalid, also a certificate or the key of tokens.
+    /// A setting, a certificate or the token signing key is invalid.
     Settings,
     /// Another server uses the data directory.
     DirectoryInUse,
-    /// Another socket has an address of the member.
+    /// One of the member's listen addresses is already in use.
     AddressInUse,
     /// The data directory cannot be used as it is.
     Data,
-    /// The member does not fit into its cluster, cannot find it, or was removed from it.
+    /// The member's settings or data conflict with its cluster, or the member cannot find the cluster or was removed
+    /// from it.
     Cluster,
     /// Any other cause, such as an error of the operating system.
     Other,
@@ -34,7 +36,7 @@ impl Error {
         Self { kind, message: message.into(), source: None }
     }
 
-    /// The kind of this error.
+    /// Returns the kind of this error.
     pub const fn kind(&self) -> ErrorKind {
         self.kind
     }
@@ -65,7 +67,7 @@ impl From<StartError> for Error {
     }
 }
 
-/// Why a member ended: one line.
+/// The error that stopped a member, as a one-line message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct MemberError(pub(crate) String);

@@ -29,7 +29,7 @@ pub type Place = ListenAddress;
 /// The former name of [`export`](crate::export).
 ///
 /// # Errors
-/// [`ExportError`].
+/// Returns an [`ExportError`] if the export fails.
 #[deprecated(note = "its name is `export`")]
 pub fn go_back(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, ExportError> {
     crate::export(plan, progress)
@@ -50,10 +50,10 @@ pub mod parts {
     pub struct TlsAcceptor(etched_net::tls_accept::TlsAcceptor);
 
     impl TlsAcceptor {
-        /// The acceptor for client ports. None if there is no certificate.
+        /// Returns the acceptor for client ports, or `None` if no certificate is configured.
         ///
         /// # Errors
-        /// The certificates cannot be used.
+        /// Fails if the certificates are unusable.
         pub fn for_clients(config: &crate::Config) -> Result<Option<Self>, crate::StartError> {
             Ok(TlsSettings::new(config)?.acceptor(Service::GrpcAndHttp).map(Self))
         }

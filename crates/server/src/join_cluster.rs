@@ -10,8 +10,8 @@ use etched_member::start::bootstrap::running_cluster::{join, refuse_running_clus
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 
-/// Warns if the flags have other peer URLs than the cluster, to listen on or to advertise. A member with data ignores the
-/// advertised ones.
+/// Warns if the listen or advertise peer URLs in the flags differ from those stored in the cluster. A member with data
+/// ignores the advertise flag.
 pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
     if let Some(urls) = setting_warnings::unserved_peer_urls(member) {
         tracing::warn!(
@@ -35,7 +35,7 @@ pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
     );
 }
 
-/// Warns if the flags name other members, but the data are those of a cluster that has always had only this one.
+/// Warns if the flags list other members, but the data belong to a cluster that has only ever had this member.
 pub(crate) fn warn_if_separate_cluster(member: &MemberState) {
     if setting_warnings::is_separate_cluster(member) {
         let listed = member.config.initial_cluster.len();
@@ -70,8 +70,8 @@ pub(crate) async fn choose_cluster(
                     let id = new_cluster.member_id;
                     let found = discovery::join(token, id, &own, registry).await?;
                     let discovered = check_discovered(config, &new_cluster, &found.cluster)?;
-                    // A new member does not ask: the others have bound their ports, but do not answer yet, so all
-                    // would wait for the timeout.
+                    // A newly registered member skips this check. Its peers have bound their ports but do not respond
+                    // yet, so all of them would wait for the timeout.
                     if found.was_registered {
                         refuse_running_cluster(&discovered, peer_client).await?;
                     }

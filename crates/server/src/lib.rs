@@ -1,19 +1,21 @@
-//! The public library: starts, serves and stops a member in this process.
+//! The public library: starts, runs and stops a member in this process.
 //!
 //! ```text
 //! client ──> listen ──> etched_net ──> etched_api (requests) ──> etched_member (raft, store)
 //! ```
-//! The command calls [`run()`], which serves until SIGTERM or SIGINT. It raises the limit of open files for the process.
+//! The `etched` command calls [`run()`], which serves until SIGTERM or SIGINT. It raises the process's limit on open
+//! files.
 //!
-//! Another program, such as a test, calls [`start`] and keeps the [`Handle`]. The member stops when the handle is dropped:
+//! To embed a member in another program, such as a test, call [`start`] and keep the [`Handle`]. The member stops when
+//! the handle is dropped:
 //!
 //! ```
-//! use crate::Config;
+//! use etched_server::Config;
 //!
 //! #[tokio::main(flavor = "current_thread")]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let dir = tempfile::tempdir()?;
-//!     let member = crate::start(Config::in_directory(dir.path()))?;
+//!     let member = etched_server::start(Config::in_directory(dir.path()))?;
 //!     member.ready().await?;
 //!     // A client of etcd connects to this URL, for example http://127.0.0.1:40123.
 //!     let url = member.client_urls()[0].clone();
@@ -21,7 +23,8 @@
 //!     Ok(())
 //! }
 //! ```
-//! [`Builder`] has typed errors and feature gates, and the audit log. [`start_cluster`] starts several members that form a cluster.
+//! [`Builder`] adds typed errors, feature gates and an audit log. [`start_cluster`] starts several members that form a
+//! cluster.
 
 mod bind;
 mod builder;

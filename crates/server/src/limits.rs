@@ -92,7 +92,7 @@ pub(crate) fn defragment(config: &Config, storage: &Storage) -> Result<(), Start
         return Ok(());
     }
     tracing::info!("starting to defragment");
-    // The file is at its last checkpoint, and the log has the commit index for it already.
+    // The database file is at its last checkpoint, and the WAL already contains the matching commit index.
     if let Err(error) = storage.defragment() {
         if storage.check().is_err() {
             return Err(error.into());

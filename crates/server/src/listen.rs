@@ -48,18 +48,18 @@ use etched_net::gather_writes;
 use etched_net::tcp::{self, pause_after, set_keepalive};
 use etched_net::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
 
-/// Most headers of an HTTP/1 request. Each request reserves space for all of them.
+/// Maximum number of headers in an HTTP/1 request. Each request reserves space for all of them.
 const HEADERS_MAX: usize = 4096;
-/// How long the head of an HTTP/1 request may take.
+/// Timeout for reading the head of an HTTP/1 request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long requests may take at the end of a member if its restart waits for them.
+/// Drain timeout for in-flight requests when the member's restart is waiting for them.
 const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Open files that are reserved for the store, the log and connections to members, as in etcd. Under a low limit they
-/// are three eighths of it.
+/// File descriptors reserved for the store, the WAL and connections to peers, as in etcd. At most three eighths of the
+/// process's limit are reserved.
 const DESCRIPTORS_RESERVED: u64 = 150;
-/// Connections that are reserved for members, or a sixteenth of a high limit. Under a low limit they are an eighth of
-/// it. Metrics get a sixteenth of any limit.
+/// Connections reserved for peers. The actual number is at least a sixteenth and at most an eighth of the descriptor
+/// limit. Metrics always get a sixteenth.
 const PEER_CONNECTIONS: u64 = 64;
 
 /// The content type of gRPC requests contains this.
@@ -73,7 +73,7 @@ pub(crate) struct Listener {
     permits: Arc<Semaphore>,
 }
 
-/// Limits the open connections, so that there are always descriptors for the log. Without one the server ends.
+/// Limits open connections so that the WAL can always get a file descriptor. The server stops if it cannot.
 pub(crate) struct ConnectionLimits {
     clients: Arc<Semaphore>,
     metrics: Arc<Semaphore>,
@@ -108,9 +108,9 @@ impl ConnectionLimits {
 /// The protocols of an address.
 pub(crate) struct ListenEndpoint {
     pub(crate) service: Service,
-    /// Without TLS.
+    /// Whether plaintext connections are accepted.
     pub(crate) plain: bool,
-    /// With TLS.
+    /// The acceptor, if TLS connections are accepted.
     pub(crate) tls: Option<TlsAcceptor>,
 }
 
@@ -120,8 +120,8 @@ pub(crate) enum AcceptedStream {
     Unix(std::os::unix::net::UnixStream),
 }
 
-/// Addresses that stay bound while a member restarts. New clients then wait in the backlog and are not refused.
-/// Their certificates stay too, because the files may have a renewal that cannot work.
+/// Sockets that stay bound while a member restarts, so that new clients wait in the backlog instead of being refused.
+/// The loaded certificates are kept too, because the files may contain a broken renewal.
 #[derive(Default)]
 pub(crate) struct Ports(
     Mutex<Vec<(Service, ListenAddress, ListenSocket)>>,
@@ -157,7 +157,7 @@ impl Ports {
         Ok(socket)
     }
 
-    /// Listens on a port that the system chooses. None: that failed.
+    /// Listens on an ephemeral port and returns it, or `None` if binding fails.
     pub(crate) fn bind_ephemeral(
         &self,
         service: Service,
@@ -290,7 +290,7 @@ pub(crate) async fn accept(
     }
 }
 
-/// Skips connections that were closed in the backlog of a start. Their old writes would overwrite newer ones.
+/// Skips connections closed while in the backlog during startup. Their stale writes would overwrite newer ones.
 async fn accept_tcp(
     listener: &tokio::net::TcpListener,
     has_backlog: &mut bool,
@@ -370,13 +370,13 @@ pub(crate) async fn serve(
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The data of a connection before its first request.
+/// What is known about a connection before its first request.
 struct Connection {
     service: Service,
     info: v3rpc::ConnectionRef,
     /// Whether it uses TLS.
     secure: bool,
-    /// The common name of the client's certificate, which is a user, if clients must have certificates.
+    /// The common name in the client's certificate, if client certificates are required. It is used as the user name.
     common_name: Option<String>,
     remote: Option<SocketAddr>,
     half_close: HalfCloseState,
@@ -470,7 +470,7 @@ enum Accepted<S> {
     Refused,
 }
 
-/// Serves a connection. Closes the connection of another member that does not read any more.
+/// Serves a connection. A peer connection is closed if the peer stops reading.
 async fn serve_connection<S>(
     api: Arc<Api>,
     connection: Connection,
@@ -490,7 +490,7 @@ where
     serve_stream(api, connection, stream, socket_of, stop).await
 }
 
-/// Finds the socket below a stream.
+/// Returns the socket underlying a stream.
 type SocketFdFn<S> = fn(&S) -> BorrowedFd<'_>;
 
 async fn serve_stream<S>(
@@ -517,7 +517,7 @@ where
         // Requests of members go to the transport, which uses hyper's types.
         Service::Http(PortKind::Peer) => false,
         Service::Grpc => true,
-        // Go's server has HTTP/2 with TLS only.
+        // Go's server supports HTTP/2 only over TLS.
         Service::Http(_) if !connection.secure => false,
         Service::GrpcAndHttp | Service::Http(_) => begins_http2,
     };
@@ -577,8 +577,8 @@ where
     tokio::time::timeout(drain_timeout(&api, false), rest).await.unwrap_or(Ok(()))
 }
 
-/// Leaves the HTTP/2 handshake unanswered while gRPC clients should use other members, as etcd does before it has joined.
-/// A client that sends a request anyway has chosen this member, and is served. False if the client has left.
+/// Delays the HTTP/2 handshake while gRPC clients should use other members, as etcd does before it has joined. A client
+/// that sends a request anyway has chosen this member, and is served. Returns false if the client disconnected.
 async fn hold_handshake<S: AsyncRead + Unpin>(
     member: &MemberState,
     socket: &gather_writes::BufferedSocket<S>,
@@ -644,9 +644,9 @@ where
     }
 }
 
-/// How long requests may take when the server stops. As in etcd, accepted requests have their usual time. Requests of
-/// other members do not, and neither do requests to a member that restarts on a snapshot, because no client is served
-/// until the restart.
+/// Returns how long in-flight requests may run when the server stops. As in etcd, client requests get the usual
+/// timeout. Peer requests get a short one. So do all requests when the member restarts on a snapshot, because no client
+/// is served until the restart.
 fn drain_timeout(api: &Api, is_peers: bool) -> Duration {
     match is_peers || api.member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
         true => SHORT_DRAIN_TIMEOUT,
@@ -689,7 +689,7 @@ fn builder(config: &Config, connection: &Connection) -> auto::Builder<LocalExecu
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
-        // as Go writes them, because some clients expect this form
+        // Match Go's header case, which some clients expect.
         .title_case_headers(true)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
@@ -701,7 +701,7 @@ fn builder(config: &Config, connection: &Connection) -> auto::Builder<LocalExecu
     builder
 }
 
-/// Answers an HTTP/2 request.
+/// Handles an HTTP/2 request.
 fn handle_http2(
     api: Arc<Api>,
     connection: &Connection,
@@ -745,7 +745,7 @@ fn is_grpc<B>(connection: &Connection, request: &Request<B>) -> bool {
     match connection.service {
         Service::Http(_) => false,
         Service::Grpc => true,
-        // With TLS, one HTTP/2 server has both gRPC and HTTP, and separates them as in etcd.
+        // With TLS, one HTTP/2 server handles both gRPC and HTTP, and distinguishes them by content type, as etcd does.
         Service::GrpcAndHttp if connection.secure => {
             let content_type = request.headers().get(CONTENT_TYPE);
             let bytes = content_type.map(http::HeaderValue::as_bytes).unwrap_or_default();

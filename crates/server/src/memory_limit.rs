@@ -14,10 +14,10 @@ use tokio::sync::watch;
 const KEY_BYTES: usize = 56;
 /// Bytes of the index for each older version of a key.
 const VERSION_BYTES: usize = 32;
-/// Time between two looks at the number of keys.
+/// Interval between checks of the key count.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lower one of the member's `own` limit and that of the process.
+/// Returns the lower of the member's limit (`own`) and the process's limit.
 fn effective_limit(own: Option<usize>) -> Option<Limit> {
     let own = own.map(|value| Limit { value, source: "builder" });
     own.into_iter().chain(etched_system::init_limits().memory).min_by_key(|limit| limit.value)
@@ -33,7 +33,7 @@ pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, 
     (config, budgets)
 }
 
-/// Logs the limits, and what follows from them.
+/// Logs the limits and the budgets derived from them.
 pub(crate) fn report(
     config: &Config,
     budgets: Budgets,
@@ -49,7 +49,7 @@ pub(crate) fn report(
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
         "answers-bytes" = budgets.responses,
-        // Parts of that budget. Windows and whole responses of reads share theirs.
+        // These are parts of the request budget. Windows and complete read responses share one part.
         "windows-bytes" = budgets.read_responses(),
         "whole-answers-bytes" = budgets.read_responses() + budgets.write_responses(),
         "unsent-bytes" = budgets.unsent(),
@@ -61,8 +61,8 @@ pub(crate) fn report(
     );
 }
 
-/// A cgroup also counts the bytes in sockets, and a client that does not read leaves megabytes there. This limits only
-/// the bytes that are not on their way yet. A small buffer would slow down distant clients.
+/// Limits a socket's unsent bytes. A cgroup also counts socket buffers, and a client that does not read leaves
+/// megabytes there. Bytes in flight are not limited, because a small send buffer would slow down distant clients.
 #[cfg(target_os = "linux")]
 pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>) {
     /// This many full sockets would take the whole limit.

@@ -8,11 +8,11 @@ use rustix::io::Errno;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
 
-/// Prevents that the memory of the process is swapped out. Each page is locked at its first use, so reserved but unused
-/// pages, as in most stacks, take no memory.
+/// Prevents the process's memory from being swapped out. Each page is locked on first use, so reserved but unused
+/// pages, such as most of a stack, take no memory.
 ///
 /// # Errors
-/// [`StartError::MemoryLock`]: the system does not allow to lock even the present memory.
+/// Returns [`StartError::MemoryLock`] if the system does not allow locking even the currently mapped memory.
 pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
     if !config.memory_lock {
         return Ok(());
@@ -58,9 +58,8 @@ enum Locked {
     },
 }
 
-/// Locks as much as possible without reaching the limit later: at the limit, the process gets no more memory and ends.
-/// This tries out whether the limit applies, because the capability that lifts it works only outside of user
-/// namespaces.
+/// Locks as much memory as is safe. A process that later reaches the lock limit cannot allocate, and dies. This
+/// function probes whether the limit applies, because the capability that lifts it has no effect in a user namespace.
 fn lock(
     limit: Option<u64>,
     lock_all: &dyn Fn(MlockAllFlags) -> Result<(), Errno>,
@@ -70,7 +69,7 @@ fn lock(
         lock_all(present | MlockAllFlags::FUTURE)?;
         return Ok(Locked::Everything);
     };
-    // This reserves addresses, and not memory. With them, the process is above the limit, so the call shows whether the
+    // Reserve address space without using memory. That puts the process above the limit, so the call shows whether the
     // limit applies.
     let mut beyond: Vec<u8> = Vec::new();
     let bytes = usize::try_from(limit_bytes);
@@ -117,7 +116,7 @@ mod tests {
         let present = Ok(Locked::Present { limit_bytes });
         assert_eq!(tried(Some(limit_bytes), future), (present, vec![true, false]));
         assert_eq!(tried(Some(limit_bytes), all), (Err(Errno::NOMEM), vec![true, false]));
-        // So many addresses cannot be reserved, so nothing shows the capability.
+        // This much address space cannot be reserved, so the capability cannot be detected.
         let present = Ok(Locked::Present { limit_bytes: u64::MAX - 1 });
         assert_eq!(tried(Some(u64::MAX - 1), nothing), (present, vec![false]));
     }

@@ -1,6 +1,6 @@
-//! Checks of a move from etcd that change no data: the certificates, locked memory, and the releases that the other members run.
+//! Read-only checks before a migration from etcd: certificates, memory locking, and the releases that the peers run.
 //!
-//! A rehearsal, `migrate --check` and the start all ask [`check_move`]. They differ only in whether they ask other members.
+//! A rehearsal, `migrate --check` and the start all call [`check_move`]. They differ only in whether they query peers.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -18,15 +18,15 @@ use tokio::task::JoinSet;
 
 use crate::tls_settings::read_only_dialer;
 
-/// The time for the response of a member whose release can prevent the start.
+/// Response timeout for a peer whose release can prevent the start.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// The time for the response of a member whose release can only cause a warning.
+/// Returns the response timeout for a peer whose release can only cause a warning.
 fn peer_timeout(config: &Config) -> Duration {
     config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), PEER_TIMEOUT_MAX)
 }
 
-/// Why a start would refuse the certificates, or the keys for tokens. Generates none.
+/// Returns the reasons why a start would reject the certificates or the token keys. Generates no certificates.
 pub fn refused_certificates(config: &Config) -> Vec<String> {
     let sides = [("clients", &config.client_tls.info), ("members", &config.peer_tls.info)];
     let refused =
@@ -93,10 +93,10 @@ fn missing_certificate(config: &Config) -> Option<String> {
     Some(StartError::NoCertificate { address: address.place.to_string() }.to_string())
 }
 
-/// Locks the memory now, as `--memory-mlock` does later in the start.
+/// Locks the process's memory now, as `--memory-mlock` does later during startup.
 ///
 /// # Errors
-/// Why the system refuses that.
+/// Returns the reason if the system refuses.
 pub fn try_memory_lock() -> Result<(), String> {
     let config = Config { memory_lock: true, ..Config::default() };
     crate::system::lock_memory(&config).map_err(|error| error.to_string())
@@ -105,20 +105,21 @@ pub fn try_memory_lock() -> Result<(), String> {
 /// The caller of [`check_move`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveStep {
-    /// It connects to nothing.
+    /// A rehearsal, which opens no connections.
     Rehearsal,
-    /// It asks the other members only if their releases can prevent the start.
+    /// `migrate --check`, which queries peers only if their releases can prevent the start.
     Check,
-    /// It always asks them, and warns of old patch releases.
+    /// A real start, which always queries peers and warns about old patch releases.
     Start,
 }
 
-/// What a start makes of its settings and of the other members.
+/// The result of checking the settings and the peers before a migration.
 #[derive(Debug, Default)]
 pub struct MoveVerdict {
-    /// Why it would not start.
+    /// The reasons why the member would not start.
     pub refused: Vec<String>,
-    /// What it would refuse at members that could not be asked. It starts if they are all stopped.
+    /// A requirement that could not be verified because some peers were unreachable. The member starts if those peers
+    /// are all stopped.
     pub condition: Option<String>,
 }
 
@@ -163,10 +164,10 @@ pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     MoveVerdict { condition: condition.filter(|_| is_open), ..verdict }
 }
 
-/// [`check_move`] for a start.
+/// Runs [`check_move`] for a real start.
 ///
 /// # Errors
-/// The first reason against it.
+/// Returns the first reason why the member must not start.
 pub fn check_older_members(config: &Config) -> Result<(), String> {
     let MoveVerdict { refused, condition } = check_move(config, MoveStep::Start);
     if let Some(reason) = refused.first() {
@@ -178,7 +179,7 @@ pub fn check_older_members(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// What a request shows of another member.
+/// The result of querying a peer.
 #[derive(PartialEq, Eq)]
 enum Peer {
     Runs {

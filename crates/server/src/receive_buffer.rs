@@ -1,7 +1,8 @@
 //! Decides which HTTP/1 connections get a fixed receive buffer under a memory limit.
 //!
-//! A fixed buffer costs a distant client many round trips for a large request, and the kernel never tunes it again. So a
-//! connection gets one only when it sends much, and the first few that send large requests get none.
+//! A fixed buffer costs a distant client many round trips for a large request, and permanently disables the kernel's
+//! auto-tuning. A connection therefore gets one only when it sends a lot of data. The first few connections that send
+//! large requests are exempt.
 
 use std::cell::OnceCell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +13,7 @@ use hyper::body::Body;
 
 /// A body of this size fits into the smallest fixed buffer.
 const SMALL_BODY_MAX: u64 = 64 << 10;
-/// A larger body gets a fixed buffer. The largest request of the default settings has half of this size in JSON.
+/// A larger body always gets a fixed buffer. With default settings, the largest request is half this size in JSON.
 const LARGE_BODY_MAX: u64 = 4 << 20;
 /// One connection per this many bytes of the memory limit keeps its auto-tuned buffer. All others get a fixed buffer.
 const LIMIT_PER_PERMIT: usize = 16 << 20;

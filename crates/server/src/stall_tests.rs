@@ -1,4 +1,4 @@
-//! Tests with three members in one process, when the disks of some logs do not answer.
+//! Tests three members in one process while some of their WAL disks stall.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +26,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// After this time, a write is tried again on another member.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// The real disk, except that its syncs only wait while the gate is shut. Real syncs could stall a member at any time.
+/// The real disk, except that a sync does nothing but block while the gate is closed. Real fsyncs could stall a member
+/// at any time.
 #[derive(Clone)]
 struct StallingDisk(Arc<Gate>);
 
@@ -298,7 +299,7 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
     let began = Instant::now();
     let renewed = member.internals().lessor.lock().renew(7, member.now());
     assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
-    // Nothing renews the lease any more, and the other members still commit before the leader's disk answers.
+    // The lease is no longer renewed, and the followers still commit before the leader's disk responds.
     while member.lessor().time_to_live(7, member.now(), false).is_some() {
         assert!(began.elapsed() < PATIENCE, "it lives for ever");
         for follower in cluster.followers() {

@@ -3,11 +3,12 @@
 #[cfg(target_os = "linux")]
 pub(crate) use crate::memory_lock::lock_memory;
 
-/// Whether a socket can listen at an address to which another one is bound that does not listen. macOS refuses that.
+/// Whether a socket can listen on an address that a non-listening socket is already bound to. macOS does not allow
+/// that.
 pub(crate) const CAN_BIND_TWICE: bool = cfg!(target_os = "linux");
 
-/// Switches transparent huge pages off for this process, because they double its memory. mimalloc's `no_thp` only omits the
-/// request for them, and many distributions give them without one.
+/// Disables transparent huge pages for this process, because they double its memory use. mimalloc's `no_thp` only stops
+/// requesting them, and many distributions enable them without a request.
 pub fn disable_huge_pages() {
     // A sandbox may refuse the call.
     #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! Members inside another program, by the public items only.
+//! Tests embedded members through the public API only.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -23,7 +23,7 @@ fn cluster(directory: &Path) -> [Config; 3] {
     })
 }
 
-/// The whole response to an HTTP request, or nothing while nobody answers.
+/// Returns the whole response to an HTTP request, or an empty string if the server does not respond.
 fn ask_at(address: &str, method: &str, path: &str, body: &str) -> String {
     let mut response = String::new();
     let Ok(mut stream) = TcpStream::connect(address) else { return response };
@@ -73,7 +73,7 @@ async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_remov
         assert!(health.contains(r#""health":"true""#), "{health}");
     }
     for member in &members {
-        // Everybody tells clients the ports that the system chose.
+        // Every member advertises the ports that the system chose.
         wait_for(&members[0], ("POST", "/v3/cluster/member/list", ""), &member.client_urls()[0]);
     }
     let late = members.pop().expect("three members");
@@ -118,7 +118,7 @@ fn members_of_a_cluster_need_names_of_their_own() {
     assert!(error.contains("default"), "{error}");
 }
 
-/// What `work` returns. It runs on a thread of its own, so that the test fails if it waits without end.
+/// Runs `work` on another thread and returns its result, so that the test fails if `work` hangs.
 fn in_time<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (done, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || done.send(work()));
@@ -189,7 +189,7 @@ fn is_running(thread: &Path) -> bool {
     flags.and_then(|flags| flags.parse::<u64>().ok()).expect("a number") & PF_EXITING == 0
 }
 
-/// What a process has: threads, open files, bytes of memory.
+/// Returns the process's resource usage: threads, open files and bytes of memory.
 fn possessions() -> [usize; 3] {
     let list = |directory: &str| std::fs::read_dir(directory).expect("Linux has it").flatten();
     let threads = list("/proc/self/task").filter(|thread| is_running(&thread.path())).count();
@@ -202,8 +202,8 @@ fn possessions() -> [usize; 3] {
 #[test]
 fn members_that_have_stopped_leave_nothing_in_their_process() {
     let Some(starts) = std::env::var("ETCHED_STARTS_HERE").ok().and_then(|n| n.parse().ok()) else {
-        // In a process of its own, because other tests start threads and open files. It may open fewer files than the
-        // system allows, as most programs.
+        // Run in a separate process, because other tests start threads and open files. Like most programs, that process
+        // has a lower limit on open files than the system allows.
         let program = std::env::current_exe().expect("this test");
         let test = "members_that_have_stopped_leave_nothing_in_their_process";
         let starts = std::env::var("ETCHED_STARTS").unwrap_or_else(|_| "40".to_owned());

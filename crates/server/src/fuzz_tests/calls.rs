@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::{DIRECTORY, transaction};
 use crate::work_tests::live::Live;
 
-/// Calls of one input at most.
+/// Maximum number of calls in one input.
 const CALLS_MAX: usize = 8;
 /// Bytes before a call's message: the method, how it is framed, its length.
 const CALL_HEAD: usize = 4;

@@ -34,7 +34,7 @@ fn transaction() -> pb::TxnRequest {
     }
 }
 
-/// The request of an entry that etcd's members would apply, and its bytes: prost writes what it read.
+/// Returns the tag and the bytes of the request that etcd would apply for this entry, as re-encoded by prost.
 fn theirs_to_apply(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
     let mut fields = Bytes::from(theirs.encode_to_vec());
     let mut found = std::collections::BTreeMap::new();
@@ -110,7 +110,7 @@ fn theirs_applied(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
     theirs_to_apply(theirs).filter(|(tag, _)| !raft_request::NO_OP_REQUESTS.contains(tag))
 }
 
-/// Another member sends these rows. The result must not depend on their division into pieces.
+/// These rows come from a peer. The result must not depend on how they are split into chunks.
 #[test]
 fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
     let item = |key: &[u8], value: &[u8]| {
@@ -210,7 +210,7 @@ type Read = (Vec<Bytes>, Option<(Code, String)>);
 
 /// The messages of a body that comes in pieces of `length` bytes, and what ended it.
 fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
-    /// Bytes of a message.
+    /// Maximum message size in bytes.
     const LIMIT: usize = 2000;
     let pieces = body.chunks(length.max(1)).map(Bytes::copy_from_slice).collect();
     let body = GrpcRequestBody::Gateway(Box::pin(Pieces(pieces)));

@@ -1,4 +1,4 @@
-//! Gives a member in standby its ports, its threads and its connections. [`etched_member::repair::standby`] has the rules.
+//! Provides ports, threads and connections for a member in standby. The logic is in [`etched_member::repair::standby`].
 
 mod standby;
 
@@ -18,10 +18,10 @@ use tokio::task::LocalSet;
 use crate::listen::Ports;
 use crate::tls_settings::TlsSettings;
 
-/// Blocks until the member may start. `gives_up` says whether to stop waiting for the others.
+/// Blocks until the member may start. `gives_up` returns whether to stop waiting for peers.
 ///
 /// # Errors
-/// Those of [`Start::prepare`].
+/// Returns the errors of [`Start::prepare`].
 pub(crate) fn prepare(
     start: &mut Start<'_, RealDisk>,
     config: &Config,
@@ -48,7 +48,7 @@ pub(crate) fn prepare(
         }
         prepared
     };
-    // A look-up of a name may still hang.
+    // A DNS lookup may still be blocked.
     runtime.shutdown_background();
     prepared
 }

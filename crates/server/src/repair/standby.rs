@@ -1,5 +1,5 @@
-//! Answers at the ports for peers and metrics while the member does not run, because it waits for a repair or for its
-//! cluster. The ports for clients are closed, so that clients go to another member at once.
+//! Serves the peer and metrics ports while the member waits in standby for a repair or for its cluster. The client
+//! ports are closed, so that clients fail over to another member immediately.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::tls_settings::TlsSettings;
 /// A connection has one request, and is closed after this time.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Listens as long as the present `LocalSet` runs.
+/// Listens for as long as the current `LocalSet` runs.
 pub(super) fn listen(
     config: &Config,
     sides: &TlsSettings,

@@ -1,6 +1,6 @@
-//! A member inside another program.
+//! Embeds a member in another program.
 //!
-//! The member has a thread of its own, so a program may start it inside an async runtime, and the member can restart.
+//! The member runs on a dedicated thread, so a program may start it from an async runtime, and the member can restart.
 
 use std::sync::mpsc;
 use std::thread::JoinHandle;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::error::MemberError;
 use crate::run::{self, Exit, ExtraConfig, Process, Progress};
 
-/// [`start`] waits for this long for other members that have to repair this one.
+/// How long [`start`] waits for peers that have to repair this member.
 const FIRST_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running member. It stops when this value is dropped.
@@ -27,16 +27,16 @@ pub struct Handle {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Starts a member in this process. [`Handle::ready`] waits until it serves.
+/// Starts a member in this process. Use [`Handle::ready`] to wait until it serves clients.
 ///
-/// A program may start any number of members, also from async code. They do not share anything. They change the limits of
-/// the process only if [`Config::memory_lock`] or [`Config::raise_open_files`] is set. Each client connection needs an
-/// open file.
+/// A program may start any number of independent members, and may call this function from async code. The process's
+/// resource limits are changed only if [`Config::memory_lock`] or [`Config::raise_open_files`] is set. Each client
+/// connection needs a file descriptor.
 ///
-/// If another server uses the data directory, this function waits until that server has ended, as etcd does.
+/// If another server is using the data directory, this function blocks until that server exits, as etcd does.
 ///
 /// # Errors
-/// [`StartError`]: one line that says why the member cannot start.
+/// Returns a [`StartError`] whose one-line message says why the member cannot start.
 pub fn start(config: Config) -> Result<Handle, StartError> {
     start_with(config, ExtraConfig::default())
 }
@@ -81,7 +81,7 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
     Ok(Handle { config, client_urls, addresses, is_ready, end, stop, thread })
 }
 
-/// Where a client on this machine finds an address.
+/// Returns the URL at which a local client can reach `listen`.
 fn url(listen: &Listen) -> String {
     let (place, scheme) = match &listen.place {
         ListenAddress::Unix(path) => (path.display().to_string(), "unix"),
@@ -100,21 +100,21 @@ impl Handle {
         &self.client_urls
     }
 
-    /// The settings of this member. Where they had port 0, they have the port that the system chose. So a later start with
-    /// them gives the member its old addresses.
+    /// Returns this member's settings, with each port 0 replaced by the port that the system chose. Starting a member
+    /// with these settings later gives it the same addresses.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// The addresses that the member listens on, with their ports. Those for clients are the first ones.
+    /// Returns the addresses that the member listens on, including their ports. Client addresses come first.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// Waits until the member serves clients. A member of a cluster needs a majority of the others for that.
+    /// Waits until the member serves clients. In a cluster, that requires a quorum.
     ///
     /// # Errors
-    /// Why the member ended instead.
+    /// Fails if the member has stopped or was removed from the cluster.
     pub async fn ready(&self) -> Result<(), MemberError> {
         let is_ready = self.is_ready.clone().wait_for(|is_ready| *is_ready).await.is_ok();
         if is_ready && self.end.borrow().is_none() {
@@ -123,25 +123,26 @@ impl Handle {
         self.wait().await.and_then(|()| Err(MemberError(run::REMOVED.to_owned())))
     }
 
-    /// Waits until the member ends by itself: the cluster removed it, and its data directory cannot be used again.
+    /// Waits until the member stops by itself. Returns `Ok` if it was removed from the cluster, in which case its data
+    /// directory cannot be used again.
     ///
     /// # Errors
-    /// Why the member cannot go on. Its threads end, and it can be started again. Only after a panic, its data
-    /// directory may stay locked until the process ends.
+    /// Returns the failure that stopped the member. Its threads exit, and it can be started again. After a panic,
+    /// however, its data directory may stay locked until the process exits.
     pub async fn wait(&self) -> Result<(), MemberError> {
         let mut end = self.end.clone();
         let end = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
         end.unwrap_or_else(|| Err(MemberError("the member's thread ended".to_owned())))
     }
 
-    /// Ends the member: another one leads in its place, open streams are told, requests drain, everything is on disk in
-    /// the end.
+    /// Stops the member gracefully, and blocks until it has stopped. The member transfers leadership, ends open
+    /// streams, drains in-flight requests, and flushes everything to disk.
     pub fn stop(self) {
         drop(self);
     }
 
-    /// As [`Self::stop`], but it blocks no thread while it waits. It works in every async runtime. If the future
-    /// is dropped while it waits, the member goes on ending in the background.
+    /// Like [`Self::stop`], but does not block the thread. Works with any async runtime. If the future is dropped while
+    /// it waits, the shutdown continues in the background.
     pub async fn shutdown(mut self) {
         let _ = self.stop.send(true);
         self.thread = None;

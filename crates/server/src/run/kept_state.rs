@@ -1,6 +1,6 @@
-//! What a member keeps when it restarts on a snapshot: state that only its memory has, and that clients rely on.
+//! The in-memory state that clients rely on, and that a member keeps when it restarts on a snapshot.
 //!
-//! No other restart keeps it, because it may come from damaged data.
+//! Other restarts discard this state, because it may come from damaged data.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,9 +12,10 @@ use etched_member::state::member::MemberState;
 
 pub(crate) struct KeptState {
     tokens: KeptTokens,
-    /// The keys of failed calls of Lock and Campaign that are not deleted yet.
+    /// The keys of failed Lock and Campaign calls that have not been deleted yet.
     held_keys: Arc<HeldKeys>,
-    /// A published member accepts clients again at once. Under load it may never catch up with a new proposal of its own.
+    /// Whether the member was published. If so, it accepts clients again immediately, because under load it might never
+    /// catch up with a new publish proposal.
     is_published: bool,
     taken_at: Instant,
     /// The time of the old run's clock at `taken_at`.

@@ -72,12 +72,12 @@ use span_exporter::SpanSender;
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// How long a removed member still serves, as in etcd.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
-/// For this long after its start, a member waits for a quorum before it accepts clients. Scripts take an open port for
+/// How long after startup a member waits for a quorum before it accepts clients. Scripts assume that an open port means
 /// a ready server.
 const QUORUM_WAIT: Duration = Duration::from_millis(1500);
-/// At a stop, how long a thread waits for large reads, and for connections that are late.
+/// During shutdown, how long a thread waits for large reads and lingering connections.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
-/// At a stop, how long calls of Lock may still wait. Each request timeout is longer, so they get their error.
+/// How long a stop waits for pending Lock calls. Every request timeout is longer, so callers still get their error.
 const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings that [`Config`] does not have.
@@ -97,7 +97,7 @@ pub(crate) struct RunningMember {
     held_keys: Arc<HeldKeys>,
     network: JoinHandle<()>,
     peers: JoinHandle<()>,
-    /// Ends the thread `peers`. The other threads need it until their end.
+    /// Stops the `peers` thread, which the other threads need until they exit.
     stop_peers: watch::Sender<bool>,
     catch_up: JoinHandle<()>,
     flusher: JoinHandle<()>,
@@ -107,10 +107,10 @@ pub(crate) struct RunningMember {
     addresses: Vec<String>,
 }
 
-/// Serves a member until SIGTERM or SIGINT.
+/// Runs a member until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Why the server could not start or had to stop, in one line.
+/// Returns a one-line message if the server could not start or had to stop.
 pub fn run(config: Config) -> Result<(), String> {
     run_with(config, ExtraConfig::default())
 }
@@ -173,7 +173,7 @@ fn report_removal() {
     tracing::warn!("data-dir used by this member must be removed");
 }
 
-/// Runs `work` on a thread of its own. If a signal comes first, returns the signal, and `work` continues alone.
+/// Runs `work` on a new thread. If a signal arrives first, returns the signal and leaves `work` running.
 async fn run_until_signal<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     signal: impl Future<Output = i32>,
@@ -282,8 +282,8 @@ pub(crate) fn start_on<D: Disk>(
     let dialer = tls.peer_dialer(&config)?;
     let peer_client =
         PeerClient::new(dialer.clone()).with_fd_limit(etched_net::descriptors::open_files_limit());
-    // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
-    // which start together do not wait for each other's responses.
+    // Check before creating the store, so that a refusal leaves no files behind. Check before binding the ports too, so
+    // that members starting together do not wait for each other's responses.
     let StartContext { joined, survey } = context;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let asked = first.block_on(refuse_running_cluster(&config, &peer_client));
@@ -313,7 +313,7 @@ pub(crate) fn start_on<D: Disk>(
     let spans = config.tracing.as_ref().and_then(SpanSender::start);
     let tracer = spans.as_ref().map(SpanSender::tracer);
     let peers = runtime().map_err(io("start a runtime"))?;
-    // There is one more mailbox than network threads, because other members have a thread of their own.
+    // There is one more mailbox than network threads, because peer traffic has a dedicated thread.
     let process = bootstrap::Environment {
         links: NetworkSetup::Sockets(dialer, peers.handle().clone()),
         audit,
@@ -324,7 +324,7 @@ pub(crate) fn start_on<D: Disk>(
     };
     let mut booted =
         bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
-    // The log is locked now.
+    // The WAL is locked now.
     drop(etcd_lock);
     let member = Arc::clone(&booted.state);
     first.block_on(standby::check_opened(&booted, &survey, initialized))?;
@@ -407,8 +407,8 @@ impl RunningMember {
         }
     }
 
-    /// Most locks are held briefly, and clients do not repeat a failed Lock. An election is held for long, so Campaign delays
-    /// no stop. This member takes no new calls, so an Unlock can come only through another leader.
+    /// Most locks are held briefly, and clients do not retry a failed Lock. Elections last long, so Campaign calls do
+    /// not delay a stop. This member accepts no new calls, so an Unlock can arrive only through another leader.
     fn wait_for_locks(&self) {
         let member = &self.state;
         let deadline = Instant::now() + LOCKS_TIMEOUT;
@@ -446,7 +446,7 @@ impl RunningMember {
         let deadline = Instant::now() + member.config.request_timeout();
         member.raft.send(Event::Resign(to));
         while [0, member.member_id].contains(&member.leader()) {
-            // When all members are stopped together, nobody is left to lead.
+            // When all members stop together, no peer is left to take over.
             if Instant::now() >= deadline
                 || etched_member::peers::longest_connected(member).is_none()
             {
@@ -464,7 +464,7 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-/// Why a member that seems to have no data may have some. That is better advice than to replace the member.
+/// Returns an error if a seemingly empty member may have misplaced data. That is better advice than replacing it.
 fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
     let unfinished = etched_datadir::restore::check_no_unfinished(disk, &config.data_dir).err();
     unfinished.or_else(|| etched_datadir::data_below::check(disk, &config.data_dir).err())
@@ -474,8 +474,8 @@ fn runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Starts a thread that the member cannot do without. A panic counts as a failure too, because a program that embeds the
-/// member may go on after a panic.
+/// Spawns a thread whose failure stops the member. A panic counts as a failure too, because an embedding program may
+/// survive the panic.
 fn spawn_critical<E: std::fmt::Display>(
     name: &'static str,
     member: &Arc<MemberState>,
@@ -611,7 +611,7 @@ fn spawn_network<D: Disk>(
         let others = local.block_on(&runtime, distributing).unwrap_or_default();
         runtime.shutdown_timeout(THREADS_TIMEOUT);
         blocking.stop(THREADS_TIMEOUT);
-        // Its tasks may hold memory for which the other threads wait.
+        // This thread's tasks may hold memory that the other threads are waiting for.
         drop(local);
         others.into_iter().for_each(join);
         read_threads.stop(THREADS_TIMEOUT);
@@ -627,7 +627,7 @@ fn spawn_further_network(
     let api = Arc::clone(api);
     let reads = reads.clone();
     let stopped = stopped.clone();
-    // The thread gets its runtime when both exist, because a task must not drop a runtime.
+    // Send the runtime to the thread only once both exist, because a task must not drop a runtime.
     let (start, started) = std::sync::mpsc::channel::<(Runtime, _)>();
     let handle = thread_builder(&format!("network-{number}")).spawn(move || {
         let Ok((runtime, receiver)) = started.recv() else { return };
@@ -662,8 +662,8 @@ fn connection_queue(
 type AcceptedConnection<Permit = OwnedSemaphorePermit> =
     (Arc<ListenEndpoint>, AcceptedStream, Permit);
 
-/// Accepts clients as soon as the cluster knows this member. A member with data that hears no leader accepts them a moment
-/// later, for what needs no quorum; [`visibility`] decides whether gRPC clients see it then. The ports for metrics are open at once.
+/// Accepts clients once the member is published. A member with data but no leader accepts them a bit later, for
+/// requests that need no quorum; [`visibility`] decides whether gRPC clients see it. Metrics ports open at once.
 async fn accept_clients(
     member: &MemberState,
     bound: Vec<Listener>,
@@ -685,7 +685,7 @@ async fn accept_clients(
         }
         lifecycle.wait_for(Phase::accepts_clients).await;
         if lifecycle.is_published() {
-            // After a snapshot, raft has not heard its leader yet. Calls that require one would fail for good.
+            // After a snapshot, raft has not heard from the leader yet. Calls that need one would fail permanently.
             let has_leader = member.raft.until_leader_is_not(0);
             let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
         }
@@ -768,7 +768,7 @@ mod tests {
         assert_eq!(ended, Ok(Ok(7)));
     }
 
-    /// The peers thread reports each refusal. If it had to wait, it could not answer the call for the removal.
+    /// The peers thread reports each rejection. If that blocked, the thread could not respond to the removal request.
     #[test]
     fn a_removed_member_can_be_told_so_again_before_it_ends() {
         let directory = tempfile::tempdir().expect("a folder");

@@ -14,13 +14,14 @@ use etched_member::state::config::Config;
 use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::sync::{mpsc, watch};
 
-/// A thread is busy if it has worked for this part of the last round.
+/// A thread counts as busy if it worked for this fraction of the last sampling interval.
 const BUSY_PART: f64 = 0.5;
 /// There is at most one thread for this many bytes of the memory limit, and for this many open files.
 const LIMIT_PER_THREAD: usize = 64 << 20;
 const DESCRIPTORS_PER_THREAD: u64 = 64;
 
-/// The most threads: half of the cores, because the raft thread, the flusher and the kernel need the rest.
+/// Returns the maximum number of network threads. The default is at most half of the cores, because the raft thread,
+/// the flusher and the kernel need the rest.
 pub(super) fn limit(config: &Config, memory_limit: Option<usize>) -> usize {
     let by_files =
         usize::try_from(etched_net::descriptors::open_files_limit() / DESCRIPTORS_PER_THREAD)
@@ -37,7 +38,7 @@ pub(super) type ConnectionGuard = Arc<()>;
 
 /// A network thread that takes connections of type `C`.
 pub(super) struct NetworkThread<C> {
-    /// Returns at once.
+    /// Passes a connection to the thread without blocking.
     hand_over: Box<dyn Fn(C, ConnectionGuard)>,
     connections: ConnectionGuard,
     metrics: RuntimeMetrics,
@@ -77,7 +78,7 @@ struct Load {
     connections: usize,
 }
 
-/// The number of the thread for a new connection. It may be that of the next thread to start.
+/// Returns the index of the thread for a new connection. That thread may not have been started yet.
 fn choose(loads: &[Load], threads_max: usize) -> usize {
     let load = |number: usize| loads.get(number).copied().unwrap_or_default();
     let connections: usize = loads.iter().map(|load| load.connections).sum();

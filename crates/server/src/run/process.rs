@@ -26,7 +26,7 @@ use super::{ExtraConfig, RunningMember, join, start_on, until_stopping};
 use crate::listen::Ports;
 use crate::{chosen_ports, repair};
 
-/// The variable that is set when the program has started itself again after a panic.
+/// The environment variable that is set when the program re-executes itself after a panic.
 const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
 
 /// How long a damaged leader keeps its ports closed, so that its peers consider it down and fail over at once.
@@ -45,10 +45,10 @@ pub(super) enum Progress<'p> {
     Ready,
 }
 
-/// What a member keeps from one run to the next. All its functions block.
+/// The state that a member keeps across restarts. All methods block.
 pub(super) struct Process<F> {
     pub(super) config: Config,
-    /// The first start waits for the other members only until then.
+    /// When the first start gives up waiting for peers.
     pub(super) deadline: Cell<Option<Instant>>,
     extras: ExtraConfig,
     /// Set between a stop for a snapshot and the next start.
@@ -191,7 +191,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
     }
 }
 
-/// Ends all responses at once. Then waits for the threads, so that none of them touches the files during the repair.
+/// Aborts all responses immediately. Then joins the threads, so that none of them touches the files during the repair.
 fn abort(running: RunningMember, ports: &Ports) {
     let has_led = running.state.is_leader();
     ports.release();
@@ -205,7 +205,7 @@ fn abort(running: RunningMember, ports: &Ports) {
     }
 }
 
-/// The error of a start whose log could not be applied. Ends the threads that run already.
+/// Stops the threads that are already running, and returns the error for a start that failed to replay the WAL.
 pub(super) fn after_failed_replay<D: Disk>(
     booted: MemberParts<D>,
     flusher: JoinHandle<()>,
@@ -227,10 +227,10 @@ pub(super) fn after_failed_replay<D: Disk>(
     }
 }
 
-/// If a damaged store's file causes a panic, prints one line about it and ends with exit code 1. A member of a cluster that
-/// [`run`](crate::run()) serves starts its program again instead, and repairs itself.
+/// Installs a panic hook for panics caused by a damaged database file. The hook logs one line and exits with code 1. A
+/// cluster member started by [`run`](crate::run()) instead re-executes the program and repairs itself.
 ///
-/// The release build aborts on a panic. Without this, the operator would only see a place in a library.
+/// Release builds abort on panic. Without this hook, the operator would see only a source location in a library.
 pub fn report_damage_on_panic() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -244,7 +244,7 @@ pub fn report_damage_on_panic() {
     }));
 }
 
-/// Returns only if there is no repair, with the line for the operator.
+/// Re-executes the program to repair the member. Returns a message for the operator if that is not possible.
 fn reexec_for_repair(config: &Config, damage: &Damage) -> String {
     let files = RepairFiles::new(RealDisk, config);
     let mut arguments = std::env::args_os();

@@ -1,13 +1,13 @@
-//! Sends spans to a collector, on a thread of its own.
+//! Sends spans to a collector from a dedicated thread.
 //!
 //! ```text
 //! threads with requests ── spans ──> queue ──> thread "spans" ── OTLP over gRPC ──> collector
 //! ```
-//! A request never waits for the collector. A span that finds the queue full is dropped, and so is a batch that the
-//! collector does not take. The log says so once, and once more when the collector has taken everything for a while.
+//! A request never waits for the collector. Spans are dropped if the queue is full or the collector does not accept
+//! their batch. This is logged once, and again when no spans have been lost for a while.
 //!
-//! The SDK has a batch processor, but that one blocks its thread, so gRPC needs a second thread. It also logs each failed
-//! batch.
+//! The SDK's batch processor is not used, because it blocks its thread, so gRPC would need a second one. It also logs
+//! every failed batch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,18 +31,18 @@ use tokio::sync::{mpsc, watch};
 
 use super::{join, runtime, spawn};
 
-/// Spans that wait for the collector; more are dropped. They are usually 8 MiB, and always less than
+/// Maximum number of queued spans. Further spans are dropped. A full queue usually takes 8 MiB, and always less than
 /// 100 MiB.
 const QUEUE_SPANS_MAX: usize = 8192;
-/// Spans that are sent together.
+/// Maximum number of spans in a batch.
 const BATCH_SPANS_MAX: usize = 512;
 /// How long a span waits for others to be sent with it.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
-/// How often the thread checks during this time whether there are enough spans.
+/// How often the thread checks for a full batch during `BATCH_DELAY`.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the collector may take for a batch. It may restart within that time.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Tries after the first one. They take longer than [`EXPORT_TIMEOUT`].
+/// Maximum number of retries. Together they take longer than [`EXPORT_TIMEOUT`].
 const RETRIES_MAX: usize = 10;
 /// How long a stopping member waits until the last spans are sent.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -133,7 +133,7 @@ fn exporter(
     Ok(exporter)
 }
 
-/// The URL of an address as etcd takes it, which may begin with a scheme of gRPC's names.
+/// Converts an address in etcd's format, which may start with a gRPC name resolver scheme, to a URL.
 fn endpoint(address: &str) -> String {
     if let Some(path) = address.strip_prefix("unix:") {
         return format!("unix://{}", path.strip_prefix("//").unwrap_or(path));
@@ -144,7 +144,7 @@ fn endpoint(address: &str) -> String {
     format!("http://{host}{plain}")
 }
 
-/// As in etcd, what the environment says (`OTEL_RESOURCE_ATTRIBUTES`) is added.
+/// Describes this service. As in etcd, attributes from `OTEL_RESOURCE_ATTRIBUTES` are included.
 fn resource(config: &TracingConfig) -> Resource {
     let id = Some(&config.instance_id).filter(|id| !id.is_empty());
     Resource::builder_empty()
@@ -174,13 +174,13 @@ impl SpanProcessor for Queue {
         Ok(())
     }
 
-    /// [`SpanSender::stop`] does it.
+    /// Does nothing: [`SpanSender::stop`] handles the shutdown.
     fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
         Ok(())
     }
 }
 
-/// The work of the thread.
+/// The state of the exporter thread.
 struct BatchExporter<E> {
     exporter: E,
     spans: mpsc::Receiver<SpanData>,

@@ -46,12 +46,11 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
 
         drop(waiter);
         let mut withdrawal = member.proposed(1).await;
-        // No client has asked for this deletion, and before it in the log comes a change that takes all permissions
-        // away.
+        // No client requested this deletion, and the entry before it in the raft log removes all permissions.
         member.load(RequestKind::AuthEnable, [pb::AuthEnableRequest {}]);
         member.round(&mut withdrawal);
         assert_eq!(keys(member), ["n/1", "n/2"], "refused");
-        // Another call with that lease comes in between, and must not take what is about to be deleted.
+        // Another call with the same lease arrives in between, and must not adopt the key that is about to be deleted.
         disable_auth(member);
         let second = lock(client, 2).await;
         rest().await;

@@ -21,10 +21,10 @@ const DAY: i64 = 24 * 3600;
 /// After this long a renewal is too old to be answered.
 const TOO_OLD: Duration = Duration::from_millis(200);
 
-/// More messages than the HTTP/2 library lets wait in a connection.
+/// More messages than the HTTP/2 library buffers for a connection.
 const MANY: usize = 40_000;
 
-/// A stream that has asked for both leases and is not answered yet.
+/// Returns a stream with pending renewals for both leases.
 async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     let hour = 3600;
     let leases = [(ENDING, hour), (LIVING, DAY)];
@@ -76,7 +76,7 @@ fn a_client_may_send_any_number_of_renewals_while_one_takes_long() {
         let mut stream = waiting_stream(member, client).await;
         let mut other = client.open(KEEP_ALIVE).await;
         for _ in 0..MANY {
-            // The client sends what its streams have to say in turns: when one is through, so is the other.
+            // The client interleaves its streams, so when one has been sent completely, so has the other.
             stream.send(&pb::LeaseKeepAliveRequest { id: LIVING });
             other.send(&pb::LeaseKeepAliveRequest { id: LIVING });
         }

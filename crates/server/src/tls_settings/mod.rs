@@ -18,7 +18,8 @@ use crate::service::Service;
 use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
 use side::PortTls;
 
-/// As [`TlsSettings::peer_dialer`], but generates no certificate. Members with generated certificates ask for none.
+/// Like [`TlsSettings::peer_dialer`], but generates no certificate. Peers with generated certificates do not request a
+/// client certificate.
 pub(crate) fn read_only_dialer(config: &Config) -> Result<Dialer, etched_tls::Error> {
     let tls = &config.peer_tls;
     let client = match tls.auto_years {

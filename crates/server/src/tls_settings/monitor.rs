@@ -1,7 +1,7 @@
-//! The thread that looks at the certificates, also while nobody connects.
+//! The thread that monitors the certificates, even when there are no new connections.
 //!
-//! It reads changed files, so that a bad renewal is logged at once. It renews generated certificates, and warns once a
-//! day of each other certificate whose expiry is near.
+//! It reloads changed files, so that a bad renewal is logged immediately. It also renews generated certificates, and
+//! warns once a day about any other certificate that expires soon.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};

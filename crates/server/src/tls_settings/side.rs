@@ -17,7 +17,7 @@ pub(super) struct PortTls {
     pub(super) generated: Option<AutoCert>,
 }
 
-/// How this server makes its own certificate.
+/// The settings for generating a self-signed certificate.
 #[derive(Clone)]
 pub(super) struct AutoCert {
     directory: PathBuf,
@@ -26,7 +26,7 @@ pub(super) struct AutoCert {
 }
 
 impl AutoCert {
-    /// Makes the certificate, unless there is one whose expiry is not near.
+    /// Generates the certificate, unless one exists that does not expire soon.
     pub(super) fn ensure(&self) -> Result<TlsInfo, Error> {
         etched_tls::self_signed(&self.directory, &self.hosts, self.years)
     }
@@ -93,13 +93,13 @@ impl PortTls {
     }
 }
 
-/// The TLS of connections to other members.
+/// Builds the TLS client for connections to peers.
 pub(super) fn peer_tls_client(
     config: &Config,
     info: &TlsInfo,
     is_generated: bool,
 ) -> Result<Client, Error> {
-    // A certificate that is only for connecting needs no host names.
+    // A certificate used only for outgoing connections needs no host names.
     let urls = if info.client_cert_file.is_none() { &config.advertise_peer_urls[..] } else { &[] };
     let client = Client::new(info, is_generated)?.renewing_for(expected(urls, true));
     match &config.peer_server_name {

@@ -18,7 +18,7 @@ pub(crate) struct Call {
 }
 
 impl Client {
-    /// Sends a request that is the only one of its call.
+    /// Starts a unary call.
     pub(crate) async fn ask(&mut self, path: &str, message: &impl Message) -> Call {
         let mut call = self.open(path).await;
         call.requests.send_data(framed(message), true).expect("the stream is open");
@@ -47,7 +47,7 @@ impl Client {
 }
 
 impl Call {
-    /// Sends one of many requests.
+    /// Sends one request on a streaming call.
     pub(crate) fn send(&mut self, message: &impl Message) {
         self.requests.send_data(framed(message), false).expect("the stream is open");
     }
@@ -59,7 +59,7 @@ impl Call {
         }
     }
 
-    /// Returns the only answer of a successful call.
+    /// Returns the response of a successful unary call.
     pub(crate) async fn read_response<M: Message + Default>(mut self) -> M {
         let message = self.next_message().await.expect("an answer");
         assert!(self.next_message().await.is_none(), "one answer");

@@ -16,8 +16,7 @@ use super::member::Member;
 use crate::listen::{self, AcceptedStream, ListenEndpoint};
 use crate::service::Service;
 
-/// A call must be answered within so many turns. A call that waits for something, such as a watch, is given up after
-/// them.
+/// Maximum number of turns for a call. A call that is still pending then, such as a watch, is cancelled.
 const TURNS: usize = 60;
 
 thread_local! {

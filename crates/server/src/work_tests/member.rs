@@ -35,7 +35,7 @@ use crate::service::Service;
 
 /// Entries that [`Member::load`] replicates as one batch.
 const LOAD_BATCH: usize = 1000;
-/// In this many turns, the network thread finishes all its work.
+/// Enough turns for the network thread to finish all its work.
 const TURNS_TO_REST: usize = 50;
 
 pub(crate) struct Member {
@@ -84,7 +84,7 @@ impl Member {
         self.round(&mut events);
     }
 
-    /// Waits until that many proposals wait for the raft thread, and takes them instead of it.
+    /// Waits until `proposals` proposals are queued for the raft thread, and removes them from the queue.
     pub(crate) async fn proposed(&mut self, proposals: usize) -> Vec<Event> {
         let mut events = Vec::new();
         let mut taken = Vec::new();
@@ -97,7 +97,7 @@ impl Member {
         events
     }
 
-    /// Replicates requests for which nobody waits.
+    /// Replicates requests without waiting for their responses.
     pub(crate) fn load(
         &mut self,
         kind: RequestKind,

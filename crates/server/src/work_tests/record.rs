@@ -11,8 +11,8 @@ use super::account::Logged;
 
 /// If this variable is set, the tests record their numbers.
 const RECORD: &str = "ETCHED_RECORD_WORK";
-/// A number may differ from the record by this part, because a patch release of a dependency may change it a little.
-/// The same code gives the same numbers.
+/// The allowed relative deviation from the record. The same code gives the same numbers, but a patch release of a
+/// dependency may change them slightly.
 const TOLERANCE: f64 = 0.01;
 /// A number may always differ by this much, because two decimal places are recorded.
 const TOLERANCE_MIN: f64 = 0.01;
@@ -63,7 +63,7 @@ pub(super) fn check(workload: &str, work: &Work) {
     }
 }
 
-/// One line a workload: its columns, then its name.
+/// Formats one line per workload: its columns, then its name.
 fn print(record: &BTreeMap<String, Work>) -> String {
     let mut text = String::new();
     for column in COLUMNS {
@@ -90,7 +90,7 @@ fn parse(text: &str) -> BTreeMap<String, Work> {
     text.lines().skip(1).map(line).collect()
 }
 
-/// The table of both, if they differ by more than the tolerance.
+/// Fails with a table of both sets of numbers if they differ by more than the tolerance.
 fn compare(recorded: &Work, measured: &Work) -> Result<(), String> {
     let mut report = format!("{:>15}{:>15}{:>15}\n", "", "recorded", "measured");
     let mut more = false;
