@@ -1,4 +1,4 @@
-//! The fake disk itself: faults, locks, handles.
+//! The simulated disk, with its faults, locks and file handles.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,10 +16,10 @@ const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 const EROFS: i32 = 30;
 
-/// What [`SimDisk::restart`] takes away.
+/// What is lost in a [`SimDisk::restart`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// The process was killed, the system lived on: nothing is lost, and nothing more is durable.
+    /// Only the process was killed. Nothing is lost, but unsynced data stay unsynced.
     Process,
     /// The power failed and nothing that was not synced had reached the disk.
     Unsynced,
@@ -27,7 +27,7 @@ pub enum Loss {
     Torn(u64),
 }
 
-/// A disk in memory. Clones are the same disk; a handle opened before [`Self::restart`] is dead.
+/// An in-memory disk. Clones share the same disk. [`Self::restart`] invalidates all open file handles.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk(Arc<Shared>);
 
@@ -40,7 +40,7 @@ struct Shared {
 /// The free space that is reported to a store.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum StoreVolume {
-    /// More is free than it can use.
+    /// The free space is unlimited.
     #[default]
     Unlimited,
     /// This many bytes are free, whatever the store writes.
@@ -70,7 +70,7 @@ struct State {
     /// Reads, writes and syncs of the store's file.
     store_operations: u64,
     read_only: bool,
-    /// Syncs that still succeed, if one is to fail.
+    /// If a sync failure is scheduled, the number of syncs that succeed before it.
     good_syncs: Option<u64>,
 }
 
@@ -81,27 +81,27 @@ impl SimDisk {
         Self::default()
     }
 
-    /// Changing operations so far (writes, syncs, names; not reads).
+    /// Returns the number of mutating operations so far: writes, syncs and directory changes.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// The changing operation after the next `operations` ones is begun and not finished, then
-    /// every operation fails until [`Self::restart`].
+    /// Schedules a crash. After `operations` more mutating operations, the next one is interrupted. Every operation
+    /// then fails until [`Self::restart`].
     pub fn crash_after(&self, operations: u64) {
         let mut state = self.state();
         state.crash_at = Some(state.operations + operations);
     }
 
-    /// Whether the crash has come.
+    /// Returns whether the scheduled crash has happened.
     #[must_use]
     pub fn has_crashed(&self) -> bool {
         self.state().crashed
     }
 
-    /// Ends whatever runs on the disk, takes away what `loss` says, and starts again without a crash
-    /// planned. Locks are free, open handles are dead.
+    /// Simulates a restart that loses the data described by `loss`. Cancels any scheduled crash, releases all locks,
+    /// and invalidates all open handles.
     pub fn restart(&self, loss: Loss) {
         let mut state = self.state();
         state.boot += 1;
@@ -117,7 +117,7 @@ impl SimDisk {
         self.0.unlocked.notify_all();
     }
 
-    /// From now on files may take that many bytes together; more is `StorageFull`.
+    /// Limits the total size of all files. Writes beyond the limit fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
     }
@@ -127,7 +127,8 @@ impl SimDisk {
         self.state().store_volume = bytes.map_or(StoreVolume::Unlimited, StoreVolume::FixedFree);
     }
 
-    /// From now on a store's file is alone on a volume of this size, which has holes and refuses writes when it is full.
+    /// Puts the database file alone on a volume of this size. The volume supports holes, and rejects writes when it is
+    /// full.
     pub fn set_store_volume(&self, bytes: u64) {
         self.state().store_volume = StoreVolume::Size(bytes);
     }
@@ -137,7 +138,7 @@ impl SimDisk {
         self.state().hidden_usage = bytes;
     }
 
-    /// From now on that volume cannot make holes, as with NFS 3.
+    /// Disables hole punching on the database volume, as with NFS 3.
     pub fn disable_hole_punching(&self) {
         self.state().lacks_holes = true;
     }
@@ -146,7 +147,7 @@ impl SimDisk {
         self.state().store_volume
     }
 
-    /// As [`Self::set_capacity`], but writes to the store's file go on.
+    /// Like [`Self::set_capacity`], but does not limit writes to the database file.
     pub fn set_log_capacity(&self, bytes: Option<u64>) {
         self.state().log_capacity = bytes;
     }
@@ -163,18 +164,18 @@ impl SimDisk {
         self.state().tree.reserved_bytes()
     }
 
-    /// From now on every change is refused, or no longer.
+    /// Sets whether all mutating operations are rejected.
     pub fn set_read_only(&self, read_only: bool) {
         self.state().read_only = read_only;
     }
 
-    /// The sync of a file after the next `syncs` ones fails (EIO), and what it was to make durable is
-    /// lost at the next power cut even if a later sync succeeds.
+    /// Makes the file sync after the next `syncs` ones fail with EIO. The data that it should have persisted are lost
+    /// at the next power cut, even if a later sync succeeds.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.state().good_syncs = Some(syncs);
     }
 
-    /// Whether the sync that is to fail has not come yet.
+    /// Returns whether a scheduled sync failure is still pending.
     #[must_use]
     pub fn will_fail_sync(&self) -> bool {
         self.state().good_syncs.is_some()
@@ -208,11 +209,11 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic of a test thread leaves the state whole: no step panics in between.
+        // Ignoring poisoning is safe: no operation panics halfway, so the state stays consistent.
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A changing operation: runs `step` unless a fault stops it.
+    /// Runs `step` as a mutating operation, unless an injected fault prevents it.
     fn change<T>(&self, step: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.state();
         state.check_alive(state.boot)?;
@@ -237,7 +238,7 @@ impl State {
         Ok(())
     }
 
-    /// The caller of the operation in which the crash comes never learns how it ended.
+    /// Finishes an operation. If the crash hits this operation, the caller gets an error whatever the outcome was.
     fn end(&mut self) -> io::Result<()> {
         self.crashed = self.crash_is_now();
         self.check_alive(self.boot)
@@ -330,7 +331,7 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.change(|state| {
-            // A sync that the crash interrupts has done nothing for sure.
+            // A sync interrupted by the crash guarantees nothing.
             if state.crash_is_now() { Ok(()) } else { state.tree.sync_dir(dir) }
         })
     }
@@ -390,10 +391,10 @@ impl SimFile {
         })
     }
 
-    /// Whether a directory names the file.
+    /// Returns whether the file is still linked in a directory.
     ///
     /// # Errors
-    /// The crash.
+    /// Fails if the disk has crashed.
     pub fn has_a_name(&self) -> io::Result<bool> {
         let state = self.disk.state();
         state.check_alive(self.boot)?;
@@ -467,7 +468,7 @@ impl DiskFile for SimFile {
 
     fn next_data(&self, offset: u64) -> io::Result<u64> {
         self.with(|file| {
-            // As coarse as a real disk.
+            // Find holes at sector granularity, like a real disk.
             let first = offset / SECTOR_BYTES;
             let empty = [0; SECTOR_BYTES as usize];
             let sectors = file.bytes.chunks(empty.len()).skip(first as usize);

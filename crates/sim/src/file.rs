@@ -5,27 +5,27 @@ use std::ops::Range;
 
 use etched_fuzz::Rng;
 
-/// Written whole or not at all.
+/// The unit of atomic writes.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
-/// The blocks that have a part of these bytes.
+/// Returns the blocks that overlap this byte range.
 pub(crate) const fn blocks_of(offset: u64, length: usize) -> Range<u64> {
     offset / BLOCK_BYTES..(offset + length as u64).div_ceil(BLOCK_BYTES)
 }
 
-/// Invariant: `bytes` with the sectors of `unsynced` and `lost` put back, cut or extended to
-/// `durable_len`, is what the disk holds for sure.
+/// Invariant: the durable contents are `bytes` with the sectors in `unsynced` and `lost` restored, truncated or
+/// extended to `durable_len`.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
     pub(crate) bytes: Vec<u8>,
     /// Space taken, from the start of the file.
     pub(crate) reserved: u64,
-    /// The blocks that are no holes.
+    /// The allocated blocks, as opposed to holes.
     pub(crate) blocks: BTreeSet<u64>,
     durable_len: u64,
-    /// Sectors changed since the last sync, as they were then.
+    /// The previous contents of the sectors changed since the last sync.
     unsynced: BTreeMap<u64, Vec<u8>>,
     /// Sectors whose sync failed: the system forgot that they were changed.
     lost: BTreeMap<u64, Vec<u8>>,
@@ -96,7 +96,8 @@ impl Contents {
         self.reserved = self.reserved.max(len);
     }
 
-    /// Zeros up to `len`. Memory that is asked for zeroed costs nothing until it is used, and a log reserves much.
+    /// Extends the file with zeros up to `len`. A zeroed allocation costs nothing until it is used, which matters
+    /// because the WAL preallocates a lot.
     fn grow(&mut self, len: u64) {
         if len as usize > self.bytes.capacity() {
             let mut grown = vec![0; (len as usize).max(2 * self.bytes.capacity())];

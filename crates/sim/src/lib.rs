@@ -1,17 +1,17 @@
-//! A fake disk for tests, which keeps files in memory and loses what a power cut may lose, and a fake network.
-//! The tests of this crate run real members on both.
+//! A simulated disk and network for tests. The disk keeps files in memory, and loses whatever a power cut may lose.
+//! This crate's tests run real members on both.
 //!
 //! ```text
 //! code under test ──> etched_wal::disk::{Disk, DiskFile} ──> SimDisk ──> crash_after, restart(Loss)
 //! ```
-//! One seed gives one run: there is no clock and no ambient randomness in here.
+//! A seed determines a run completely: this crate uses no clock and no other source of randomness.
 //!
-//! The model, and where it is harsher or milder than a real disk:
-//! - A sector of 512 bytes is written whole or not at all; those of unsynced writes survive a power cut
-//!   each by itself, in no order. What survives is the newest version, never one in between.
-//! - Names survive in the order they were changed, up to some point (a journal), and independently of
-//!   the contents: a file may be there and empty. Renames stay inside one directory.
-//! - A failed sync loses the data for good, as on Linux: a later success does not bring it back.
+//! The disk model, which is harsher than a real disk in some ways and milder in others:
+//! - A 512-byte sector is written atomically. Each unsynced sector survives a power cut independently of the others. A
+//!   surviving sector has its newest contents, never an intermediate version.
+//! - Directory changes survive in order up to some point, as with a journal. They are independent of file contents, so
+//!   a file may exist but be empty. Renames stay within one directory.
+//! - A failed sync loses the data permanently, as on Linux. A later successful sync does not restore them.
 
 mod disk;
 mod file;

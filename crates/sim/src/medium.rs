@@ -13,7 +13,7 @@ use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode};
 use crate::disk::StoreVolume;
 use crate::{SimDisk, SimFile};
 
-/// Where a member has it.
+/// The path of a member's database file.
 const MAIN: &str = "/data/member/snap/db";
 
 /// A store's file on the fake disk.
@@ -42,12 +42,12 @@ impl SimDisk {
 }
 
 impl SimMedium {
-    /// That of the member whose data directory is `/data`.
+    /// Creates the medium for a member whose data directory is `/data`.
     pub fn new(disk: &SimDisk) -> Self {
         Self::at(disk, Path::new(MAIN))
     }
 
-    /// One at this path.
+    /// Creates the medium for the database file at `main`.
     pub fn at(disk: &SimDisk, main: &Path) -> Self {
         let copy = main.with_added_extension("new");
         Self { disk: disk.clone(), main: main.to_owned(), copy }

@@ -11,9 +11,9 @@ use etched_fuzz::Rng;
 pub struct FaultRates {
     /// Percent of messages that are lost.
     pub loss: u64,
-    /// Percent of messages that come twice.
+    /// Percentage of messages that are delivered twice.
     pub duplicate: u64,
-    /// Steps that a message takes at most.
+    /// Maximum delay of a message, in steps.
     pub delay: u64,
     /// Percent of messages that take ten times as long.
     pub late: u64,
@@ -22,21 +22,21 @@ pub struct FaultRates {
 /// One message, with the state that a snapshot's transport carries beside it.
 #[derive(Debug, Clone)]
 pub struct Packet<S> {
-    /// The message of raft.
+    /// The raft message.
     pub message: Message,
     /// The state, for a snapshot.
     pub state: Option<S>,
 }
 
-/// The messages that are under way. `S` is the state that a snapshot carries.
+/// The messages in flight. `S` is the state that a snapshot carries.
 #[derive(Debug)]
 pub struct Network<S> {
     /// The current fault rates.
     pub faults: FaultRates,
-    /// By time of arrival and number.
+    /// Keyed by arrival step and sequence number.
     in_flight: BTreeMap<(u64, u64), Packet<S>>,
     sent: u64,
-    /// From, to: nothing gets through.
+    /// The `(from, to)` links that drop all messages.
     blocked_links: BTreeSet<(u64, u64)>,
 }
 
@@ -80,7 +80,7 @@ impl<S: Clone> Network<S> {
         Some(last)
     }
 
-    /// What arrives now.
+    /// Removes and returns the packets that have arrived by `step`.
     pub fn arrived(&mut self, step: u64) -> Vec<Packet<S>> {
         let later = self.in_flight.split_off(&(step + 1, 0));
         let due = std::mem::replace(&mut self.in_flight, later);
@@ -96,7 +96,7 @@ impl<S: Clone> Network<S> {
         self.in_flight.insert((step, self.sent), packet);
     }
 
-    /// Whether two can talk to each other now.
+    /// Returns whether two members can reach each other in both directions.
     pub fn is_connected(&self, one: u64, other: u64) -> bool {
         !self.blocked_links.contains(&(one, other)) && !self.blocked_links.contains(&(other, one))
     }

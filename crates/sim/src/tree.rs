@@ -7,7 +7,7 @@ use std::path::{Component, Path};
 use crate::file::Contents;
 use etched_fuzz::Rng;
 
-/// Number of a file or directory, never used twice.
+/// The id of a file or directory. Ids are never reused.
 pub(crate) type Id = u64;
 
 const ROOT: Id = 0;
@@ -72,7 +72,7 @@ impl Dir {
     }
 }
 
-/// All files and directories. Files without a name stay, as long as a handle may have them open.
+/// All files and directories. Unlinked files are kept, because a handle may still have them open.
 #[derive(Debug)]
 pub(crate) struct Tree {
     nodes: BTreeMap<Id, Node>,
@@ -110,7 +110,7 @@ impl Tree {
         Ok(id)
     }
 
-    /// Durable at once, as the seam's contract says.
+    /// Creates a directory that is durable immediately, as the `Disk` trait requires.
     pub(crate) fn create_dir(&mut self, path: &Path) -> io::Result<()> {
         if let Ok((_, Node::Dir(_))) = self.find(path) {
             return Ok(());
@@ -146,7 +146,7 @@ impl Tree {
         Ok(())
     }
 
-    /// A second name for a file.
+    /// Creates a hard link.
     pub(crate) fn link(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let id = self.find_file(from)?;
         let (dir, name) = self.parent(to)?;
@@ -157,7 +157,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Removes a file, or a directory with all in it.
+    /// Removes a file, or a directory and its contents.
     pub(crate) fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.find(path)?;
         let (dir, name) = self.parent(path)?;
@@ -181,7 +181,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Whether a directory has a name for it.
+    /// Returns whether any directory links to `id`.
     pub(crate) fn is_linked(&self, id: Id) -> bool {
         self.nodes.values().any(|node| match node {
             Node::Dir(dir) => dir.names.values().any(|named| *named == id),
@@ -204,7 +204,7 @@ impl Tree {
         files.into_iter().map(size).sum()
     }
 
-    /// What is left after a power cut.
+    /// Discards whatever a power cut loses.
     pub(crate) fn power_cut(&mut self, mut torn: Option<Rng>) {
         for node in self.nodes.values_mut() {
             match node {

@@ -1,4 +1,4 @@
-//! Segments of the log with anything in them.
+//! Fuzz tests of WAL segments with arbitrary contents.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -27,8 +27,8 @@ fn segments() -> [Vec<u8>; 2] {
     })
 }
 
-/// A log that opens is one: it opens again with the same contents, and takes a record that is there afterwards. The
-/// first byte says which of the two segments the rest is.
+/// A WAL that opens once must reopen with the same contents, and must keep a record appended to it. The input's first
+/// byte selects the segment that the rest replaces.
 #[test]
 fn fuzzed_segments_open_for_good_or_not_at_all() {
     let [first, second] = segments();

@@ -1,5 +1,5 @@
-//! Whatever a crash takes, a log that opens again holds a prefix of what was written to it, and all
-//! of what `save` had made durable.
+//! Tests that after any crash, the WAL holds a prefix of what was written, including everything that `save` made
+//! durable.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -30,7 +30,7 @@ enum Record {
     Mark(SnapshotMark),
 }
 
-/// The naive log: all records in the order they were handed over.
+/// A model of the WAL: all records in the order they were submitted.
 #[derive(Debug, Clone, Default)]
 struct Model {
     records: Vec<Record>,
@@ -40,7 +40,7 @@ struct Model {
     background_threads: bool,
 }
 
-/// What the records add up to.
+/// The state that results from replaying the records.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Sum {
     entries: Vec<Entry>,
@@ -91,7 +91,7 @@ impl Model {
         self.sum(self.records.len())
     }
 
-    /// Holds the model against what a start found, and goes on from there.
+    /// Checks the recovered contents against the model, and resets the model to them.
     fn check_recovered(&mut self, at: &SnapshotMark, contents: &Contents) -> Result<(), String> {
         let mut sum = self.sum(self.durable);
         for kept in self.durable..=self.records.len() {
@@ -122,8 +122,8 @@ fn random_data(rng: &mut Rng) -> Bytes {
     vec![byte; len as usize].into()
 }
 
-/// One random call. The model takes the records before the log is asked, and learns that they are
-/// durable when it has said so.
+/// Makes one random call. The model gets the records before the call, and marks them durable once the WAL confirms
+/// that.
 fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Result<(), ()> {
     let now = model.all();
     if rng.chance(12) && now.state.commit > 0 {
@@ -140,7 +140,7 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
     let mut state = now.state;
     let mut entries = Vec::new();
     let mut next = now.last_index() + 1;
-    // A torn write may have kept an entry of a new term and lost the state behind it.
+    // A torn write may have kept an entry of a new term, and lost the hard state that followed it.
     state.term = state.term.max(now.entries.last().map_or(1, |entry| entry.term));
     if rng.chance(10) {
         // A new leader replaces what was not committed.
@@ -155,7 +155,7 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
         let kind = if conf_change { EntryKind::ConfChange } else { EntryKind::Normal };
         entries.push(Entry { term: state.term, index, kind, data });
     }
-    // As a follower has it: what is committed may come with the entries themselves.
+    // As on a follower, the commit index may cover the entries that arrive with it.
     let last = if count > 0 { next + count - 1 } else { now.last_index() };
     state.commit += rng.below_u64(last.saturating_sub(state.commit) + 1);
     let synced = !entries.is_empty()
@@ -281,7 +281,7 @@ fn one_seed_gives_one_run() {
     assert_eq!(trace(), trace());
 }
 
-/// A killed process may leave what it wrote in memory of the system alone: who acts on it must not be ahead of the disk.
+/// A killed process may leave its writes only in the page cache. A reader must make them durable before acting on them.
 #[test]
 fn what_was_read_of_a_log_outlives_a_power_cut_once_it_is_made_durable() {
     let found = |is_made_durable: bool| {

@@ -1,4 +1,4 @@
-//! Damage is refused, a torn end is cut off, and nothing else is ever read as it was not written.
+//! Tests that damage is rejected, a torn tail is truncated, and no record is ever read back altered.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -42,8 +42,8 @@ fn no_flipped_bit_is_ever_read_as_data() {
                     }
                     Ok(contents) if contents == whole => unharmed += 1,
                     Ok(contents) => {
-                        // Only from the damage on, only in the last segment, never the write before
-                        // the last one: that was synced, and what follows it tells.
+                        // Entries may be lost only from the damage onwards, and only in the last segment. The
+                        // second-to-last write must survive, because the write after it proves that it was synced.
                         let kept = contents.entries.len();
                         assert_eq!(contents.entries, whole.entries[..kept], "{case}");
                         assert!(kept >= 7 && *path == paths[1], "{case}: {contents:?}");
@@ -160,13 +160,13 @@ fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
     assert!(index * 100 > 4 << 10, "the reserved segment was not used: {index} entries");
     assert!(matches!(wal.save(None, &[], true), Err(Error::Poisoned { .. })));
     drop(wal);
-    // Nothing that was said to be durable is gone, and with space the log goes on.
+    // No durable entry is lost, and the WAL works again once there is space.
     disk.restart(Loss::Unsynced);
     disk.set_capacity(None);
     assert!(open(&disk).unwrap().entries.len() as u64 >= index - 1);
 }
 
-/// Without space for the next segment the log goes on in this one: a checkpoint may give some back.
+/// Without space for the next segment, the WAL keeps using the current one, because a checkpoint may free space.
 #[test]
 fn a_full_disk_is_reported_while_the_largest_batch_still_fits() {
     const BATCH: usize = 3000;
@@ -211,7 +211,7 @@ fn after_a_failed_sync_nothing_more_is_written() {
     assert_eq!(open(&disk).unwrap().entries, [entry(1, b"durable")]);
 }
 
-/// A system that could not write bytes back still shows them to the next process, and calls its sync of them a success.
+/// After a failed writeback, the next process still sees the bytes, and its own sync of them succeeds.
 #[test]
 fn what_a_failed_sync_was_about_is_not_built_upon_by_the_next_start() {
     let disk = SimDisk::new();

@@ -26,7 +26,7 @@ pub fn state(commit: u64) -> HardState {
 
 pub fn new_log(disk: &SimDisk) -> Wal<SimDisk> {
     disk.create_dir(Path::new("/data")).unwrap();
-    // Ids with every byte in use, as real ones.
+    // Realistic ids that use all their bytes.
     let metadata =
         b"\x08\xc0\xc0\xca\xaf\xc1\xba\x96\x89\x2e\x10\x87\xd5\xed\xba\x8f\xd5\x9d\xc1\x04";
     Wal::create(disk.clone(), Path::new(DIR), metadata, &options()).unwrap()
@@ -48,7 +48,7 @@ pub fn small_log(disk: &SimDisk) -> Contents {
     let mut wal = new_log(disk);
     let change = Entry { kind: EntryKind::ConfChange, ..entry(1, b"\x10\0\x18\x05") };
     wal.save(Some(&state(1)), &[change], false).unwrap();
-    // A new leader's empty entry, and small numbers: what is easiest to mistake for something else.
+    // A new leader's empty entry and small numbers are the easiest data to misread.
     wal.save(Some(&state(1)), &[entry(2, b"")], false).unwrap();
     wal.save(Some(&state(2)), &[entry(3, &[7; 900]), entry(4, &[8; 900])], false).unwrap();
     wal.save(Some(&state(4)), &[entry(5, &[9; 2100])], false).unwrap();

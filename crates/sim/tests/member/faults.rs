@@ -1,16 +1,16 @@
-//! A disk that refuses something and lives on: a sync that fails once, no space, or no writes at all.
+//! Tests disk faults other than crashes: one failed sync, no space, or no writes at all.
 //!
-//! The member ends by it or goes on; then its process starts anew on the same system, which still shows what it could not
-//! bring to the disk. Only after that the power fails.
+//! The member either stops or keeps running. Its process then restarts on the same system, whose page cache still shows
+//! the data that never reached the disk. The power fails only after that.
 
 use super::*;
 
-/// What a disk refuses.
+/// The operations that the disk fails.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The sync after this many.
+    /// The sync that follows this many successful ones.
     Sync(u64),
-    /// More bytes than there are and this many.
+    /// Writes that use more than this many additional bytes.
     Space(u64),
     /// All writes.
     Writes,

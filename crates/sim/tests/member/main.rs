@@ -1,8 +1,8 @@
-//! The whole member on a disk that loses every unsynced byte: log, flush, checkpoint, compaction.
+//! Tests a whole member on a disk that loses every unsynced byte: WAL, flush, checkpoint and compaction.
 //!
-//! Each case runs writers until the planned crash, takes away what a power cut may take, starts again and
-//! compares with what was acknowledged. A failing case names its numbers; the same numbers crash at the same
-//! operation again.
+//! Each case runs writers until the scheduled crash, discards what a power cut may lose, restarts, and compares the
+//! state with what was acknowledged. A failing case prints its parameters, which reproduce the crash at the same
+//! operation.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -44,17 +44,17 @@ fn start(disk: &SimDisk) -> Result<MemberParts<SimDisk>, String> {
     start_as(disk, config())
 }
 
-/// With the log in another place.
+/// Starts a member with its WAL in `wal_dir`.
 fn start_with_log(disk: &SimDisk, wal_dir: Option<&str>) -> Result<MemberParts<SimDisk>, String> {
     start_as(disk, Config { wal_dir: wal_dir.map(PathBuf::from), ..config() })
 }
 
-/// As a server starts.
+/// Starts a member the way the server does.
 fn start_as(disk: &SimDisk, config: Config) -> Result<MemberParts<SimDisk>, String> {
     start_after(disk, config, &ReceivedSnapshots::default())
 }
 
-/// The same in the process that received snapshots before.
+/// Starts a member in a process that has already received snapshots.
 fn start_after(
     disk: &SimDisk,
     config: Config,
@@ -85,7 +85,7 @@ async fn write(
     let mut copies = Vec::new();
     write_concurrently(&member, end, rng, done, &mut copies).await;
     for copy in copies {
-        // Refused or not, it must have left the disk before the next start.
+        // Even a rejected defragmentation must stop using the disk before the next start.
         let _ = copy.await.expect("a defragmentation does not panic");
     }
 }
@@ -147,7 +147,7 @@ async fn write_concurrently(
     }
 }
 
-/// Adds a learner, who need not come, or removes it.
+/// Adds or removes a learner, which does not have to be running.
 async fn change_member(state: &MemberState, kind: ConfChangeKind, node_id: u64) {
     let member = Member { id: node_id, is_learner: true, ..Member::default() };
     let change = ConfChange { id: state.raft.next_id(), kind, node_id, context: member.json() };
@@ -156,7 +156,7 @@ async fn change_member(state: &MemberState, kind: ConfChangeKind, node_id: u64) 
     response.await.expect("a working disk").result.expect("a change that can be");
 }
 
-/// Everything acknowledged is there, under its revision, unless compacted.
+/// Checks that every acknowledged write is present at its revision, unless it was compacted.
 fn check(member: &MemberState, done: &Acknowledged, case: &str) {
     let floor = member.reader.compact_revision();
     let current = member.reader.current_revision();
@@ -197,7 +197,7 @@ fn roles(member: &MemberState) -> Vec<String> {
     }
 }
 
-/// What a crash may take.
+/// Picks a random kind of data loss.
 fn any_loss(rng: &mut Rng) -> Loss {
     match rng.below_u64(3) {
         0 => Loss::Process,
@@ -226,7 +226,7 @@ fn crash_case(seed: u64) {
     }
 }
 
-/// A clean end and start give the same keys, revision and hash.
+/// Checks that a clean restart preserves the keys, the revision and the hash.
 fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
     let state = |member: &MemberState| {
         let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
@@ -425,7 +425,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let deleted = propose(&member, RequestKind::DeleteRange, &delete).await;
         assert_eq!(deleted, Some(last + 1), "what makes room passes");
-        // The put has been given up; with the next event that is found out.
+        // The put was cancelled, which the member notices at the next event.
         set_alarm(&member, AlarmAction::Deactivate).await;
         let flusher = flusher.expect("nobody took it");
         let flusher = std::thread::spawn(move || flusher.run());
@@ -445,8 +445,8 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
 #[test]
 fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_lives() {
     let disk = SimDisk::new();
-    // Nothing goes to the store's file, which would find the disk full as well. What time alone brings there on
-    // a slow machine is no checkpoint: one would give space back, and rightly end the alarm's reason.
+    // Avoid writes to the database file, which would also hit the full disk. A timed commit on a slow machine is not a
+    // checkpoint. A checkpoint would free space, and so remove the reason for the alarm.
     let config = Config { commit_bytes: usize::MAX, checkpoint_log_bytes: u64::MAX, ..config() };
     let booted = start_as(&disk, config).expect("a fresh member");
     with_member(booted, async |member, _| {
@@ -456,7 +456,7 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
         let mut puts = 0;
         let body = put.encode_to_vec();
         while member.check_quota(1).is_ok() {
-            // The alarm may come between the question and the put.
+            // The alarm may be raised between the check and the put.
             member
                 .propose(NoCredentials, RequestKind::Put, &body)
                 .await
@@ -498,7 +498,7 @@ fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
     disk.remove(Path::new(MAIN)).expect("it was there");
     let booted = start(&disk).expect("the log has everything");
     assert_eq!(booted.state.reader.current_revision(), 2);
-    // A clean end marks in the log where the store stands.
+    // A clean shutdown records the store's position in the WAL.
     with_member(booted, async |member, _| put(&member).await);
     disk.restart(Loss::Process);
     disk.remove(Path::new(MAIN)).expect("it was there");

@@ -35,7 +35,7 @@ const LOG: &str = "/data/member/wal";
 struct State {
     hash: u32,
     revision: i64,
-    /// Each with its time and its keys.
+    /// Each lease with its TTL and its keys.
     leases: Vec<(i64, i64, Vec<Bytes>)>,
     roles: Vec<String>,
     /// Members, alarms and versions.
@@ -63,7 +63,7 @@ async fn put(member: &MemberState, number: u32) {
     propose(member, RequestKind::Put, &put).await.expect("a working disk");
 }
 
-/// Something in each table of a store.
+/// Writes something to every table of the store.
 async fn fill(member: &MemberState) {
     for (id, ttl) in [(7, 600), (8, 700)] {
         let grant = pb::LeaseGrantRequest { id, ttl }.encode_to_vec();
@@ -77,11 +77,11 @@ async fn fill(member: &MemberState) {
     for kind in [ConfChangeKind::AddLearnerNode, ConfChangeKind::RemoveNode] {
         change_member(member, kind, 9).await;
     }
-    // The last: nothing can be put from here on.
+    // This comes last, because the alarm blocks further puts.
     set_alarm(member, AlarmAction::Activate).await;
 }
 
-/// Puts `numbers` into a member that starts on `disk` and ends in order.
+/// Starts a member on `disk`, puts `numbers`, and stops it cleanly.
 fn live<T>(
     disk: &SimDisk,
     numbers: std::ops::Range<u32>,
@@ -139,7 +139,7 @@ pub(crate) fn sent(view: &View) -> (SnapshotMark, [Body; 2]) {
     (mark, [body(false, bytes), body(true, rows)])
 }
 
-/// A member that lags, and what brings it up to date.
+/// Returns a lagging member, and the snapshots that bring it up to date.
 fn laggard() -> (SimDisk, State, [Sent; 2]) {
     let ahead = SimDisk::new();
     live(&ahead, 0..60, async |_| ());
@@ -153,7 +153,7 @@ fn laggard() -> (SimDisk, State, [Sent; 2]) {
     (behind, old, bodies.map(sent))
 }
 
-/// All of it, as it comes in.
+/// Returns the whole body as an incoming stream.
 fn incoming(Body { are_rows, bytes }: &Body) -> IncomingSnapshot {
     let (sender, pieces) = mpsc::channel(3);
     let middle = bytes.len().min(4099);
@@ -163,7 +163,7 @@ fn incoming(Body { are_rows, bytes }: &Body) -> IncomingSnapshot {
     IncomingSnapshot { are_rows: *are_rows, chunks: pieces }
 }
 
-/// Makes the store of what comes in.
+/// Builds a store from an incoming snapshot.
 pub(crate) fn take(
     disk: &SimDisk,
     announced: &ReceivedSnapshots,
@@ -175,7 +175,7 @@ pub(crate) fn take(
     builder.build(announced, Path::new(DIRECTORY), mark, incoming(body))
 }
 
-/// Takes a snapshot in as a member does, up to its end in the log.
+/// Receives a snapshot as a member does, up to and including recording it in the WAL.
 fn receive(disk: &SimDisk, sent: &Sent) -> Result<ReceivedSnapshots, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let announced = ReceivedSnapshots::default();
@@ -211,12 +211,12 @@ const fn stands(index: u64) -> SnapshotMark {
     SnapshotMark { index, term: 1, conf_state: None }
 }
 
-/// The same database, where its rows say that it stands at `mark`.
+/// Returns a copy of the database whose meta rows claim the position `mark`.
 fn said_at(database: &Body, mark: &SnapshotMark) -> Body {
     let mut bytes = database.bytes.to_vec();
     for (name, number) in [("consistent_index", mark.index), ("term", mark.term)] {
         let value = number.to_be_bytes();
-        // A value lies behind its key; longer names that end like it have none of eight bytes.
+        // A value follows its key. Longer keys with the same suffix have no eight-byte value.
         let ends = bytes.windows(name.len()).enumerate();
         let ends = ends.filter(|(_, found)| *found == name.as_bytes());
         let ends: Vec<usize> = ends.map(|(start, _)| start + name.len()).collect();
@@ -226,7 +226,7 @@ fn said_at(database: &Body, mark: &SnapshotMark) -> Body {
     Body { bytes: bytes.into(), ..*database }
 }
 
-/// What of snapshots lies beside the store.
+/// Returns the snapshot files left next to the database file.
 fn left(disk: &SimDisk) -> Vec<String> {
     let names = disk.list(Path::new(DIRECTORY)).expect("a folder").into_iter();
     names.filter(|name| name.ends_with(".snap.db") || name.starts_with("tmp")).collect()
@@ -249,7 +249,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
     drop(booted);
     let all = disk.operations() - begin;
     assert!(received_by > 50 && all > received_by + 40, "{received_by} of {all}");
-    // The log reserves space beside: a start has a few steps more or less.
+    // The WAL preallocates in the background, so the number of operations in a start varies slightly.
     let never = all + 100;
     for step in (0..all).chain([never]) {
         let loss = if step % 4 == 3 { Loss::Torn(step) } else { Loss::Unsynced };
@@ -277,7 +277,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
     }
 }
 
-/// The next process still sees what a failed sync was to bring to the disk; after a power cut it is gone.
+/// The next process still sees the data of a failed sync, but a power cut loses them.
 #[test]
 fn a_failed_sync_while_a_snapshot_is_received_leaves_the_old_state_or_the_new_one() {
     let (behind, old, sent) = laggard();
@@ -287,7 +287,7 @@ fn a_failed_sync_while_a_snapshot_is_received_leaves_the_old_state_or_the_new_on
     }
 }
 
-/// Whether so many syncs were good and one failed.
+/// Returns whether a sync failed after `syncs` successful ones.
 fn fails_sync(behind: &SimDisk, old: &State, sent: &Sent, syncs: u64) -> bool {
     let disk = copy(behind);
     disk.fail_sync_after(syncs);
@@ -305,7 +305,7 @@ fn fails_sync(behind: &SimDisk, old: &State, sent: &Sent, syncs: u64) -> bool {
     has_failed
 }
 
-/// An offline defragmentation or another server may get it between two starts.
+/// An offline defragmentation or another server may modify the file between two starts.
 #[test]
 fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
     let (disk, _, [_, sent]) = laggard();
@@ -329,7 +329,7 @@ fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
     assert_eq!(booted.state.reader.current_revision(), main);
 }
 
-/// The log would have its mark, and no start would come past that.
+/// Otherwise the WAL would contain the snapshot's mark, and every later start would fail on it.
 #[test]
 fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() {
     let disk = SimDisk::new();
@@ -361,7 +361,7 @@ fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() 
     }
 }
 
-/// An etcd that leads again before it has gone through its log sends what it has from before: etcd issue 20426.
+/// An etcd that becomes leader again before replaying its WAL sends an outdated database: etcd issue 20426.
 #[test]
 fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_one_fits() {
     let (disk, old, [database, rows]) = laggard();

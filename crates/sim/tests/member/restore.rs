@@ -18,7 +18,7 @@ use prost::Message;
 use crate::start_with_log;
 use crate::two_logs::copy;
 
-/// Of real etcd 3.7.1, which said this HashKV of itself at this revision, compacted at 6.
+/// A snapshot from a real etcd 3.7.1. `HASH` holds the HashKV and the revision that it reported, compacted at 6.
 const SNAPSHOT: &[u8] = include_bytes!("../../../bolt/tests/fixtures/etcd-3.7.1.snapshot");
 const HASH: (u32, i64, i64) = (1_178_598_391, 14, 6);
 
@@ -46,7 +46,7 @@ fn restore_on(disk: &SimDisk, plan: &Restore, snapshot: &[u8]) -> Result<(), Res
     place.restore(plan, &database, &mut |_, _| ())
 }
 
-/// The hash that a member of the default place says of itself, its revision and its last compaction.
+/// Starts a member in the default directory, and returns its hash, revision and compact revision.
 fn served(disk: &SimDisk, wal_dir: Option<&str>) -> Result<(u32, i64, i64), String> {
     let booted = start_with_log(disk, wal_dir)?;
     let reader = &booted.state.reader;
@@ -58,7 +58,7 @@ fn names(disk: &SimDisk) -> Vec<String> {
     disk.list(Path::new("/data")).unwrap_or_default()
 }
 
-/// One crash; whether there was one.
+/// Runs one crash case, and returns whether the crash happened.
 fn crash_case(wal_dir: Option<&str>, crash_at: u64, loss: Loss) -> bool {
     let case = format!("log {wal_dir:?}, crash after {crash_at}, {loss:?}");
     let disk = SimDisk::new();
@@ -82,7 +82,7 @@ fn crash_case(wal_dir: Option<&str>, crash_at: u64, loss: Loss) -> bool {
         assert_eq!(there, [""; 0], "{case}");
     }
     if let Err(error) = restore_on(&disk, &plan(wal_dir), SNAPSHOT) {
-        // A log outside got its name just before the rest, and is nobody's to remove unasked.
+        // An external WAL directory is renamed just before the rest, and a restore must not remove it unasked.
         let dir = wal_dir.unwrap_or_else(|| panic!("{case}, again: {error}"));
         assert!(matches!(error, RestoreError::Wal(etched_wal::Error::Exists { .. })), "{case}");
         disk.remove_dir(Path::new(dir)).expect("a working disk");
@@ -109,7 +109,7 @@ fn a_crash_at_any_step_of_a_restore_leaves_all_of_it_or_what_the_next_one_replac
     }
 }
 
-/// The next process still sees what a failed sync was to bring to the disk; after a power cut it is gone.
+/// The next process still sees the data of a failed sync, but a power cut loses them.
 #[test]
 fn a_failed_sync_takes_nothing_away_from_a_complete_restore_or_from_the_next_one() {
     for syncs in 0.. {
@@ -170,7 +170,7 @@ fn snapshots_of_older_releases_are_served_with_the_hash_that_etcd_said() {
     }
 }
 
-/// Whoever restores without the flag for the log's place and starts with it, as always.
+/// Covers a user who restores without `--wal-dir`, and then starts with that flag as usual.
 #[test]
 fn an_old_log_in_another_place_is_not_applied_to_a_restored_store() {
     let disk = SimDisk::new();
@@ -183,7 +183,7 @@ fn an_old_log_in_another_place_is_not_applied_to_a_restored_store() {
     let error = served(&disk, Some("/logs/wal")).expect_err("two histories");
     let both = "a write-ahead log in /data/member/wal and another one in /logs/wal";
     assert!(error.contains(both) && !error.contains('\n'), "{error}");
-    // Both ways out that it names.
+    // Try both remedies that the error suggests.
     assert_eq!(served(&disk, None), Ok(HASH));
     disk.restart(Loss::Process);
     disk.remove_dir(old).expect("a working disk");
@@ -231,7 +231,7 @@ fn put(main: i64, version: i64) -> Vec<u8> {
         .encode_to_vec()
 }
 
-/// What a restore of such rows says.
+/// Returns the error from restoring a database with these rows.
 fn refusal(rows: &[(&str, &[u8], &[u8])], bump: Option<u64>) -> String {
     refusal_of(&database(rows), bump)
 }
@@ -359,13 +359,13 @@ fn a_database_of_another_program_is_refused() {
 
 #[test]
 fn a_bucket_inside_a_bucket_is_refused() {
-    // What stands for a bucket: its root page, which is none, its sequence, and a leaf without elements.
+    // An inline bucket: no root page, a sequence number, and an empty leaf.
     let mut value = vec![0; 32];
     value[16 + 8] = 2;
     for bucket in [etcd::LEASE, etcd::KEY, etcd::MEMBERS] {
         let mut file = database(&[(bucket, b"a nested one", &value)]);
         let at = file.windows(12).position(|bytes| bytes == b"a nested one");
-        // The first of four numbers before the key says what it is.
+        // The first of the four numbers before the key holds the element's type.
         file[at.expect("it was written") - 16] = 1;
         let error = refusal_of(&file, None);
         let what = format!("bucket \"a nested one\" in bucket {bucket:?} is nothing that");
@@ -382,7 +382,7 @@ fn a_damaged_snapshot_gives_a_member_or_one_line_and_nothing() {
     for _ in 0..80 {
         let mut file = SNAPSHOT.to_vec();
         for _ in 0..=rng.below_u64(3) {
-            // Behind the meta pages.
+            // Skip the meta pages.
             let at = 2 * 4096 + rng.below_u64(file.len() as u64 - 2 * 4096 - 32);
             file[at as usize] ^= 1 << rng.below_u64(8);
         }

@@ -1,4 +1,4 @@
-//! Taking over on a disk that loses every unsynced byte, and directories that are better left alone.
+//! Tests taking over an etcd directory on a disk that loses every unsynced byte, and directories that must be rejected.
 
 use std::io;
 use std::path::Path;
@@ -25,10 +25,10 @@ use crate::{MAIN, start_as};
 
 const KEPT: &str = "/data/member/snap/db.etcd-3.7";
 const LOG: &str = "/data/member/wal";
-/// Bytes of the log's last file that are on the disk: no more than its head.
+/// The number of synced bytes in the last WAL segment, which covers only its header.
 const SYNCED: usize = 512;
 
-/// A directory as a killed etcd leaves it: a database, and a log that goes on behind it.
+/// A directory as a killed etcd leaves it: a database, and a WAL with later entries.
 struct Etcds {
     database: Vec<u8>,
     segments: Vec<(String, Vec<u8>)>,
@@ -50,7 +50,7 @@ async fn put(member: &MemberState, number: u32) {
     propose(member, RequestKind::Put, &put).await.expect("a working disk");
 }
 
-/// The bytes of etcd's database that the store makes of itself.
+/// Returns the store's contents as an etcd database.
 fn database_of(member: &MemberState) -> Vec<u8> {
     let mut bytes = Vec::new();
     let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
@@ -64,7 +64,7 @@ fn database_of(member: &MemberState) -> Vec<u8> {
 impl Etcds {
     fn new() -> Self {
         let disk = SimDisk::new();
-        // With a mark in the log and its beginning gone.
+        // Write enough for the WAL to get a snapshot mark and lose its first segment.
         with_member(start_as(&disk, config()).expect("a fresh member"), async |member, _| {
             for number in 0..120 {
                 put(&member, number).await;
@@ -111,7 +111,8 @@ impl Etcds {
         disk
     }
 
-    /// With other bytes in the database, as many, wherever the first of a pair stands.
+    /// Returns the directory with each pair's first string replaced in the database by the second, which has the same
+    /// length.
     fn edited(&self, edits: &[(&str, &str)]) -> SimDisk {
         let mut database = self.database.clone();
         for (from, to) in edits {
@@ -131,7 +132,7 @@ impl Etcds {
         disk
     }
 
-    /// With another log: `entries` behind index 0, all committed.
+    /// Returns the directory with a WAL that holds `entries` after index 0, all committed.
     fn with_log(&self, entries: &[Entry]) -> SimDisk {
         let disk = self.lay();
         disk.remove_dir(Path::new(LOG)).expect("a working disk");
@@ -167,7 +168,7 @@ fn start(disk: &SimDisk) -> Result<MemberParts<SimDisk>, String> {
     start_as(disk, config())
 }
 
-/// Refused with one line that has these words, and nothing was changed.
+/// Asserts that the start fails with a one-line error containing `words`, and changes nothing.
 fn refused(disk: &SimDisk, words: &str) {
     let before = (disk.read(Path::new(MAIN)).expect("there"), names(disk));
     let Err(error) = start(disk) else { panic!("taken over, though: {words}") };
@@ -225,7 +226,7 @@ fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
             let store = disk.read(Path::new(MAIN)).expect("there");
             let error = error.unwrap_or_default();
             let is_ours = store.starts_with(b"redb");
-            // Of a rename that a crash ends, nobody hears whether it was done.
+            // If a crash interrupts a rename, the caller cannot know whether it took effect.
             let is_sure = loss == Loss::Process && !error.contains("cannot rename");
             if is_sure && error.contains("take over the etcd") {
                 assert!(!is_ours, "{case}: {error}");
@@ -249,7 +250,7 @@ fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
     assert_eq!(unsure, 1, "the sync behind the rename is one step");
 }
 
-/// The system has what an etcd wrote to its log before it was killed, and the disk may not.
+/// A killed etcd's last WAL writes may be in the page cache but not on disk.
 #[test]
 fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
     let etcds = Etcds::new();
@@ -274,7 +275,7 @@ fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
     }
 }
 
-/// The next process still sees what a failed sync was to bring to the disk; after a power cut it is gone.
+/// The next process still sees the data of a failed sync, but a power cut loses them.
 #[test]
 fn a_failed_sync_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
     let etcds = Etcds::new();
@@ -297,7 +298,7 @@ fn a_failed_sync_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
     }
 }
 
-/// A disk on which nothing gets another name.
+/// A disk on which every rename fails.
 #[derive(Debug, Clone)]
 struct NoRename(SimDisk);
 
@@ -420,7 +421,7 @@ fn a_directory_with_a_log_in_each_of_two_places_is_refused() {
     assert_eq!(state(&elsewhere().expect("a whole directory").state), etcds.state);
 }
 
-/// Writes the log anew, from its newest mark on, with what `change` makes of its hard state and entries.
+/// Rewrites the WAL from its latest mark, after `change` has edited its hard state and entries.
 fn rewrite(disk: &SimDisk, change: impl FnOnce(&mut HardState, &mut Vec<Entry>)) {
     let dir = Path::new(LOG);
     let marks = etched_wal::valid_snapshots(disk, dir).expect("a log");
@@ -441,7 +442,7 @@ fn push(entries: &mut Vec<Entry>, kind: EntryKind, data: Bytes) {
     entries.push(Entry { term: last.term, index: last.index + 1, kind, data });
 }
 
-/// Goes on behind the log with an entry that is committed.
+/// Appends a committed entry to the WAL.
 fn append(disk: &SimDisk, kind: EntryKind, data: Bytes) {
     rewrite(disk, |hard_state, entries| {
         push(entries, kind, data);
@@ -455,7 +456,7 @@ fn conf_change(kind: ConfChangeKind, node_id: u64, context: &str) -> Bytes {
 }
 
 const OWN: u64 = 0x8e9e_05c5_2164_694d;
-/// Another one with the only member's URL, which no server lets in.
+/// A second member with the same URL as the only member, which every server rejects.
 const DOUBLE: &str = r#"{"id":2748,"peerURLs":["http://localhost:2380"],"name":""}"#;
 
 #[test]
@@ -663,7 +664,7 @@ fn a_damaged_or_cut_database_is_refused_in_one_line_or_read_all_the_same() {
     for at in (0..whole.len()).step_by(101) {
         etcds.database[at] ^= 1 << (at % 8);
         let disk = etcds.lay();
-        // bbolt has no checksums: a changed value is what it is.
+        // bbolt has no checksums, so a changed value goes undetected.
         if let Err(error) = start(&disk) {
             assert_eq!(error.lines().count(), 1, "{error}");
             assert_eq!(names(&disk), ["db"], "byte {at}: {error}");

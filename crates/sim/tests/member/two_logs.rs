@@ -1,4 +1,4 @@
-//! A log in the data directory beside the one that a flag names.
+//! Tests a WAL in the data directory alongside the one that `--wal-dir` names.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ const INSIDE: &str = "/data/member/wal";
 const GIVEN: &str = "/logs/wal";
 const OLD: &str = "/old";
 
-/// Puts this many keys into a member with its log in this place, or in the usual one; the last revision.
+/// Puts `puts` keys into a member whose WAL is in `wal_dir` or the default directory. Returns the last revision.
 fn live(disk: &SimDisk, wal_dir: Option<&str>, puts: i64) -> Result<i64, String> {
     let revision = with_member(start_with_log(disk, wal_dir)?, async |member, _| {
         for number in 0..puts {

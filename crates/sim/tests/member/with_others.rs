@@ -7,7 +7,7 @@ use super::*;
 
 const LEARNER: u64 = 9;
 
-/// An election takes no time that counts.
+/// Returns settings that make elections almost instant.
 fn config() -> Config {
     Config {
         heartbeat_interval: Duration::from_millis(1),
@@ -16,7 +16,7 @@ fn config() -> Config {
     }
 }
 
-/// A write is answered when the member leads, and all that its log had is applied.
+/// Waits for a write, which completes once the member is the leader and has applied its whole WAL.
 async fn settle(member: &MemberState, done: &mut Acknowledged) {
     let put = pb::PutRequest { key: "settled".into(), ..Default::default() };
     let revision = propose(member, RequestKind::Put, &put).await.expect("a working disk");

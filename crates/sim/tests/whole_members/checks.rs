@@ -1,4 +1,4 @@
-//! What must hold in every run, and the simple models: the history of all keys, and how long leases must live.
+//! The invariants of every run, and two simple models: the history of all keys, and the minimum lifetimes of leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,13 +14,13 @@ use prost::Message as _;
 
 use crate::sum::Sum;
 
-/// Members give their own requests ids from this one on. The requests of simulated clients have lower ones.
+/// The lowest id that members use for their internal requests. Simulated clients use lower ids.
 const OWN_IDS: u64 = 1 << 48;
 
 /// Totals of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Outcome {
-    /// Entries, each once.
+    /// Distinct entries.
     pub(crate) entries: u64,
     /// Revisions of the store.
     pub(crate) revisions: u64,
@@ -39,11 +39,11 @@ pub(crate) struct Outcome {
     pub(crate) compactions: u64,
     /// Crashes of all kinds.
     pub(crate) crashes: u64,
-    /// Those that came in the middle of the disk's work.
+    /// Crashes that interrupted a disk operation.
     pub(crate) interrupted: u64,
-    /// Those that lost all unsynced data.
+    /// Crashes that lost all unsynced data.
     pub(crate) power_losses: u64,
-    /// Those that lost a part of it.
+    /// Crashes that lost some unsynced data.
     pub(crate) torn: u64,
     pub(crate) pauses: u64,
     pub(crate) partitions: u64,
@@ -61,7 +61,7 @@ pub(crate) struct Outcome {
     pub(crate) disk_faults: u64,
     /// Requests that had to end within a bound.
     pub(crate) timed: u64,
-    /// Over all that happened.
+    /// A checksum over everything that happened.
     pub(crate) trace: u64,
 }
 
@@ -95,12 +95,12 @@ impl Outcome {
     }
 }
 
-/// The models, and what the first member had at each index.
+/// The models, and the results of the first member to reach each index.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     effects: BTreeMap<u64, u64>,
     states: BTreeMap<u64, u64>,
-    /// Who led each term, in which of its lives.
+    /// The leader of each term: its id and its start number.
     leaders: BTreeMap<u64, (u64, u64)>,
     hashes: BTreeMap<(i64, i64), u32>,
     /// The events of each revision.
@@ -113,7 +113,8 @@ pub(crate) struct Checks {
     leases: BTreeMap<i64, Lease>,
     /// The ids of all applied requests.
     requests: BTreeSet<u64>,
-    /// Those that were forwarded without a term. The network may double them, which the real transport never does.
+    /// The requests that were forwarded without a term. The simulated network may duplicate them, unlike the real
+    /// transport.
     pub(crate) unbound: BTreeSet<u64>,
     /// Whether whole states are compared at every eighth index. That takes too long with much data.
     pub(crate) compares_states: bool,
@@ -240,7 +241,7 @@ impl Checks {
         self.leases.iter().filter(|(_, lease)| is_over(lease)).map(|(id, _)| *id).collect()
     }
 
-    /// The sum over the state of member `id` at `index`.
+    /// Checks the checksum of member `id`'s state at `index` against the other members.
     pub(crate) fn state(&mut self, id: u64, index: u64, sum: u64) {
         let first = *self.states.entry(index).or_insert(sum);
         assert_eq!(first, sum, "states differ: member {id}, index {index}");
@@ -264,7 +265,7 @@ impl Checks {
         self.outcome.responses += 1;
     }
 
-    /// A read that began when a client had seen `must_see` is answered at `revision`.
+    /// Checks that a read served at `revision` is not stale. It started after a client had seen `must_see`.
     pub(crate) fn read(&mut self, id: u64, must_see: i64, revision: i64) {
         assert!(revision >= must_see, "a read is stale: member {id}, {revision} after {must_see}");
         self.seen = self.seen.max(revision);

@@ -1,4 +1,4 @@
-//! A cluster with its clients: runs the actions of a seed, repairs all faults, and checks that all is well.
+//! A cluster with its clients. Runs a seed's actions, heals all faults, and checks that the cluster recovers.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ use crate::watches::Watch;
 use crate::world::{HEARTBEAT_STEPS, World};
 use crate::{progress, repair, requests, state};
 
-/// Most members, with those that have left.
+/// Maximum number of members, including those that have left.
 const HOSTS_MAX: usize = 6;
-/// Election timeouts that a repaired cluster may take until all is well, in addition to the time of its leases.
+/// How many election timeouts a healed cluster may take to recover, in addition to the TTLs of its leases.
 const CALM_ELECTIONS: u32 = 60;
-/// Steps that a removed member may run on when another member knows of the removal.
+/// How many steps a removed member may keep running after another member learns of the removal.
 const LIVES_ON: u64 = 40;
 const WATCHES_MAX: usize = 6;
 /// The delay of a disk that hangs until it is repaired.
@@ -34,18 +34,18 @@ pub(crate) const HANGS: Duration = Duration::from_hours(1);
 pub(crate) struct Cluster<'r> {
     pub(crate) hosts: Vec<Host>,
     watches: Vec<Watch>,
-    /// HTTP requests and responses under way, each with the step of its arrival.
+    /// HTTP requests and responses in flight, each with its arrival step.
     calls: Vec<(u64, Call)>,
     founders: u64,
     pub(crate) world: World,
-    /// Its clock is that of all members, and stands still between two steps.
+    /// Provides the clock for all members. The clock is paused between steps.
     runtime: &'r Runtime,
 }
 
-/// Runs the cluster of a seed through these actions.
+/// Runs `actions` on the cluster for `seed`.
 ///
 /// # Panics
-/// If anything does not hold that must.
+/// Panics if an invariant is violated.
 pub(crate) fn run(seed: u64, actions: &[Action]) -> Outcome {
     with_clock(|runtime| {
         let mut rng = Rng::new(!seed);
@@ -127,7 +127,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Tells the members whose processes have ended, when their last messages have arrived.
+    /// Tells the running members which peers have exited, once those peers' last messages have arrived.
     fn report_down(&self) {
         let World { step, distance, network, .. } = &self.world;
         let is_known = |host: &&Host| host.up.is_none() && host.refuses_from + 2 * distance < *step;
@@ -277,7 +277,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Begins a watch, or lets one go on at another member.
+    /// Starts a watch, or resumes one on another member.
     fn watch(&mut self, at: usize, rng: &mut Rng) {
         let place = rng.below(WATCHES_MAX);
         if place >= self.watches.len() {
@@ -326,7 +326,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// It waits to hear from the cluster.
+    /// Starts a new machine, which waits to be contacted by the cluster.
     pub(crate) fn start_new_host(&mut self) {
         let mut joining = Host::new(self.hosts.len() as u64 + 1, self.founders);
         joining.start(&mut self.world);
@@ -344,7 +344,7 @@ impl<'r> Cluster<'r> {
             host.repair_disks();
         }
         let config = &self.world.config;
-        // Requests that are under way, and then the leases that they grant, must have time to end.
+        // In-flight requests need time to finish, and the leases that they grant need time to expire.
         let last_lease =
             Duration::from_secs(3 * requests::TTL_MAX as u64) + 2 * config.request_timeout();
         let limit = config.election_timeout * CALM_ELECTIONS + last_lease;
@@ -354,7 +354,7 @@ impl<'r> Cluster<'r> {
             cluster.is_well(began)
         });
         for host in &self.hosts {
-            // A crash that has not come yet does not come any more.
+            // Cancel any scheduled crash.
             host.disk.crash_after(u64::MAX / 2);
             let Some(up) = host.up.as_ref().filter(|up| !up.member.node().is_installing()) else {
                 continue;
@@ -461,7 +461,7 @@ pub(crate) fn is_voter(up: &Running, id: u64) -> bool {
     up.member.state.cluster().members.get(&id).is_some_and(|member| !member.is_learner)
 }
 
-/// Makes the disk of the log or that of the store slow, hang or full.
+/// Makes the WAL disk or the database disk slow, hung or full.
 fn disk_fault(host: &mut Host, rng: &mut Rng, world: &World) {
     let delay = rng.pick(&[Duration::from_millis(100), Duration::from_millis(1300), HANGS]);
     match rng.below(7) {

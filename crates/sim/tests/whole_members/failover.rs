@@ -1,4 +1,5 @@
-//! Checks that clients do not notice the end of a leader's process, and that no write is applied twice meanwhile.
+//! Checks that clients do not notice a leader's process exiting, and that no write is applied twice during the
+//! failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
     (0..4 + rng.below(8)).for_each(|_| cluster.step());
     for _ in 0..kills {
         cluster.run_until(limit, "nobody leads", |cluster| cluster.leader().is_some());
-        // A leader that no follower has heard of is not missed.
+        // Followers cannot notice the loss of a leader that they have not heard from yet.
         (0..=cluster.world.distance + rng.below_u64(3)).for_each(|_| cluster.step());
         let at = cluster.leader().expect("it was just elected").member.state.member_id as usize - 1;
         clients.retain_mut(|client| !has_ended(client));

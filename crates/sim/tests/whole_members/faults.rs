@@ -1,4 +1,5 @@
-//! Each fault of `progress` and `full_volume` by itself, in a new cluster. So each test run has all of them.
+//! Tests each fault from `progress` and `full_volume` separately in a new cluster, so that every test run covers them
+//! all.
 
 use std::time::Duration;
 

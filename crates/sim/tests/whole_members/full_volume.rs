@@ -156,7 +156,8 @@ where
     cluster.run_until(10 * TTL, what, |_| has_ended(&mut client));
 }
 
-/// Puts keys until that is refused. Their first bytes take turns: 0 stays, 1 has the lease, and 2 is deleted.
+/// Puts keys until a put is rejected. Their first byte cycles through three groups: 0 is kept, 1 has the lease, and 2
+/// gets deleted.
 async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let mut groups = [0, 1, 2, 1, 2].into_iter().cycle();

@@ -40,12 +40,12 @@ pub(crate) type Member = SteppedMember<SimDisk>;
 pub(crate) const DIRECTORY: &str = "/data/member/snap";
 const URL_PREFIX: &str = "http://m";
 
-/// A member refuses a snapshot with these words if it has more than its message says.
+/// Part of the error for a snapshot whose data are ahead of the index in its message.
 const IS_AHEAD: &str = "waiting for another snapshot";
 
 pub(crate) const THREADS: [Thread; 5] =
     [Thread::Raft, Thread::Log, Thread::Apply, Thread::Flusher, Thread::Jobs];
-/// A member that needs more turns at one time never sleeps.
+/// Maximum number of consecutive turns. A member that needs more is in a busy loop.
 const TURNS_MAX: usize = 10_000;
 /// A step that no run reaches.
 const NEVER: u64 = u64::MAX / 2;
@@ -77,13 +77,13 @@ pub(crate) struct Host {
     pub(crate) id: u64,
     pub(crate) disk: SimDisk,
     pub(crate) delays: Delays,
-    /// A member whose log finds no space may end.
+    /// Whether the WAL disk is full, in which case the member may stop.
     pub(crate) log_is_full: bool,
     begins: InitialCluster,
     pub(crate) up: Option<Running>,
     pub(crate) lives: u64,
     pub(crate) sleeps_until: u64,
-    /// When it ends for good, because another member knows of its removal.
+    /// The step at which the member stops permanently, because another member knows of its removal.
     pub(crate) leaves_at: u64,
     /// The step of its last crash, if the machine still refuses connections.
     pub(crate) refuses_from: u64,
@@ -100,7 +100,7 @@ pub(crate) struct Running {
     /// For each of [`THREADS`]: the disk that it waits for, and since when.
     waits: [Option<(Wait, Duration)>; THREADS.len()],
     pub(crate) outbox: Outbox,
-    /// Snapshots under way: when the transport reports about them, to whom, and whether they arrive.
+    /// Snapshots in flight: the step at which the transport reports the result, the recipient, and whether they arrive.
     pub(crate) snapshots_sent: Vec<(u64, u64, bool)>,
     _stop: watch::Sender<bool>,
 }
@@ -204,7 +204,7 @@ impl Host {
         self.crash(world.rng(self.id).next_u64(), world);
     }
 
-    /// The machine loses its memory, and what a crash may take from its disk.
+    /// Crashes the machine, which loses its memory and possibly its unsynced data.
     pub(crate) fn crash(&mut self, seed: u64, world: &World) {
         let loss = match seed % 4 {
             0 => Loss::Process,
@@ -218,7 +218,7 @@ impl Host {
         outcome.torn += u64::from(matches!(loss, Loss::Torn(_)));
         self.refuses_from = if matches!(loss, Loss::Process) { world.step } else { NEVER };
         self.disk.restart(loss);
-        // From here on it reaches no file.
+        // From here on, the old member cannot access any file.
         self.up = None;
         self.sleeps_until = 0;
     }

@@ -149,7 +149,7 @@ impl Running {
         let to = message.to();
         let mut rng = world.rng(message.from());
         let index = announced_mark(&message).expect("the message of a snapshot").index;
-        // After a kill, an etcd leader may announce less than its database has.
+        // After being killed, an etcd leader may announce a lower index than its database has.
         let is_ahead = world.network.faults.loss > 0 && index > 1 && rng.chance(25);
         if is_ahead && let Some(at) = message.snapshot.as_mut().and_then(|of| of.metadata.as_mut())
         {

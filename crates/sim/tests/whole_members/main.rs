@@ -53,7 +53,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The seeds from 1 to `fixed`, unless the variables of the next test choose others.
+/// Returns the seeds from 1 to `fixed`, unless the environment variables described at the next test select others.
 fn seeds(fixed: u64) -> impl Iterator<Item = u64> {
     let began = Instant::now();
     let seconds = number("ETCHED_SIM_SECONDS");

@@ -1,7 +1,7 @@
-//! Small clusters that lose members, by seed. The general plan rarely reaches these cases.
+//! Seeded tests of small clusters that lose members. The general plan rarely reaches these cases.
 //!
-//! Removals overlap, messages get lost, and members crash just when a change is applied. The cluster must work
-//! afterwards. At last all members but one are lost, and that one is forced to go on alone.
+//! Removals overlap, messages get lost, and members crash just as a change is applied. The cluster must work
+//! afterwards. Finally all members but one are lost, and the survivor is forced to continue alone.
 
 use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, FlowLimits};
@@ -86,7 +86,7 @@ fn settle(cluster: &mut Cluster<'_>) {
     cluster.calm();
 }
 
-/// Each member asks to remove voters that it knows. It may not know yet that the others have left.
+/// Makes each member request the removal of voters that it knows. It may not know yet that other voters have left.
 fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let weather = &mut cluster.world.network.faults;
     weather.loss = rng.pick(&[0, 20, 40]);

@@ -1,7 +1,7 @@
-//! What happens to a cluster from outside: a list that its seed gives.
+//! The list of external events that a seed generates for a cluster.
 //!
-//! Each action has a seed of its own, and messages are lost or delayed by their own numbers. So a run with fewer actions
-//! is still much the same run, and a failure can be shrunk by leaving actions out.
+//! Each action has its own seed, and message loss and delay use separate random numbers. Removing actions therefore
+//! leaves the rest of a run largely unchanged, which allows shrinking a failure.
 
 use etched_fuzz::Rng;
 
@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     Read,
     /// A client renews all leases.
     Renew,
-    /// A client begins a watch, or goes on with it at another member.
+    /// A client starts a watch, or resumes it on another member.
     Watch,
     /// A client reads its watch events.
     Receive,
@@ -35,7 +35,7 @@ pub(crate) enum Kind {
     Crash,
     /// The disk fails at one of its next operations.
     CrashSoon,
-    /// The disk of the log or that of the store gets slow, hangs or is full.
+    /// The WAL disk or the database disk becomes slow, hung or full.
     DiskFault,
     RepairDisks,
     Start,
@@ -54,7 +54,7 @@ pub(crate) enum Kind {
     Repair,
 }
 
-/// Each kind with its usual share.
+/// Each kind with its default weight.
 const SHARES: [(Kind, u64); 21] = [
     (Kind::Propose, 300),
     (Kind::EnableAuth, 3),

@@ -43,7 +43,7 @@ const VALUE_BYTES: usize = 1000;
 /// The memory of a member whose store hangs.
 const MEMORY_BYTES: usize = 4000;
 
-/// What is wrong with one member.
+/// The fault injected into one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     None,
@@ -64,7 +64,7 @@ pub(crate) enum Fault {
 #[derive(Clone)]
 struct Bounds {
     fault: Fault,
-    /// The time of each request.
+    /// The time limit for each request.
     request: Duration,
     /// Requests that begin before this time may fail.
     from: Duration,
@@ -258,7 +258,7 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
     }
 }
 
-/// Proposes an entry that passes no narrow link.
+/// Proposes an entry that is too large for a narrow link.
 pub(crate) fn put_large(cluster: &mut Cluster<'_>) {
     let value = vec![1; NARROW_BYTES].into();
     let put = Some(pb::PutRequest { key: "large".into(), value, ..Default::default() });
@@ -312,7 +312,7 @@ pub(crate) fn has_ended(client: &mut Client) -> bool {
     }
 }
 
-/// A watch as Kubernetes has it. Apply reads the previous value of each key for it.
+/// Opens a watch like those of Kubernetes. It makes apply read the previous value of each key.
 fn watch(up: &Running) -> Stream {
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
     let stream = up.member.state.hub.open_stream(limits);

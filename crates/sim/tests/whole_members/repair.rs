@@ -1,4 +1,4 @@
-//! Damages the store of a member, and replaces it as the server does. Its log stays, and with it all its promises.
+//! Damages a member's store, and replaces it as the server does. The WAL is kept, including the term, vote and entries.
 
 use std::path::Path;
 

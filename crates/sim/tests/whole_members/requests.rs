@@ -11,14 +11,14 @@ use etched_proto::{authpb, membershippb};
 use prost::Message as _;
 
 const KEYS: u64 = 9;
-/// Leases have the ids up to this one.
+/// The highest lease id.
 pub(crate) const LEASES: i64 = 6;
 
 fn any_lease(rng: &mut Rng) -> i64 {
     1 + rng.below_u64(LEASES as u64) as i64
 }
 
-/// The longest time of a lease, in seconds.
+/// The maximum lease TTL, in seconds.
 pub(crate) const TTL_MAX: i64 = 10;
 
 fn key(number: u64) -> Bytes {
@@ -87,7 +87,7 @@ pub(crate) fn any(rng: &mut Rng, id: u64, state: &MemberState) -> Bytes {
     entry.encode_to_vec().into()
 }
 
-/// The caller is usually one who may do it.
+/// Returns a request header, usually for an authorized user.
 fn header(rng: &mut Rng, id: u64, state: &MemberState) -> pb::RequestHeader {
     let users = &state.auth;
     let username = rng.pick(&["root", "root", "root", "ann", "ann", ""]);

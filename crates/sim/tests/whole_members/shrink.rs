@@ -8,7 +8,7 @@ use crate::checks::Outcome;
 use crate::cluster;
 use crate::plan::Action;
 
-/// Runs that a failure may take to shrink.
+/// Maximum number of runs spent on shrinking a failure.
 const RUNS_MAX: usize = 2000;
 
 thread_local! {
@@ -40,7 +40,7 @@ pub(crate) fn attempt(seed: u64, actions: &[Action]) -> Result<Outcome, String> 
     result.map_err(|_| message)
 }
 
-/// The same for all failures of one check, whatever its numbers: the place and the first words.
+/// Identifies the failed check by its location and first words, ignoring all numbers.
 fn kind_of(message: &str) -> String {
     let text: String = message.chars().filter(|character| !character.is_ascii_digit()).collect();
     let end = text.match_indices(": ").next().map_or(text.len(), |(at, _)| at);
@@ -65,7 +65,7 @@ pub(crate) fn shrink(seed: u64, mut actions: Vec<Action>, failure: &str) -> (Vec
                 _ => at += part,
             }
         }
-        // At single actions, it goes on as long as it finds any.
+        // Keep removing single actions for as long as that succeeds.
         part = if part == 1 && actions.len() < before { 1 } else { part / 2 };
     }
     (actions, last)

@@ -1,4 +1,4 @@
-//! A sum over the replicated state of a member.
+//! A checksum of a member's replicated state.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use etched_mvcc::KvHash;
 use crate::host::{Failed, Member};
 use crate::sum::Sum;
 
-/// Equal in all members at the same index.
+/// Returns a checksum that must be equal on all members at the same index.
 pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
     let state = &member.state;
     let now = state.reader.hash_now(&|| true)?.expect("nothing cuts it short");

@@ -1,4 +1,4 @@
-//! A sum over numbers, bytes and texts, to compare states.
+//! A checksum of numbers, bytes and strings, for comparing states.
 
 use std::fmt::{self, Debug, Write as _};
 use std::hash::Hasher as _;

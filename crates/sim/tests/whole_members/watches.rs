@@ -1,4 +1,5 @@
-//! Clients that watch keys, and go on at another member after a failure. Each knows which events it must get next.
+//! Clients that watch keys, and resume on another member after a failure. Each client knows which events it must get
+//! next.
 
 use std::task::{Context, Poll, Waker};
 
@@ -16,9 +17,10 @@ use crate::requests::{any_end, any_key};
 pub(crate) struct Watch {
     key: Bytes,
     end: Bytes,
-    /// The first revision whose events it has not got. None until the server says where a watch from now on begins.
+    /// The first revision whose events have not been received. `None` until the server reports the start of a watch
+    /// that has no start revision.
     next: Option<i64>,
-    /// The member that serves it, in which of its lives.
+    /// The serving member's id and start number, and the stream.
     at: Option<(u64, u64, Stream)>,
 }
 
@@ -52,12 +54,12 @@ impl Watch {
         self.at.as_ref().map(|(id, life, _)| (*id, *life))
     }
 
-    /// Its server is gone.
+    /// Called when the serving member is gone.
     pub(crate) fn disconnect(&mut self) {
         self.at = None;
     }
 
-    /// Goes on at a member.
+    /// Resumes the watch on a member.
     pub(crate) fn connect(&mut self, id: u64, life: u64, hub: &Hub, outbox_bytes: usize) {
         let limits = Limits { outbox_bytes, fragment_bytes: 2 << 20, group: 0 };
         let stream = hub.open_stream(limits);
@@ -72,7 +74,7 @@ impl Watch {
         self.at = Some((id, life, stream));
     }
 
-    /// Reads answers of about this many bytes. Returns whether there were any.
+    /// Reads about `bytes` bytes of responses. Returns whether there were any.
     pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks) -> bool {
         let Some((_, _, stream)) = &self.at else { return false };
         let mut replies = Vec::new();
@@ -140,7 +142,7 @@ impl Watch {
         checks.outcome.progress += 1;
     }
 
-    /// At the end, it must have got everything.
+    /// Checks at the end of a run that the client has received every event.
     pub(crate) fn check_complete(&self, checks: &Checks) {
         let Some(next) = self.next else { return };
         let missed = checks.events(next, i64::MAX, |key| self.has(key));

@@ -16,7 +16,7 @@ use crate::snapshots::Body;
 /// Steps in a heartbeat interval.
 pub(crate) const HEARTBEAT_STEPS: u32 = 4;
 
-/// The heartbeat interval in milliseconds, the heartbeats in an election timeout, and the steps of a message.
+/// The heartbeat interval in milliseconds, the heartbeats per election timeout, and the message latency in steps.
 pub(crate) type Timing = (u64, u32, u64);
 
 /// The round trips are 0, 50, 150, 300 and 600 ms. Some clusters have the default timeouts in spite of their distance.
@@ -49,7 +49,7 @@ pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) step: u64,
     pub(crate) network: Network<Body>,
-    /// Steps that a message takes at least.
+    /// The minimum message latency, in steps.
     pub(crate) distance: u64,
     /// Whether a leader renews only one lease for each request, as etcd does.
     pub(crate) renews_singly: bool,
@@ -100,7 +100,7 @@ impl World {
         world
     }
 
-    /// Only before any member runs.
+    /// Sets the timing. Must be called before any member runs.
     pub(crate) fn set_timing(&mut self, (heartbeat, ticks, distance): Timing) {
         let heartbeat = Duration::from_millis(heartbeat);
         self.config.heartbeat_interval = heartbeat;

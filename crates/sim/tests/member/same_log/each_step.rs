@@ -16,7 +16,8 @@ use super::leader::{self, Leader};
 use crate::received_snapshot::copy;
 use crate::start_as;
 
-/// Keys, each with versions below and above the floor, and deleted on one side of it: too many for one step of a sweep.
+/// The number of keys, which is too many for one sweep step. Each key has versions below and above the compact
+/// revision, and is deleted on one side of it.
 const KEYS: i64 = 80;
 const FLOOR: i64 = 1 + 3 * KEYS;
 
@@ -65,7 +66,7 @@ fn hear(member: &mut SteppedMember, leader: &Leader, last: u64) -> Result<(), Er
     }
 }
 
-/// All of a compaction, from its entry to the last record that goes.
+/// Runs a whole compaction, from applying its entry to removing the last record.
 fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> {
     hear(member, leader, leader.last())?;
     while member.is_sweeping() {
@@ -76,7 +77,7 @@ fn compact(member: &mut SteppedMember, leader: &Leader) -> Result<Facts, Error> 
     Ok(facts::collect(&member.state, true))
 }
 
-/// What a member has that lacks only the compaction.
+/// Returns the disk of a member that has applied everything except the compaction.
 fn before(leader: &Leader) -> SimDisk {
     let disk = SimDisk::new();
     let mut member = start(&disk).expect("an empty disk");
@@ -86,7 +87,7 @@ fn before(leader: &Leader) -> SimDisk {
     disk
 }
 
-/// One crash; whether there was one.
+/// Runs one crash case, and returns whether the crash happened.
 fn crash_case(before: &SimDisk, leader: &Leader, whole: &Facts, crash_at: u64, loss: Loss) -> bool {
     let case = format!("crash after {crash_at}, {loss:?}");
     let disk = copy(before);
@@ -96,7 +97,7 @@ fn crash_case(before: &SimDisk, leader: &Leader, whole: &Facts, crash_at: u64, l
     let crashed = disk.has_crashed();
     assert!(crashed || done.is_ok(), "{case}");
     disk.restart(loss);
-    // From here on it reaches no file.
+    // From here on, the old member cannot access any file.
     drop(member);
     let mut member = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
     let facts = compact(&mut member, leader).unwrap_or_else(|error| panic!("{case}: {error}"));

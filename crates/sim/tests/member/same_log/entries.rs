@@ -1,7 +1,7 @@
-//! Entries by chance: what members may have proposed, refused or foolish as it may be, in all shapes that entries have.
+//! Generates random entries of every shape that members may propose, including invalid and pointless ones.
 //!
-//! Left out is what ends every member that applies it. The same kinds go to etcd and to us in `compat-tests/peer`, which
-//! tells whether what they do is right; here it is enough that they do much.
+//! Entries that would stop every member are left out. `compat-tests/peer` sends the same kinds to etcd and etched to
+//! check their effects. Here they only need to exercise a lot of code.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_auth_store::Caller;
@@ -21,31 +21,31 @@ const ENDS: [&[u8]; 9] = [b"", b"", b"", b"", b"", b"c", b"e", b"\0", b"a"];
 const LEASES: [i64; 7] = [0, 1, 2, 3, 4, -5, 1 << 60];
 const USERS: [&str; 7] = ["root", "root", "root", "alice", "bob", "carol", ""];
 const ROLES: [&str; 5] = ["root", "reader", "writer", "both", ""];
-/// Members that never come.
+/// Members that never start.
 const STRANGERS: [u64; 5] = [101, 102, 103, 104, 1 << 63];
 
 pub(super) struct Entries {
     rng: Rng,
-    /// Where the store stands about now.
+    /// The store's approximate current revision.
     revision: i64,
     floor: i64,
-    /// Of the last entry.
+    /// The term of the last entry.
     term: u64,
     index: u64,
 }
 
 impl Entries {
-    /// What follows the entry at `index`.
+    /// Creates a generator for the entries after `index`.
     pub(super) fn new(seed: u64, index: u64) -> Self {
         Self { rng: Rng::new(seed), revision: 1, floor: 0, term: 1, index }
     }
 
-    /// So many, for a store that stands there.
+    /// Generates `count` entries for a store with this compact revision and current revision.
     pub(super) fn batch(&mut self, count: usize, (floor, revision): (i64, i64)) -> Vec<Entry> {
         self.floor = floor;
         self.revision = revision;
         let mut batch = Vec::new();
-        // Or before long nobody may do anything any more.
+        // Otherwise alarms and authentication would soon reject every request.
         if self.rng.chance(80) {
             self.calm(&mut batch);
         }
@@ -89,7 +89,7 @@ impl Entries {
         Entry { term: self.term, index: self.index, kind, data }
     }
 
-    /// A request of somebody whose rights are those of today.
+    /// Returns a request from `user`, with an auth revision that is never stale.
     fn for_user(&mut self, user: &str, kind: RequestKind, message: &impl Message) -> Entry {
         let caller = Caller { username: user.to_owned(), revision: 1 << 30 };
         let data =
@@ -102,7 +102,7 @@ impl Entries {
         self.for_user(user, kind, message)
     }
 
-    /// Ends all alarms, and lets everybody in.
+    /// Clears all alarms, and disables authentication.
     fn calm(&mut self, batch: &mut Vec<Entry>) {
         for member_id in 0..2 {
             for alarm in [pb::AlarmType::Nospace as i32, pb::AlarmType::Corrupt as i32] {
@@ -114,7 +114,7 @@ impl Entries {
         batch.push(self.for_user("root", RequestKind::AuthDisable, &pb::AuthDisableRequest {}));
     }
 
-    /// Asks from now on who somebody is, with users who may do something.
+    /// Enables authentication, with users that have some permissions.
     fn guard(&mut self, batch: &mut Vec<Entry>) {
         for (name, role) in [("root", "root"), ("alice", "reader"), ("bob", "writer")] {
             let name = name.to_owned();
@@ -174,7 +174,7 @@ impl Entries {
             92..97 => self.member(),
             97..99 => self.odd(),
             _ => {
-                // Somebody else leads.
+                // The leader changes.
                 self.term += 1 + self.rng.below_u64(3);
                 self.entry(EntryKind::Normal, Bytes::new())
             }
@@ -199,7 +199,8 @@ impl Entries {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(20) }
     }
 
-    /// Also says whether something may be deleted behind it: nothing that is can be kept by a put.
+    /// Also returns whether keys may have been deleted by the end of the transaction. A put cannot keep the value or
+    /// lease of a deleted key.
     fn txn(&mut self, depth: u32, deleted: bool) -> (pb::TxnRequest, bool) {
         let compare = (0..self.rng.below_u64(3)).map(|_| self.compare()).collect();
         let (success, then) = self.branch(depth, deleted);
@@ -224,7 +225,7 @@ impl Entries {
                 _ => {
                     let key = self.key();
                     let range_end = self.end();
-                    // One that is compacted refuses the whole transaction.
+                    // A compacted revision fails the whole transaction.
                     let revision =
                         if self.rng.chance(85) { 0 } else { self.below(self.revision + 10) };
                     Op::RequestRange(pb::RangeRequest {
@@ -256,7 +257,7 @@ impl Entries {
         pb::Compare { result, target, key, range_end, target_union: Some(side) }
     }
 
-    /// Most are at a revision that there is.
+    /// Returns a compaction, usually at an existing revision.
     fn compaction(&mut self) -> Entry {
         let revision = match self.rng.below_u64(10) {
             0 => self.revision + 1_000_000,
@@ -288,7 +289,7 @@ impl Entries {
         }
     }
 
-    /// One that is on stops most of what follows, so it goes off more often.
+    /// An active alarm blocks most later requests, so deactivation is more likely.
     fn alarm(&mut self) -> Entry {
         let action = self.pick(&[0, 1, 2, 2, 2]);
         let alarm = self.rng.below_u64(3) as i32;
@@ -372,7 +373,7 @@ impl Entries {
         }
     }
 
-    /// A change of who is there, never of those who are.
+    /// Returns a membership change, which never targets a running member.
     fn member(&mut self) -> Entry {
         use ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode, UpdateNode};
         let kind =
@@ -402,7 +403,7 @@ impl Entries {
         let grant = raft_request::encode_message(2, RequestKind::LeaseGrant, &grant);
         let mut data = BytesMut::new();
         match self.rng.below_u64(4) {
-            // Of several requests one counts.
+            // Only one of several requests in an entry takes effect.
             0 => data.extend([grant, put].concat()),
             // A field of a later release that is no request.
             1 => {

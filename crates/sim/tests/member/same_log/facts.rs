@@ -10,10 +10,10 @@ use etched_datadir::snapshot;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::RangeRequest;
 
-/// By name. As bytes: only what differs has to be read by somebody.
+/// Facts by name. The values stay raw bytes, because only those that differ need to be displayed.
 pub(super) type Facts = BTreeMap<String, Bytes>;
 
-/// The first one that is not the same.
+/// Describes the first fact that differs.
 pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
     let names = here.keys().chain(there.keys());
     let other = |name: &&String| here.get(*name) != there.get(*name);
@@ -21,8 +21,8 @@ pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
     Some(format!("{name}: {:?}, not {:?}", there.get(name), here.get(name)))
 }
 
-/// All that follows from the log alone. What waits has to be in the store's file; `is_swept` says that nothing is left there
-/// of what was compacted.
+/// Collects all state that depends only on the raft log. Pending writes must have been flushed to the database file.
+/// `is_swept` means that the file contains no compacted records.
 pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
     buckets::write_to(&member.store.view(), &mut rows).expect("a whole file");
@@ -59,7 +59,7 @@ fn check_snapshot(member: &MemberState, is_swept: bool) {
     assert_eq!(by_index, by_file);
 }
 
-/// What is read and hashed now, and at some of the older revisions that can be read.
+/// Collects the range results and hashes at the current revision, and at some readable older revisions.
 fn collect_keys(member: &MemberState, facts: &mut Facts) {
     let reader = &member.reader;
     let floor = reader.compact_revision();
@@ -72,7 +72,8 @@ fn collect_keys(member: &MemberState, facts: &mut Facts) {
     facts.insert("hash now".to_owned(), format!("{hash:?}").into());
     let apart = (current - floor) as usize / 4 + 1;
     for revision in (floor.max(1)..=current).rev().step_by(apart) {
-        // At the floor, who has lived since the compaction tells the hash that it took just before; so does an etcd.
+        // At the compact revision, a member that has not restarted returns the hash from just before compacting, as
+        // etcd does.
         if revision > floor {
             let hash = reader.hash_kv(revision);
             facts.insert(format!("hash at {revision}"), format!("{hash:?}").into());

@@ -13,12 +13,12 @@ use super::{Happened, SteppedMember};
 use crate::received_snapshot as received;
 use crate::{any_loss, start_after};
 
-/// How a member lives. Chances are in 100, after each message.
+/// The random events that a member is subjected to. Chances are percentages, applied after each message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fate {
-    /// Most entries that come at once.
+    /// Maximum number of entries in one message.
     entries: u64,
-    /// Changes of its disk from a start to the next crash, in most of its lives at most; 0 = there is none.
+    /// The usual maximum number of disk operations between a start and the next crash. 0 disables crashes.
     operations: u64,
     checkpoint_log_bytes: u64,
     /// Keys that one step of a sweep looks at.
@@ -31,7 +31,7 @@ pub(super) struct Fate {
 }
 
 impl Fate {
-    /// Nothing happens, and all stays in memory until it is looked at.
+    /// No events. Everything stays in memory until the state is inspected.
     pub(super) const PLAIN: Self = Self {
         entries: 20,
         operations: 0,
@@ -60,7 +60,7 @@ impl Fate {
     }
 }
 
-/// What a leader sends to who lags.
+/// A snapshot that a leader sends to a lagging follower.
 pub(super) struct Snapshot {
     mark: SnapshotMark,
     bodies: [received::Body; 2],
@@ -110,11 +110,11 @@ impl Follower {
         (reader.compact_revision().max(0), reader.current_revision())
     }
 
-    /// Starts it in a process that has `received` this much, or, after a crash, in another one.
+    /// Starts the member in a process that has the `received` snapshots, or in a new process after a crash.
     fn start(&mut self, mut received: ReceivedSnapshots) {
         loop {
             if self.fate.operations > 0 {
-                // Some live long enough for what takes many.
+                // Some runs last longer, so that long tasks can finish.
                 let longer = self.rng.below_u64(5);
                 self.disk.crash_after(self.rng.below_u64(self.fate.operations) << longer);
             }
@@ -140,17 +140,17 @@ impl Follower {
         assert!(self.disk.has_crashed(), "member {}: {error}", self.place);
     }
 
-    /// Ends it where it stands.
+    /// Crashes the member immediately, and restarts it.
     fn crash(&mut self, loss: Loss) {
         let member = self.member.take().expect("it has started");
         self.happened.half_swept += u64::from(member.is_sweeping());
         self.disk.restart(loss);
-        // From here on it reaches no file.
+        // From here on, the old member cannot access any file.
         drop(member);
         self.start(ReceivedSnapshots::default());
     }
 
-    /// Does one step; false when it crashed meanwhile, and lives again.
+    /// Runs one step. Returns false if the member crashed during the step and was restarted.
     fn survives(&mut self, step: impl FnOnce(&mut SteppedMember) -> Result<(), Error>) -> bool {
         if let Err(error) = step(self.member()) {
             self.must_have_crashed(&error);
@@ -173,7 +173,7 @@ impl Follower {
                 return;
             }
             let end = last.min(index + 1 + self.rng.below_u64(self.fate.entries));
-            // What is committed is often said later, and then on no disk before something else is.
+            // The commit index often arrives later, and is then not persisted until the next write.
             let now = self.rng.chance(50);
             let commit = if now { end } else { index + 1 + self.rng.below_u64(end - index) };
             let message = leader.append(id, index, end, commit);
@@ -184,7 +184,7 @@ impl Follower {
         }
     }
 
-    /// What happens between two messages.
+    /// Runs the random events between two messages.
     fn live(&mut self) {
         let Fate { sweep, flush, defragment, save_index, end, .. } = self.fate;
         if self.rng.chance(sweep) {
@@ -214,7 +214,7 @@ impl Follower {
         self.start(ReceivedSnapshots::default());
     }
 
-    /// Ends it for a start on what it received, most often in the same process.
+    /// Restarts the member on a received snapshot, usually in the same process.
     fn start_anew(&mut self, received: ReceivedSnapshots) {
         if self.rng.chance(20) {
             return self.end();
@@ -230,11 +230,11 @@ impl Follower {
         }
     }
 
-    /// Brings it to `last`, with all of that in the store's file.
+    /// Applies the log up to `last`, and flushes everything to the database file.
     fn stand(&mut self, leader: &Leader, last: u64) {
         loop {
             self.follow(leader, last);
-            // After a crash it may stand before it.
+            // After a crash, the member may be behind `last` again.
             if self.survives(SteppedMember::flush) {
                 return;
             }
@@ -248,7 +248,7 @@ impl Follower {
         Snapshot { mark, bodies }
     }
 
-    /// Starts anew on a snapshot.
+    /// Installs a snapshot, and restarts the member on it.
     pub(super) fn install(&mut self, leader: &Leader, snapshot: &Snapshot) {
         let Snapshot { mark, bodies } = snapshot;
         let body = &bodies[self.place % bodies.len()];
@@ -268,13 +268,13 @@ impl Follower {
         self.happened.snapshots += 1;
     }
 
-    /// What it holds when it has applied the whole log.
+    /// Applies the whole log, and returns the member's state.
     pub(super) fn facts(&mut self, leader: &Leader) -> Facts {
         self.stand(leader, leader.last());
         facts::collect(&self.member().state, false)
     }
 
-    /// The same when it has ended its compactions too.
+    /// Like `facts`, but also finishes all compactions.
     pub(super) fn last_facts(&mut self, leader: &Leader) -> Facts {
         self.disk.crash_after(u64::MAX / 2);
         self.stand(leader, leader.last());

@@ -20,7 +20,7 @@ pub(super) fn config(place: usize) -> Config {
         name: member(place).name,
         initial_cluster: (0..=FOLLOWERS).map(member).collect(),
         log_beside: false,
-        // So that it is shortened now and then.
+        // Small segments, so that the WAL is truncated from time to time.
         log_segment_bytes: 4 << 10,
         snapshot_catch_up_entries: 10,
         ..etched_member::testing::config()
@@ -65,7 +65,7 @@ impl Leader {
         }
     }
 
-    /// The entries behind `index` and up to `last`, of which those up to `commit` are committed.
+    /// Returns an append message with the entries after `index` up to `last`, and with commit index `commit`.
     pub(super) fn append(&self, to: u64, index: u64, last: u64, commit: u64) -> raftpb::Message {
         let entries = &self.entries[(index - self.first) as usize..(last - self.first) as usize];
         let entry = |entry: &Entry| raftpb::Entry {

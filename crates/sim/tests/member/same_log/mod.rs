@@ -1,10 +1,11 @@
-//! Members with the same log have the same state, whatever happened to each on its way.
+//! Tests that members with the same raft log reach the same state, whatever happens to each of them on the way.
 //!
 //! ```text
 //! Entries ──> Leader ── appends, snapshots ──> Followers, each with a fate of its own ──> Facts, equal at equal index
 //! ```
-//! One seed decides everything, so that it gives the same run again: followers are moved by hand, see
-//! [`stepped`](etched_member::raft::stepped). What the entries do is not judged here; `compat-tests/peer` asks an etcd.
+//! A seed determines the whole run, because followers are stepped manually: see
+//! [`stepped`](etched_member::raft::stepped). Whether the entries have the right effects is checked against etcd in
+//! `compat-tests/peer`, not here.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -27,24 +28,24 @@ type SteppedMember = stepped::SteppedMember<SimDisk>;
 
 /// Seeds that each run of the tests goes through.
 const SEEDS: u64 = 24;
-/// Times that all members are brought to one index.
+/// How many times all members are brought to the same index.
 const STAGES: usize = 3;
-/// Most entries from one such time to the next.
+/// Maximum number of entries in one stage.
 const ENTRIES_MAX: u64 = 90;
 
 /// What happened to members.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Happened {
     crashes: u64,
-    /// That a start did not survive.
+    /// Crashes during startup.
     at_start: u64,
     snapshots: u64,
     copies: u64,
     /// Starts on a file with a saved key index.
     from_saved_index: u64,
-    /// Ends and crashes with a compaction under way.
+    /// Stops and crashes during a compaction.
     half_swept: u64,
-    /// Changes of all disks.
+    /// Mutating operations on all disks.
     operations: u64,
     entries: u64,
 }
@@ -77,7 +78,7 @@ fn run(seed: u64) -> Happened {
         let count = 10 + rng.below_u64(ENTRIES_MAX);
         leader.extend(entries.batch(count as usize, followers[0].floor_and_revision()));
         let middle = before + 1 + rng.below_u64(leader.last() - before);
-        // All but the first get one, in turn.
+        // All followers except the first take turns at receiving a snapshot.
         let lags = 1 + stage % (leader::FOLLOWERS - 1);
         let ahead =
             (lags + 1 + rng.below_u64(leader::FOLLOWERS as u64 - 1) as usize) % leader::FOLLOWERS;
@@ -108,7 +109,7 @@ fn compare(
     }
 }
 
-/// [`run`], which says what seed it was when it fails.
+/// Calls [`run`], and prints the seed if it fails.
 fn run_named(seed: u64) -> Happened {
     catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(|panic| {
         eprintln!("ETCHED_SEED={seed} failed; that seed alone replays it");

@@ -18,7 +18,7 @@ use super::network::Wires;
 pub(super) struct Record {
     /// Acknowledged keys. Each one is written once.
     pub(super) kept: Vec<String>,
-    /// Keys that the operator wants to undo. Writes to a store that has one of them are given up.
+    /// Keys that the operator wants to undo. Writes to a store that contains one of them need not survive.
     pub(super) mistakes: Vec<String>,
     /// While set, writes are not recorded, because etcd would lose them too.
     pub(super) is_suspended: bool,
@@ -48,7 +48,8 @@ pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
     }
 }
 
-/// A store that acknowledges a write must have the one that was last acknowledged before. Otherwise there are two sides.
+/// A store that acknowledges a write must contain the previously acknowledged one. Otherwise the cluster has a split
+/// brain.
 async fn write(member: Arc<MemberState>, key: String, record: Rc<RefCell<Record>>) {
     let before = record.borrow().kept.last().cloned();
     if !put(&member, &key).await || record.borrow().is_suspended {

@@ -1,7 +1,8 @@
-//! An operator performs ordinary procedures on a simulated cluster, by seed, in any order of members and with usual slips.
+//! Seeded tests in which an operator performs routine procedures on a simulated cluster, in any order of members and
+//! with common mistakes.
 //!
-//! Members run with all their tasks, and start through standby, so they compare, repair and join as the server does.
-//! After each procedure, all members must serve the right data. `clients` checks each acknowledgement on the way.
+//! Members run all their tasks and start through standby, so they compare, repair and join as in the server. After each
+//! procedure, all members must serve the right data. `clients` checks every acknowledged write along the way.
 
 mod clients;
 mod network;

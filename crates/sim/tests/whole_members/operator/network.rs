@@ -118,7 +118,7 @@ impl PeerHttp for Dialer {
 
 pub(super) struct Wires {
     listeners: RefCell<BTreeMap<String, Listener>>,
-    /// In one direction.
+    /// The one-way latency.
     delay: Duration,
     pub(super) dialer: Dialer,
     pub(super) began: Instant,

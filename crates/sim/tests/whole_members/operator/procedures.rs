@@ -53,7 +53,7 @@ pub(super) const PROCEDURES: [Procedure; 12] = {
     ]
 };
 
-/// A member that would do harm has done it after this time.
+/// Long enough for a misbehaving member to do harm.
 const WHILE: Duration = Duration::from_secs(10);
 
 pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
@@ -90,7 +90,7 @@ async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
     (bytes, kept)
 }
 
-/// Writes the key because of which the operator goes back to a state with the keys `kept`.
+/// Writes the mistaken key that makes the operator roll back to the state with the keys `kept`.
 async fn make_mistake(site: &Site, kept: &[String]) {
     let key = format!("mistake {}", site.record.borrow().mistakes.len());
     site.repeat(0, "write", async |member| {
@@ -216,7 +216,7 @@ async fn roll_back(site: &mut Site) {
     replace_volumes(site, &volumes).await;
 }
 
-/// A new store must not let a member vote that has forgotten entries.
+/// A member that has lost entries must not vote, even after getting a new store.
 async fn older_copy_without_store(site: &mut Site, order: &[usize]) {
     let at = order[0];
     let older = SimDisk::new();
@@ -268,7 +268,7 @@ async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
     site.add(at, through).await;
 }
 
-/// A rollout stops at the first member that does not get ready, and is taken back.
+/// A rollout stops at the first member that does not become ready, and is rolled back.
 async fn wrong_mount(site: &mut Site, order: &[usize]) {
     let volumes: Vec<_> = site.machines.iter().map(|machine| machine.disk.clone()).collect();
     site.has_lost_volume = true;
@@ -316,7 +316,7 @@ async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
     force_new_cluster(site, order).await;
 }
 
-/// One store stays sound. Or all are damaged, and that fault passes.
+/// Either one store stays intact, or all stores are damaged by a transient fault.
 async fn damage_stores(site: &mut Site, order: &[usize]) {
     let passes = site.rng.chance(40);
     let path = site.machines[0].config.paths().store;

@@ -25,7 +25,7 @@ use super::clients::{self, Record, has};
 use super::network::Wires;
 use super::process::Process;
 
-/// An operator waits for this long for what must happen.
+/// How long the operator waits for an expected event.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 pub(super) struct Machine {
@@ -39,7 +39,7 @@ pub(super) struct Site {
     pub(super) auto_join: bool,
     pub(super) machines: Vec<Machine>,
     pub(super) record: Rc<RefCell<Record>>,
-    /// Whether a volume was missing today. A second one needs commands.
+    /// Whether a volume has already gone missing today. A second loss needs manual commands.
     pub(super) has_lost_volume: bool,
     wires: Rc<Wires>,
 }
