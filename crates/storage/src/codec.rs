@@ -1,7 +1,7 @@
-//! Encodes keys, records, rows and the state of the file. `docs/STORAGE_FORMAT.md` has the same tables.
+//! Encodes keys, records, rows and the file state. `docs/STORAGE_FORMAT.md` documents the format.
 //!
-//! Every value starts with a CRC-32C over its key and its contents. So a value under a wrong key is found like a
-//! flipped bit.
+//! Every value starts with a CRC-32C of its key and contents, so a value stored under the wrong key is detected just
+//! like a flipped bit.
 
 use std::cmp::Ordering;
 
@@ -106,7 +106,7 @@ pub(crate) fn append_record(out: &mut Vec<u8>, revision: Revision, record: RawRe
     crc.copy_from_slice(&record_crc(revision, rest).to_le_bytes());
 }
 
-/// Replaces a stored record by the row that names its `count` parts, which have its bytes up to `end`.
+/// Replaces a stored record with a row that refers to its `count` parts. The parts hold the bytes up to `end`.
 pub(crate) fn replace_with_split_row(
     stored: &mut Vec<u8>,
     revision: Revision,
@@ -119,8 +119,8 @@ pub(crate) fn replace_with_split_row(
     stored[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The number of parts and the rest of a split record. None for any other row, also a damaged one, which
-/// [`decode_record`] refuses.
+/// Returns the part count and the remaining bytes of a split record. Returns `None` for any other row, including a
+/// damaged one, which [`decode_record`] rejects.
 pub(crate) fn decode_split_row(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
     let (&[crc @ .., FLAG_SPLIT, low, high], rest) = row.split_first_chunk::<SPLIT_HEAD>()? else {
         return None;
@@ -198,7 +198,7 @@ pub(crate) struct FileState {
     pub(crate) record_bytes: u64,
     /// The same for all other tables together.
     pub(crate) row_bytes: u64,
-    /// This has a row of its own.
+    /// Stored in a separate row.
     pub(crate) index: IndexState,
     pub(crate) pages: crate::page_count::PageCount,
     /// See [`Sizes::received_bytes`](crate::Sizes::received_bytes). It is not in the file.
@@ -206,7 +206,7 @@ pub(crate) struct FileState {
 }
 
 impl FileState {
-    /// Bytes of all live rows, with the place of each in its page.
+    /// Total size of all live rows, including their per-row page overhead.
     pub(crate) fn all_row_bytes(&self) -> u64 {
         let rows = self.counts.records + self.counts.rows.iter().sum::<u64>();
         self.record_bytes + self.row_bytes + self.index.bytes + rows * 4

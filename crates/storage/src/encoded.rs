@@ -1,5 +1,4 @@
-//! Records that get their stored form before the commit that writes them. So one thread can compress the next commit while
-//! another one writes.
+//! Encodes records ahead of their commit, so that one thread can compress the next commit while another writes.
 
 use std::ops::Range;
 

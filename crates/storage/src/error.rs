@@ -61,8 +61,8 @@ pub enum Error {
     NoSpace {
         /// Path of the file.
         file: String,
-        /// Whether the commit was refused before it began. Then reads and later commits work. Otherwise the file has to
-        /// be opened again.
+        /// Whether the commit was rejected before it started. If so, reads and later commits still work. Otherwise the
+        /// file must be reopened.
         usable: bool,
     },
     /// The operating system returned an error.
@@ -106,7 +106,7 @@ impl Error {
         matches!(self, Self::NoSpace { .. })
     }
 
-    /// Whether the file has wrong bytes, or bytes that the disk cannot read. A failed write is no damage.
+    /// Returns whether the file is corrupt or unreadable. A failed write does not count as damage.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Io { action, source, .. } => *action == "read" && is_bad_sector(source),
@@ -115,7 +115,7 @@ impl Error {
     }
 }
 
-/// Whether a read has failed as it does at a bad sector, or at a wrong checksum of the file system.
+/// Returns whether this is the error that a bad sector or a file system checksum mismatch produces.
 pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
     rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO)
 }

@@ -44,7 +44,7 @@ pub(crate) const fn table_definition(
 
 /// redb's file starts with this.
 const REDB_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
-/// A bit in the next byte: the writer of the file has not closed it.
+/// A flag in the byte after the magic number, set until the writer closes the file.
 const NOT_CLOSED: u8 = 2;
 /// bbolt's meta page has this after its 16-byte page header.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAEDu32.to_le_bytes();
@@ -91,7 +91,7 @@ impl OpenFile {
             let was_unclosed = head.as_ref().is_ok_and(|head| is_unclosed(head));
             let file = head
                 .and_then(|_| match options.checksums {
-                    // This process has just written the file.
+                    // This process has just written the file, so it needs no verification.
                     Some(_) => Ok(UnchangedPages::default()),
                     None => verify(guard, medium, backend.as_ref()),
                 })
@@ -115,7 +115,7 @@ impl OpenFile {
         })
     }
 
-    /// Makes an empty file at the place of the copy, with every table in it.
+    /// Creates a file with all tables, still empty, at the path of the copy.
     pub(crate) fn create(
         medium: &dyn Medium,
         guard: &Arc<ErrorGuard>,
@@ -126,7 +126,7 @@ impl OpenFile {
             _ => guard.io("create it", error),
         })?;
         guard.run(|| {
-            // A file gets its name only when all of it is on the disk.
+            // A new file is renamed into place only after all of it is on disk.
             let options = Options { survives_full_disk: false, ..options.clone() };
             let file =
                 Self::from_backend(medium, backend, guard, &options, UnchangedPages::default())?;
@@ -175,7 +175,7 @@ impl OpenFile {
         })
     }
 
-    /// Whether a large sync leaves the log time on the disk.
+    /// Returns whether large syncs are paced to leave disk bandwidth for the WAL.
     pub(crate) const fn has_paced_writeback(&self) -> bool {
         self.early_syncs.is_some()
     }
@@ -303,7 +303,7 @@ impl Drop for OpenFile {
     }
 }
 
-/// Refuses files of other programs. redb would call them damaged. Returns the first bytes.
+/// Rejects files written by other programs, which redb would report as corrupt. Returns the first bytes of the file.
 fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; 20]> {
     let read = |error| guard.io("read", error);
     let length = backend.len().map_err(read)?;
@@ -321,11 +321,11 @@ fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; 
     Err(Error::Foreign { file: guard.file(), what: what.to_owned() })
 }
 
-/// Verifies the [`trees`] before redb relies on them. redb has not locked the file yet, and a file that another process
-/// writes may only seem damaged.
+/// Verifies the [`trees`] before redb relies on them. redb has not locked the file yet, so a file that another process
+/// is writing may falsely appear damaged.
 ///
-/// Returns no pages unless the file is opened for writing. A tool that only reads can then still get the whole records
-/// of a damaged page.
+/// Returns page checksums only if the file is opened for writing. This lets a read-only tool still get the intact
+/// records of a damaged page.
 fn verify(
     guard: &ErrorGuard,
     medium: &dyn Medium,

@@ -7,7 +7,7 @@ use etched_proto::raftpb::ConfState;
 use crate::codec::{FileState, decode_record, decode_row, encode_record, encode_row, record_crc};
 use crate::types::Applied;
 
-/// Tests each input as it is, and with a correct checksum. Without a correct one, nothing after it is read.
+/// Tests each input both unchanged and with a valid checksum, because decoding stops at an invalid one.
 #[test]
 fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
     let at = Revision { main: 7, sub: 1 };
@@ -52,7 +52,7 @@ fn record(at: Revision, stored: &[u8]) -> u64 {
     }
 }
 
-/// The checksum belongs to the row. So a state can have any bytes here.
+/// The checksum is verified at row level, so the state decoder must handle arbitrary bytes.
 #[test]
 fn fuzzed_states_read_back() {
     let conf_state = ConfState { voters: vec![1, 2], ..ConfState::default() };

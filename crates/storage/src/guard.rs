@@ -1,8 +1,8 @@
-//! Turns every way redb can fail into one [`Error`] with the path in it.
+//! Converts every redb failure into an [`Error`] that includes the file's path.
 //!
-//! redb trusts its pages: a damaged one may make it panic. While a call into redb runs, the thread
-//! carries the path of the file; a panic is caught here when panics unwind, and where they abort
-//! (release), the panic hook of the program asks [`describe_panic`] for the line to print.
+//! redb trusts its pages, so a damaged page can make it panic. During each call into redb, a thread-local holds the
+//! path. If panics unwind, they are caught here. If they abort, as in release builds, the program's panic hook gets its
+//! message from [`describe_panic`].
 
 use std::{
     any::Any,
@@ -18,10 +18,9 @@ thread_local! {
     static CURRENT_FILE: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
-/// The line for the operator when `panic` came out of a call into the database file on this thread,
-/// or none when it came from elsewhere.
+/// Returns a message for the operator if `panic` occurred in a call into the database file on this thread.
 ///
-/// For the panic hook of a program built with `panic = "abort"`: print the line and exit.
+/// Intended for the panic hook of a program built with `panic = "abort"`, which should print the message and exit.
 pub fn describe_panic(panic: &PanicHookInfo<'_>) -> Option<String> {
     let file = CURRENT_FILE.try_with(|inside| inside.borrow().clone()).ok()??;
     Some(panic_error(&file, panic.payload()).to_string())
@@ -33,7 +32,7 @@ fn panic_error(file: &str, payload: &(dyn Any + Send)) -> Error {
         .map(String::as_str)
         .or_else(|| payload.downcast_ref::<&str>().copied())
         .unwrap_or("no message");
-    // One line, whatever an assertion printed.
+    // Collapse multi-line assertion messages into one line.
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     Error::Damaged { file: file.to_owned(), what: format!("redb gave up: {text}") }
 }
@@ -90,7 +89,7 @@ impl ErrorGuard {
         self.record_failure(Error::Io { file: self.file(), action, source })
     }
 
-    /// The error of a call that has not touched the file, which stays in use.
+    /// Wraps the error of an operation that did not touch the file. The file remains usable.
     pub(crate) fn nonfatal_io(&self, action: &'static str, source: io::Error) -> Error {
         Error::Io { file: self.file(), action, source }
     }
@@ -106,7 +105,7 @@ impl ErrorGuard {
         Error::Stopped { file: self.file(), first }
     }
 
-    /// The [`Error`] for one of redb's.
+    /// Converts a redb error into an [`Error`].
     pub(crate) fn redb(&self, action: &'static str, error: impl Into<redb::Error>) -> Error {
         let file = self.file();
         match error.into() {

@@ -1,13 +1,13 @@
-//! The row that says which rows the saved key index has.
+//! The metadata row that describes the rows of the saved key index.
 
 use std::ops::Range;
 
 use etched_mvcc::Revision;
 
-/// One index.
+/// The rows and the revision that one saved index covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IndexExtent {
-    /// It has the changes up to this revision.
+    /// The index includes all changes up to this revision.
     pub(crate) through: Revision,
     pub(crate) blocks: Range<u64>,
     /// The first row of removals, and [`IndexState::changed`], when it was begun.
@@ -15,7 +15,7 @@ pub(crate) struct IndexExtent {
     pub(crate) changed: u64,
 }
 
-/// What the table has.
+/// The state of the key index table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct IndexState {
     /// The numbers of the blocks, and of the rows of removals.
@@ -25,7 +25,7 @@ pub(crate) struct IndexState {
     /// Grows with each record that is added or removed while there is an index.
     pub(crate) changed: u64,
     pub(crate) saved: Option<IndexExtent>,
-    /// This is not in the file: after a crash, its blocks are stale.
+    /// The index being saved. Not persisted, so its blocks are stale after a crash.
     pub(crate) saving: Option<IndexExtent>,
 }
 

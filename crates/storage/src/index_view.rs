@@ -1,4 +1,4 @@
-//! How a start reads the saved key index.
+//! Reads the saved key index at startup.
 
 use std::sync::Arc;
 

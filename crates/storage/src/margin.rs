@@ -1,6 +1,8 @@
-//! The ballast file that reserves the store's margin of disk space against other programs, even while no server runs.
+//! The ballast file, which reserves the store's disk space margin against other programs, even while no server is
+//! running.
 //!
-//! It has blocks, but no contents. Errors are ignored: the callers count only the bytes that it really has.
+//! The file has allocated blocks but no contents. Errors are ignored, because callers count only the bytes actually
+//! allocated.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -15,18 +17,18 @@ pub(crate) fn allocated_bytes(path: &Path) -> u64 {
     std::fs::metadata(path).map_or(0, |file| file.blocks() * 512)
 }
 
-/// Changes the file to `wanted` bytes. The blocks that stay are never free in between.
+/// Resizes the allocation to `wanted` bytes, without temporarily freeing the blocks that are kept.
 pub(crate) fn resize(path: &Path, wanted: u64, creates: bool) -> io::Result<()> {
     let file =
         OpenOptions::new().write(true).create(creates).truncate(false).mode(0o600).open(path)?;
     let allocated = allocated_bytes(path);
     if wanted < allocated {
-        // Only a file that gets shorter surely loses blocks. Some file systems free them only at the sync.
+        // Only shrinking the file is guaranteed to free blocks. Some file systems free them only on fsync.
         file.set_len(allocated)?;
         file.set_len(wanted)?;
         return file.sync_all();
     }
-    // Without a length, the file adds nothing to a copy of the data directory.
+    // The length stays zero, so the file takes no space in a copy of the data directory.
     #[cfg(target_os = "linux")]
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, wanted)?;
     Ok(())

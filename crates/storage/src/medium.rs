@@ -84,7 +84,7 @@ impl ReplacedFile for File {
     }
 }
 
-/// The place of the store's file: a disk, or the memory of a test.
+/// Where the database file is stored: on disk, or in memory for tests.
 pub trait Medium: Debug + Send + Sync + 'static {
     /// The path of the main file for messages.
     fn name(&self) -> String;
@@ -158,7 +158,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// Reserves this many bytes against other programs, if the medium can. 0 releases them.
     fn reserve(&self, _bytes: u64) {}
 
-    /// Bytes that are kept from other programs now.
+    /// Returns the number of bytes currently reserved.
     fn reserved(&self) -> u64 {
         0
     }
@@ -176,12 +176,13 @@ pub(crate) struct FileMedium {
     main: PathBuf,
     copy: PathBuf,
     device: Arc<Device>,
-    /// Device and number of the file opened last.
+    /// Device and inode number of the most recently opened file.
     opened: Mutex<Option<(u64, u64)>>,
     /// The same for the file that was opened or installed last.
     current: Mutex<Option<(u64, u64)>>,
     pub(crate) margin: Option<PathBuf>,
-    /// Set when the margin's file has had blocks. It is not made again then, or `rm -r` of the directory could fail.
+    /// Set once the margin file has been allocated. It is never recreated afterwards, as that could make `rm -r` of the
+    /// directory fail.
     had_margin: OnceLock<()>,
 }
 
@@ -321,7 +322,7 @@ impl Medium for FileMedium {
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
         let unknown = DiskSpace { available: u64::MAX, used: taken, total: u64::MAX };
         let disk = match rustix::fs::statvfs(self.directory()) {
-            // Some file systems and security policies tell no size.
+            // Some file systems and security policies do not allow querying the size.
             Err(error)
                 if matches!(
                     error.kind(),

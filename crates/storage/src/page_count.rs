@@ -1,10 +1,10 @@
-//! The one measure of the bytes in use: the pages at the last count, with the rows that were added or removed since.
+//! Estimates the bytes in use from the last page count, adjusted for rows added or removed since.
 //!
-//! A count reads a fortieth of the file. It is due when a sixteenth of the store has changed. A row takes at most twice
-//! its bytes, so the measure is wrong by at most that sixteenth.
+//! A count reads a fortieth of the file, and is due once a sixteenth of the store has changed. A row occupies at most
+//! twice its size, so the estimate is off by at most that sixteenth.
 
 const RECOUNT_DIVISOR: u64 = 16;
-/// Less change is not worth a count.
+/// Minimum amount of change that justifies a recount.
 const CHANGED_BYTES_MIN: u64 = 256 << 10;
 /// The overhead of densely filled pages is the bytes of their rows divided by this.
 const OVERHEAD_DIVISOR: u64 = 24;
@@ -22,7 +22,7 @@ pub(crate) struct PageUsage {
 pub(crate) struct PageCount {
     /// Bytes of the pages that rows did not occupy. None before the first count.
     overhead: Option<u64>,
-    /// The part of them that a copy would fill.
+    /// The part of the overhead that defragmentation would reclaim.
     reclaimable: u64,
     /// Bytes of the rows that were added since, plus those of the rows that were removed.
     pub(crate) changed: u64,
@@ -48,7 +48,7 @@ impl PageCount {
         self.overhead.map_or(dense_bytes(rows), |overhead| rows + overhead.min(3 * rows))
     }
 
-    /// The same for a copy of the file.
+    /// Estimates the bytes in use after defragmentation.
     pub(crate) fn after_defragment(self, rows: u64) -> u64 {
         self.in_use(rows).saturating_sub(self.reclaimable).max(rows)
     }

@@ -20,7 +20,7 @@ use crate::pages::BLOCK;
 pub(crate) type PartKey = &'static [u8; KEY_BYTES];
 const KEY_BYTES: usize = REVISION_BYTES + 2;
 
-/// A file of an older format lacks this table, and so does a file that never had a large record.
+/// The table of record parts. It is absent from files of older formats and from files that never held a large record.
 pub(crate) const PARTS: TableDefinition<'static, PartKey, &[u8]> =
     TableDefinition::new("key_parts");
 
@@ -28,9 +28,9 @@ pub(crate) const PARTS: TableDefinition<'static, PartKey, &[u8]> =
 const PAGE_HEAD_BYTES: usize = 8;
 /// The longest value of table `key` that fits into one page.
 pub(crate) const ROW_BYTES_MAX: usize = BLOCK - PAGE_HEAD_BYTES - REVISION_BYTES;
-/// Bytes of a part's pages that are not its value.
+/// Page overhead of one part, in bytes.
 pub(crate) const PART_HEAD_BYTES: usize = PAGE_HEAD_BYTES + KEY_BYTES;
-/// The pages of the largest part. Longer runs of pages are seldom free, so the file would grow instead.
+/// Maximum size of a part, including overhead. Longer runs of pages are rarely free, so the file would grow instead.
 const PAGES_BYTES_MAX: usize = 64 << 10;
 
 /// The lengths of the parts of a stored record that is longer than [`ROW_BYTES_MAX`].
@@ -82,7 +82,7 @@ pub(crate) fn read(
     joined.clear();
     for number in 0..count {
         let Some(part) = table.get(&key(revision, number))? else { return Ok(false) };
-        // With space for the rest, so that a record of one part needs one allocation.
+        // Reserve room for the remainder too, so that a single-part record needs only one allocation.
         joined.reserve(part.value().len() + ROW_BYTES_MAX);
         joined.extend_from_slice(part.value());
     }

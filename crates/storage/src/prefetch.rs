@@ -1,9 +1,9 @@
-//! Gets records into the page cache with many reads at a time. redb itself reads one page after the other.
+//! Loads records into the page cache with concurrent reads. redb itself reads one page at a time.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-/// Most further threads of one call, and of the process. Without a thread, the caller reads more records itself.
+/// Maximum number of helper threads per call and per process. If none is available, the caller does the reads itself.
 const HELPERS_MAX: usize = 15;
 const ALL_HELPERS_MAX: usize = 64;
 

@@ -311,7 +311,7 @@ mod tests {
         assert!(matches!(missing, Err(crate::Error::Missing { .. })));
     }
 
-    /// One whose files take no writes; root is refused none.
+    /// A medium that behaves as if its files were read-only. File permissions would not stop root.
     #[derive(Debug)]
     struct OnDiscs(ReadOnlyMedium);
 

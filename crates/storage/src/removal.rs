@@ -28,13 +28,13 @@ const GAP_BYTES: usize = 4 * BLOCK;
 const LEAF_HEAD_BYTES: usize = 4;
 /// Bytes of a leaf that a row needs in addition to its value: the key, and the offset of its end.
 const ROW_HEAD_BYTES: usize = REVISION_BYTES + 4;
-/// The first and the last leaf of a run may also have rows of others.
+/// The first and last leaf of a run may also contain rows outside the run.
 const BORDER_PAGES: usize = 2;
 
 type Records<'a> = Table<'a, RevisionKey, &'static [u8]>;
 
-/// Removes records, and subtracts them from the counts in `state`. Skips records that do not exist. Only revisions that
-/// ascend leave full pages.
+/// Removes records and updates the counts in `state`. Missing records are skipped. Pages end up full only if
+/// `revisions` is in ascending order.
 pub(crate) fn remove_records(
     write_txn: &WriteTransaction,
     state: &mut FileState,
@@ -71,7 +71,7 @@ struct Removed {
     parts: Option<u16>,
 }
 
-/// Neighbouring rows of the table. The first and the last one are removed. It has at most [`GAP_BYTES`] for each removal.
+/// A sequence of adjacent rows that begins and ends with a removed row. It holds at most [`GAP_BYTES`] per removal.
 #[derive(Default)]
 struct Run {
     removed: Vec<Removed>,
@@ -82,8 +82,8 @@ struct Run {
 }
 
 impl Run {
-    /// Reads the run that begins with the first of `revisions`. Returns how many of them it covers, at least one. It
-    /// does not look for a revision that is more than `gap_max` ahead, because that would read pages in vain.
+    /// Reads the run that starts at the first of `revisions`, and returns how many of them it covers (at least one). It
+    /// does not scan for a revision more than `gap_max` ahead, which would read pages needlessly.
     fn read(
         &mut self,
         table: &Records<'_>,
@@ -142,7 +142,7 @@ impl Run {
     fn write(&self, table: &mut Records<'_>) -> Result<(), redb::Error> {
         let [first, .., last] = &self.removed[..] else { return self.remove_each(table) };
         let pages = self.pages();
-        // Rows that each need a page would be written again in vain.
+        // Rewriting rows that each need a whole page would gain nothing.
         let shares_no_page = pages > 0 && pages == self.kept.len();
         if shares_no_page || pages + BORDER_PAGES > self.removed.len() {
             return self.remove_each(table);

@@ -45,12 +45,12 @@ pub(crate) fn install_first(main: &Path) -> io::Result<()> {
 /// Replaces `main` by its copy. The caller holds the locks of both files.
 pub(crate) fn replace_open_file(main: &Path) -> io::Result<()> {
     let directory = File::open(directory(main))?;
-    // The recovery relies on the name of the copy.
+    // Crash recovery relies on the copy's directory entry being durable.
     directory.sync_all()?;
     let replaced = replaced_path(main);
     fs::rename(main, &replaced)?;
     if let Err(error) = fs::rename(copy_path(main), main) {
-        // On a network file system, a rename can take effect although it has failed.
+        // On a network file system, a rename can take effect even though it reports failure.
         if matches!(main.try_exists(), Ok(false)) {
             // If this fails too, the next open does it.
             let _ = fs::rename(&replaced, main).and_then(|()| directory.sync_all());
@@ -74,15 +74,16 @@ fn is_interrupted(main: &Path) -> io::Result<bool> {
     Ok(!main.try_exists()? && replaced_path(main).try_exists()? && copy_path(main).try_exists()?)
 }
 
-/// The path at which a reader finds the store `main`. It differs only after a crash in the middle of a replacement.
+/// Returns the path from which to read the database `main`. It differs from `main` only after a crash during a
+/// replacement.
 pub fn locate_store(main: &Path) -> PathBuf {
     if matches!(is_interrupted(main), Ok(true)) { replaced_path(main) } else { main.to_owned() }
 }
 
-/// Gives the store its name `main` back after a crash in the middle of a replacement.
+/// Renames the database file back to `main` after a crash during a replacement.
 ///
 /// # Errors
-/// [`io::ErrorKind::WouldBlock`] if the process that replaces it is still running; else the operating system's.
+/// [`io::ErrorKind::WouldBlock`] if the replacing process is still running, or any other I/O error.
 pub fn undo_interrupted_replacement(main: &Path) -> io::Result<()> {
     if !is_interrupted(main)? {
         return Ok(());

@@ -1,12 +1,11 @@
 //! Deletes the file that a defragmentation replaced, in small steps.
 //!
-//! Some file systems return free space to the disk at once (mount option `discard`). To delete a file of some hundred
-//! megabytes then keeps the disk busy, and every sync of the log waits. So this module keeps the file open and shortens
-//! it step by step.
+//! With the `discard` mount option, deleting a file of several hundred megabytes keeps the disk busy and stalls WAL
+//! fsyncs. This module therefore keeps the file open and truncates it gradually.
 //!
-//! Invariant: the file is shortened only when nobody can read it. redb has closed it, and no other process that opened
-//! it under its old name, such as a backup, still has it open. The file has no name any more, so no process can open it
-//! now, and after a crash it is gone.
+//! Invariant: the file is truncated only when it has no readers. redb has closed it, and so has any other process, such
+//! as a backup, that opened it under its old name. The file is unlinked, so it cannot be opened again and disappears
+//! after a crash.
 
 use std::sync::{Weak, atomic::AtomicBool};
 
@@ -20,7 +19,7 @@ pub struct RetiredFile {
     file: Option<Box<dyn ReplacedFile>>,
     /// Alive as long as redb has the file open.
     readers: Weak<AtomicBool>,
-    /// It was found that no other process has it open.
+    /// Set once no other process was found to have the file open.
     is_exclusive: bool,
 }
 
@@ -51,8 +50,7 @@ impl RetiredFile {
         if self.has_readers() {
             return true;
         }
-        // A file that still has a name is not cut, nor one for which the system cannot say whether it is open
-        // elsewhere.
+        // Do not truncate a file that is still linked, or that might be open elsewhere.
         let may_be_cut =
             || file.is_only_handle().unwrap_or(false) && !file.is_linked().unwrap_or(true);
         if !std::mem::replace(&mut self.is_exclusive, true) && !may_be_cut() {

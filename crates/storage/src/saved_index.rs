@@ -39,7 +39,7 @@ impl RowKind {
 }
 
 impl IndexState {
-    /// Notes that a commit has added `added` records and removed these. Together they have `bytes`.
+    /// Records that a commit added `added` records and removed the given ones, `bytes` in total.
     pub(crate) fn record_commit(
         &mut self,
         write_txn: &WriteTransaction,

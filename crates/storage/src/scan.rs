@@ -58,8 +58,8 @@ impl WorkRanges {
         self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a range for a thread that has no work left: a range that it has already, or the upper half of the
-    /// largest range that another thread has left.
+    /// Returns the next range for an idle thread: its current range, or else the upper half of the largest remaining
+    /// range.
     fn next(&self, thread: usize) -> Option<Range> {
         let mut ranges = self.ranges();
         if ranges[thread].left() > 0 {
@@ -113,7 +113,8 @@ impl View {
         count.map_or(Ok(()), |count| self.check_records(count))
     }
 
-    /// As [`scan_all`](Self::scan_all), for the records from `start` on. Returns their number, unless a part broke.
+    /// Like [`scan_all`](Self::scan_all), but begins at `start`. Returns the record count, or `None` if a visitor
+    /// stopped the scan.
     pub(crate) fn scan_from(
         &self,
         start: Revision,
@@ -145,7 +146,7 @@ impl View {
         Ok(whole.then_some(count))
     }
 
-    /// Runs one thread. Returns the number of its records, and whether its part has not stopped the scan.
+    /// Runs one scan thread. Returns the number of records it read, and false if its visitor stopped the scan.
     fn read(
         &self,
         plan: &WorkRanges,

@@ -24,13 +24,13 @@ use crate::prefetch;
 /// Bytes of the smallest page.
 pub(crate) const BLOCK: usize = 4096;
 
-/// Places in the header: its flags, the size of a page, the two numbers that give the size of a region, and the two commits.
+/// Header offsets of the flags, the page size, the two region size fields and the two commit slots.
 const FLAGS: usize = 9;
 const PAGE_BYTES: usize = 12;
 const REGION_HEAD_PAGES: usize = 16;
 const REGION_DATA_PAGES: usize = 20;
 const COMMITS: [usize; 2] = [64, 192];
-/// Flags: the second commit is the last one; the last one was synced before the header named it.
+/// Header flags: the second slot holds the latest commit; that commit was synced before the header pointed to it.
 const SECOND_COMMIT: u8 = 1;
 const TWO_PHASES: u8 = 4;
 /// The flag of a file that is open.
@@ -39,10 +39,10 @@ const NEEDS_RECOVERY: u8 = 2;
 const FILE_FORMAT: u8 = 3;
 /// The first byte in the description of a table whose values contain no further trees.
 const PLAIN_TABLE: u8 = 3;
-/// Places in a commit: whether a tree has a root, and that root.
+/// Offsets in a commit slot: the flag that says whether a tree has a root, and the root.
 const USER_TABLES: (usize, usize) = (1, 8);
 const SYSTEM_TABLES: (usize, usize) = (2, 40);
-/// Places in the description of a table: whether it has a root, and that root; the widths of its keys and values.
+/// Offsets in a table definition: the root's presence flag, the root, and the key and value widths.
 const TABLE_ROOT: (usize, usize) = (9, 10);
 const KEY_WIDTH: usize = 42;
 const VALUE_WIDTH: usize = 47;
@@ -59,10 +59,11 @@ const KNOWN_TABLES: [&[u8]; 4] =
     [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
 /// A count samples one pair of adjacent leaves for every this many leaves of records.
 const SAMPLE_LEAVES: u64 = 127;
-/// After this many samples, their distance grows with the leaves. Each may wait for the disk, and commits wait for the count.
+/// After this many samples, the sampling interval grows with the leaf count. Each sample may wait for the disk, and the
+/// count blocks commits.
 const DENSE_SAMPLES: u64 = 128;
 
-/// Which of its two commits a header names.
+/// Returns which of the two commit slots the header points to.
 pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
     header.get(FLAGS).map(|flags| flags & SECOND_COMMIT != 0)
 }
@@ -146,9 +147,9 @@ fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Optio
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WalkScope {
     UserTables,
-    /// Also those of redb's tables.
+    /// Also includes the pages of redb's system tables.
     AllTables,
-    /// Also those of older readers. The walk fails unless it finds all pages.
+    /// Also includes pages that older readers still need. The walk fails unless it finds all pages.
     Everything,
 }
 
@@ -197,7 +198,7 @@ fn walk_file(
     Ok(trees.is_known.get())
 }
 
-/// A page as its parent names it.
+/// A parent's reference to a child page.
 #[derive(Clone, Copy)]
 struct Child {
     page: u64,
@@ -222,7 +223,7 @@ struct Widths {
 pub(crate) struct PageChecksum {
     /// The lowest bits of redb's checksum.
     checksum: u32,
-    /// The page has two to the power of this many blocks.
+    /// The page spans `2^order` blocks.
     order: u8,
     widths: Widths,
 }
@@ -231,7 +232,7 @@ impl PageChecksum {
     /// A byte for a width that is not fixed.
     const VARIES: u8 = u8::MAX;
 
-    /// None if a width does not fit into a byte. That is so in no table of ours.
+    /// Returns `None` if a width does not fit in a byte, which never happens for our tables.
     fn new(child: Child, widths: Widths) -> Option<Self> {
         let fits = widths.key.max(widths.value) < Some(Self::VARIES.into());
         fits.then_some(Self { checksum: child.checksum as u32, order: child.order(), widths })
@@ -302,7 +303,8 @@ impl TreeWalker<'_> {
                     false => Ok(()),
                 };
                 let walked = self.walk(root, 0, (name, widths), &mut { leaves }, &mut visit);
-                // The store is whole without its saved index. `found` has the damaged page, so a read of it fails.
+                // The store is usable without its saved index. The damaged page was passed to `found`, so reading it
+                // fails.
                 if needs_all || name != crate::saved_index::TABLE.as_bytes() {
                     walked?;
                 }
@@ -311,7 +313,7 @@ impl TreeWalker<'_> {
         })
     }
 
-    /// Finds the pages that the values of this leaf list. A value has their number in two bytes, and then the pages.
+    /// Visits the pages listed in this leaf's values. Each value is a two-byte count followed by page numbers.
     fn listed_pages(&self, leaf: &[u8], widths: Widths) -> io::Result<()> {
         let bad =
             || io::Error::new(io::ErrorKind::InvalidData, "a list of freed pages does not parse");

@@ -79,9 +79,9 @@ impl Table {
     }
 }
 
-/// All changes between two indexes of the log. The file gets them in one step.
+/// All changes between two raft log indexes, written atomically.
 ///
-/// Nobody ever sees the file between two commits. A commit without records, removals and rows only changes `applied`.
+/// Readers never see a partial commit. A commit without records, removals or rows only updates `applied`.
 #[derive(Debug, Clone, Default)]
 pub struct Commit {
     /// The index of the file after this commit. It is never below that of the previous commit.
@@ -99,7 +99,7 @@ pub struct Commit {
     pub rows: Vec<(Table, Bytes, Option<Bytes>)>,
     /// The space that this commit leaves free if it adds anything.
     pub margin: Margin,
-    /// Bytes that it leaves free in addition, if the margin is that for new data.
+    /// Additional bytes to leave free. Applies only with the margin for new data.
     pub reserved_bytes: u64,
 }
 
@@ -113,10 +113,10 @@ impl Commit {
     }
 }
 
-/// Space on the disk that a [`Commit`] leaves free, because removals need some space before they free any.
+/// The disk space that a [`Commit`] must leave free, because removals need some space before they free any.
 ///
-/// Every entry of the log must get into the file, or the log cannot be shortened. So each kind of change is refused
-/// early enough to leave space for the changes that were accepted before.
+/// Every raft log entry must reach the database file, or the WAL cannot be truncated. Each kind of change is therefore
+/// rejected early enough to leave room for the changes already accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Margin {
     /// The margin for new data.
@@ -181,15 +181,15 @@ pub struct Sizes {
     pub file_bytes: u64,
     /// Bytes of the pages in use. This is `dbSizeInUse` in Status.
     pub live_bytes: u64,
-    /// The part of them that a copy of the file needs too.
+    /// The part of `live_bytes` that would remain after defragmentation.
     pub copy_bytes: u64,
-    /// The part of them that the rows would need in well filled pages.
+    /// The part of `live_bytes` that the rows would need in densely packed pages.
     pub row_bytes: u64,
     /// The sum of [`Commit::record_bytes`] since the open, up to the commit that these sizes describe.
     pub received_bytes: u64,
 }
 
-/// How far a check of the file's pages has come.
+/// Progress of a page check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckProgress {
     /// The offset at which the check continues.
@@ -212,30 +212,33 @@ pub struct Options {
     ///
     /// Must be false if the log does not start at index 0, because such a log cannot restore the contents.
     pub create: bool,
-    /// The file is synced after this many bytes. The syncs of the log wait for each such sync. Default 1 MiB, which
-    /// takes some milliseconds; with less, the file would be synced more often than the log. A commit of at least four
-    /// times as many bytes is synced in pieces of that size. ext4 and XFS can write back a part of a file, so sixteen
-    /// times as many bytes collect there.
+    /// The file is synced after this many bytes. Default 1 MiB.
+    ///
+    /// WAL fsyncs wait for each such sync, which takes a few milliseconds at the default. A smaller value would sync
+    /// this file more often than the WAL. A commit of at least four times this size is synced in pieces of four times
+    /// this size. ext4 and XFS can write back part of a file, so sixteen times as many bytes accumulate there.
     pub unsynced_bytes: usize,
     /// Write and sync these bytes on another thread, in long runs, and collect the next ones in memory at the same
     /// time. For filling a file that nobody uses yet. Default false.
     pub write_behind: bool,
     /// The known checksums of this file. Default none: the open reads redb's own.
     pub checksums: Option<BlockChecksums>,
-    /// Keep writes that find no space in memory. The caller must ask
-    /// [`Storage::has_backlog`](crate::Storage::has_backlog) before it relies on a checkpoint. Default false.
+    /// Buffer writes in memory while the disk is full. The caller must check
+    /// [`Storage::has_backlog`](crate::Storage::has_backlog) before relying on a checkpoint. Default false.
     pub survives_full_disk: bool,
-    /// A file on the same volume, in which such a store keeps its margin from other programs. Default none.
+    /// A ballast file on the same volume that reserves the store's margin against other programs. Default none.
     pub margin_file: Option<PathBuf>,
-    /// A log may have later entries than the file. A restore takes a closed file for complete, so the file stays
-    /// [unclosed](crate::is_unclosed) while it lacks a refused commit. One that was found unclosed stays so until it
-    /// reaches [the end of the log](crate::Storage::set_log_end). Default false.
+    /// Whether a WAL may contain entries beyond this file. Default false.
+    ///
+    /// A restore assumes that a cleanly closed file is complete, so the file stays [unclosed](crate::is_unclosed) while
+    /// a rejected commit is missing from it. A file that was found unclosed stays so until it reaches [the end of the
+    /// log](crate::Storage::set_log_end).
     pub has_log: bool,
     /// The limits for filling a new file from a snapshot or from etcd's database. Default [`FillLimits::DEFAULT`].
     pub fill: FillLimits,
 }
 
-/// The sizes of the steps in which a new file is filled. Tests lower them, so that a small store reaches them.
+/// Batch sizes for filling a new file. Tests lower them so that a small store reaches them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FillLimits {
     /// A commit ends after this many bytes of records and rows.

@@ -26,15 +26,15 @@ use crate::{
     types::{Applied, Counts, Table},
 };
 
-/// If two revisions are at most this far apart, the records between them are read too, even if they are small: to pass
-/// a row costs a twentieth of a look-up.
+/// Revisions at most this far apart are read with one scan, even if the records are small. Skipping a row costs a
+/// twentieth of a lookup.
 const SCAN_GAP_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
 const PAGE_BYTES: u64 = 4096;
 /// With a cold page cache, a visit of many records begins with this many, and continues in batches of the second size.
 const COLD_BATCHES: [usize; 2] = [8, 256];
-/// A batch is prefetched if the one before it had a miss for each this many records.
+/// A batch is prefetched if the previous batch had at least one cache miss per this many records.
 const RECORDS_PER_MISS: usize = 16;
 
 /// How a scan finds out that it has missed records.
@@ -46,7 +46,7 @@ pub(crate) enum GapCheck {
     ByCount,
 }
 
-/// Memory for a record that is not in its page as it is. One is used for many records.
+/// Reusable buffers for records that must be joined or decompressed.
 #[derive(Default)]
 struct Buffers {
     joined: Vec<u8>,
@@ -180,7 +180,7 @@ impl View {
         })
     }
 
-    /// The record that a row of table `key` stands for. Call inside [`ErrorGuard::run`].
+    /// Decodes the record for a row of the `key` table. Call inside [`ErrorGuard::run`].
     fn record<'a>(
         &self,
         revision: Revision,
@@ -262,7 +262,7 @@ impl View {
                 let (key, stored) = row.map_err(failed)?;
                 let revision = key.value();
                 let stored = stored.value();
-                // A damaged tree may lead to right records in a wrong place.
+                // A damaged tree may return valid records in the wrong order.
                 if revision < from || last >= Some(revision) {
                     let Revision { main, sub } = revision;
                     return Err(guard.damaged(format!("record {main}.{sub} is out of order")));
@@ -299,20 +299,19 @@ impl View {
         Err(self.file.guard.damaged(format!("a scan misses records after {main}.{sub}")))
     }
 
-    /// Calls `visit` with the place in `revisions`, which ascend, and the record of each one that is
-    /// there.
+    /// Calls `visit` with the position in `revisions` and the record, for each revision that exists. `revisions` must
+    /// be in ascending order.
     ///
-    /// Revisions that lie close are read by one walk along the pages, which also meets the records between
-    /// them.
+    /// Nearby revisions are read with a single scan, which also passes over the records between them.
     ///
     /// # Errors
-    /// As [`get`](Self::get). The records before the damaged one were visited.
+    /// Same as [`get`](Self::get). Records before the damaged one have already been visited.
     pub fn visit_sorted(
         &self,
         revisions: &[Revision],
         visit: &mut dyn FnMut(usize, RawRecord<'_>),
     ) -> Result<()> {
-        // Many reads at a time would take the disk from a preload, which is much faster.
+        // Concurrent reads would compete for the disk with a preload, which is much faster.
         let is_preloading = self
             .file
             .device
@@ -470,8 +469,7 @@ impl View {
     }
 }
 
-/// How many of the first of `revisions` lie so close that walking from one to the next is cheaper than looking
-/// each one up.
+/// Returns the length of the prefix of `revisions` that is dense enough for a scan to be cheaper than separate lookups.
 fn run_length(revisions: &[Revision], near: i64) -> usize {
     let far = |pair: &[Revision]| pair[1].main - pair[0].main > near;
     revisions.windows(2).position(far).map_or(revisions.len(), |place| place + 1)
@@ -488,7 +486,7 @@ impl Records for View {
     fn prefetch(&self, revisions: &[Revision]) {
         prefetch::read_all(revisions, |revision| {
             let before = self.misses();
-            // The guard keeps an error, and the read that needs the record reports it.
+            // The guard stores any error, and the read that needs the record reports it.
             self.read_pages(*revision).is_ok() && self.misses() > before
         });
     }

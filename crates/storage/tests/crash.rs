@@ -1,5 +1,5 @@
-//! The disk loses power at every single step of a workload. What a new open then finds is the state
-//! of one commit: the last checkpoint that was answered, or the one under way.
+//! Simulates a power failure at every step of a workload. Reopening must yield the state of one commit: the last
+//! acknowledged checkpoint, or the one in progress.
 
 mod common;
 
@@ -10,7 +10,7 @@ use etched_fuzz::Rng;
 use etched_mvcc::{RawRecord, Revision, SavedIndex};
 use etched_storage::{Durability, IndexStatus, Storage};
 
-/// A commit as the steps of the disk saw it.
+/// A commit and its position among the disk operations.
 struct Written {
     from: usize,
     until: usize,
@@ -18,7 +18,7 @@ struct Written {
     after: Model,
 }
 
-/// What of the unsynced steps the disk kept.
+/// Which unsynced operations survive the crash.
 #[derive(Debug, Clone, Copy)]
 enum Surviving {
     Nothing,
@@ -26,12 +26,12 @@ enum Surviving {
     Some(u64),
 }
 
-/// A disk that is fed step by step and can crash after each.
+/// A disk that replays operations one at a time and can crash after each.
 #[derive(Default)]
 struct Replayed {
     synced: Vec<Vec<u8>>,
     unsynced: Vec<Vec<Step>>,
-    /// The file that a power cut leaves under the name, unless it kept more.
+    /// The file that the main path refers to after a power failure, if no unsynced operations survive.
     durable: Option<usize>,
     main: Option<usize>,
     copy: Option<usize>,
@@ -123,14 +123,14 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
         let after = workload.model.clone();
         written.push(Written { from, until: medium.steps(), durable, after });
     }
-    // A drop with buffered commits must change nothing: its steps are crashed through as well.
+    // Dropping the store with buffered commits must change nothing, so crashes are simulated during the drop too.
     drop(storage);
     let steps = medium.disk().steps.clone();
     (steps, written)
 }
 
-/// A defragmentation with commits between its steps, as they come while a server serves: buffered ones become
-/// durable with the copy that takes them along, checkpoints in the old file. That gives its space back at the end.
+/// Defragments with commits between the steps, as on a live server. Buffered commits become durable with the copy, and
+/// checkpoints in the old file. The old file's space is released at the end.
 fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) -> Vec<Written> {
     let mut written = Vec::new();
     let mut copy = storage.begin_defragment().expect("there is room");
@@ -232,7 +232,7 @@ fn a_new_index_replaces_the_rows_of_the_old_one_and_a_discarded_one_leaves_none(
     assert_eq!(storage.index_status(), IndexStatus { changed_bytes: None, bytes: 0 });
 }
 
-/// etcd issue 13766: data and the index that it belongs to.
+/// Covers etcd issue 13766: the data must stay consistent with its applied index.
 #[test]
 fn a_crash_at_any_step_leaves_the_state_of_one_commit_from_the_last_checkpoint_on() {
     let mut crashes = 0;
@@ -260,7 +260,7 @@ fn check(replayed: &Replayed, kept: Surviving, done: usize, written: &[Written])
         .open()
         .unwrap_or_else(|error| panic!("after step {done}, {kept:?} kept: {error}"));
     let floor = written.iter().rposition(|commit| commit.durable && commit.until <= done);
-    // The first file may have its name before that is durable.
+    // The first file may be visible under its name before the rename is durable.
     let floor = floor.unwrap_or(0);
     let allowed =
         written[floor..].iter().filter(|commit| commit.from < done || commit.until <= done);
@@ -298,7 +298,7 @@ fn a_handle_opened_after_a_crash_goes_on_writing() {
     let mut workload = Workload::new(11);
     for _ in 0..4 {
         workload.fill(&storage, 3, 20);
-        // The bytes as they lie there now, while the handle is still open.
+        // Take the current bytes, while the handle is still open.
         medium = MemMedium::with_main(medium.main_bytes());
         storage = medium.open().unwrap().0;
         workload.model.expect(&storage);

@@ -1,5 +1,5 @@
-//! Bytes change behind the file's back. Whatever is read afterwards is right or an error, and it
-//! ends; nothing is ever wrong in silence.
+//! Corrupts the file underneath the store. Every later read must terminate with correct data or an error, never with
+//! silently wrong data.
 
 mod common;
 
@@ -29,7 +29,7 @@ fn filled() -> (MemMedium, Workload) {
     (medium, workload)
 }
 
-/// Places that hold something, every `stride`-th of them.
+/// Returns every `stride`-th offset that holds data.
 fn places(bytes: &[u8], stride: usize) -> Vec<usize> {
     let used = bytes.iter().enumerate().filter(|(_, byte)| **byte != 0);
     let header = 0..512;
@@ -56,7 +56,7 @@ fn for_each_place(places: Vec<usize>, job: impl Fn(usize) + Send + 'static) {
     worker.join().unwrap_or_else(|_| panic!("failed at byte {last:?}"));
 }
 
-/// Panics inside redb are expected here; what they become is looked at, the noise is not.
+/// Silences the expected panics inside redb. The tests check the resulting errors instead.
 fn quiet_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -73,13 +73,14 @@ fn one_line(error: &Error) {
     assert!(!line.contains('\n') && line.contains("memory/db"), "{line:?}");
 }
 
-/// After any other error, a member of a cluster would end and wait for its operator.
+/// Asserts that the error triggers a repair. Any other error would make a cluster member exit and wait for its
+/// operator.
 fn leads_to_a_repair(error: &Error, place: usize) {
     one_line(error);
     assert!(matches!(error, Error::Damaged { .. } | Error::Foreign { .. }), "{place}: {error}");
 }
 
-/// Every response is right or an error. Answers whether all were right.
+/// Checks that every read returns correct data or an error. Returns whether all reads succeeded.
 fn right_or_error(storage: &Storage, model: &Model) -> bool {
     let mut all_right = true;
     let mut failed = |error: Error| {
@@ -88,7 +89,7 @@ fn right_or_error(storage: &Storage, model: &Model) -> bool {
     };
     for (revision, record) in model.records.iter().step_by(7) {
         match storage.view().get(*revision) {
-            // The index names it and nobody finds it: the caller stops there.
+            // A record that is indexed but not found makes the caller stop.
             Ok(found) => assert!(found.is_none_or(|found| found == *record), "{revision:?}"),
             Err(error) => failed(error),
         }
@@ -110,7 +111,7 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
     let (medium, workload) = filled();
     let bytes = medium.main_bytes();
     let model = workload.model.clone();
-    // And in the head of each page, the number of its entries.
+    // Also corrupt the entry count in each page header.
     let heads = (4096..bytes.len()).step_by(4096).filter(|page| bytes[*page] != 0);
     let tried = places(&bytes, 2503).into_iter().chain(heads.map(|page| page + 2)).collect();
     for_each_place(tried, {
@@ -127,7 +128,7 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
             }
         }
     });
-    // The other way round: without a flip nothing is an error.
+    // Conversely, an uncorrupted file must produce no errors.
     let (storage, _) = MemMedium::with_main(bytes).open().unwrap();
     assert!(right_or_error(&storage, &workload.model));
 }
@@ -135,7 +136,7 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
 #[test]
 fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_part_scans() {
     let (medium, workload) = filled();
-    // Without the free pages, in which a flip changes nothing.
+    // Remove the free pages, where a flipped bit has no effect.
     medium.open().unwrap().0.defragment().unwrap();
     let bytes = medium.main_bytes();
     let model = workload.model;
@@ -148,7 +149,7 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
         let medium = MemMedium::with_main(bytes.clone());
         let options = etched_storage::Options { cache_bytes: 0, ..Default::default() };
         let (storage, _) = medium.open_with(options).unwrap();
-        // The full scan at the start, after which every page is known.
+        // The full scan at startup, after which every page has a known checksum.
         model.expect(&storage);
         medium.disk().files[0][place] ^= 0x10;
         let mut right = right_or_error(&storage, &model);
@@ -200,7 +201,7 @@ fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
     }
 }
 
-/// A start with a saved index reads no old records. The checksum of a record would not show that it is hidden.
+/// Startup with a saved index reads no old records, and a record's checksum cannot reveal that the record is hidden.
 #[test]
 fn a_leaf_that_lost_a_row_while_the_file_was_closed_is_refused_at_its_first_read_and_by_the_check()
 {
@@ -343,7 +344,7 @@ fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
     });
     let rescued = ends.filter(|end| {
         let mut bytes = bytes.clone();
-        // In a place that is not used, where only the checksum tells.
+        // Corrupt an unused slot, which only the checksum can detect.
         bytes[end - 1] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
         let (storage, _) = Storage::open_read_only(&path, Default::default()).unwrap();
@@ -451,7 +452,7 @@ fn after_damage_was_met_a_commit_does_not_pretend() {
     let (medium, workload) = filled();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::after(workload.model, 1);
-    // Every page but the header: whatever the commit needs to read is wrong.
+    // Corrupt every page except the header, so that any page the commit reads is bad.
     medium.disk().files.iter_mut().for_each(|file| file[4096..].fill(0xA5));
     let commit = workload.commit(5);
     let error = storage.commit(&commit, Durability::Checkpoint).unwrap_err();

@@ -114,7 +114,7 @@ fn threads_get_every_record_once_however_many_they_are() {
     let (storage, _) = medium.open().unwrap();
     let mut commit = at(1);
     check::<2>(&storage, &commit);
-    // A gap, as compaction leaves them, and more than one thread claims at a time.
+    // Leave a gap as compaction does, and use more revisions than a thread claims at once.
     let mains = (2..12_000).chain(900_000..910_000);
     commit.records.extend(mains.map(|main| (Revision::start_of(main), record("x"))));
     let many = (0..5000).map(|sub| (Revision { main: 910_000, sub }, record("x")));
@@ -145,7 +145,7 @@ fn wanted_records_are_read_and_not_what_fills_pages_between_them() {
         let expected = wanted.iter().map(|at| Some(record(at.main).1));
         assert!(found.into_iter().eq(expected), "{length} bytes, each {gap}th");
         let read = medium.disk().read - before;
-        // A page or two for each, and those that lead to them.
+        // One or two pages per record, plus the branch pages above them.
         let most = wanted.len() * length.next_multiple_of(4096) * 3 / 2 + (128 << 10);
         assert!(read <= most, "{length} bytes, each {gap}th: {read} bytes were read, not {most}");
     }
@@ -252,7 +252,7 @@ fn what_goes_against_the_order_of_the_log_is_refused_and_changes_nothing() {
         assert!(matches!(error, Error::OutOfOrder { .. }), "{error}");
     }
     workload.model.expect(&storage);
-    // Also when compaction took the highest one away.
+    // This also holds after compaction has removed the highest record.
     storage.remove_records(&[last]).unwrap();
     let again = Commit { applied, records: vec![(last, record("x"))], ..Commit::default() };
     assert!(storage.commit(&again, Durability::Buffered).is_err());
@@ -392,7 +392,7 @@ fn a_folder_that_is_missing_or_a_folder_at_the_place_of_the_file_is_one_line() {
     }
 }
 
-/// Has a file say that it is of this format.
+/// Overwrites the format version in a file.
 fn call_it(path: &Path, format: u32) {
     let own: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("etched");
     let db = redb::Database::open(path).expect("nobody has it open");
@@ -448,7 +448,7 @@ fn large_records_that_repeat_take_a_part_of_their_bytes_and_are_read_whole_every
         let text = format!("{{\"name\":\"SETTING_{main}\",\"value\":\"v\"}},").repeat(150);
         (Revision { main, sub: 0 }, Record { tombstone: false, bytes: text.into() })
     };
-    // Among short ones, which stay as they are.
+    // Mix in short records, which are not compressed.
     let short = |main: i64| (Revision { main, sub: 0 }, record("short"));
     let records: Vec<_> =
         (2..400).map(|main| if main % 3 == 0 { short(main) } else { object(main) }).collect();
@@ -596,7 +596,7 @@ fn a_copy_follows_every_commit_made_while_it_grows() {
         workload.fill(&storage, 3, 40);
         let mut copy = storage.begin_defragment().unwrap();
         let mut steps = 0;
-        // Commits of a few hundred bytes a record, so that the copy gains on them.
+        // Use records of a few hundred bytes, so that the copy catches up with the commits.
         while copy.step(12_000).unwrap() {
             if workload.random.below(3) > 0 {
                 let durable = workload.random.below(4) == 0;
@@ -654,7 +654,7 @@ fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
     medium.disk().available = Some(1000);
     let error = copy.step(10_000).unwrap_err();
     assert!(matches!(error, Error::NoSpace { usable: true, .. }), "{error}");
-    // Now the disk says so only when it is written to.
+    // Now the disk reports that it is full only on a write.
     medium.disk().space_lies = true;
     let error = loop {
         match copy.step(1 << 20) {
@@ -722,7 +722,7 @@ fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
     for length in [30, 100, 600, 1500, 2100, 4000, 4060, 5000, 9000, 100_000] {
         let medium = MemMedium::default();
         let (storage, _) = medium.open().unwrap();
-        // Each file has some pages that no record takes.
+        // Every file has some overhead pages that hold no records.
         storage.commit(&at(1), Durability::Checkpoint).unwrap();
         let before = storage.count_pages().unwrap().unwrap();
         let records = (1..=(1 << 20) / length as i64).map(|main| {

@@ -24,10 +24,10 @@ use read_times::ReadTimes;
 pub(crate) use writeback::EarlySyncs;
 use writeback::Writeback;
 
-/// This many dirty blocks are remembered. The system writes further ones all at once.
+/// Maximum number of dirty blocks to track. The kernel writes any others back all at once.
 const DIRTY_BLOCKS_MAX: usize = 1 << 16;
 
-/// What is known about the disk of a store. The file and its copy share this.
+/// Observed behaviour of the store's disk, shared by the database file and its copy.
 #[derive(Debug)]
 pub struct Device {
     pub(crate) reads: ReadTimes,

@@ -1,15 +1,15 @@
-//! Notices from the time of reads that they miss the page cache. A wrong verdict costs only some needless reads.
+//! Detects page cache misses from read latency. A false positive only costs some unnecessary reads.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// A read from the page cache takes much less than this, and a nanosecond for each byte.
+/// A page cache hit takes much less than this duration plus one nanosecond per byte.
 const MISS: Duration = Duration::from_micros(40);
 /// A miss adds this much to the score, and a hit subtracts one.
 const MISS_SCORE: u64 = 32;
 /// A thread that is preempted now and then does not reach this score.
 const COLD_SCORE: u64 = 8 * MISS_SCORE;
-/// For so long after that score, the cache counts as cold.
+/// How long the cache is considered cold after the score is reached.
 const COLD_TIME: Duration = Duration::from_secs(30);
 
 /// Concurrent reads may lose updates of the score.

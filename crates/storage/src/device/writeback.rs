@@ -1,10 +1,10 @@
-//! Writes dirty blocks back in the order of the file, and leaves a part of the disk's time to the log.
+//! Writes dirty blocks back in file order, paced so that the WAL gets a share of the disk.
 //!
-//! redb writes neighbouring pages at very different times. If the file is synced after each mebibyte, nearly each page is
-//! an operation of its own. So many pages collect in the page cache first, where they join to long runs. Before the sync,
-//! they go to the disk in short pieces (`docs/decisions/0008-copies-and-removals-in-slices.md`).
+//! redb writes adjacent pages at very different times. With an fsync after every mebibyte, almost every page would be a
+//! separate I/O operation. Instead, pages accumulate in the page cache, where they merge into long runs. They are
+//! written out in small pieces before the fsync (`docs/decisions/0008-copies-and-removals-in-slices.md`).
 //!
-//! Invariant: nothing here makes data durable. That is the job of the sync that follows.
+//! Invariant: this module never makes data durable. Only the fsync that follows does.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,21 +19,21 @@ use crate::trees::BLOCK;
 /// A piece takes at most 11 ms on a disk with 3,000 operations and 125 MB a second.
 const PIECE_RUNS_MAX: u32 = 32;
 const PIECE_BLOCKS_MAX: u32 = 128;
-/// A piece that takes this long has met a limit of the disk.
+/// A piece that takes this long indicates that the disk is throttled.
 const THROTTLED_PIECE: Duration = Duration::from_millis(25);
 const THROTTLED_TIME: Duration = Duration::from_secs(30);
 /// A throttled disk gets at most 1,250 operations and 60 MB a second.
 const THROTTLED_RUN: Duration = Duration::from_micros(800);
 const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
-/// Another disk gets at most 400 MB a second, because a sync of the log also flushes the disk's own cache.
+/// An unthrottled disk is limited to 400 MB/s, because a WAL fsync also flushes the disk's cache.
 const FAST_BLOCK: Duration = Duration::from_micros(10);
-/// After this long, a sync makes no further pause. Otherwise the store would seem to hang.
+/// A sync stops pausing after this long, so that the store does not appear to hang.
 const PAUSING_MAX: Duration = Duration::from_secs(3);
 /// The log counts as idle this long after its last entry.
 const LOG_IDLE: Duration = Duration::from_secs(1);
 /// This many times [`Options::unsynced_bytes`](crate::Options::unsynced_bytes) collect before a sync.
 const COLLECTED_PARTS: usize = 16;
-/// They collect for at most this long. After 30 s, Linux would write them all at once.
+/// Maximum time for which dirty pages accumulate. After 30 s, Linux would write them all at once.
 const COLLECTING_MAX: Duration = Duration::from_secs(15);
 
 /// Decides when a file is synced between two transactions. Inside of one, a sync would block readers.
@@ -90,7 +90,8 @@ impl Writeback {
         pace.is_urgent = is_urgent;
     }
 
-    /// Passes the ranges of bytes to `write`. The last piece is left to the sync, and so is all of a file without a log.
+    /// Passes the dirty byte ranges to `write`. The last piece is left to the fsync, as is the whole file if there is
+    /// no WAL.
     pub(super) fn run(
         &self,
         dirty: &BTreeSet<u64>,

@@ -1,14 +1,14 @@
-//! A checksum of every page, in memory, between redb and the medium.
+//! A layer between redb and the medium that keeps a checksum of every page in memory.
 //!
-//! The CRC of a record proves its contents, but not that no record is missing: a flipped byte in a page's header can
-//! hide rows. So every block of 4096 bytes is summed when it is written, and verified at each later read from the
-//! medium. This costs 4 bytes of memory for each block and about 0.2 us for each read. [`unchanged`] has the checksums
-//! of the pages that were there at the open. Any other block is summed when it is read for the first time.
+//! A record's CRC protects its contents but cannot reveal missing records: a flipped byte in a page header can hide
+//! rows. Every 4096-byte block is therefore checksummed on write and verified on each later read from the medium. This
+//! costs 4 bytes of memory per block and about 0.2 us per read. [`unchanged`] holds the checksums of pages that existed
+//! when the file was opened. Any other block is checksummed on its first read.
 //!
-//! This module also syncs written data in small pieces. Otherwise a checkpoint or the end of a defragmentation would
-//! sync much at once, and every sync of the log would wait. An early sync is always correct, because the system may
-//! write its cache at any time. Reads do not sync, although redb sometimes writes to make space for a read.
-//! [`write_behind`] syncs its own data. Where the device writes back in pieces, the early syncs come between transactions.
+//! This module also syncs written data incrementally. Otherwise a checkpoint or the end of a defragmentation would sync
+//! a lot at once and stall WAL fsyncs. Syncing early is always safe, because the kernel may write back its cache at any
+//! time. Reads never sync, although redb sometimes writes to make room for a read. [`write_behind`] syncs its own data.
+//! On devices with paced writeback, early syncs happen between transactions.
 
 mod unchanged;
 mod volume;
@@ -40,13 +40,13 @@ use crate::{
 const HEADER_BLOCKS: u64 = 1;
 /// The value for an unknown sum. A real sum of 0 is stored as 1.
 const UNKNOWN: u32 = 0;
-/// If a block is written while it is read, the read may find old bytes and the new sum. Then it is repeated.
+/// A read that races with a write may see the old bytes and the new checksum, so it is retried.
 const ATTEMPTS: usize = 2;
 
-/// The bytes between two syncs, in eighths of the usual number.
+/// The number of bytes between two syncs, in eighths of the default.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SyncInterval {
-    /// This takes longer, but a sync of the log waits less.
+    /// Slower, but delays WAL fsyncs less.
     Short = 1,
     Usual = 8,
     Long = 32,
@@ -80,15 +80,15 @@ pub(crate) fn with_sync_interval<T>(syncs: SyncInterval, write: impl FnOnce() ->
     written
 }
 
-/// The backend that redb gets. It adds the checksums to that of a medium.
+/// The backend passed to redb. It wraps the medium's backend and adds checksums.
 #[derive(Debug)]
 pub(crate) struct ChecksummedBackend {
     inner: Arc<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
     writes_stopped: Arc<AtomicBool>,
-    /// A sync has failed. After that, the system treats the unwritten pages as clean, and the next sync would succeed.
-    /// redb forgets errors of writes that make space for a read. So this field remembers them.
+    /// Set once a sync has failed. The kernel then marks the unwritten pages clean, so the next sync would succeed.
+    /// redb does not remember errors from writes that make room for a read, so this flag does.
     sync_failed: Arc<AtomicBool>,
     unsynced: Arc<AtomicUsize>,
     /// [`Options::unsynced_bytes`](crate::Options::unsynced_bytes), unless `inner` syncs by itself.
@@ -137,7 +137,8 @@ impl ChecksummedBackend {
         Ok(())
     }
 
-    /// redb also reads during an open and a commit. Only here is it known that a read has failed, and not a write.
+    /// Reads from the medium. redb also reads while opening and committing, so only this layer can tell a failed read
+    /// from a failed write.
     fn read_medium(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.inner.read(offset, out).map_err(|error| match is_bad_sector(&error) {
             true => {
@@ -220,7 +221,8 @@ impl PageChecker {
         Ok(start..start + bytes as u64)
     }
 
-    /// The first known block at or after `offset`, and the end of all known blocks. They are equal if there is none.
+    /// Returns the first block with a known checksum at or after `offset`, and the end of all such blocks. The two are
+    /// equal if there is none.
     fn next_known(&self, medium: &VolumeFile, offset: u64) -> io::Result<(u64, u64)> {
         let blocks = (medium.len()? / BLOCK as u64).min(self.known_end());
         let is_known =
@@ -302,7 +304,7 @@ fn block_checksum(block: &[u8]) -> u32 {
     crc32c::crc32c(block).max(1)
 }
 
-/// The blocks that `bytes`, which lie at `offset`, cover from end to end.
+/// Returns the blocks that are completely covered by `bytes` at `offset`.
 fn whole_blocks(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let first = offset.div_ceil(BLOCK as u64);
     let skip = usize::try_from(first * BLOCK as u64 - offset).unwrap_or(usize::MAX);
@@ -351,7 +353,7 @@ impl StorageBackend for ChecksummedBackend {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.check_open()?;
-        // First, so that the old sum is gone if the write fails, and for a read at the same time.
+        // Invalidate first, so that neither a failed write nor a concurrent read sees the old checksum.
         self.invalidate(offset, data.len());
         self.inner.write(offset, data)?;
         self.record_checksums(offset, data);
@@ -376,7 +378,7 @@ mod tests {
 
     const PIECE: usize = 1 << 20;
 
-    /// Counts how often what is below was synced, up to a number at which it fails.
+    /// A backend that counts syncs and fails the one with the given number.
     #[derive(Debug)]
     struct Counting(InMemoryBackend, Arc<AtomicUsize>, usize);
 
@@ -407,7 +409,7 @@ mod tests {
         Options { unsynced_bytes: PIECE, ..Options::default() }
     }
 
-    /// Pages that are synced at every piece, of which sync number `fails` fails, and how often that was tried.
+    /// Returns a backend that syncs after every piece and fails sync number `fails`, along with its sync counter.
     fn counting(fails: usize) -> (ChecksummedBackend, Arc<AtomicUsize>) {
         let syncs = Arc::<AtomicUsize>::default();
         let medium = Counting(InMemoryBackend::new(), Arc::clone(&syncs), fails);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::BLOCK;
 use crate::trees::PageChecksum;
 
-/// The value of a block that is in no such page.
+/// Marks a block that belongs to no unchanged page.
 const NONE: u64 = 0;
 
 /// For the first block of a page: its packed [`PageChecksum`], which has the highest bit set. For another block of the page:
@@ -41,7 +41,7 @@ impl UnchangedPages {
         PageChecksum::unpack(self.0.get(usize::try_from(block).ok()?)?.load(Ordering::Acquire))
     }
 
-    /// Forgets the pages that have a part of these blocks. Called before the blocks are written or cut off.
+    /// Forgets all pages that overlap these blocks. Called before the blocks are written or truncated.
     pub(super) fn invalidate(&self, blocks: std::ops::Range<u64>) {
         for block in blocks.start as usize..blocks.end.min(self.end()) as usize {
             let value = self.0[block].swap(NONE, Ordering::AcqRel);
@@ -64,7 +64,7 @@ impl UnchangedPages {
         }
         let mut page = vec![0; sum.bytes()];
         medium.read(block * BLOCK as u64, &mut page)?;
-        // A write forgets the page before it changes it.
+        // A write invalidates the checksum before it changes the page.
         if sum.matches(&page) || self.at(block).is_none() {
             Ok(())
         } else {

@@ -1,15 +1,15 @@
-//! The lowest layer above the file. It keeps writes that find no space in memory, and gives free blocks back.
+//! The lowest layer above the file. It buffers writes while the disk is full, and returns free blocks to the volume.
 //!
 //! ```text
 //! write ── no space, or others wait ──> backlog ── drain_backlog, in the same order ──> file
-//! read <── the file, with the backlog over it
+//! read <── the file, overlaid with the backlog
 //! ```
-//! redb refuses all reads and writes after one failed write, so it must never see a full disk.
+//! redb rejects all reads and writes after one failed write, so it must never see a full disk.
 //!
 //! Invariants:
-//! 1. The file gets all writes and syncs in their order. With a backlog, it is what a killed process would have left.
-//! 2. No commit begins while there is a backlog. So the backlog has at most one commit and redb's buffer.
-//! 3. A block is given back only if the checkpoint in the file does not need it, and it was not written since.
+//! 1. Writes and syncs reach the file in order. With a backlog, the file looks as if the process had been killed.
+//! 2. No commit starts while there is a backlog, so the backlog holds at most one commit plus redb's buffer.
+//! 3. A block is released only if the on-disk checkpoint does not need it and it has not been written since.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,7 +22,7 @@ use redb::StorageBackend;
 use crate::locks::locks_of;
 use crate::trees::{self, BLOCK};
 
-/// Blocks that are looked at while writes wait.
+/// Maximum number of blocks to examine while writes are blocked.
 const SLICE_BLOCKS_MAX: usize = 2048;
 const SLICE_BLOCKS_MIN: usize = 8;
 
@@ -39,7 +39,7 @@ enum BlockState {
     Old,
     /// It was written after the checkpoint in the file.
     New,
-    /// Nobody needs it. It may be a hole already.
+    /// Unused. The block may already be a hole.
     Free,
     Hole,
 }
@@ -48,9 +48,9 @@ enum BlockState {
 struct State {
     backlog: VecDeque<Operation>,
     blocks: Vec<BlockState>,
-    /// Which of its two commits the header in the file names. Each checkpoint changes that.
+    /// The commit slot that the on-disk header points to. It flips with every checkpoint.
     slot: Option<bool>,
-    /// Whether the free blocks of that checkpoint were looked for.
+    /// Whether that checkpoint has been searched for free blocks.
     is_searched: bool,
 }
 
@@ -74,7 +74,7 @@ impl VolumeFile {
         }
     }
 
-    /// Without this, a write that finds no space fails.
+    /// Enables the backlog. Until then, writes to a full disk fail.
     pub(crate) fn enable_backlog(&self) {
         self.keeps_backlog.store(true, Ordering::Release);
     }
@@ -87,7 +87,8 @@ impl VolumeFile {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes as much of the backlog as fits. Returns whether that was all. It must not be called again after an error.
+    /// Writes as much of the backlog as fits, and returns whether it is now empty. Must not be called again after an
+    /// error.
     pub(crate) fn drain_backlog(&self) -> io::Result<bool> {
         while self.has_backlog() {
             let mut state = self.state();
@@ -98,7 +99,7 @@ impl VolumeFile {
                 Operation::Sync => self.file.sync_data(),
             };
             if let Err(error) = done {
-                // The system forgets the pages of a failed sync, so that cannot be repeated.
+                // The kernel drops the dirty pages of a failed fsync, so an fsync cannot be retried.
                 let may_repeat = is_full(&error) && !matches!(operation, Operation::Sync);
                 state.backlog.push_front(operation);
                 return if may_repeat { Ok(false) } else { Err(error) };
@@ -141,8 +142,8 @@ impl VolumeFile {
         Ok(())
     }
 
-    /// Finds the free blocks, unless that was done since the last checkpoint. This reads a hundredth of the file. Returns
-    /// the length of the file if it has searched. No commit may run in that time.
+    /// Finds the free blocks, unless already done since the last checkpoint. This reads a hundredth of the file.
+    /// Returns the file's length if a search ran. No commit may run concurrently.
     pub(crate) fn find_free_blocks(&self) -> io::Result<Option<u64>> {
         if std::mem::replace(&mut self.state().is_searched, true) {
             return Ok(None);
@@ -175,8 +176,8 @@ impl VolumeFile {
         taken.saturating_sub(((1 + used) * BLOCK) as u64).min((free * BLOCK) as u64)
     }
 
-    /// Passes runs of free blocks to `punch`, until it returns that about `bytes` were freed, or None for a failure. The
-    /// last blocks go first, because redb prefers the first ones. No commit may run in that time.
+    /// Passes runs of free blocks to `punch` until it has freed about `bytes`, or returns `None` for a failure. The
+    /// last blocks are released first, because redb prefers the first ones. No commit may run concurrently.
     pub(crate) fn release_free_blocks(
         &self,
         bytes: u64,

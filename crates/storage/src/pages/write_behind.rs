@@ -1,12 +1,11 @@
-//! Writes a new file in large pieces, on a thread of its own.
+//! Writes a new file in large batches on a background thread.
 //!
 //! ```text
-//! write ──> collected blocks ──a piece──> thread: writes long runs in the order of the file, while the piece before is synced
-//! read <─── collected blocks, else the piece that is being written, else the file
+//! write ──> collected blocks ──a batch──> thread: writes long runs in file order, while the previous batch is synced
+//! read <─── collected blocks, else the batch in flight, else the file
 //! ```
-//! redb writes page by page, and not quite in order. That costs the system several times as much as long runs, both for
-//! writing and for reading again. Blocks that were collected but not written are lost when the file is closed; redb
-//! syncs before it closes a file.
+//! redb writes one page at a time, and not quite in order. That is several times as expensive as long runs, both to
+//! write and to read back. Buffered blocks are lost when the file is closed, but redb syncs before closing.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +20,7 @@ use redb::StorageBackend;
 use super::BLOCK;
 use crate::locks::locks_of;
 
-/// Bytes that are written at once, at most.
+/// Maximum size of a single write.
 const RUN_BYTES: usize = 1 << 20;
 
 /// Blocks that wait to be written.
@@ -97,18 +96,18 @@ impl Batch {
 #[derive(Debug, Default)]
 struct State {
     collected: Batch,
-    /// The last piece that was written. Its memory is used again, because new memory costs more than filling it.
+    /// The last batch written. Its buffer is reused, because allocating costs more than filling it.
     spare: Batch,
     in_flight: Option<(Arc<Batch>, JoinHandle<io::Result<()>>)>,
-    /// The error of a write that was reported as successful before it happened.
+    /// The error of a deferred write that had already been reported as successful.
     failure: Option<(io::ErrorKind, String)>,
 }
 
-/// A backend that writes later. [`sync_data`](StorageBackend::sync_data) makes all earlier writes durable.
+/// A backend that defers writes. [`sync_data`](StorageBackend::sync_data) makes all earlier writes durable.
 #[derive(Debug)]
 pub(crate) struct WriteBehind {
     file: Arc<dyn StorageBackend>,
-    /// Bytes of a piece. Two of them at most are in memory.
+    /// Size of a batch. At most two batches are in memory.
     batch_bytes: usize,
     state: RwLock<State>,
 }
@@ -118,7 +117,8 @@ impl WriteBehind {
         Self { file: file.into(), batch_bytes, state: RwLock::default() }
     }
 
-    /// Runs `work`, unless a write was lost before. Remembers an error, because no piece has the lost blocks any more.
+    /// Runs `work` unless an earlier write failed. Errors are sticky, because the unwritten blocks are no longer
+    /// buffered.
     fn unless_failed(&self, work: impl FnOnce(&mut State) -> io::Result<()>) -> io::Result<()> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         check(&state)?;
@@ -245,7 +245,7 @@ mod tests {
     /// Offset and length of each write.
     type Notes = Arc<Mutex<Vec<(u64, usize)>>>;
 
-    /// When the disk is full.
+    /// When the simulated disk becomes full.
     #[derive(Debug, Clone, Copy)]
     enum Full {
         Never,
@@ -253,7 +253,7 @@ mod tests {
         AtASync,
     }
 
-    /// Notes what is written.
+    /// A backend that records its writes.
     #[derive(Debug)]
     struct Noting {
         file: InMemoryBackend,

@@ -41,10 +41,10 @@ use crate::{
 /// The number and the size of the batches that [`Defragmentation::step_quickly`] copies.
 const QUICK_SLICES: usize = 16;
 const SLICE_BYTES: usize = 1 << 20;
-/// With paced writeback, the copy gets a checkpoint after so many bytes of records. The longer redb's buffer stays full,
-/// the more it evicts pages out of order, until nearly each of them is an operation of the disk.
+/// With paced writeback, the copy is checkpointed after this many bytes of records. The longer redb's buffer stays
+/// full, the more pages it evicts out of order, until almost every page is a separate I/O operation.
 const CHECKPOINT_BYTES: u64 = 12 << 20;
-/// A checkpoint writes some bits for each page. So it also waits for the size of the copy divided by this.
+/// A checkpoint writes a few bits per page, so the interval also grows with the copy's size divided by this.
 const CHECKPOINT_DIVISOR: u64 = 256;
 /// Pages that a copy needs without any rows.
 const EMPTY_COPY_BYTES: u64 = 20 * 4096;
@@ -82,11 +82,11 @@ struct RecordBatch {
     spans: Vec<(Revision, bool, Range<usize>)>,
 }
 
-/// Most syncs of the copy before commits have to wait.
+/// Maximum number of syncs of the copy before commits are blocked.
 const SYNCS_MAX: usize = 4;
 /// Bytes of a step that copies the commits which came during a sync of the copy.
 const SETTLE_BYTES: usize = 1 << 20;
-/// Such steps between two syncs. Under a higher load, the last step takes longer.
+/// Maximum number of catch-up steps between two syncs. Under heavier load, the final step takes longer.
 const SETTLE_STEPS_MAX: usize = 256;
 
 impl Storage {
@@ -101,10 +101,10 @@ impl Storage {
         copy.finish(|| true).map(drop)
     }
 
-    /// Begins a copy. If there is one already, waits for its end.
+    /// Starts a defragmentation, first waiting for any that is in progress.
     ///
     /// # Errors
-    /// [`Error::NoSpace`] with `mark_usable`, [`Error::Io`], [`Error::Stopped`].
+    /// [`Error::NoSpace`] with `usable` set, [`Error::Io`], [`Error::Stopped`].
     pub fn begin_defragment(&self) -> Result<Defragmentation<'_>> {
         let copy_lock = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_space_for_copy()?;
@@ -173,14 +173,14 @@ impl Storage {
         let remaining =
             whole.saturating_sub((whole as f64 * copied as f64 / rows.max(1) as f64) as u64);
         let left = space::free_after_copy(&space, whole);
-        // Pages that wait in the buffer of the copy, and the error of the count.
+        // Allow for pages in the copy's write buffer and for the inaccuracy of the estimate.
         let more = remaining / 8 + whole.min(self.options.cache_bytes as u64 / 2);
-        // The margin's file stays.
+        // The space reserved by the margin file is not available to the copy.
         Ok((remaining + more + left.max(self.medium.reserved()), space.available))
     }
 }
 
-/// If the disk is too full for the copy, the file itself stays usable.
+/// Marks an out-of-space error in the copy as recoverable, since the main file is unaffected.
 fn mark_usable(error: Error) -> Error {
     match error {
         Error::NoSpace { file, .. } => Error::NoSpace { file, usable: true },
@@ -210,20 +210,20 @@ impl Defragmentation<'_> {
         Ok((self.storage.view(), writer.take_journal()))
     }
 
-    /// As [`step`](Self::step), while clients wait for syncs of the log. It takes a third longer, and halves their
-    /// longest waits.
+    /// Like [`step`](Self::step), for use while clients are waiting for WAL fsyncs. It takes a third longer but halves
+    /// their worst-case latency.
     ///
     /// # Errors
-    /// As [`step`](Self::step).
+    /// Same as [`step`](Self::step).
     pub fn step_during_writes(&mut self, budget: usize) -> Result<bool> {
         with_sync_interval(SyncInterval::Short, || self.step(budget))
     }
 
-    /// As [`step`](Self::step) with a large budget, when somebody waits for the copy. Another thread reads the next
-    /// records while these are written. It syncs less often, so clients wait longer.
+    /// Like [`step`](Self::step) with a large budget, for use when a caller is waiting for the defragmentation. A
+    /// second thread reads ahead while records are written. It syncs less often, which increases client latency.
     ///
     /// # Errors
-    /// As [`step`](Self::step).
+    /// Same as [`step`](Self::step).
     pub fn step_quickly(&mut self) -> Result<bool> {
         let (view, mut journal) = self.begin_step()?;
         let mut slice = RecordBatch::read(&view, self.from, SLICE_BYTES)?;
@@ -253,14 +253,14 @@ impl Defragmentation<'_> {
         self.state.counts.records
     }
 
-    /// Copies the rest and replaces the file by the copy. Commits wait for this, reads do not: those that have begun
+    /// Copies the remainder and replaces the file with the copy. This blocks commits but not reads. Reads in progress
     /// continue on the old file, which is returned.
     ///
-    /// `sync_log` must write and sync a HardState to the log whose commit index is not below [`Storage::applied`]. That
-    /// index does not change during the call. If it returns false, the copy is given up.
+    /// `sync_log` must write and fsync a HardState whose commit index is at least [`Storage::applied`]. That index does
+    /// not change during the call. If `sync_log` returns false, the copy is abandoned.
     ///
     /// # Errors
-    /// As [`step`](Self::step). An error after the rename stops the handle.
+    /// Same as [`step`](Self::step). An error after the rename stops the handle.
     pub fn finish(mut self, sync_log: impl FnOnce() -> bool) -> Result<RetiredFile> {
         self.converge()?;
         let storage = self.storage;
@@ -292,8 +292,8 @@ impl Defragmentation<'_> {
         Ok(RetiredFile::new(replaced, readers))
     }
 
-    /// Syncs the copy and then copies the commits that came during the sync, until they are few. Commits have to wait
-    /// for the rest.
+    /// Repeatedly syncs the copy and catches up with the commits made during the sync, until few remain. Commits are
+    /// blocked while the remainder is copied.
     fn converge(&mut self) -> Result<()> {
         for _ in 0..SYNCS_MAX {
             let state = self.state.clone();
@@ -318,7 +318,7 @@ impl Defragmentation<'_> {
         let failed = if self.installed { ErrorGuard::io } else { ErrorGuard::nonfatal_io };
         installed.map_err(|error| failed(guard, "put the copy in its place", error))?;
         self.file.on_installed(&self.storage.options);
-        // The old file has no name any more, so nothing has to be written to it.
+        // The old file is unlinked, so nothing more needs to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
         writer.state =

@@ -43,12 +43,12 @@ const EMPTY_BYTES: u64 = 5 * 4096;
 /// Bytes of one read of [`Storage::preload`]. A sync of the log may wait behind it, for 2 ms at 125 MB a second.
 const PRELOAD_BYTES: usize = 256 << 10;
 
-/// The redb file behind the log. Share it by `Arc`.
+/// The redb database that stores the applied state. Share it through an `Arc`.
 #[derive(Debug)]
 pub struct Storage {
     pub(crate) medium: Arc<dyn Medium>,
     pub(crate) options: Options,
-    /// Locked by a defragmentation: there is at most one.
+    /// Held during defragmentation, so that only one runs at a time.
     pub(crate) copying: Mutex<()>,
     /// The view of the last commit. The lock is held only to clone or to replace it.
     view: RwLock<Arc<View>>,
@@ -69,7 +69,7 @@ pub(crate) struct Writer {
     /// An upper bound for the bytes of buffered commits since the last checkpoint, or 0 if there were none. Dropping
     /// the handle must not make them durable.
     pub(crate) buffered_bytes: u64,
-    /// The index that the file must reach to be closed; see [`Options::has_log`].
+    /// The index that the file must reach before it may be marked as cleanly closed; see [`Options::has_log`].
     complete_at: u64,
     /// The changes that a copy in progress still needs. None without such a copy.
     pub(crate) journal: Option<Journal>,
@@ -139,7 +139,7 @@ impl Storage {
             Writer { file, format, last, state, buffered_bytes, complete_at, journal, space };
         let view = RwLock::new(Arc::new(view));
         let writer = Mutex::new(writer);
-        // The sums are those of this file. A copy gets its own.
+        // The checksums apply only to this file, not to a later copy.
         let options = Options { checksums: None, ..options };
         let space = Mutex::new(DiskSpace { available: u64::MAX, used: 0, total: u64::MAX });
         Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, boot))
@@ -150,7 +150,8 @@ impl Storage {
         &self.options
     }
 
-    /// Tells the last index of the log, before the first commit. A file that was found unclosed is complete there.
+    /// Sets the last index of the raft log. Call this before the first commit. A file that was not closed cleanly is
+    /// complete once it reaches this index.
     pub fn set_log_end(&self, index: u64) {
         let mut writer = self.writer();
         writer.complete_at = writer.complete_at.min(index);
@@ -184,7 +185,7 @@ impl Storage {
         self.write(&encoded.commit, encoded.records(), durability)
     }
 
-    /// `records` are those of `commit`.
+    /// Writes `commit`, whose records are supplied by `records`.
     fn write<'a>(
         &self,
         commit: &Commit,
@@ -246,7 +247,8 @@ impl Storage {
         space::SpaceManager { storage: self, writer: &mut writer }.drain_backlog().map(drop)
     }
 
-    /// A commit is large when the file lags behind the log. Then writes wait for the file, and fewer syncs let it catch up.
+    /// Commits are large when the database lags behind the WAL. Client writes then wait for the database, and syncing
+    /// less often lets it catch up.
     fn sync_interval_for(&self, commit: &Commit) -> SyncInterval {
         let bytes: usize = commit.records.iter().map(|(_, record)| record.bytes.len()).sum();
         let is_large = bytes >= SyncInterval::Long.bytes(self.options.unsynced_bytes);
@@ -296,8 +298,8 @@ impl Storage {
             .map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
     }
 
-    /// Reads about `bytes_max` of the file in order, so that the page cache has them. Nobody waits for this. Returns the
-    /// bytes that it has read. An error only ends it, because the file may get shorter at any time.
+    /// Reads about `bytes_max` of the file sequentially to warm the page cache, without blocking other work. Returns
+    /// the number of bytes read. An error just ends the preload, because the file may shrink at any time.
     pub fn preload(&self, bytes_max: u64, goes_on: impl Fn() -> bool) -> u64 {
         let Some(device) = self.medium.device() else { return 0 };
         let mut offset = 0;
@@ -321,7 +323,8 @@ impl Storage {
         self.medium.device().is_some()
     }
 
-    /// To be called when the log has got entries. Syncs of the file then leave it time on the disk, unless they are urgent.
+    /// Call this after appending to the WAL. Database syncs then leave disk bandwidth for the WAL, unless they are
+    /// urgent.
     pub fn note_logged(&self, is_urgent: bool) {
         if let Some(writeback) = self.medium.device().and_then(|device| device.writeback.as_ref()) {
             writeback.note_logged(is_urgent);
@@ -401,7 +404,7 @@ impl Storage {
         *last
     }
 
-    /// Free bytes on the medium of the file. A medium that cannot tell counts as one with space.
+    /// Returns the free space on the medium. If that is unknown, the medium is assumed to have room.
     pub fn available_bytes(&self) -> u64 {
         self.space().available
     }
@@ -415,20 +418,22 @@ impl Storage {
         space::fits(self, &mut self.writer(), bytes, margin, Durability::Checkpoint)
     }
 
-    /// The most bytes that fit, after [`has_space_for`](Self::has_space_for) was asked for `wanted` bytes.
+    /// Returns how many bytes fit after trying to make room for `wanted` bytes, as
+    /// [`has_space_for`](Self::has_space_for) does.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// Same as [`commit`](Self::commit).
     pub fn spare_bytes(&self, wanted: u64, margin: Margin) -> Result<u64> {
         let spare =
             space::spare_bytes(self, &mut self.writer(), wanted, margin, Durability::Checkpoint)?;
         Ok(spare.unwrap_or_default())
     }
 
-    /// Frees space for the log's next file, if the volume lacks it and the store can spare it. Returns whether it has.
+    /// Frees space for the next WAL segment if the volume is short and the store can spare it. Returns whether any was
+    /// freed.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// Same as [`commit`](Self::commit).
     pub fn release_for_log(&self) -> Result<bool> {
         let mut writer = self.writer();
         writer.file.guard.check()?;
@@ -439,7 +444,7 @@ impl Storage {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives readers a view of the last commit. Returns the view that they had before.
+    /// Publishes a view of the last commit to readers, and returns the previous view.
     pub(crate) fn publish(&self, writer: &Writer) -> Result<Arc<View>> {
         let view = Arc::new(writer.file.view(writer.state.clone())?);
         let mut published = self.view.write().unwrap_or_else(PoisonError::into_inner);

@@ -33,7 +33,7 @@ pub struct IndexStatus {
     pub bytes: u64,
 }
 
-/// The right to change the saved index. A defragmentation waits until this is dropped.
+/// Exclusive write access to the saved index. Defragmentation is blocked until this is dropped.
 #[derive(Debug)]
 pub struct IndexWriter<'s> {
     storage: &'s Storage,
@@ -46,7 +46,7 @@ impl Storage {
     /// # Errors
     /// As [`Self::check_index`].
     pub fn saved_index(&self) -> Result<Option<impl SavedIndex + use<>>> {
-        // No commit comes between the view and the table.
+        // Hold the writer lock so that the view and the table belong to the same commit.
         let writer = self.writer();
         let view = self.view();
         let saved = view.index_state().saved.clone().filter(|saved| !saved.blocks.is_empty());
@@ -81,7 +81,7 @@ impl Storage {
         IndexStatus { changed_bytes, bytes: *bytes }
     }
 
-    /// Waits for the end of a defragmentation, and for another such writer.
+    /// Returns the index writer, after waiting for any defragmentation or other index writer to finish.
     pub fn index_writer(&self) -> IndexWriter<'_> {
         let copy_lock = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         IndexWriter { storage: self, _copy_lock: copy_lock }

@@ -27,9 +27,10 @@ use crate::{
 const MARGIN_BYTES: u64 = 32 << 20;
 /// A copy of the file leaves this many bytes free, for two more WAL segments and for further commits.
 const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
-/// On a small medium, the margin is only its size divided by this. The next WAL segment needs as much there.
+/// On a small medium, the margin is the medium's size divided by this. The next WAL segment needs the same amount
+/// there.
 const MARGIN_DIVISOR: u64 = 8;
-/// The same for a copy of the file.
+/// Like `MARGIN_DIVISOR`, for the space left free after a copy.
 const FREE_AFTER_COPY_DIVISOR: u64 = 16;
 /// The space that each commit needs in addition to its changes: branch pages, the state row and redb's own tables.
 pub const COMMIT_BYTES: u64 = 1 << 20;
@@ -74,8 +75,8 @@ impl Margin {
     }
 }
 
-/// Refuses a commit that might not fit. Returns the most bytes that it can add to redb's buffer, without the pages that
-/// every commit writes again.
+/// Rejects a commit that might not fit. Returns an upper bound on the bytes it adds to redb's buffer, excluding the
+/// pages that every commit rewrites.
 pub(crate) fn check(
     storage: &Storage,
     writer: &mut Writer,
@@ -109,7 +110,8 @@ pub(crate) fn fits(
     Ok(spare_bytes(storage, writer, cost, margin, durability)?.is_some_and(|spare| spare >= cost))
 }
 
-/// The most bytes that a commit may take, after an attempt to make space for `wanted`. None if even the margin is not free.
+/// Tries to make room for `wanted` bytes and returns the maximum size of a commit. Returns `None` if not even the
+/// margin is free.
 pub(crate) fn spare_bytes(
     storage: &Storage,
     writer: &mut Writer,
@@ -117,7 +119,7 @@ pub(crate) fn spare_bytes(
     margin: Margin,
     durability: Durability,
 ) -> Result<Option<u64>> {
-    // redb's buffer has at most half of its memory.
+    // redb uses at most half of its cache for buffered writes.
     let unwritten = writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
         + write_behind_bytes(storage, writer);
     let mut manager = SpaceManager { storage, writer };
@@ -131,7 +133,8 @@ pub(crate) fn spare_bytes(
     let need = margin.bytes(&space) + unwritten + allocator;
     let mut pages = if is_short { manager.free_pages(1)? } else { 0 };
     if pages > 0 && margin != Margin::None && !manager.writer.space.has_holes {
-        // Large records would take the margin in place of scattered pages. So these count only while half of it is left.
+        // Large records cannot use scattered pages and would consume the margin instead. Count such pages only while
+        // half of the margin remains.
         let runs = manager.free_pages(RUN_PAGES)?;
         if space.available.saturating_add(runs) < Margin::Data.bytes(&space) / 2 + unwritten {
             pages = runs;
@@ -147,7 +150,7 @@ pub(super) struct SpaceManager<'s> {
 }
 
 impl SpaceManager<'_> {
-    /// Does what the table of this module says. Returns whether `wanted` bytes would leave little space.
+    /// Applies the policy in the module documentation. Returns whether writing `wanted` bytes would leave space low.
     fn make_space(&mut self, wanted: u64, margin: Margin) -> Result<bool> {
         self.writer.file.guard.check()?;
         let space = self.storage.space();
@@ -155,7 +158,7 @@ impl SpaceManager<'_> {
         let full_margin = Margin::Data.bytes(&space);
         let is_filled = self.storage.options.survives_full_disk
             && space.available < reserved + full_margin / FULL_VOLUME_DIVISOR;
-        // A store that fills the volume by itself has released half of the margin before.
+        // If the store itself had filled the volume, it would already have released half of the margin.
         let SpaceState { is_contested, .. } = &mut self.writer.space;
         *is_contested |= is_filled && reserved > full_margin / 4 * 3;
         *is_contested &= space.available < 2 * full_margin;
@@ -168,7 +171,7 @@ impl SpaceManager<'_> {
             let unused = space.used.saturating_sub(state.pages.in_use(state.all_row_bytes()));
             let credit =
                 if self.writer.space.has_holes { known } else { self.free_pages(RUN_PAGES)? };
-            // The log needs space too, so many free pages go back before a commit lacks them.
+            // The WAL needs space too, so release large amounts of free pages before a commit runs short.
             if space.available + credit < wanted + margin.bytes(&space)
                 || unused > full_margin + known
             {
@@ -197,14 +200,14 @@ impl SpaceManager<'_> {
         }
     }
 
-    /// Bytes of free pages that stand in for blocks that the margin's file has lost.
+    /// Returns the bytes of free pages kept to make up for blocks that the margin file has lost.
     fn pages_for_margin(&self) -> u64 {
         let Storage { options, medium, .. } = self.storage;
         let half = Margin::Data.bytes(&self.storage.space()) / 2;
         if options.survives_full_disk { half.saturating_sub(medium.reserved()) } else { 0 }
     }
 
-    /// Writes the backlog, and frees own blocks for it. Returns whether all of it is in the file.
+    /// Writes the backlog, freeing the store's blocks as needed. Returns whether all of it was written.
     pub(super) fn drain_backlog(&mut self) -> Result<bool> {
         let file = self.file()?;
         let medium = &self.storage.medium;
@@ -221,7 +224,7 @@ impl SpaceManager<'_> {
             if retries == RETRIES_MAX {
                 return Ok(false);
             }
-            // Free pages stay as long as possible, because redb can use them without the volume.
+            // Release free pages last, because redb can reuse them without allocating from the volume.
             match medium.reserved() {
                 reserved if reserved > PAGE_BYTES => medium.reserve(reserved.saturating_sub(bytes)),
                 _ if self.find_free_pages().and_then(|()| self.punch_holes(bytes, 0))? => {}
@@ -231,7 +234,7 @@ impl SpaceManager<'_> {
         Ok(true)
     }
 
-    /// Frees blocks for the log's next file, but keeps half of the margin. Returns whether it has freed any.
+    /// Frees blocks for the next WAL segment, keeping half of the margin. Returns whether any were freed.
     pub(super) fn release_for_log(&mut self) -> Result<bool> {
         let space = self.storage.space();
         let reserved = self.storage.medium.reserved();
@@ -273,7 +276,7 @@ impl SpaceManager<'_> {
         self.writer.file.guard.redb("release free pages", redb::Error::Io(error))
     }
 
-    /// Bytes of the known free pages that are no holes, in runs of this length.
+    /// Returns the size of the known free pages that are still allocated, counted in runs of `run` pages.
     fn free_pages(&self, run: usize) -> Result<u64> {
         Ok(self.file()?.free_bytes(self.storage.space().used, run))
     }
@@ -286,7 +289,7 @@ impl SpaceManager<'_> {
         Ok(())
     }
 
-    /// Turns at most `bytes` of free pages into holes, and leaves `kept`. Returns whether it has made any.
+    /// Turns at most `bytes` of free pages into holes, keeping at least `kept`. Returns whether any holes were made.
     fn punch_holes(&mut self, bytes: u64, kept: u64) -> Result<bool> {
         let bytes = bytes.min(self.free_pages(1)?.saturating_sub(kept));
         if bytes == 0 || !self.writer.space.has_holes {
@@ -310,15 +313,15 @@ fn write_behind_bytes(storage: &Storage, writer: &Writer) -> u64 {
     if write_behind { all.min(2 * unsynced_bytes as u64) } else { 0 }
 }
 
-/// Space that a copy of `bytes` leaves free. If the disk got full, even for a moment, writes would fail. A small copy
-/// ends before much is written, so it may use most of the margin: it is what gives a full volume its space back.
+/// Returns the space that a copy of `bytes` must leave free, because writes would fail if the disk filled up even
+/// briefly. A small copy may use most of the margin: it finishes quickly, and it is how a full volume regains space.
 pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
     let most = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_DIVISOR);
     most.min(bytes + Margin::Deletions.bytes(space))
 }
 
-/// The most bytes that a record of this length can need in the file. The [`parts`] of a large record have their own
-/// pages. Its rest shares a page with others, as a small record does.
+/// Returns an upper bound on the file space for a record of this length. The [`parts`] of a large record occupy whole
+/// pages. The remainder shares a page, like a small record.
 #[must_use]
 pub fn record_bytes(length: usize) -> u64 {
     let mut bytes = length as u64 + RECORD_HEAD_BYTES;

@@ -1,4 +1,4 @@
-//! Writes that wait for space, and blocks that go back to the volume.
+//! Tests writes that wait for space, and the release of blocks to the volume.
 
 use std::io::ErrorKind::{FileTooLarge, Other, StorageFull};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::pages::VolumeFile;
 use crate::trees::{self, BLOCK};
 use crate::{Commit, Durability, Margin, Options};
 
-/// A full file that waits for a write, a sync, a new length and another write.
+/// Returns a file on a full disk whose backlog holds a write, a sync, a length change and another write.
 fn waiting() -> (File, VolumeFile) {
     let file = File::from_bytes(vec![1; 6]);
     let volume = VolumeFile::new(Arc::new(file.clone()), true);

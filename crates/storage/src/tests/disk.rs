@@ -1,4 +1,4 @@
-//! A medium in memory whose bytes, errors and free space a test sets, and records for it.
+//! An in-memory medium with controllable contents, errors and free space, plus helpers that build records.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,14 +21,14 @@ pub(super) struct File(Arc<Mutex<Contents>>);
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) bytes: Vec<u8>,
-    /// The letters `w`, `l`, `s` and `c` for each write, new length, sync and close.
+    /// One letter per operation: `w` for write, `l` for set length, `s` for sync and `c` for close.
     pub(super) steps: String,
-    /// The blocks that are no holes.
+    /// The allocated blocks.
     taken: BTreeSet<u64>,
     pub(super) reads: usize,
     /// The steps that fail, and their error.
     pub(super) fails: Option<(&'static str, io::ErrorKind)>,
-    /// Bytes that writes may still take. The margin adds what it releases.
+    /// Remaining bytes that writes may allocate. Space released from the margin is added to this.
     pub(super) writable: Option<u64>,
 }
 
@@ -112,15 +112,15 @@ pub(super) struct Disk(Arc<Mutex<Directory>>);
 pub(super) struct Directory {
     main: Option<File>,
     pub(super) copy: Option<File>,
-    /// Writes do not change it. None is all of the volume.
+    /// The reported free space, which writes do not change. `None` means the whole volume.
     pub(super) available: Option<u64>,
-    /// Whether it can make holes. With None, the file takes no space.
+    /// Whether the volume supports holes. With `None`, the file takes no space.
     pub(super) holes: Option<bool>,
     pub(super) reserved: u64,
-    /// Each size that the margin's file was asked to have.
+    /// Every size requested for the margin file.
     pub(super) asked: Vec<u64>,
     pub(super) reserves_nothing: bool,
-    /// Another size of the volume.
+    /// Overrides the size of the volume.
     pub(super) total: Option<u64>,
     pub(super) new_files_are_full: bool,
     /// The sync after a rename fails.
@@ -136,7 +136,7 @@ impl Disk {
         self.get().main.clone().unwrap()
     }
 
-    /// What a kill would leave.
+    /// Returns the disk as a killed process would leave it.
     pub(super) fn killed(&self) -> Self {
         let disk = Self::default();
         disk.get().main = Some(File::from_bytes(self.file().get().bytes.clone()));

@@ -13,7 +13,7 @@ fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
     thread_local! {
         static LINES: RefCell<Vec<Option<String>>> = const { RefCell::new(Vec::new()) };
     }
-    // The hook belongs to the process, so it passes on the panics of other tests.
+    // The panic hook is process-wide, so panics from other tests are forwarded to the previous hook.
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         LINES.with_borrow_mut(|lines| lines.push(describe_panic(panic)));

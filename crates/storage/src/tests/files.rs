@@ -87,7 +87,7 @@ fn a_start_gets_the_margin_in_steps() {
     }
 }
 
-/// Linux cannot sync the directory with the open files of a process.
+/// Uses the `/proc` directory of a process's open files, which Linux cannot fsync.
 #[test]
 #[cfg(target_os = "linux")]
 fn a_file_is_opened_only_after_its_name_is_synced() {
@@ -140,7 +140,7 @@ fn a_file_without_leases_does_not_seem_to_have_other_readers() {
     assert!(fs::File::open(directory.path()).unwrap().is_only_handle().is_err());
 }
 
-/// Root may write to any file, so there it tests the usual way to open one.
+/// Root can write to any file, so as root this only tests the normal open path.
 #[test]
 fn a_server_and_the_reader_of_a_protected_file_exclude_each_other() {
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -1,4 +1,4 @@
-//! When the store keeps its free pages and its margin, and when it gives them to the volume.
+//! Tests when the store keeps its free pages and margin, and when it releases them to the volume.
 
 use std::io::ErrorKind::StorageFull;
 
@@ -21,7 +21,7 @@ pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     (disk, storage)
 }
 
-/// The MiB that the store's file and its margin have after `work` on a volume with this many MiB.
+/// Returns the MiB allocated to the database and margin files after running `work` on a volume with this many MiB.
 fn owned_after<T>(
     disk: &Disk,
     available: u64,

@@ -94,7 +94,7 @@ fn an_index_whose_blocks_run_backwards_is_refused() {
     assert!(decode(5).is_some() && decode(4).is_none());
 }
 
-/// An older release would remove records without noting that for the index.
+/// An older release would remove records without recording the removals for the index.
 #[test]
 fn an_index_or_a_commit_gives_an_older_file_the_present_format() {
     assert_format_rises(|_| ());

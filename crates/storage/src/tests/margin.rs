@@ -1,4 +1,5 @@
-//! The amounts of free space at which the store changes its margin, looks for free pages, and counts them as space.
+//! Tests the free space thresholds at which the store resizes its margin, searches for free pages, and counts them as
+//! available.
 
 use std::io::ErrorKind::StorageFull;
 
@@ -161,7 +162,7 @@ fn free_pages_stay_in_place_of_what_half_of_the_margin_lacks() {
     assert_eq!(disk.file().take_steps(), "", "no sync is needed without new holes");
 }
 
-/// The pages of each piece that the margin releases for a commit.
+/// Returns the size in pages of each piece that the margin releases for a commit.
 fn pieces(disk: &Disk, storage: &Storage, commit: Commit) -> Vec<u64> {
     disk.get().asked = vec![8 * MIB];
     checkpoint(storage, commit);
@@ -201,7 +202,7 @@ fn the_last_block_of_the_margin_does_not_keep_free_pages_from_a_waiting_write() 
 
 #[test]
 fn the_log_gets_free_pages_only_if_they_suffice_and_not_more_than_it_can_use() {
-    // The MiB of free pages before and after. The margin has 2 MiB, and a file of the log 5.
+    // MiB of free pages before and after. The margin is 2 MiB, and a WAL segment is 5 MiB.
     for (before, holes, after) in [(5, true, 5), (6, false, 6), (10, true, 3)] {
         let (disk, storage) = emptied(before, holes);
         disk.get().total = Some(16 * MIB);

@@ -1,4 +1,5 @@
-//! Small tests of single decisions, with exact results. The directory `tests` of the crate has the random workloads.
+//! Unit tests of individual decisions, with exact results. The randomised workloads are in the crate's `tests`
+//! directory.
 
 mod backlog;
 mod commits;

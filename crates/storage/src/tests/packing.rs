@@ -19,7 +19,7 @@ fn freed(storage: &Storage, removed: &[i64]) -> u64 {
     (before.unwrap() - storage.count_pages().unwrap().unwrap()) / PAGE
 }
 
-/// A store with groups of rows. Each has the bytes of a row, and their number.
+/// Returns a store filled with groups of rows, each given as a row size and a count.
 fn with_rows(rows: &[(usize, usize)]) -> (Disk, Storage) {
     let (disk, storage) = filled(0, 0);
     let records = rows.iter().flat_map(|&(bytes, count)| vec![record(row(bytes)); count]);
@@ -28,7 +28,7 @@ fn with_rows(rows: &[(usize, usize)]) -> (Disk, Storage) {
     (disk, storage)
 }
 
-/// The pages that a removal writes to other places.
+/// Returns the number of pages that a removal rewrites elsewhere.
 fn moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Item = i64>) -> usize {
     let before = pages_of(&disk.file(), false);
     checkpoint(storage, removing(removed));
@@ -83,7 +83,7 @@ fn a_missing_record_costs_no_walk() {
     assert!(reads[0] <= reads[1] + 1, "{reads:?}");
 }
 
-/// The first formats have rows of several pages. A sample needs 128 leaves.
+/// The early formats have multi-page rows. Taking a sample requires 128 leaves.
 #[test]
 fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
     for (leaves, bytes, saved) in [(128, 3000, 0), (127, 4200, 0), (128, 4200, 1920)] {
@@ -103,7 +103,7 @@ fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
 #[test]
 fn the_space_for_a_record_grows_with_the_byte_at_which_fewer_share_a_page() {
     let share = |rows| PAGE.div_ceil(rows) + PAGE.div_ceil(rows).div_ceil(32);
-    // A part has 4070 bytes of the record, and gets a quarter more than its page.
+    // A part holds 4070 bytes of the record, and is charged its page plus a quarter.
     let part = PAGE + PAGE / 4;
     assert_eq!(
         [4067, 4070 + 990, 4070 + 991].map(crate::record_bytes),

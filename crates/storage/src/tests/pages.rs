@@ -16,7 +16,7 @@ fn store() -> (Disk, Storage) {
     (disk, storage)
 }
 
-/// The pages by their first blocks.
+/// Returns the page checksums, keyed by each page's first block.
 pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageChecksum> {
     let mut pages = BTreeMap::new();
     trees::verify(file, with_redbs, &|| false, &mut |block, sum| _ = pages.insert(block, sum))
@@ -159,7 +159,7 @@ fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close(
     assert_eq!([9, 10, BLOCK + 9, 2 * BLOCK].map(|at| file.get().bytes[at]), [1, 2, 2, 3]);
 }
 
-/// Only a file of more than 4 GiB has several regions, so this one gets a header with small ones.
+/// Only files over 4 GiB have several regions, so this test writes a header with small regions.
 #[test]
 fn a_page_in_a_later_region_is_found() {
     let mut bytes = store().0.file().get().bytes.clone();

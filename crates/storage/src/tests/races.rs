@@ -1,4 +1,4 @@
-//! Pages that change while they are checked. That is no damage, and it hides none.
+//! Tests pages that change while they are being checked. A race must neither be reported as damage nor hide any.
 
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};

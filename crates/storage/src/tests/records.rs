@@ -120,7 +120,7 @@ fn a_record_with_flags_of_a_later_format_is_refused() {
     );
 }
 
-/// The first formats have such rows.
+/// Files in the early formats contain such rows.
 #[test]
 fn a_row_of_several_pages_stays_between_removed_records() {
     let (_, storage) = filled(9, 20);

@@ -19,7 +19,7 @@ fn store(directory: &TempDir) -> (Storage, PathBuf) {
     (storage, path)
 }
 
-/// Makes the state between the two renames.
+/// Recreates the state between the two renames.
 fn interrupt(path: &Path) {
     fs::write(path.with_extension("new"), "the copy").unwrap();
     fs::rename(path, path.with_extension("replaced")).unwrap();

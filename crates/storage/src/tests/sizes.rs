@@ -1,4 +1,4 @@
-//! The counts of bytes, and the space that a commit needs.
+//! Tests size accounting and the space that a commit needs.
 
 use redb::{ReadableDatabase, ReadableTableMetadata};
 
@@ -11,7 +11,7 @@ fn lease(value: Option<&'static str>) -> Commit {
     Commit { rows: vec![(Table::Lease, "key".into(), value.map(Into::into))], ..Commit::default() }
 }
 
-/// A record has a key of 16 bytes, a checksum of 4 and a byte of flags. Each row needs 4 bytes for its place.
+/// A record has a 16-byte key, a 4-byte checksum and a flags byte. Each row also needs a 4-byte offset.
 #[test]
 fn a_removal_takes_away_exactly_the_bytes_and_parts_that_were_added() {
     let (_, storage) = filled(3, 75);

@@ -1,5 +1,5 @@
-//! A medium in memory that remembers every step, so that a test can crash it anywhere, and a
-//! workload with the states it goes through.
+//! An in-memory medium that records every operation so that tests can crash it at any point, and a workload with a
+//! model of its expected states.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 
 use std::{
@@ -37,9 +37,9 @@ pub struct Disk {
     pub main: Option<usize>,
     pub copy: Option<usize>,
     pub steps: Vec<Step>,
-    /// Bytes that may still be added; `None` is endless.
+    /// Remaining capacity in bytes. `None` is unlimited.
     pub available: Option<u64>,
-    /// Pretend that the question for space was answered before somebody else took it.
+    /// Simulates another program taking the free space right after it was queried.
     pub space_lies: bool,
     /// Bytes that were read.
     pub read: usize,
@@ -241,7 +241,7 @@ pub fn write_at(file: &mut Vec<u8>, offset: u64, data: &[u8]) {
     file[from..until].copy_from_slice(data);
 }
 
-/// Every record as this many threads get them.
+/// Returns all records, grouped by the scan thread that read them.
 pub fn scanned<const THREADS: usize>(view: &View) -> Result<[Vec<(Revision, Record)>; THREADS]> {
     let mut parts = [const { Vec::new() }; THREADS];
     let mut visits = parts.each_mut().map(|part| {
@@ -255,7 +255,7 @@ pub fn scanned<const THREADS: usize>(view: &View) -> Result<[Vec<(Revision, Reco
     Ok(parts)
 }
 
-/// What a file should hold.
+/// The expected contents of a file.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Model {
     pub applied: Applied,
@@ -281,7 +281,7 @@ impl Model {
         }
     }
 
-    /// Everything in a file, by every way of reading it.
+    /// Reads the whole file through every read path.
     pub fn read(storage: &Storage) -> Result<Self> {
         let view = storage.view();
         let mut model = Self {
@@ -309,7 +309,7 @@ impl Model {
     }
 }
 
-/// Makes commits out of a seed, one after the other.
+/// Generates a sequence of commits from a seed.
 #[derive(Debug)]
 pub struct Workload {
     pub random: Rng,
@@ -322,13 +322,13 @@ impl Workload {
         Self { random: Rng::new(seed), model: Model::default(), next_main: 2 }
     }
 
-    /// Goes on from `model`.
+    /// Creates a workload that continues from `model`.
     pub fn after(model: Model, seed: u64) -> Self {
         let next_main = model.records.keys().last().map_or(2, |last| last.main + 1);
         Self { model, next_main, ..Self::new(seed) }
     }
 
-    /// Every fourth repeats, so that it is packed when it is long; the others do not.
+    /// Returns random bytes. A quarter of the results are repetitive, so that long ones get compressed.
     pub fn bytes(&mut self, below: usize) -> Bytes {
         let length = self.random.below(below);
         let mut noise = Rng::new(self.random.next_u64());

@@ -1,4 +1,4 @@
-//! A store on a volume that gets full, the count of its pages, and failures that must not stop it.
+//! Tests a store on a volume that fills up, its page count, and failures that must not stop it.
 
 use std::collections::VecDeque;
 
