@@ -42,7 +42,7 @@ impl<T: Send + 'static> BackgroundTask<T> {
 impl<T> Drop for BackgroundTask<T> {
     fn drop(&mut self) {
         if let Some(thread) = self.0.take() {
-            // Nobody is left who could handle its error.
+            // There is no caller left to report an error to.
             let _ = thread.join();
         }
     }
@@ -61,7 +61,7 @@ pub(crate) enum NextSegment<F> {
 }
 
 impl<F: Send + 'static> NextSegment<F> {
-    /// Starts to reserve it at `path`, unless that has been done.
+    /// Starts preallocating the segment at `path`, unless that has already started.
     pub(crate) fn start_reserving<D: Disk<File = F>>(
         &mut self,
         disk: &D,
@@ -139,7 +139,7 @@ fn reserve_or_remove<D: Disk>(
 ) -> Result<ReservedSegment<D::File>, Error> {
     let reserved = create::reserve(disk, &path, OpenMode::Create, options);
     if reserved.is_err() {
-        // Frees the space that was reserved so far. The first error says more than one from here.
+        // Free the space reserved so far. Ignore a failure, since the original error is more informative.
         let _ = disk.remove(&path);
     }
     reserved
@@ -150,10 +150,10 @@ fn reserve_or_remove<D: Disk>(
 pub(crate) struct SegmentRemover(Option<BackgroundTask<()>>);
 
 impl SegmentRemover {
-    /// Whether the thread is free for more segments.
+    /// Returns whether the remover is ready for more segments.
     ///
     /// # Errors
-    /// Removing the segments before these has failed. The error is returned once.
+    /// The previous removal failed. The error is returned only once.
     pub(crate) fn check_idle(&mut self) -> Result<bool, Error> {
         if self.0.as_ref().is_some_and(|work| !work.is_finished()) {
             return Ok(false);
@@ -174,7 +174,7 @@ impl SegmentRemover {
         }
         let disk = disk.clone();
         let options = *options;
-        // Without a thread they stay until the log is opened again. That costs only space.
+        // If no thread can be spawned, the segments stay until the WAL is reopened. This only wastes space.
         self.0 =
             BackgroundTask::spawn("log-remove", move || remove(&disk, dir, segments, &options));
         Ok(())
@@ -201,7 +201,7 @@ fn remove<D: Disk>(
         }
     }
     if options.sync {
-        // This comes first, so that no shortened segment returns after a crash.
+        // Sync the directory first, so that a truncated segment cannot reappear after a crash.
         disk.sync_dir(&dir).map_err(|error| Error::io("sync", &dir, error))?;
         for file in segments.into_iter().filter_map(|segment| segment.file) {
             // After an error, the system frees the space all at once.

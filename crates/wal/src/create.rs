@@ -22,7 +22,7 @@ const FREE_SPACE_DIVISOR: u64 = 8;
 /// Name of a log's first segment.
 const FIRST_SEGMENT: SegmentName = SegmentName { seq: 0, index: 0 };
 
-/// Its name until it is complete.
+/// Temporary name of the first segment until it is complete.
 const TEMP_NAME: &str = "0.tmp";
 
 /// Creates the first segment with `head` in it, and returns it with the length that is reserved for it. The file gets
@@ -107,7 +107,7 @@ pub fn remove<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes the rest of a log that an etcd was creating in `<dir>.tmp` when it was killed. Fails if the etcd still runs.
+/// Removes the partial WAL that a killed etcd left in `<dir>.tmp`. Fails if that etcd is still running.
 fn remove_etcd_temp_dir<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     if dir.file_name().is_none() {
         return Ok(());
@@ -135,7 +135,7 @@ pub(crate) struct ReservedSegment<F> {
     pub(crate) space: u64,
 }
 
-/// A locked file of a segment's length, its space reserved.
+/// Opens and locks a segment file, and preallocates its space.
 pub(crate) fn reserve<D: Disk>(
     disk: &D,
     path: &Path,

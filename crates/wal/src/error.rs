@@ -6,17 +6,17 @@ use std::path::PathBuf;
 /// Why the log cannot be opened or written. `Display` is one line with the path in it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("wal: cannot {action} {}: {source}{}", path.display(), hint(source))]
     Io {
         /// What was tried, as a verb.
         action: &'static str,
-        /// On what.
+        /// The file or directory involved.
         path: PathBuf,
         /// The error of the operating system.
         source: io::Error,
     },
-    /// An earlier write or sync failed, what is on disk is unsure: the process must end.
+    /// An earlier write or fsync failed, so the state on disk is unknown. The process must exit.
     #[error("wal: an earlier write to {} failed, nothing more is written", path.display())]
     Poisoned {
         /// The segment that was written.
@@ -28,13 +28,13 @@ pub enum Error {
         /// The segment that is held.
         path: PathBuf,
     },
-    /// A log is there already.
+    /// The directory already contains a WAL.
     #[error("wal: {} already holds a write-ahead log", dir.display())]
     Exists {
         /// Directory of the log.
         dir: PathBuf,
     },
-    /// No segment is there.
+    /// The directory contains no segments.
     #[error("wal: no segment in {}", dir.display())]
     NotFound {
         /// Directory of the log.
@@ -45,18 +45,18 @@ pub enum Error {
     NoSegmentFor {
         /// Directory of the log.
         dir: PathBuf,
-        /// Index that reading was to start behind.
+        /// The index after which reading was to start.
         index: u64,
     },
     /// A segment in the middle is missing.
     #[error("wal: segment number {missing:#x} before {} is missing", path.display())]
     MissingSegment {
-        /// The segment behind the hole.
+        /// The first segment after the gap.
         path: PathBuf,
-        /// Sequence number that should stand before it.
+        /// Sequence number of the missing segment.
         missing: u64,
     },
-    /// The snapshot record that reading was to start behind is not in the log.
+    /// The WAL does not contain the requested snapshot record.
     #[error("wal: {} has no snapshot record for index {index}", dir.display())]
     SnapshotNotFound {
         /// Directory of the log.
@@ -103,15 +103,15 @@ pub enum Damage {
         /// The eight bytes, as a little endian number.
         header: u64,
     },
-    /// The segment ends inside the record, and it is not the last one or was whole before.
+    /// The segment ends inside the record, and this cannot be a torn final write.
     #[error("the record runs past the end of the segment")]
     PastEnd,
     /// The chained checksum does not match.
     #[error("checksum {stored:08x} does not fit the computed {computed:08x}")]
     Crc {
-        /// In the record.
+        /// The checksum stored in the record.
         stored: u32,
-        /// Over the log up to here.
+        /// The checksum computed over the WAL up to this record.
         computed: u32,
     },
     /// The record, or the message in it, does not decode.
@@ -135,7 +135,7 @@ pub enum Damage {
     /// Metadata differs between segments.
     #[error("conflicting metadata found")]
     MetadataConflict,
-    /// An index is left out.
+    /// Entry indexes are not consecutive.
     #[error("entry {found} follows entry {last}")]
     EntryGap {
         /// Last entry before.
@@ -153,12 +153,12 @@ pub enum Damage {
         /// Term of the entry before it.
         before: u64,
     },
-    /// The record is broken, yet a later one shows that it had been synced whole: not a torn write.
+    /// The record is corrupt, but a later record proves that it had been synced, so this is not a torn write.
     #[error("{first}, and later synced records follow at offset {later}")]
     BeforeSynced {
         /// What is wrong with the record.
         first: Box<Self>,
-        /// Where the later record stands.
+        /// Offset of the later record.
         later: u64,
     },
 }
@@ -174,7 +174,7 @@ impl Error {
         matches!(self, Self::Io { source, .. } if is_out_of_space(source))
     }
 
-    /// Whether the log has wrong bytes, lacks a part, or has bytes that the disk cannot read. A failed write is no damage.
+    /// Returns whether the WAL is corrupt, incomplete or unreadable. A failed write does not count as damage.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         /// What the system returns for a bad sector, or for a wrong checksum of the file system.

@@ -1,4 +1,4 @@
-//! The format, held against bytes that etcd wrote.
+//! Checks the format against bytes written by etcd.
 
 use std::path::Path;
 

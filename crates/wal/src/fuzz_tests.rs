@@ -1,4 +1,4 @@
-//! Records with anything in them.
+//! Fuzz tests of record decoding.
 
 use bytes::Bytes;
 use etched_fuzz::{Target, outcome, shape};

@@ -1,21 +1,21 @@
-//! Reads, writes and repairs etcd's write-ahead log. All access to files goes through the trait [`disk::Disk`].
+//! Reads, writes and repairs etcd's write-ahead log. All file access goes through the [`disk::Disk`] trait.
 //!
 //! ```text
 //! Wal::save(state, entries) ──> record ──> segment file ──> fdatasync
 //! Wal::open(mark)           <── checks, repair <── segments from the mark on
 //! read(mark)                <── checks ────────────┘   changes nothing
 //! ```
-//! The files are etcd's, byte for byte (3.5 to 3.7 are read, 3.7 is written): etcd opens what this
-//! crate writes and the other way round.
+//! The format is etcd's, byte for byte, so each can open the other's files. This crate reads the format of 3.5 to 3.7
+//! and writes that of 3.7.
 //!
 //! Invariants:
-//! 1. What [`Wal::save`] returned success for (with something in it that needs a sync) is read back
-//!    by every later [`Wal::open`]; nothing is read back that was not saved.
-//! 2. Damage is an error that names file and offset. Only what a power cut can leave of the one
-//!    write that was not synced is cut off, and kept aside (see `tail`).
-//! 3. One log has one writer: each open segment is locked.
+//! 1. Once a [`Wal::save`] that requires a sync has succeeded, every later [`Wal::open`] reads its data back. Nothing
+//!    is read back that was not saved.
+//! 2. Corruption is reported as an error with the file and offset. Only the remains of the last, unsynced write after a
+//!    power failure are truncated, and a copy is kept (see `tail`).
+//! 3. A WAL has a single writer: every open segment is locked.
 //!
-//! Knows nothing of raft's rules beyond the shape of the log, and keeps no entries in memory.
+//! The crate knows nothing about raft beyond the shape of the log, and keeps no entries in memory.
 
 pub mod disk;
 

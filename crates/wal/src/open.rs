@@ -20,7 +20,7 @@ use crate::segment::{self, Record, Segment, SegmentName, SegmentReader, Step};
 use crate::tail::{self, Tail};
 use crate::{Contents, Damage, Entry, EntryKind, Error, HardState, Repair, SnapshotMark};
 
-/// The segments are listed at most this often, because one of them may be removed after a listing.
+/// Maximum number of attempts to list the segments. A segment may be removed right after it is listed.
 const LISTINGS_MAX: u32 = 8;
 
 /// Bytes of a chunk when a torn segment is copied.
@@ -29,22 +29,22 @@ const COPY_BYTES: usize = 1 << 20;
 /// A log that was read, with its segments locked.
 pub(crate) struct OpenedLog<F> {
     pub(crate) contents: Contents,
-    /// This many entries at the beginning are without their data.
+    /// Number of leading entries whose data was dropped.
     stripped: usize,
     /// Oldest first; those before the mark's are neither open nor locked.
     pub(crate) segments: Vec<Segment<F>>,
-    /// Where to go on writing, in the last segment.
+    /// The append position in the last segment.
     pub(crate) end: SegmentEnd,
     /// Bytes of log that were read.
     pub(crate) bytes: u64,
     pub(crate) last_index: u64,
     /// Length that is reserved for the last segment.
     pub(crate) space: u64,
-    /// The first damaged place. The contents are those before it.
+    /// The first corruption found. `contents` holds everything before it.
     damage: Option<Error>,
 }
 
-/// End of what a segment holds.
+/// The end of the valid records in a segment.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SegmentEnd {
     pub(crate) offset: u64,
@@ -111,10 +111,10 @@ pub fn read<D: Disk>(
     damage.map_or(Ok(contents), Err)
 }
 
-/// As [`read`], but also returns what a damaged log has before its first damaged place, and the error of that place.
+/// Like [`read`], but on corruption returns the contents before it together with the error.
 ///
 /// # Errors
-/// As [`read`]. The damage is an error if the log cannot be read up to `at`.
+/// Same as [`read`]. Corruption is an error only if the WAL cannot be read up to `at`.
 pub fn read_until_damage<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -175,7 +175,7 @@ fn read_segments<D: Disk>(
     Ok(OpenedLog { contents, stripped, segments, end, bytes, last_index, space: 0, damage })
 }
 
-/// Cuts off everything behind the end, reserves the segment's space, and makes durable what was read.
+/// Truncates everything after the last record, preallocates the segment, and fsyncs what was read.
 fn prepare_tail<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -204,7 +204,7 @@ pub fn valid_snapshots<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotMark
     damage.map_or(Ok(marks), Err)
 }
 
-/// As [`valid_snapshots`], but also returns the marks before the first damaged place, and the error of that place.
+/// Like [`valid_snapshots`], but on corruption returns the marks before it together with the error.
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`].
@@ -301,7 +301,7 @@ pub(crate) fn list_nonempty<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Segment
     if names.is_empty() { Err(Error::NotFound { dir: dir.into() }) } else { Ok(names) }
 }
 
-/// Opens, by `open`, and locks every segment that can hold what follows `index`.
+/// Opens and locks every segment that may contain entries after `index`, using `open`.
 fn lock_segments<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -343,7 +343,7 @@ fn lock_segments<D: Disk>(
     }
 }
 
-/// All segments, not open yet, and which of them are to be read.
+/// Returns all segments, unopened, each with a flag that says whether it must be read.
 fn select_segments<F>(
     names: &[SegmentName],
     dir: &Path,
@@ -371,7 +371,7 @@ struct Replay<'a> {
     known: (u64, usize),
     /// This many entries at the beginning have had their data dropped.
     stripped: usize,
-    /// Bytes of the others up to `known`.
+    /// Total data size of the unstripped entries up to `known`.
     known_bytes: usize,
     matched: bool,
     /// Term of the entry at the mark's index, if it was read.
@@ -527,7 +527,7 @@ impl<'a> Replay<'a> {
         while self.known_bytes > self.known.1 {
             let oldest = &mut self.contents.entries[self.stripped];
             self.known_bytes -= oldest.data.len();
-            // Not a slice of the chunk that was read, which would be kept whole.
+            // Do not keep a slice, which would keep the whole read buffer alive.
             oldest.data = match oldest.kind {
                 EntryKind::Normal => Bytes::new(),
                 EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
@@ -541,8 +541,8 @@ impl<'a> Replay<'a> {
     /// Called at the snapshot record at which the log is opened.
     fn on_start_mark(&mut self) {
         self.matched = true;
-        // A mark whose entry the log never had, or had of another term, came from a leader: it
-        // replaced the whole log.
+        // If the log has no entry with the mark's index and term, the snapshot came from a leader and replaced the
+        // whole log.
         if self.at.index > 0 && self.term_at_mark != Some(self.at.term) {
             self.truncate(0);
         }
@@ -562,7 +562,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Sets a copy of the segment aside as `<name>.broken` and cuts the segment at `offset`.
+/// Saves a copy of the segment as `<name>.broken` and truncates the segment at `offset`.
 fn repair<D: Disk>(disk: &D, path: &Path, file: &D::File, offset: u64) -> Result<Repair, Error> {
     let mut broken = path.as_os_str().to_owned();
     broken.push(".broken");

@@ -14,7 +14,7 @@ pub struct Options {
     /// Wait without a limit for a log that another process has locked, instead of returning
     /// [`Error::Locked`](crate::Error::Locked). A caller that wants to report the lock first tries without this option.
     pub wait_for_lock: bool,
-    /// Sync what must be durable. Off (`--unsafe-no-fsync`) a power cut loses acknowledged writes.
+    /// Whether to fsync. If false (`--unsafe-no-fsync`), a power failure loses acknowledged writes.
     pub sync: bool,
     /// Reserve the next segment and remove old ones on background threads, so that no write waits for them. Off by
     /// default: then all disk operations happen in one order, which tests need.
@@ -22,7 +22,7 @@ pub struct Options {
     /// The store already has the entries up to this index. [`Wal::open`](crate::Wal::open) returns only the newest of
     /// them, see [`Contents::prev_entry`](crate::Contents::prev_entry), because etcd's log may have gigabytes of them.
     pub applied_index: u64,
-    /// At most this many bytes of them are returned; anything but the default is for tests.
+    /// Maximum total size of the applied entries to return. Only tests change the default.
     pub applied_bytes_max: usize,
 }
 

@@ -28,7 +28,7 @@ pub(crate) const SNAPSHOT: u64 = 5;
 /// Bytes of a frame before the record.
 pub(crate) const HEADER_BYTES: usize = 8;
 
-/// Collects records and carries the checksum on.
+/// Buffers encoded records and maintains the running checksum.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     /// Checksum after the last record.
@@ -70,7 +70,7 @@ impl Encoder {
         self.record(SNAPSHOT, &message.encode_to_vec(), &[]);
     }
 
-    /// The records that stand first in each segment.
+    /// Appends the header records that begin every segment.
     pub(crate) fn segment_head(&mut self, metadata: &[u8]) {
         let mut head = StackBuf::default();
         head.field(0x08, CRC);
@@ -127,7 +127,7 @@ impl Default for StackBuf {
 }
 
 impl StackBuf {
-    /// A tag of one byte and a varint. At most four of them, 11 bytes each, are ever put.
+    /// Appends a one-byte tag and a varint. At most four fields of 11 bytes each are ever written.
     fn field(&mut self, tag: u8, mut value: u64) {
         self.put(tag);
         while value >= 0x80 {
@@ -167,13 +167,13 @@ impl Frame {
         self.record > 0 && frame_header(self.record) == self.header
     }
 
-    /// Bytes behind the header, below 2^57.
+    /// Length of the frame after its header. Always below 2^57.
     pub(crate) fn body_len(self) -> u64 {
         self.record + self.pad
     }
 }
 
-/// A record before its data is looked at.
+/// A record whose payload has not been decoded yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) kind: u64,
@@ -195,7 +195,7 @@ pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Dama
     let crc = u32::try_from(crc).map_err(|_| broken.clone())?;
     let data =
         if rest.0.is_empty() { 0 } else { rest.field(0x1a).ok_or_else(|| broken.clone())? };
-    // Nothing may stand behind the data.
+    // The payload must extend to the end of the record.
     if data != rest.0.len() as u64 {
         return Err(broken);
     }
@@ -206,7 +206,7 @@ pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Dama
 struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {
-    /// The varint behind `tag`, if that is what comes next.
+    /// Reads a varint field if the next byte is `tag`.
     fn field(&mut self, tag: u8) -> Option<u64> {
         let (&first, mut rest) = self.0.split_first()?;
         if first != tag {
@@ -266,7 +266,7 @@ fn state_fields(data: &[u8]) -> Option<HardState> {
     let term = rest.field(0x08)?;
     let vote = rest.field(0x10)?;
     let commit = rest.field(0x18)?;
-    // Term 0 never votes nor commits: that would be an entry of etcd 3.6 whose type was damaged.
+    // There are no votes or commits in term 0. Such a record would be an etcd 3.6 entry with a corrupt type.
     (rest.0.is_empty() && term > 0).then_some(HardState { term, vote, commit })
 }
 

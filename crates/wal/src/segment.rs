@@ -16,12 +16,12 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Smallest unit that a disk writes whole: etcd's measure for a torn write.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
-/// What a segment's name tells: `<seq>-<index>.wal`, 16 hexadecimal digits each.
+/// A parsed segment name: `<seq>-<index>.wal`, with 16 hexadecimal digits each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     /// Number of the segment in the log, from 0.
     pub(crate) seq: u64,
-    /// First index that can be in it: one above the last saved when it was made.
+    /// First index that the segment can contain: the last saved index at its creation, plus one.
     pub(crate) index: u64,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Segment<F> {
     pub(crate) file: Option<F>,
 }
 
-/// What a segment holds behind its checksum record.
+/// A record that follows a segment's checksum record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Record {
     Metadata(Bytes),
@@ -89,7 +89,7 @@ pub(crate) enum Step {
     },
     /// End of the file or of its used part.
     End,
-    /// No whole record, though not zeros either.
+    /// Nonzero bytes that do not form a valid record.
     Bad {
         damage: Damage,
         /// Whether this looks like a torn write, by etcd's rule. It is accepted as one only in the last segment.
@@ -105,7 +105,7 @@ pub(crate) struct SegmentReader<'a, F> {
     size: u64,
     chunk: Bytes,
     at: usize,
-    /// Where the next frame starts: all before is whole.
+    /// Offset of the next frame. Everything before it is valid.
     pub(crate) offset: u64,
     /// The checksum after the last record. Before the first record, it is the expected initial value, if that is known.
     pub(crate) crc: Option<u32>,
@@ -119,7 +119,7 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
         Ok(Self { file, size, chunk: Bytes::new(), at: 0, offset: 0, crc, records: 0 })
     }
 
-    /// The next record but the checksum record, which is verified here.
+    /// Returns the next record. Checksum records are verified and skipped.
     pub(crate) fn next(&mut self) -> io::Result<Step> {
         loop {
             let frame = match self.frame()? {
@@ -171,7 +171,7 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
     ) -> Result<(u32, Option<Record>), (Damage, bool)> {
         let bytes = &self.chunk[body.clone()];
         let torn = |damage| {
-            // A new segment gets its name after its head is synced: no crash tears that.
+            // A segment is renamed into place only after its header is synced, so a crash cannot tear the header.
             let is_past_header = self.records >= HEAD_RECORDS;
             (damage, is_past_header && has_zero_sector(self.offset + HEADER_BYTES as u64, bytes))
         };
@@ -210,7 +210,7 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
         Ok((computed, Some(record)))
     }
 
-    /// Makes `chunk[at..]` at least `need` bytes long, or all there is.
+    /// Reads until `chunk[at..]` holds at least `need` bytes or the file ends.
     fn fill(&mut self, need: usize) -> io::Result<()> {
         let have = self.chunk.len() - self.at;
         if have >= need {
@@ -230,13 +230,13 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
 /// Records at the head of each segment: checksum and metadata.
 const HEAD_RECORDS: u64 = 2;
 
-/// The checksum is right, so no torn write: the bytes were written like that, or the type is wrong.
+/// Marks damage as not torn. The checksum matches, so either the bytes were written this way or the type is corrupt.
 fn not_torn(damage: Damage) -> (Damage, bool) {
     (damage, false)
 }
 
-/// etcd's sign of a torn write: one sector's part of the record (whose body starts at `offset` of
-/// the file) is all zeros, as the preallocated file was before.
+/// Applies etcd's test for a torn write: the record's bytes in some sector are all zero, as in the preallocated file.
+/// `offset` is the file offset of `body`.
 fn has_zero_sector(offset: u64, mut body: &[u8]) -> bool {
     let mut in_sector = (SECTOR_BYTES - offset % SECTOR_BYTES) as usize;
     while !body.is_empty() {

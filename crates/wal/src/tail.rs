@@ -46,7 +46,7 @@ pub(crate) fn classify(file: &impl DiskFile, end: u64) -> io::Result<Tail> {
     Ok(later.unwrap_or(Tail::Unsynced))
 }
 
-/// The file from `end` to the last chunk with anything in it.
+/// Reads from `end` through the last chunk that contains nonzero bytes.
 fn read_rest(file: &impl DiskFile, end: u64) -> io::Result<Vec<u8>> {
     let size = file.size()?;
     let mut bytes = Vec::new();
@@ -72,7 +72,7 @@ fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(4096).all(|some| *some == [0; 4096][..some.len()])
 }
 
-/// What may follow in a write that broke where `bytes` start; the file has `left` bytes from there.
+/// Returns the phase of a write that was torn at the start of `bytes`. `left` is the remaining length of the file.
 fn phase_at_break(bytes: &[u8], left: u64) -> WritePhase {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return WritePhase::Complete };
     let frame = Frame::parse(u64::from_le_bytes(*header));
@@ -80,7 +80,7 @@ fn phase_at_break(bytes: &[u8], left: u64) -> WritePhase {
     if frame.header == 0 || fits { WritePhase::States } else { WritePhase::Complete }
 }
 
-/// Where the first record starts that the last unsynced write cannot hold.
+/// Returns the offset of the first record that cannot belong to the last, unsynced write.
 fn find_synced_record(bytes: &[u8], mut write: WritePhase) -> Option<usize> {
     let mut at = 0;
     while at < bytes.len() {
@@ -137,7 +137,7 @@ impl CandidateRecord {
         })
     }
 
-    /// The record behind this one, if the checksums say that it is one.
+    /// Returns the following record if its checksum chains from this one.
     fn next_chained(&self, bytes: &[u8]) -> Option<Self> {
         let next = Self::parse_at(bytes, self.end)?;
         (crc32c::crc32c_append(self.crc, &bytes[next.data.clone()]) == next.crc).then_some(next)

@@ -51,15 +51,15 @@ impl HardState {
     }
 }
 
-/// The most durations of each kind that are kept until they are taken. Further ones are dropped.
+/// Maximum number of buffered durations of each kind. Further ones are dropped until the buffer is taken.
 const TIMES_MAX: usize = 1024;
 
 /// How long each write and each sync of the log took, in their order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IoTimes {
-    /// Handing bytes to the system.
+    /// Durations of write calls.
     pub writes: Vec<Duration>,
-    /// Waiting until bytes, or a name, are on the disk.
+    /// Durations of file and directory fsyncs.
     pub syncs: Vec<Duration>,
 }
 
@@ -108,7 +108,7 @@ pub struct Contents {
     pub repair: Option<Repair>,
 }
 
-/// A torn write that was cut off when the log was opened: nothing of it had been acknowledged.
+/// A torn write that was truncated when the WAL was opened. None of it had been acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repair {
     /// The segment.

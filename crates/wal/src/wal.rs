@@ -36,8 +36,7 @@ const NEXT_NAME: &str = "0.tmp";
 /// The other name that etcd gives a segment not used yet.
 const ETCD_NEXT_NAME: &str = "1.tmp";
 
-/// An open log, the only writer of its directory. Dropping it without [`Self::close`] is what a
-/// crash does.
+/// An open WAL, and the only writer of its directory. Dropping it without [`Self::close`] is equivalent to a crash.
 pub struct Wal<D: Disk = RealDisk> {
     disk: D,
     dir: PathBuf,
@@ -63,7 +62,7 @@ pub struct Wal<D: Disk = RealDisk> {
     times: IoTimes,
     next: NextSegment<D::File>,
     removal: SegmentRemover,
-    /// What the last call of [`Self::release_to`] was given.
+    /// The argument of the last call to [`Self::release_to`].
     released: u64,
     poisoned: bool,
 }
@@ -164,18 +163,18 @@ impl<D: Disk> Wal<D> {
         Ok((wal, contents))
     }
 
-    /// Appends `entries`, then `hard_state` if it is given and not empty, as one write.
+    /// Appends `entries` and then `hard_state`, if present and not empty, in a single write.
     ///
-    /// On return all of it is durable if there was an entry, or the term or the vote changed, or
-    /// `must_sync`; a state that only moves the commit index may stay in memory until the next write.
-    /// The first entry may have an index that is there already: it and all behind it are replaced.
+    /// Everything is durable on return if there are entries, the term or vote changed, or `must_sync` is set. A state
+    /// that only advances the commit index may stay buffered until the next write. If the first entry's index already
+    /// exists, that entry and all later ones are replaced.
     ///
     /// # Errors
-    /// [`Error::Io`]; then, and ever after, [`Error::Poisoned`].
+    /// [`Error::Io`]. All later calls then return [`Error::Poisoned`].
     ///
     /// # Panics
-    /// If `entries` have a hole, do not follow the log, replace a committed one, have term or index
-    /// 0, or change the configuration without saying how.
+    /// If `entries` contain a gap, do not continue the log, replace a committed entry, have term or index 0, or include
+    /// a configuration change without data.
     pub fn save(
         &mut self,
         hard_state: Option<&HardState>,
@@ -209,7 +208,7 @@ impl<D: Disk> Wal<D> {
         self.check_usable()?;
         self.encoder.snapshot(mark);
         self.last_index = self.last_index.max(mark.index);
-        // No cut here, as in etcd: the next save does it.
+        // As in etcd, starting a new segment is left to the next save.
         self.poison_on_error(Self::write_and_sync)?;
         assert!(self.is_synced(), "only durable marks allow the removal of segments");
         self.marks.push(mark.index);
@@ -243,15 +242,15 @@ impl<D: Disk> Wal<D> {
         Ok(removed)
     }
 
-    /// Waits until the segments are removed that [`Self::release_to`] let go, and lets [`Self::reserve_next`] look at
-    /// the disk again.
+    /// Waits until the segments released by [`Self::release_to`] are removed, and allows [`Self::reserve_next`] to
+    /// retry.
     ///
     /// # Errors
-    /// [`Error::Io`]; the log stays usable.
+    /// [`Error::Io`]. The WAL remains usable.
     pub fn finish_removal(&mut self) -> Result<(), Error> {
         self.retry_reserve_at = 0;
         self.removal.wait()?;
-        // An earlier removal may have kept the last call from beginning its own.
+        // The last call may have been skipped because an earlier removal was still running.
         self.release_to(self.released)?;
         self.removal.wait()
     }
@@ -306,7 +305,7 @@ impl<D: Disk> Wal<D> {
             .then(|| self.space.saturating_sub(self.end + self.encoder.buf.len() as u64))
     }
 
-    /// Whether the log can go on into its next segment on a full disk.
+    /// Returns whether the next segment is preallocated, so that the WAL can continue on a full disk.
     #[must_use]
     pub fn next_is_reserved(&self) -> bool {
         self.next.is_ready()
@@ -373,7 +372,7 @@ impl<D: Disk> Wal<D> {
         if self.poisoned { Err(Error::Poisoned { path: self.tail_path() }) } else { Ok(()) }
     }
 
-    /// Runs a step after whose failure the state of the disk is unknown.
+    /// Runs `step` and poisons the WAL if it fails, because the state on disk is then unknown.
     fn poison_on_error(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<(), Error>,
@@ -386,12 +385,13 @@ impl<D: Disk> Wal<D> {
         done
     }
 
-    /// After a failed sync, the system may still show the bytes that are not on the disk, and report success for the
-    /// next sync. The next start would append to these bytes, and a power cut would then lose everything from there on.
+    /// Truncates the unsynced bytes. After a failed fsync, the kernel may still serve them from its cache and report
+    /// success for the next fsync. A restart would append after them, and a power failure would then lose everything
+    /// from there on.
     fn truncate_unsynced(&self) {
         let (_, file) = self.tail();
         debug_assert!(self.synced <= self.end, "only written bytes are synced");
-        // The error of the failed step says more than one from here.
+        // Ignore a failure, since the original error is more informative.
         let _ = file.set_len(self.synced);
     }
 

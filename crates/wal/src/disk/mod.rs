@@ -22,43 +22,41 @@ pub enum OpenMode {
     Read,
     /// An existing file, to read and write.
     Write,
-    /// A new file; one of that name is emptied. Mode 0600.
+    /// Creates a file with mode 0600, truncating any existing one.
     Create,
-    /// A new file; one of that name is an error (`AlreadyExists`). Mode 0600.
+    /// Creates a file with mode 0600. Fails with `AlreadyExists` if it exists.
     CreateNew,
 }
 
-/// A file system, as far as the server needs one.
+/// The file system operations that the server needs.
 ///
-/// Every method fails with the operating system's error, unchanged; callers add the path.
+/// All methods return the operating system's error unchanged. Callers add the path.
 pub trait Disk: Clone + Send + Sync + 'static {
-    /// An open file; closing is dropping it, which also gives up its lock.
+    /// An open file. Dropping it closes the file and releases its lock.
     type File: DiskFile;
 
     /// Opens the file at `path`.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
-    /// Gives `from` the name `to`; a file of that name is replaced in one step.
+    /// Renames `from` to `to`, atomically replacing any existing file.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives the file `from` a second name, `to`, in the same directory; one of that name is an error
-    /// (`AlreadyExists`).
+    /// Creates a hard link `to` for `from` in the same directory. Fails with `AlreadyExists` if `to` exists.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Names (not paths) in a directory, in byte order; names that are not UTF-8 are left out.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes a directory and its missing parents, mode 0700, all of them durable at once; one that
-    /// exists is fine, and so is a link, which is followed.
+    /// Durably creates a directory and any missing parents, with mode 0700. Succeeds if the directory exists, and
+    /// follows symlinks.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes a directory in one that is there, mode 0700, durable at once; one of that name is an error
-    /// (`AlreadyExists`).
+    /// Durably creates a directory with mode 0700 in an existing parent. Fails with `AlreadyExists` if it exists.
     fn create_new_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Removes a directory and all in it; one that does not exist is fine.
+    /// Removes a directory recursively. Succeeds if it does not exist.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
     /// Free bytes on the file system of a directory, or `u64::MAX` if that is unknown.
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
     }
-    /// Makes the names in a directory durable: files made, renamed, removed before this call.
+    /// Fsyncs a directory, making earlier creations, renames and removals in it durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
@@ -73,8 +71,8 @@ pub trait DiskFile: Send + Sync + 'static {
     fn sync_data(&self) -> io::Result<()>;
     /// Cuts the file, or extends it by zeros without reserving space.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
-    /// Reserves space for the first `reserved` bytes, also behind the end; a file shorter than `len`
-    /// is extended by zeros to it.
+    /// Preallocates the first `reserved` bytes, even past the end of the file. A file shorter than `len` is extended
+    /// with zeros.
     fn allocate(&self, len: u64, reserved: u64) -> io::Result<()>;
     /// Length in bytes.
     fn size(&self) -> io::Result<u64>;
@@ -95,8 +93,8 @@ pub trait DiskFile: Send + Sync + 'static {
     fn lock_segment(&self) -> io::Result<()> {
         self.lock()
     }
-    /// Frees the space of a file whose removal is durable, so that syncs of other files wait little. It changes nothing
-    /// that anybody else can read. Closing the file frees the rest.
+    /// Gradually frees the space of a durably removed file, to avoid stalling fsyncs of other files. This has no effect
+    /// on data that others can read. Closing the file frees the rest.
     fn free_in_steps(&self) -> io::Result<()> {
         Ok(())
     }

@@ -85,7 +85,7 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let disk = match rustix::fs::statvfs(dir) {
-            // Some file systems and security policies tell no size.
+            // Some file systems and security policies do not allow querying the size.
             Err(error)
                 if matches!(
                     error.kind(),

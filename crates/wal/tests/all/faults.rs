@@ -1,4 +1,4 @@
-//! The log on a disk whose operations a test can refuse or delay.
+//! Tests the WAL on a disk whose operations can be failed or delayed.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -24,7 +24,7 @@ enum Operation {
 
 type Fault = dyn Fn(Operation, &str) -> io::Result<()> + Send + Sync;
 
-/// Real files. Before an operation, the fault gets the operation and the name of the file.
+/// Real files with a fault hook, which is called with the operation and file name before each operation.
 #[derive(Clone, Default)]
 struct Faulty {
     fault: Arc<Mutex<Option<Arc<Fault>>>>,
@@ -36,7 +36,7 @@ impl Faulty {
         *self.fault.lock().unwrap() = Some(Arc::new(fault));
     }
 
-    /// Refuses one operation for the files whose name ends like this.
+    /// Makes one kind of operation fail for files whose name ends with `end`.
     fn refuse(&self, refused: Operation, end: &'static str, kind: ErrorKind) {
         self.set(move |operation, name| match operation == refused && name.ends_with(end) {
             true => Err(kind.into()),
@@ -44,7 +44,7 @@ impl Faulty {
         });
     }
 
-    /// Each such operation waits until the result is dropped.
+    /// Blocks operations of this kind until the returned sender is dropped.
     fn delay(&self, delayed: Operation) -> mpsc::Sender<()> {
         let (gate, wait) = mpsc::channel();
         let wait = Mutex::new(wait);

@@ -47,7 +47,7 @@ fn a_file_is_cut_and_read_to_its_end() {
 fn errors_of_a_read_and_of_a_sync_are_reported() {
     let open = |path: &str| RealDisk.open(Path::new(path), OpenMode::Read).unwrap();
     assert_eq!(open(".").read_at(0, &mut [0]).unwrap_err().kind(), ErrorKind::IsADirectory);
-    // This device cannot sync. So the error shows that the system was asked.
+    // This device does not support fsync, so the error proves that the system call was made.
     assert_eq!(open("/dev/null").sync_data().unwrap_err().kind(), ErrorKind::InvalidInput);
 }
 

@@ -1,4 +1,4 @@
-//! The log on real files: names, sizes, locks, and a log of real etcd.
+//! Tests the WAL on real files: names, sizes, locks, and a WAL written by etcd.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -162,7 +162,7 @@ fn a_log_that_is_only_read_stays_as_it_is_torn_end_included() {
 fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_data() {
     let (_temp, dir, mut wal) = new_log();
     three_segments(&mut wal);
-    // Some that are known come in place of others.
+    // Some entries up to the applied index overwrite earlier ones.
     let newer = |index, bytes| Entry { term: 2, ..entry(index, bytes) };
     let wrong: Vec<_> = (41..=60).map(|index| entry(index, 3000)).collect();
     wal.save(None, &wrong, true).unwrap();
@@ -209,7 +209,7 @@ fn a_log_is_not_opened_before_a_mark_that_took_its_place() {
     wal.save_snapshot(&mark(35)).unwrap();
     let valid = || valid_snapshots(&RealDisk, &dir).unwrap();
     assert_eq!(valid(), [SnapshotMark::default(), mark(35)]);
-    // From another member: the entries up to it are on no disk here.
+    // A snapshot from another member: the entries up to it are not in the local log.
     wal.save_snapshot(&mark(100)).unwrap();
     assert_eq!(valid(), [SnapshotMark::default(), mark(35)], "it is not committed yet");
     wal.save(Some(&state(100)), &[], true).unwrap();
@@ -217,7 +217,7 @@ fn a_log_is_not_opened_before_a_mark_that_took_its_place() {
     wal.save(Some(&state(102)), &[entry(101, 5), entry(102, 5)], true).unwrap();
     wal.save_snapshot(&mark(101)).unwrap();
     assert_eq!(valid(), [mark(100), mark(101)]);
-    // Those that are there are not the ones that it stands behind.
+    // The local entries belong to a different history than this snapshot.
     let other = SnapshotMark { term: 7, ..mark(102) };
     wal.save_snapshot(&other).unwrap();
     assert_eq!(valid(), [other]);
@@ -268,7 +268,7 @@ fn a_log_that_is_held_is_refused_at_once_or_waited_for() {
             Wal::open(RealDisk, &dir, &SnapshotMark::default(), &options).map(|(_, read)| read)
         }
     });
-    // Written while the other may wait already: it must read it all the same.
+    // The second opener may already be waiting, but must still read this write.
     wal.save(Some(&state(1)), &[entry(2, 9)], false).unwrap();
     drop(wal);
     let contents = waiting.join().unwrap().unwrap();
@@ -295,7 +295,7 @@ fn a_creation_that_was_interrupted_starts_over_and_one_under_way_is_respected() 
 fn opening_a_log_removes_nothing_beside_it() {
     let (_temp, dir, wal) = new_log();
     drop(wal);
-    // As `cp -a wal wal.tmp` makes it: somebody's copy.
+    // A user's copy, as made by `cp -a wal wal.tmp`.
     let copy = dir.with_extension("tmp");
     let segment = copy.join("0000000000000000-0000000000000000.wal");
     std::fs::create_dir(&copy).unwrap();
@@ -359,7 +359,7 @@ fn a_log_is_made_inside_what_is_there_and_links_are_followed() {
     assert_eq!(names(&at("volume")), ["lost+found"]);
 }
 
-/// NFS makes one kind of lock of `flock` and record locks: a second one on a file would find the first in its way.
+/// NFS treats `flock` and record locks as one kind, so taking both on a file would conflict.
 #[test]
 fn a_segment_has_one_lock_and_that_is_etcds() {
     let (_temp, dir, wal) = new_log();
@@ -370,7 +370,7 @@ fn a_segment_has_one_lock_and_that_is_etcds() {
         locks.lines().filter(|line| line.contains(&format!(":{inode} "))).collect();
     assert!(matches!(on_it[..], [lock] if lock.contains("OFDLCK")), "{on_it:?}");
     drop(wal);
-    // That of an etched before this one.
+    // The kind of lock that earlier etched releases take.
     let file = std::fs::OpenOptions::new().write(true).open(&segment).unwrap();
     rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
     assert!(matches!(open(&dir, &SnapshotMark::default()), Err(Error::Locked { .. })));

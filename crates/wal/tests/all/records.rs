@@ -1,4 +1,4 @@
-//! What is written when, and which changes of the bytes are damage.
+//! Tests when records are written, and which byte changes count as corruption.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
