@@ -1,7 +1,7 @@
-//! Refuses to create an empty store in a directory if one of its subdirectories has data.
+//! Prevents creating an empty store in a directory whose subdirectory already contains one.
 //!
-//! Packages of etcd keep their data in a directory such as `/var/lib/etcd/default`. A server that is started on
-//! `/var/lib/etcd` instead would begin with an empty store, and its clients would believe that all data is lost.
+//! etcd packages keep their data in a directory such as `/var/lib/etcd/default`. A server started on `/var/lib/etcd` by
+//! mistake would come up empty, and its clients would conclude that all data was lost.
 
 use std::path::Path;
 
@@ -10,8 +10,8 @@ use etched_wal::disk::{Disk, OpenMode};
 use crate::error::StartError;
 use crate::paths::Paths;
 
-/// Refuses a data directory that has no member, if one of its directories has one. Directories that cannot be read do not count:
-/// the root of a volume has `lost+found`.
+/// Rejects a data directory that has no `member` directory but has a store in a subdirectory. Unreadable
+/// subdirectories, such as a volume's `lost+found`, are ignored.
 ///
 /// # Errors
 /// [`StartError::DataBelow`].
@@ -19,7 +19,7 @@ pub fn check<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
     if disk.list(&Paths::below(data_dir, None).member).is_ok() {
         return Ok(());
     }
-    // If the directory is missing, it has no directories. The start reports all other errors when it makes its files.
+    // A missing directory has no subdirectories. Startup reports any other error when it creates its files.
     let names = disk.list(data_dir).unwrap_or_default();
     let has_data = |dir: &Path| {
         let store = etched_storage::locate_store(&Paths::below(dir, None).store);

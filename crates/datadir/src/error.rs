@@ -13,54 +13,54 @@ use crate::takeover::error::{TakeOverError, TwoLogs};
 /// The errors that prevent a start. Each is displayed as one line for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The store's file.
+    /// A database file error.
     #[error(transparent)]
     Storage(#[from] etched_storage::Error),
-    /// The write-ahead log.
+    /// A WAL error.
     #[error(transparent)]
     Wal(#[from] etched_wal::Error),
-    /// raft, or the log against the store.
+    /// A raft error, or a mismatch between the raft log and the store.
     #[error(transparent)]
     Consensus(#[from] etched_consensus::Error),
-    /// The keys.
+    /// The keys cannot be loaded.
     #[error("the store does not read: {0}")]
     Store(#[from] etched_mvcc::Error),
-    /// The leases.
+    /// The leases cannot be loaded.
     #[error(transparent)]
     Lease(#[from] etched_lease::RestoreError),
-    /// The users and roles.
+    /// The users and roles cannot be loaded.
     #[error(transparent)]
     Auth(#[from] etched_auth_store::RestoreError),
     /// Tokens cannot be signed or checked as configured.
     #[error("{0}")]
     AuthToken(String),
-    /// A row of the cluster's tables.
+    /// A row in the cluster tables is malformed.
     #[error("{0}")]
     BadRow(String),
-    /// A row of the table `meta`.
+    /// A row in the `meta` table is malformed.
     #[error("row {key} of table meta holds no revision")]
     BadMetaRow {
         /// The row's key.
         key: String,
     },
-    /// The log's metadata.
+    /// The WAL metadata cannot be decoded.
     #[error("the write-ahead log in {} has metadata that does not decode: {reason}", dir.display())]
     BadMetadata {
         /// The log's directory.
         dir: PathBuf,
-        /// What the decoder said.
+        /// The decoding error.
         reason: prost::DecodeError,
     },
-    /// A store without its log.
+    /// The store contains data, but the WAL is missing.
     #[error("the store holds data, but its write-ahead log in {} is gone: refusing to start without it. If the server has run with another --wal-dir, nothing is lost: give that flag again", dir.display())]
     LogMissing {
         /// The log's directory.
         dir: PathBuf,
     },
-    /// A log in each of two places.
+    /// Both the data directory and `--wal-dir` contain a WAL.
     #[error(transparent)]
     TwoLogs(#[from] TwoLogs),
-    /// A restore that was killed, or is under way.
+    /// A restore was killed or is still running.
     #[error(
         "a restore into this data directory has not ended: let it end, do it again, or remove {}", dir.display()
     )]
@@ -68,7 +68,7 @@ pub enum StartError {
         /// The directory of the unfinished restore.
         dir: PathBuf,
     },
-    /// A new store above an existing one.
+    /// The data directory is empty, but a subdirectory contains a store.
     #[error(
         "there is no data in {}, but there is a store in {}: to use that store, start with --data-dir={}; to begin with \
          an empty store, create the folder {}", dir.display(), found.display(), found.display(), dir.join("member").display()
@@ -76,7 +76,7 @@ pub enum StartError {
     DataBelow {
         /// The data directory.
         dir: PathBuf,
-        /// Its directory that has a store.
+        /// The subdirectory that contains the store.
         found: PathBuf,
     },
     /// The log starts after the store's applied index, so entries are missing.
@@ -95,7 +95,7 @@ pub enum StartError {
     TakeOver {
         /// The directory.
         dir: PathBuf,
-        /// Why.
+        /// The cause.
         reason: Box<TakeOverError>,
     },
     /// A data directory of etcd was converted, but the result could not be synced.
@@ -120,22 +120,22 @@ pub enum StartError {
     /// The v3 discovery has failed.
     #[error("failed to join discovery cluster ({reason})")]
     Discovery {
-        /// etcd's words.
+        /// The reason, worded as in etcd.
         reason: String,
     },
     /// A committed entry could not be applied in replay.
     #[error("{0}")]
     Replay(String),
-    /// Certificates and rules of TLS.
+    /// The TLS certificates or settings are invalid.
     #[error(transparent)]
     Tls(#[from] etched_tls::Error),
-    /// An address with TLS, but no certificate for it.
+    /// A TLS listen address has no certificate.
     #[error("cannot listen on TLS for {address}: KeyFile and CertFile are not presented")]
     NoCertificate {
         /// The address.
         address: String,
     },
-    /// The data is that of a cluster whose version is above this server's.
+    /// The data belongs to a cluster with a newer version than this server.
     #[error("{}", ClusterIsNewer { own: own.clone(), cluster: cluster.clone() })]
     ClusterIsNewer {
         /// This server's version.
@@ -143,15 +143,15 @@ pub enum StartError {
         /// The cluster's version.
         cluster: String,
     },
-    /// The check before the start found a store that cannot be read as a whole.
+    /// The initial corruption check could not read the whole store.
     #[error("{member} failed to fetch hash ({reason})")]
     NoHash {
         /// This member.
         member: String,
-        /// What the store said.
+        /// The store's error message.
         reason: String,
     },
-    /// The check before the start found that another member has the same history with other data.
+    /// The initial corruption check found a peer with the same history but different data.
     #[error("{member} found data inconsistency with peers")]
     Inconsistent {
         /// This member.
@@ -160,10 +160,10 @@ pub enum StartError {
     /// `--memory-mlock` is set, but memory cannot be locked.
     #[error("mlock error: {reason}")]
     MemoryLock {
-        /// What stands in the way.
+        /// The cause.
         reason: String,
     },
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("cannot {action}: {source}")]
     Io {
         /// What was attempted.
@@ -197,10 +197,10 @@ impl From<Fatal> for StartError {
 /// Why a restore has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The snapshot, or the store's file.
+    /// The snapshot cannot be read, or the database file cannot be written.
     #[error(transparent)]
     Fill(#[from] ImportError),
-    /// The log.
+    /// A WAL error.
     #[error(transparent)]
     Wal(#[from] etched_wal::Error),
     /// The file is too short to be a snapshot.
@@ -211,7 +211,7 @@ pub enum RestoreError {
         /// Its length.
         length: u64,
     },
-    /// A copy of a store of ours that its server had not closed.
+    /// The file is a copy of an etched database that was not closed cleanly.
     #[error(
         "{} was copied while its server ran, or after it was killed: what was written in the last minutes is only in the log \
          beside the original; save a snapshot of the server, or give its whole data directory to etchedutl recover. If only \
@@ -225,10 +225,10 @@ pub enum RestoreError {
     /// The database lacks a required bucket.
     #[error("the snapshot has no bucket {name:?}: it is not etcd's")]
     NoBucket {
-        /// What is missing.
+        /// Name of the missing bucket.
         name: &'static str,
     },
-    /// A schema that is not known.
+    /// The storage version is not supported.
     #[error(
         "the snapshot's storage version is {version:?}; those of etcd 3.5 to 3.8 can be restored"
     )]
@@ -239,7 +239,7 @@ pub enum RestoreError {
     /// The snapshot was imported, but a member could not start from the result.
     #[error("no member starts from what the snapshot holds: {0}")]
     Unstartable(Box<StartError>),
-    /// Somebody else restores into the same directory.
+    /// Another process is restoring into the same directory.
     #[error("another restore into {} is at work", dir.display())]
     AtWork {
         /// The directory.
@@ -256,12 +256,12 @@ pub enum RestoreError {
     /// The revision is too close to the maximum.
     #[error("the snapshot stands at revision {0}, which no store reaches")]
     TooHigh(i64),
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("{action} {}: {source}", path.display())]
     Io {
-        /// Go's word for what was attempted.
+        /// The operation, named as in Go's error messages.
         action: &'static str,
-        /// With this file.
+        /// The file involved.
         path: PathBuf,
         /// The underlying error.
         source: io::Error,

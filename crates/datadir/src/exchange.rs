@@ -41,7 +41,7 @@ impl Exchange {
         Self { data_dir: data_dir.to_owned(), own, snap, staged }
     }
 
-    /// Whether a rename of `member` would take a link or a mount point away.
+    /// Returns whether renaming `member` would move a symlink or a mount point.
     pub(crate) fn is_needed(&self) -> bool {
         let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
         [&self.own.member, &self.own.wal, &self.snap].into_iter().any(|dir| {
@@ -49,12 +49,12 @@ impl Exchange {
         })
     }
 
-    /// Whether an exchange was interrupted. No server may start then.
+    /// Returns whether an exchange was interrupted. If so, no server may start.
     pub fn is_unfinished(&self) -> bool {
         [MOVING_OUT, MOVING_IN].iter().any(|marker| self.data_dir.join(marker).exists())
     }
 
-    /// The directories that keep the files of etched.
+    /// Returns the directories that etched's files are moved to.
     pub(crate) fn backup_dirs(&self) -> [PathBuf; 3] {
         let Paths { member, wal, .. } = &self.own;
         [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
@@ -80,7 +80,7 @@ impl Exchange {
         Ok(())
     }
 
-    /// Does the steps that remain. `source` keeps the store locked until it is replaced.
+    /// Performs the remaining steps. `source` keeps the store locked until it is replaced.
     pub(crate) fn finish(&self, source: Option<SourceDirectory>) -> Result<(), ExportError> {
         let [first, second] = [MOVING_OUT, MOVING_IN].map(|marker| self.data_dir.join(marker));
         if first.try_exists().map_err(io_error("stat", &first))? {
@@ -99,7 +99,7 @@ impl Exchange {
         sync(&self.data_dir)
     }
 
-    /// A linked directory can have files of other programs, which stay.
+    /// Moves etched's files to the backup directories. Files of other programs in a linked directory are left in place.
     fn move_out(&self) -> Result<(), ExportError> {
         let [member, wal, snap] = self.backup_dirs();
         move_files(&self.own.member, &member, |_| true)?;
@@ -124,7 +124,8 @@ impl Exchange {
     }
 }
 
-/// Such a mount point can have the device of its parent. Only Linux has this file, and such mounts.
+/// Detects a bind mount, which may have the same device number as its parent. Bind mounts and `mountinfo` exist only on
+/// Linux.
 fn is_bind_mount(dir: &Path) -> bool {
     let Ok(dir) = dir.canonicalize() else { return false };
     let name = dir.to_string_lossy().replace(' ', "\\040");

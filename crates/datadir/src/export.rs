@@ -46,15 +46,16 @@ use crate::takeover::error::{self, TwoLogs};
 use crate::takeover::{self, DiskSource, Examined, two_logs};
 use crate::{snap_file, snapshot};
 
-/// Bytes of entries in one write. A file of the log ends after the write that fills it, so this limits its size.
+/// Approximate size of one WAL write. A segment ends only after the write that fills it, so this bounds the segment
+/// size.
 const BATCH_BYTES: usize = 8 << 20;
 
 /// The source and the target of an export.
 #[derive(Debug, Clone)]
 pub struct Export {
-    /// A data directory of etched that no server uses.
+    /// An etched data directory that is not in use.
     pub data_dir: PathBuf,
-    /// Directory of its log; None is `<data_dir>/member/wal`.
+    /// The WAL directory. Defaults to `<data_dir>/member/wal`.
     pub wal_dir: Option<PathBuf>,
     /// The new data directory. It must be empty or missing.
     pub out_dir: PathBuf,
@@ -71,7 +72,7 @@ pub struct Exported {
     pub index: u64,
     /// Term of that entry.
     pub term: u64,
-    /// Later entries in the log, which etcd applies when it starts.
+    /// Number of later WAL entries, which etcd applies at startup.
     pub waiting: u64,
     /// Bytes of the database.
     pub database_bytes: u64,
@@ -80,13 +81,13 @@ pub struct Exported {
 /// The reason why an export has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// The store's file.
+    /// A database file error.
     #[error(transparent)]
     Storage(#[from] etched_storage::Error),
-    /// The old or the new log.
+    /// An error in the source or target WAL.
     #[error(transparent)]
     Wal(#[from] etched_wal::Error),
-    /// The new directory.
+    /// The target directory cannot be prepared.
     #[error(transparent)]
     Folder(#[from] RestoreError),
     /// etcd's database cannot be written.
@@ -106,7 +107,7 @@ pub enum ExportError {
         /// The new directory.
         out_dir: PathBuf,
     },
-    /// A store without its log.
+    /// The WAL is missing.
     #[error("the write-ahead log in {} is missing", dir.display())]
     NoLog {
         /// The expected directory.
@@ -146,10 +147,10 @@ pub enum ExportError {
     /// The new directory has not passed the checks.
     #[error("what was written for etcd does not fit together, nothing is left of it: {0}")]
     Unfit(Box<error::TakeOverError>),
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("{action} {}: {source}", path.display())]
     Io {
-        /// Go's word for what was attempted.
+        /// The operation, named as in Go's error messages.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -166,19 +167,19 @@ pub(crate) fn io_error(
     move |source| ExportError::Io { action, path, source }
 }
 
-/// Makes a data directory for etcd. `progress` counts the bytes of its database.
+/// Creates an etcd data directory. `progress` counts the bytes of its database.
 ///
 /// # Errors
-/// [`ExportError`]. Then nothing is left behind except an empty directory.
+/// [`ExportError`]. At most an empty directory is left behind.
 pub fn export(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, ExportError> {
     export_for(Release::OWN, plan, progress).map(|(made, _)| made)
 }
 
-/// As [`export`], for this release of etcd. Also returns whether the member now has a lower cluster version than its
-/// peers. Then it must not start before they are stopped and exported too.
+/// Like [`export`], for the given etcd release. Also returns whether the member now has a lower cluster version than
+/// its peers. If so, it must not start until they have been stopped and exported too.
 ///
 /// # Errors
-/// As [`export`].
+/// Same as [`export`].
 pub fn export_for(
     release: Release,
     plan: &Export,
@@ -191,7 +192,7 @@ pub fn export_for(
     let ownership = Ownership::new(&Paths::below(&plan.data_dir, None), Some(&plan.out_dir))
         .map_err(io_error("stat", &plan.data_dir))?;
     create_owned(&plan.out_dir, &ownership)?;
-    // Locked until the end. So an unfinished directory belongs to an export that was killed, or to this one.
+    // The lock is held throughout, so any unfinished directory belongs to this export or to one that was killed.
     let lock = restore::lock_directory(&plan.out_dir)?;
     check_empty(&plan.out_dir)?;
     let unfinished = Paths::inside(plan.out_dir.join(Restore::UNFINISHED), None);
@@ -228,13 +229,13 @@ pub fn restore_for(
         .map_err(ExportError::from)
         .and_then(|()| export_for(release, &own, progress))
         .and_then(|_| publish(&Paths::below(&own.out_dir, None), &plan.data_dir));
-    // After an error, that one is reported. After a success, a leftover does no harm.
+    // Ignore a failure: an earlier error takes precedence, and after a success the leftover is harmless.
     let _ = RealDisk.remove_dir(&work);
     drop(lock);
     made
 }
 
-/// Refuses source and target directories that contain each other: leftovers are removed from the target.
+/// Rejects nested source and target directories, because leftovers are deleted from the target.
 fn check_no_overlap(plan: &Export) -> Result<(), ExportError> {
     let place = |dir: &Path| paths::resolved(dir).map_err(io_error("open", dir));
     let out = place(&plan.out_dir)?;
@@ -248,7 +249,7 @@ fn check_no_overlap(plan: &Export) -> Result<(), ExportError> {
     Ok(())
 }
 
-/// Refuses data that etched itself would not serve. etcd knows none of these markers.
+/// Rejects data that etched itself would not serve. etcd would ignore these marker files.
 fn check_no_marker(paths: &Paths) -> Result<(), ExportError> {
     for (marker, fault) in [
         (paths.member.join(paths::OUTVOTED), "has other data than a quorum"),
@@ -267,8 +268,8 @@ fn check_no_marker(paths: &Paths) -> Result<(), ExportError> {
     Ok(())
 }
 
-/// Whether the marker only records a failed read of the store. That fault may have passed. If not, the export finds it
-/// again, because it reads each record.
+/// Returns whether the marker records only a failed read of the store. Such a fault may be transient. If it is not, the
+/// export hits it again, because it reads every record.
 fn is_store_damage(marker: &Path) -> bool {
     const PREFIX: &[u8] = br#"{"kind":"store","#;
     let mut start = [0; PREFIX.len()];
@@ -285,7 +286,7 @@ fn create_owned(dir: &Path, ownership: &Ownership) -> Result<(), ExportError> {
     first_new.map_or(Ok(()), |new| ownership.apply(new).map_err(io_error("chown", new)))
 }
 
-/// Refuses a directory with other contents than an unfinished export, and the `lost+found` of a new volume.
+/// Fails unless the directory is empty, apart from an unfinished export and a new volume's `lost+found`.
 fn check_empty(dir: &Path) -> Result<(), ExportError> {
     let names = match RealDisk.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -356,7 +357,8 @@ impl SourceDirectory {
         Ok(Self { storage: Arc::new(storage), view, found, mark, log, cluster, release })
     }
 
-    /// Lowers the versions in the entries. Returns whether the release gets a lower version than other members have.
+    /// Lowers the versions in the WAL entries. Returns whether the exported member gets a lower cluster version than
+    /// its peers.
     pub(crate) fn lower_versions(&mut self) -> Result<bool, ExportError> {
         let mut is_lower = self.release.is_below(&self.cluster.version);
         for entry in &mut self.log.entries {
@@ -378,8 +380,8 @@ impl SourceDirectory {
         Ok(is_lower && (followed.is_err() || cluster.members.len() > 1))
     }
 
-    /// Replaces the later requests that apply refuses. They were proposed without regard to an older etcd, which would
-    /// apply some of them. A refusal follows from the log, so all members replace the same entries.
+    /// Replaces unapplied requests that etched would reject with no-ops, because an older etcd would apply some of
+    /// them. Rejection depends only on the raft log, so all members replace the same entries.
     fn drop_refused_requests(&mut self) -> Result<(), StartError> {
         let loaded = LoadedStore::read(OFFLINE_LEASE_OPTIONS, &self.storage, None)?;
         let (mut applier, _) = loaded.into_offline_applier();
@@ -398,7 +400,7 @@ impl SourceDirectory {
             match is_refused {
                 Ok(true) => entry.data = request_without_effect(),
                 Ok(false) => {}
-                // An entry that stops etched must not prevent the way back.
+                // An entry that is fatal to etched must not block the rollback to etcd.
                 Err(_) => break,
             }
         }
@@ -460,7 +462,7 @@ impl SourceDirectory {
                 })
             }
         });
-        // The error of the disk comes first, because it names the file.
+        // Report the I/O error first, because it includes the path.
         written.map_err(io_error("write", path))?;
         made.map_err(|error| ExportError::Database(error.to_string()))?;
         file.sync_data().map_err(io_error("sync", path))
@@ -495,7 +497,7 @@ impl SourceDirectory {
     }
 }
 
-/// A request for the alarms. An empty entry would tell etcd that a term begins.
+/// Returns an alarm query, which serves as a no-op. etcd would take an empty entry for the start of a new term.
 fn request_without_effect() -> Bytes {
     encode_message(0, RequestKind::Alarm, &AlarmRequest::default())
 }

@@ -9,7 +9,7 @@ use crate::buckets::{self, Sink};
 const IGNORED_KEYS: [&str; 3] =
     [etcd::meta::CONSISTENT_INDEX, etcd::meta::TERM, etcd::meta::STORAGE_VERSION];
 
-/// Short pieces are joined up to this length, because the checksum of a long one is three times as fast.
+/// Small inputs are buffered up to this size, because checksumming a large buffer is three times as fast.
 const BUF_BYTES: usize = 8 << 10;
 
 /// CRC-32C over names, keys and values.

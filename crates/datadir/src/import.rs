@@ -21,8 +21,8 @@ use etched_storage::{
 
 use crate::known_versions::supported_version;
 
-/// The highest revision that a restore accepts: half of the highest one that a start accepts. So a member can start
-/// again after any number of writes.
+/// Maximum revision that a restore accepts. It is half the limit at startup, so a member can still restart after any
+/// realistic number of writes.
 pub const REVISION_MAX: i64 = etched_mvcc::Revision::MAIN_MAX / 2;
 
 /// The options for the file of a new store that will be filled.
@@ -37,10 +37,10 @@ pub fn options() -> Options {
 /// The reason why a database cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The database.
+    /// The source database cannot be read.
     #[error(transparent)]
     Database(#[from] etched_bolt::Error),
-    /// The store's file.
+    /// The new database file cannot be written.
     #[error(transparent)]
     Storage(etched_storage::Error),
     /// An unknown bucket or row of `meta`.
@@ -72,12 +72,12 @@ impl From<etched_storage::Error> for ImportError {
 pub enum Members {
     /// The members of the database.
     Kept,
-    /// Other members. The present and the removed members of the database are left out.
+    /// The store gets new members. The database's current and removed members are not imported.
     Replaced,
 }
 
-/// Fills the empty `storage` with everything that `feed` passes to the [`Import`]. All commits are written when this
-/// returns. `indexing`, if present, also gets each record; it is set to None if it becomes too large.
+/// Fills the empty `storage` with everything that `feed` passes to the [`Import`]. All commits have been written on
+/// return. Each record is also added to `indexing`, which is set to `None` if it grows too large.
 ///
 /// # Errors
 /// [`ImportError`].
@@ -110,7 +110,8 @@ pub fn fill(
     })
 }
 
-/// The thread that writes the commits. One more may wait for it, so that it need not keep step with the reader.
+/// The thread that writes commits. One commit can be queued, so that the reader and the writer need not run in
+/// lockstep.
 struct CommitWriter<'scope> {
     commits: SyncSender<(EncodedCommit, Durability)>,
     thread: ScopedJoinHandle<'scope, etched_storage::Result<()>>,
@@ -136,8 +137,8 @@ pub struct Import<'scope, 'env> {
     storage: Option<&'scope Storage>,
     writer: Option<CommitWriter<'scope>>,
     members: Members,
-    /// Whether to replace a cluster version above this server's by this server's. Without a downgrade, that is correct
-    /// only if no other member has the higher version: in a new cluster, or in a cluster of one member.
+    /// Whether to lower a newer cluster version to this server's version. Without a downgrade, this is safe only if no
+    /// other member has the newer version: in a new cluster or a single-member cluster.
     pub lowers_version: bool,
     /// The next commit.
     pub commit: Commit,
@@ -147,10 +148,10 @@ pub struct Import<'scope, 'env> {
     bytes_read: u64,
     /// Main revision of the last record.
     pub last_revision: i64,
-    /// The position in the log that the database names in its rows.
+    /// The raft log position recorded in the source database.
     pub source_applied: Applied,
     indexing: &'scope mut Option<IndexLoader>,
-    /// When a commit ends, and when the index is dropped.
+    /// Size limits for commits and for the key index.
     pub limits: FillLimits,
     /// Called after each commit with the number of bytes that were read so far.
     progress: &'scope mut dyn FnMut(u64),
@@ -235,11 +236,11 @@ impl Import<'_, '_> {
         Ok(())
     }
 
-    /// Imports the rows about compactions. The position in the log and the members at it come with the last commit, and
-    /// the version of the schema follows that of the cluster.
+    /// Imports the compaction rows of the `meta` bucket. The applied index and membership are written with the last
+    /// commit, and the storage version is derived from the cluster version.
     fn meta(&mut self, key: &[u8], value: Bytes) -> Result<(), ImportError> {
         let name = String::from_utf8_lossy(key);
-        // 0 is no position of a log. So it also stands for a value that is no number.
+        // 0 is not a valid log position, so it also represents a malformed value.
         let number = || value.as_ref().try_into().map_or(0, u64::from_be_bytes);
         match &*name {
             etcd::meta::SCHEDULED_COMPACT_REV | etcd::meta::FINISHED_COMPACT_REV => {
@@ -299,7 +300,7 @@ impl Import<'_, '_> {
         self.row(Table::Meta, etcd::meta::SCHEDULED_COMPACT_REV.as_bytes(), compacted.into())
     }
 
-    /// Encodes the present commit, and passes it on to be written.
+    /// Encodes the current commit and queues it for writing.
     ///
     /// # Errors
     /// [`ImportError::Storage`].
@@ -327,7 +328,8 @@ impl Import<'_, '_> {
     }
 }
 
-/// The lower one of this version and this server's. An unknown version stays, and then no member starts with it.
+/// Returns the lower of `version` and this server's version. An unsupported version is kept, which prevents a member
+/// from starting.
 fn clamp_version(version: Bytes) -> Bytes {
     let text = String::from_utf8_lossy(&version);
     let is_newer = |version: Version| version::check_compatible(version).is_err();

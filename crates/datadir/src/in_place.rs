@@ -21,24 +21,24 @@ use crate::release::Release;
 use crate::restore::{Restore, lock_directory};
 
 const LEAVING: &str = "member.leaving";
-/// The directory in the data directory that keeps the files of etched.
+/// The subdirectory of the data directory that etched's files are moved to.
 const KEPT: &str = "member.etched";
 
-/// What has happened to the directory.
+/// The outcome of an in-place conversion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InPlaceOutcome {
-    /// These directories keep the files of etched.
+    /// The directory was converted. etched's files are kept in these directories.
     Converted(Vec<PathBuf>),
-    /// Nothing, because it has no data of etched.
+    /// Nothing was done, because the directory contains no etched data.
     NotNeeded,
-    /// Nothing, because the other members have a cluster version that the release refuses.
+    /// Nothing was done, because the target release rejects the cluster version of the other members.
     NeedsAllStopped,
 }
 
-/// Converts `data_dir` for `release`. `all_stopped` allows a lower cluster version.
+/// Converts `data_dir` for `release`. `all_stopped` permits lowering the cluster version.
 ///
 /// # Errors
-/// [`ExportError`]. Then etcd must not start before another run has succeeded.
+/// [`ExportError`]. etcd must not be started until a later run succeeds.
 pub fn convert(
     release: Release,
     data_dir: &Path,
@@ -97,7 +97,7 @@ pub fn convert(
     } else if !exists(&leaving)? {
         return Ok(InPlaceOutcome::NotNeeded);
     }
-    // This fails if an etcd was started too early, and has made an empty member.
+    // This fails if etcd was started too early and has created an empty `member` directory.
     if exists(&new)? || !exists(&own.member)? {
         rename(&new, &own.member)?;
     }

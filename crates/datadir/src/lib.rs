@@ -1,4 +1,4 @@
-//! Data directories: converting one of etcd, restoring a snapshot, writing one for etcd, and offline repairs.
+//! Data directory operations: conversion from etcd, snapshot restore, export to etcd, and offline repair.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -1,4 +1,4 @@
-//! Reads a store at a start.
+//! Loads a store at startup.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use etched_storage::{Storage, Table};
 
 use crate::error::StartError;
 
-/// A store's file, and its state when it was opened.
+/// A database file and its state when it was opened.
 pub type OpenedFile = (Storage, etched_storage::OpenedState);
 
-/// [`Storage::open`] on some disk.
+/// A function that acts like [`Storage::open`] on an arbitrary disk.
 pub type OpenStore<'o> =
     dyn Fn(&Path, etched_storage::Options) -> etched_storage::Result<OpenedFile> + 'o;
 
-/// The options for leases of a store that no member serves.
+/// Lease options for a store that is used offline.
 pub const OFFLINE_LEASE_OPTIONS: etched_lease::Options =
     etched_lease::Options { min_ttl: 1, checkpoints: None };
 
-/// The contents of a store's file in memory.
+/// The in-memory state loaded from a database file.
 pub struct LoadedStore {
     pub store: Store,
     pub attachments: Vec<Attachment>,
@@ -41,11 +41,11 @@ pub struct LoadedStore {
 }
 
 impl LoadedStore {
-    /// Reads the whole file. With an `indexing`, the records need not be read. `leases` are the options of the member
-    /// that serves the store, or [`OFFLINE_LEASE_OPTIONS`].
+    /// Loads the whole file. If `indexing` is given, the records are not read again. `leases` holds the member's lease
+    /// options, or [`OFFLINE_LEASE_OPTIONS`].
     ///
     /// # Errors
-    /// No member can start from this file.
+    /// The file is not usable by a member.
     pub fn read(
         leases: etched_lease::Options,
         storage: &Arc<Storage>,
@@ -80,10 +80,10 @@ impl LoadedStore {
         })
     }
 
-    /// The same for a store whose records and rows come from elsewhere, such as a database of etcd.
+    /// Like `read`, but takes the records and rows from another source, such as an etcd database.
     ///
     /// # Errors
-    /// No member can start from them.
+    /// The data is not usable by a member.
     pub fn read_parts(
         leases: etched_lease::Options,
         records: Arc<dyn Records>,
@@ -122,16 +122,16 @@ impl LoadedStore {
         })
     }
 
-    /// An applier that works without a member, and the state that it changes.
+    /// Returns an applier that needs no running member, and the state that it modifies.
     pub fn into_offline_applier(mut self) -> (Applier, ReplicatedState) {
         for attachment in self.attachments {
-            // The lease may not exist any more. Then the key belongs to none.
+            // If the lease no longer exists, the key is left unattached.
             let _ = self.lessor.attach(&attachment.key, attachment.lease);
         }
         let first_rows = self.users.init_revision();
         let users = Users::new(self.users);
         let state = ReplicatedState::offline(self.store.reader(), self.lessor, users, self.cluster);
-        // A lower number than that of the old server would leave out learners.
+        // A limit below the original server's would drop learners.
         let options = applier::Options { persists_checkpoints: false, max_learners: usize::MAX };
         let unswept = self.pending_compaction;
         (Applier::new(self.store, state.clone(), options, unswept, first_rows), state)
@@ -186,10 +186,10 @@ fn parse_compact_revision(key: &Bytes, value: &Bytes) -> Result<i64, StartError>
         .ok_or_else(|| StartError::BadMetaRow { key: String::from_utf8_lossy(key).into_owned() })
 }
 
-/// The version of the cluster, if it has one.
+/// Returns the cluster version, if there is one.
 ///
 /// # Errors
-/// This server cannot be a member of such a cluster.
+/// This server is incompatible with that version.
 fn check_version(cluster: &Cluster) -> Result<Option<Version>, StartError> {
     if let Some(target) = &cluster.downgrade {
         tracing::info!(

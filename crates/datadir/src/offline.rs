@@ -18,10 +18,10 @@ use crate::load::compact_state;
 use crate::paths::Paths;
 use crate::progress::{Progress, StorageWithProgress};
 
-/// Works on data directories that no server uses.
+/// Operations on data directories that are not in use.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Offline {
-    /// Time to wait for a file in use; None waits without a limit.
+    /// How long to wait for a locked file. `None` waits indefinitely.
     pub lock_timeout: Option<Duration>,
 }
 
@@ -40,7 +40,8 @@ impl Offline {
         revision: i64,
         progress: &Arc<Progress>,
     ) -> Result<KvHash, StartError> {
-        // Read-only, because it may be a copy that must not change, next to a file named like an unfinished one.
+        // Open read-only: the file may be a copy that must not change, and a neighbouring file may look like an
+        // unfinished copy.
         let (storage, found) = self.open(file, Storage::open_read_only)?;
         progress.set(0, 2 * found.counts.records);
         let storage = Arc::new(storage);
@@ -50,10 +51,10 @@ impl Offline {
         Ok(store.reader().hash_kv(revision)?.0)
     }
 
-    /// Whether this is a store's file of etched.
+    /// Returns whether `file` is an etched database.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     pub fn is_store(file: &Path) -> io::Result<bool> {
         let mut magic = [0; 4];
         match File::open(file)?.read_exact(&mut magic) {
@@ -62,7 +63,7 @@ impl Offline {
         }
     }
 
-    /// Gives the free pages of a data directory's store back to the disk. Returns whether the store has a newer format now.
+    /// Defragments the store in `data_dir`. Returns whether this upgraded its file format.
     ///
     /// # Errors
     /// [`StartError::Storage`].
@@ -104,10 +105,10 @@ pub fn store_file(data_dir: &Path) -> PathBuf {
     etched_storage::locate_store(&Paths::below(data_dir, None).store)
 }
 
-/// Free bytes for another file in the directory of this one; `u64::MAX` if the file system reports no size.
+/// Returns the free space in the directory that contains `file`, or `u64::MAX` if the file system reports no size.
 ///
 /// # Errors
-/// The operating system's.
+/// Any I/O error.
 pub fn free_beside(file: &Path) -> io::Result<u64> {
     RealDisk.free_bytes(file.parent().unwrap_or(file))
 }

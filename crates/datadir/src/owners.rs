@@ -1,6 +1,6 @@
-//! Gives the files for etcd the owner, the group and the rights of the group of the files that they replace.
+//! Gives exported files the owner, group and group permissions of the files they replace.
 //!
-//! An operator often converts a directory as root, and etcd then runs as another user.
+//! Operators often convert a directory as root, while etcd runs as another user.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -11,10 +11,10 @@ use rustix::fs::{Dir, Mode, OFlags};
 
 use crate::paths::Paths;
 
-/// Links are not followed: the owner of the parent directory could otherwise obtain any file.
+/// Symlinks are not followed. Otherwise the owner of the parent directory could gain ownership of any file.
 const OPEN: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// The files whose attributes the new ones get.
+/// The metadata that new files inherit.
 pub(crate) struct Ownership {
     owner: Metadata,
     directory: Metadata,
@@ -22,7 +22,7 @@ pub(crate) struct Ownership {
 }
 
 impl Ownership {
-    /// Takes the first owner other than root among the `target` directory, the old store, and the directories above it.
+    /// Uses the first non-root owner among the `target` directory, the old database file and its parent directories.
     pub(crate) fn new(old: &Paths, target: Option<&Path>) -> io::Result<Self> {
         let directory = old.member.metadata()?;
         let file = etched_storage::locate_store(&old.store).metadata()?;
@@ -32,7 +32,7 @@ impl Ownership {
         Ok(Self { owner: owner.unwrap_or_else(|| file.clone()), directory, file })
     }
 
-    /// Changes and syncs a directory that this process has made, with its contents.
+    /// Recursively sets ownership and permissions on a directory that this process created, and syncs it.
     pub(crate) fn apply(&self, directory: &Path) -> io::Result<()> {
         self.apply_to(&rustix::fs::open(directory, OPEN, Mode::empty())?.into())
     }
@@ -48,7 +48,7 @@ impl Ownership {
                 }
             }
         }
-        // A pod with an fsGroup has its access by the group. Some file systems have no modes.
+        // A pod with an fsGroup relies on group permissions. Some file systems do not support modes.
         let old = if now.is_dir() { &self.directory } else { &self.file };
         let _ = file
             .set_permissions(std::fs::Permissions::from_mode(now.mode() | (old.mode() & 0o2070)));
@@ -57,7 +57,7 @@ impl Ownership {
         if now.uid() == 0 && user != 0 {
             fchown(file, Some(user), Some(group))?;
         } else {
-            // Other users than root keep their files, and can only choose one of their own groups.
+            // A non-root user cannot give files away, and can only change them to one of its groups.
             let _ = fchown(file, None, Some(group));
         }
         file.sync_all()

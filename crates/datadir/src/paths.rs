@@ -3,15 +3,15 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-/// Name of the store's file. etcd uses the same name. So if an etcd is started here by mistake, it refuses the file and
-/// does not begin with an empty store.
+/// Name of the database file. etcd uses the same name, so an etcd started here by mistake rejects the file instead of
+/// starting empty.
 const STORE_FILE: &str = "db";
 
-/// A file in `member` that records damage whose repair has not ended.
+/// A marker file in `member` that records damage until it is repaired.
 pub const DAMAGE: &str = "damage";
-/// A file in `member` that records why the store differs from those of a quorum.
+/// A marker file in `member` that records why the local store differs from a quorum of members.
 pub const OUTVOTED: &str = "outvoted";
-/// A file beside the log that records that the log lacks acknowledged entries.
+/// A marker file next to the WAL that records the loss of acknowledged entries.
 pub const LOST_ENTRIES: &str = "lost-entries";
 
 /// The paths of a member's files.
@@ -27,30 +27,31 @@ impl Paths {
         Self::inside(data_dir.join("member"), wal_dir)
     }
 
-    /// The same in another directory than `member`.
+    /// Returns the paths for a member directory at an arbitrary location.
     pub fn inside(member: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let wal = wal_dir.unwrap_or_else(|| member.join("wal"));
         let store = member.join("snap").join(STORE_FILE);
         Self { member, wal, store }
     }
 
-    /// An empty file that exists after the member has ended for damage. A start then ignores the saved key index.
+    /// An empty marker file, created when the member exits because of damage. The next startup then ignores the saved
+    /// key index.
     pub fn read_all_records(&self) -> PathBuf {
         self.member.join("read-all-records")
     }
 
-    /// The file that keeps space for deletions and compactions from other programs.
+    /// The ballast file that reserves disk space for deletions and compactions.
     pub fn margin(&self) -> PathBuf {
         self.member.join("margin")
     }
 
-    /// An empty file that exists while the member has an alarm NOSPACE that it raised itself.
+    /// An empty marker file that exists while a NOSPACE alarm raised by this member is active.
     pub fn own_alarm(&self) -> PathBuf {
         self.member.join("own-alarm")
     }
 }
 
-/// Resolves a path with its symbolic links. The end of the path need not exist.
+/// Resolves the symlinks in a path. Trailing components need not exist.
 pub fn resolved(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let existing = absolute.ancestors().find_map(|dir| Some((dir, dir.canonicalize().ok()?)));

@@ -8,19 +8,19 @@ use etched_storage::{BlockChecksums, Options};
 
 use crate::load::{OpenStore, OpenedFile};
 
-/// The key index and the checksums of a new store, from when it was made.
+/// The key index and block checksums collected while a new store was filled.
 #[derive(Debug)]
 pub struct PreparedIndex {
     /// The index of all records.
     pub indexing: IndexLoader,
     pub sums: BlockChecksums,
-    /// The index of the log at which the store stands.
+    /// The store's applied index.
     pub applied: u64,
 }
 
 impl PreparedIndex {
-    /// Opens the store with its checksums. None if that fails, or if it is another store: a server that waited for it may
-    /// have changed it. Then the caller must open and read it as usual.
+    /// Opens the store with the collected checksums. Returns `None` on failure, or if the store has changed, for
+    /// example through a server that was waiting for its lock. The caller must then open and load it normally.
     pub fn open(
         self,
         path: &Path,

@@ -1,4 +1,4 @@
-//! Reports the progress of long work.
+//! Progress reporting for long-running operations.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 use etched_storage::Storage;
 
-/// The done and the total work, in any unit.
+/// Completed and total work, in arbitrary units.
 #[derive(Debug, Default)]
 pub struct Progress {
     done: AtomicU64,
@@ -15,24 +15,24 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Done and total work. The total is unknown while it is 0.
+    /// Returns the completed and total work. A total of 0 means unknown.
     pub fn now(&self) -> (u64, u64) {
         (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
     }
 
-    /// Sets the done and the total work.
+    /// Sets the completed and total work.
     pub fn set(&self, done: u64, total: u64) {
         self.done.store(done, Ordering::Relaxed);
         self.total.store(total, Ordering::Relaxed);
     }
 
-    /// Adds to the done work.
+    /// Adds to the completed work.
     pub fn add(&self, more: u64) {
         self.done.fetch_add(more, Ordering::Relaxed);
     }
 }
 
-/// A store's file that counts the records which are scanned.
+/// A storage wrapper that reports scanned records as progress.
 pub struct StorageWithProgress {
     pub storage: Arc<Storage>,
     pub progress: Arc<Progress>,

@@ -1,8 +1,8 @@
-//! The release of etcd that a database or a log is written for.
+//! The etcd release that an exported database or WAL targets.
 //!
-//! The releases store keys, leases and users alike. But each refuses a cluster version or a downgrade above its own. So
-//! these are lowered, in the rows and in the entries of the log. The result depends on the release alone, so all members
-//! get the same.
+//! All releases store keys, leases and users the same way, but each rejects a cluster version or downgrade target newer
+//! than itself. These versions are therefore lowered in both the rows and the WAL entries. The result depends only on
+//! the release, so it is the same on every member.
 
 use std::fmt;
 
@@ -17,14 +17,14 @@ use etched_wal::{Entry, EntryKind};
 
 use crate::buckets::Sink;
 
-/// A minor release of etcd, up to the one that this server behaves like.
+/// A minor release of etcd, no newer than the one this server emulates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Release(Version);
 
 impl Release {
     /// The release that this server behaves like.
     pub const OWN: Self = Self(OWN);
-    /// The oldest one. It can begin a new cluster with our data, but cannot apply our log.
+    /// The oldest supported release. It can start a new cluster from our data, but cannot apply our raft log.
     pub const OLDEST: Self = Self(Version::from_minor(4));
 
     /// Reads `etcd`, or a name such as `etcd-3.5`.
@@ -36,12 +36,12 @@ impl Release {
         (Self::OLDEST.0..=OWN).contains(&version).then_some(Self(version))
     }
 
-    /// Whether this release refuses that version.
+    /// Returns whether this release is older than `version`, and would therefore reject it.
     pub fn is_below(self, version: &str) -> bool {
         Version::parse(version).is_some_and(|version| self.0 < version.without_patch())
     }
 
-    /// The cluster as this release gets it.
+    /// Lowers the cluster version to this release if necessary.
     pub(crate) fn lower_cluster(self, mut cluster: Cluster) -> Cluster {
         if self.is_below(&cluster.version) {
             cluster.version = self.0.to_string();
@@ -49,7 +49,7 @@ impl Release {
         cluster
     }
 
-    /// The data that this release needs in place of those of `entry`. None if it can apply the entry.
+    /// Returns replacement data for `entry`, or `None` if this release can apply it unchanged.
     pub(crate) fn lower_entry(self, entry: &Entry) -> Option<Bytes> {
         if entry.kind != EntryKind::Normal || self == Self::OWN {
             return None;
@@ -77,7 +77,7 @@ impl fmt::Display for Release {
     }
 }
 
-/// Passes buckets on, with the versions of a release.
+/// A sink adapter that lowers versions to a given release.
 pub(crate) struct VersionLoweringSink<'s, S> {
     release: Release,
     sink: &'s mut S,

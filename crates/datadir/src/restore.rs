@@ -41,8 +41,8 @@ use crate::import::{self, ImportError, Members};
 use crate::load::{LoadedStore, OFFLINE_LEASE_OPTIONS, OpenStore};
 use crate::paths::{Paths, resolved};
 
-/// The term of a restored member is this much higher than that of the snapshot, which covers the elections since then.
-/// Clients such as Patroni ignore a member whose term has fallen.
+/// Added to the snapshot's term to cover elections since the snapshot was taken. Clients such as Patroni ignore a
+/// member whose term has decreased.
 const TERM_BUMP: u64 = 1000;
 /// The snapshot's term is capped here, so that raft's term cannot overflow. No real cluster reaches it.
 const OLD_TERM_MAX: u64 = 1 << 48;
@@ -56,13 +56,14 @@ pub struct Restore {
     pub skip_hash_check: bool,
     /// The new data directory. It must be empty or missing.
     pub data_dir: PathBuf,
-    /// Directory for the log, without a log in it; None is `<data_dir>/member/wal`. It may not be elsewhere in `member`.
+    /// The WAL directory, which must not contain a WAL yet. Defaults to `<data_dir>/member/wal`, and may not be
+    /// anywhere else inside `member`.
     pub wal_dir: Option<PathBuf>,
     /// Name of the member that gets this directory; one of `members`.
     pub name: String,
     /// Peer URLs by name, of all members.
     pub members: BTreeMap<String, Vec<String>>,
-    /// `--initial-cluster-token`, which is part of the ids.
+    /// `--initial-cluster-token`, from which the IDs are derived.
     pub token: String,
     /// Continue with a revision this much higher, and mark everything before it as compacted. None continues after the
     /// last revision of the snapshot.
@@ -103,10 +104,10 @@ impl Restore {
     }
 }
 
-/// Restores a snapshot. Calls `progress` from time to time with the bytes that were read and the total.
+/// Restores a snapshot. Periodically calls `progress` with the bytes read and the total.
 ///
 /// # Errors
-/// [`RestoreError`]. Then nothing is left behind except an empty directory.
+/// [`RestoreError`]. At most an empty directory is left behind.
 pub fn restore(plan: &Restore, progress: &mut dyn FnMut(u64, u64)) -> Result<(), RestoreError> {
     let plan = &plan.with_checked_wal_dir()?;
     let file = File::open(&plan.snapshot).map_err(io("open", &plan.snapshot))?;
@@ -139,19 +140,19 @@ pub fn restore_contents(
     let log = etched_wal::Options::default();
     let restore_disk = RestoreDisk { disk: RealDisk, open_store: &Storage::open, log };
     RealDisk.create_dir(&plan.data_dir).map_err(io("mkdir", &plan.data_dir))?;
-    // Locked until the end. So an unfinished directory belongs to a restore that was killed, or to this one.
+    // The lock is held throughout, so any unfinished directory belongs to this restore or to one that was killed.
     let lock = lock_directory(&plan.data_dir)?;
     let restored = restore_disk.restore(plan, contents, progress);
     drop(lock);
     restored
 }
 
-/// Locks a directory. The lock ends with the returned file, even if the process is killed.
+/// Locks a directory. The lock is released when the returned file is dropped or the process dies.
 pub fn lock_directory(dir: &Path) -> Result<File, RestoreError> {
     let directory = File::open(dir).map_err(io("open", dir))?;
     match directory.try_lock() {
         Ok(()) => Ok(directory),
-        // NFS cannot lock directories. There the lock of the store's file has to suffice.
+        // NFS cannot lock directories, so there we rely on the database file's lock.
         Err(TryLockError::Error(error)) if Errno::from_io_error(&error) == Some(Errno::BADF) => {
             Ok(directory)
         }
@@ -195,7 +196,7 @@ pub fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Restor
     move |source| RestoreError::Io { action, path, source }
 }
 
-/// The disk of a restore, and how files of the store are opened on it.
+/// The disk to restore to, and the function that opens database files on it.
 pub struct RestoreDisk<'p, D> {
     pub disk: D,
     pub open_store: &'p OpenStore<'p>,
@@ -203,10 +204,10 @@ pub struct RestoreDisk<'p, D> {
 }
 
 impl<D: Disk> RestoreDisk<'_, D> {
-    /// Makes the data directory from `contents`.
+    /// Creates the data directory from `contents`.
     ///
     /// # Errors
-    /// [`RestoreError`]. Then no file is left behind. If a killed restore has prevented a start, it still does.
+    /// [`RestoreError`]. No files are left behind. If a killed restore was blocking startup, startup remains blocked.
     pub fn restore(
         &self,
         plan: &Restore,
@@ -218,7 +219,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let was_unfinished = dir_exists(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
         let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
-            // Open until the rename: where directories cannot be locked, this is how another restore notices this one.
+            // Keep the store open until the rename. Without directory locks, this is how a concurrent restore detects
+            // this one.
             let close_store = || {
                 drop(store);
                 Ok(())
@@ -229,14 +231,14 @@ impl<D: Disk> RestoreDisk<'_, D> {
             // The first error is the one to report.
             let _ = self.disk.remove_dir(&unfinished.member);
             if was_unfinished {
-                // Without this directory, a start would make an empty cluster.
+                // Without this directory, the server would start as an empty cluster.
                 let _ = self.disk.create_dir(&unfinished.member);
             }
         }
         made
     }
 
-    /// Creates the directory for the unfinished restore, and removes that of a restore that was killed.
+    /// Creates the restore's working directory, removing any that a killed restore left behind.
     pub fn begin(&self, plan: &Restore, unfinished: &Paths) -> Result<(), RestoreError> {
         let Self { disk, open_store, .. } = self;
         let member = plan.paths().member;
@@ -247,7 +249,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         }
         if dir_exists(disk, dir).map_err(io("open", dir))? {
             let options = Options { create: false, ..Options::default() };
-            // Needed where directories cannot be locked. After any other error the directory is not in use.
+            // Detects a concurrent restore where directories cannot be locked. Any other error means that the directory
+            // is not in use.
             if let Err(error @ etched_storage::Error::InUse { .. }) =
                 open_store(&unfinished.store, options)
             {
@@ -313,7 +316,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let from = &unfinished.member;
         let to = plan.paths().member;
         let log_dir = &unfinished.wal;
-        // If the directory exists, it may be a volume. After an error, only the log in it may be removed.
+        // An existing directory may be a mount point, so on error remove only the WAL inside it.
         let has_log_dir = dir_exists(disk, log_dir).map_err(io("open", log_dir))?;
         let wal = self.create_log(plan, log_dir, members)?;
         let mut result = write_log(wal, members, old_term)
@@ -357,7 +360,7 @@ pub fn initial_members(plan: &Restore) -> BTreeMap<u64, Member> {
     members.collect()
 }
 
-/// The position at the end of the log of such a cluster, and the members there.
+/// Returns the last log position and the raft configuration of a new cluster with these members.
 pub fn initial_raft_state(members: &BTreeMap<u64, Member>) -> (Applied, ConfState) {
     let applied = Applied { index: members.len() as u64, term: 1 };
     let voters = members.keys().copied().collect();
@@ -378,7 +381,8 @@ fn write_log<D: Disk>(
     });
     let (Applied { index, term }, conf_state) = initial_raft_state(members);
     let vote = members.keys().next().copied().unwrap_or_default();
-    // The entries keep the term that etcdutl gives them. To its members, this one looks as if it had lost some elections.
+    // The entries keep the term that etcdutl gives them. To members restored by etcdutl, this one appears to have lost
+    // some elections.
     let hard_state =
         HardState { term: old_term.min(OLD_TERM_MAX) + TERM_BUMP, vote, commit: index };
     wal.save(Some(&hard_state), &entries.collect::<Vec<_>>(), true)?;

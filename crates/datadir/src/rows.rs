@@ -89,10 +89,10 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Sink for Writer<'_, F> {
     }
 }
 
-/// Imports rows while they arrive. `next` returns their next bytes, and None at the end.
+/// Imports rows as they arrive. `next` returns the next chunk, or `None` at the end.
 ///
 /// # Errors
-/// [`ImportError`], also if the rows end early or have a wrong checksum.
+/// [`ImportError`], including for truncated input and a checksum mismatch.
 pub fn read(
     next: &mut dyn FnMut() -> io::Result<Option<Bytes>>,
     importer: &mut Import<'_, '_>,

@@ -18,7 +18,7 @@ use crate::paths::Paths;
 use crate::release::Release;
 use crate::snapshot;
 
-/// A larger file is not read. Only data of the v2 API make it that large.
+/// Maximum size of a `.snap` file to read. Only v2 API data can make one this large.
 const BYTES_MAX: u64 = 256 << 20;
 
 pub(crate) fn path(paths: &Paths, mark: &SnapshotMark) -> PathBuf {
@@ -41,11 +41,11 @@ pub(crate) fn read(
     decode(bytes.into()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// None if etcd would refuse the file.
+/// Decodes a `.snap` file. Returns `None` if etcd would reject it.
 pub(crate) fn decode(file: Bytes) -> Option<raftpb::Snapshot> {
     let snappb::Snapshot { crc, data } = snappb::Snapshot::decode(file).ok()?;
     let data = data?;
-    // For etcd, a checksum of 0 is a missing one.
+    // etcd treats a checksum of 0 as missing.
     if crc.unwrap_or_default() == 0 || crc != Some(crc32c::crc32c(&data)) {
         return None;
     }

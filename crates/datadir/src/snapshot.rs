@@ -20,22 +20,22 @@ use crate::release::{Release, VersionLoweringSink};
 /// Bytes of a part, as in etcd. A client writes each part to its file, and Linux syncs aligned writes a third faster.
 const PART_BYTES: usize = 32 << 10;
 
-/// Pairs between two checks whether the snapshot is still needed.
+/// Number of key-value pairs between cancellation checks.
 const CANCEL_CHECK_PAIRS: u64 = 1000;
 
 /// The reason why a snapshot is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The store's file.
+    /// A database file error.
     #[error(transparent)]
     Storage(#[from] etched_storage::Error),
-    /// The cluster's rows in the store.
+    /// A row in the cluster tables is malformed.
     #[error(transparent)]
     Cluster(#[from] BadRow),
     /// The receiver has failed, or the contents cannot be written.
     #[error(transparent)]
     Bolt(#[from] etched_bolt::Error),
-    /// The snapshot is not needed any more.
+    /// The snapshot was cancelled.
     #[error("the server is stopping")]
     Stopping,
 }
@@ -44,7 +44,7 @@ pub enum Error {
 pub struct Part {
     /// Bytes of the database after this part.
     pub remaining: u64,
-    /// The bytes; in the last part, the hash.
+    /// The data. The last part contains the hash.
     pub bytes: Vec<u8>,
 }
 
@@ -100,11 +100,11 @@ fn write_measured(
     Ok(layout.size())
 }
 
-/// As [`write()`], without a hash. `begin` gets the size of the database and returns the function that receives the
-/// parts. Stops when `should_continue` returns false.
+/// Like [`write()`], but without a hash. `begin` receives the database size and returns the function to send parts to.
+/// Stops when `should_continue` returns false.
 ///
 /// # Errors
-/// As [`write()`].
+/// Same as [`write()`].
 pub fn database<F: FnMut(Vec<u8>) -> io::Result<()>>(
     view: &View,
     should_continue: &dyn Fn() -> bool,

@@ -21,12 +21,12 @@ use crate::error::RestoreError;
 use crate::import::{Import, ImportError};
 use crate::known_versions::supported_version;
 
-/// The first bytes of a store's file of etched.
+/// The magic number of etched's database file.
 const REDB_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
 
 /// A file with the contents of a store.
 pub trait RestoreSource {
-    /// Fails if the file is no store, or has an unknown version.
+    /// Fails if the file is not a database or has an unsupported version.
     ///
     /// # Errors
     /// [`RestoreError`].
@@ -67,7 +67,7 @@ impl<S: Source> RestoreSource for Database<S> {
     }
 }
 
-/// A copy of a store's file of etched. It is not changed.
+/// A read-only copy of an etched database file.
 pub(crate) struct EtchedStoreCopy {
     /// Keeps the file locked.
     _storage: Storage,
@@ -76,10 +76,10 @@ pub(crate) struct EtchedStoreCopy {
 }
 
 impl EtchedStoreCopy {
-    /// Opens the store at `path`, whose file is open as `file`. None if it is something else.
+    /// Opens the database at `path`, which is already open as `file`. Returns `None` if it is not an etched database.
     ///
     /// # Errors
-    /// The file is not closed, or cannot be read.
+    /// The database was not closed cleanly, or cannot be read.
     pub(crate) fn open(path: &Path, file: &File) -> Result<Option<Self>, RestoreError> {
         let mut head = [0; REDB_MAGIC.len() + 1];
         if file.read_exact_at(&mut head, 0).is_err() || !head.starts_with(REDB_MAGIC) {
@@ -110,7 +110,7 @@ impl RestoreSource for EtchedStoreCopy {
     }
 }
 
-/// Imports everything in a store of etched.
+/// Imports the entire contents of an etched store.
 ///
 /// # Errors
 /// [`ImportError`].

@@ -1,6 +1,6 @@
-//! Compares the hash of a snapshot on another thread, while a restore already imports it.
+//! Verifies a snapshot's hash on a separate thread while a restore imports the snapshot.
 //!
-//! Invariant: the import does not end before the hash is known to be right. So a damaged snapshot never becomes a store.
+//! Invariant: the import does not finish until the hash is verified, so a corrupt snapshot never becomes a store.
 
 use std::fs::File;
 use std::sync::LazyLock;
@@ -12,10 +12,10 @@ use super::contents::RestoreSource;
 use crate::error::RestoreError;
 use crate::import::{Import, ImportError};
 
-/// Calls `restore` with the contents of `file`, which `open` returns.
+/// Calls `restore` with the contents of `file`, as returned by `open`.
 ///
 /// # Errors
-/// A wrong or missing hash comes before all other errors, because it may be their cause.
+/// A wrong or missing hash takes precedence over other errors, because it may have caused them.
 pub(crate) fn while_hashing<'f>(
     file: &File,
     open: impl FnOnce() -> Result<Box<dyn RestoreSource + 'f>, RestoreError>,
@@ -36,7 +36,7 @@ pub(crate) fn while_hashing<'f>(
     })
 }
 
-/// The file is hashed only once: it may have other bytes later than those that were imported.
+/// Duplicates the error instead of hashing again, because the file may have changed since it was imported.
 fn clone_error(error: &Error) -> Error {
     match error {
         Error::MissingHash => Error::MissingHash,

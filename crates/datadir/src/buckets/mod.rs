@@ -1,7 +1,7 @@
-//! The contents of the store in the form of etcd's database: ten buckets in the order of their names.
+//! Presents the store in the form of etcd's database: ten buckets, sorted by name.
 //!
-//! Most rows are stored as in etcd. This module converts the others: the keys of records, and the rows of bucket `meta`
-//! that name the position in the log.
+//! Most rows are stored as in etcd. This module converts the rest: record keys, and the rows of the `meta` bucket that
+//! hold the raft log position.
 
 pub mod contents;
 pub(crate) mod hashed;
@@ -36,7 +36,8 @@ pub fn write_to<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     write_buckets(view, sink, |sink| write_records(view, sink))
 }
 
-/// As [`write_to`], with zeros of these `sizes` in the place of the records. That is enough to measure a file.
+/// Like [`write_to`], but replaces the records with zeros of the given `sizes`. This is enough to compute the file's
+/// size.
 pub(crate) fn write_placeholders_to<S: Sink>(
     view: &View,
     sizes: &[RecordSize],
@@ -87,7 +88,7 @@ fn write_records<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     result
 }
 
-/// Rows that etched keeps in the state of the file, and not in a table.
+/// Returns the `meta` rows that etched keeps in its file state instead of a table.
 fn log_rows(view: &View) -> Vec<(Bytes, Bytes)> {
     let applied = view.applied();
     let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
@@ -102,9 +103,10 @@ fn log_rows(view: &View) -> Vec<(Bytes, Bytes)> {
     rows
 }
 
-/// Adds the version of the schema. etched does not store it, because it follows the version of the cluster. etcd has no
-/// such row either while the cluster has no version, or version 3.0 because not all members have been seen; it would
-/// not start with the row.
+/// Adds the storage version, which etched derives from the cluster version instead of storing it.
+///
+/// The row is omitted while the cluster has no version, or has version 3.0 because some members have not been seen yet.
+/// etcd omits it then too, and would not start with it.
 fn add_storage_version(view: &View, rows: &mut Vec<(Bytes, Bytes)>) -> Result<(), Error> {
     if rows.iter().any(|(key, _)| key == etcd::meta::STORAGE_VERSION) {
         return Ok(());

@@ -13,28 +13,28 @@ use crate::import::ImportError;
 /// Why a data directory of etcd cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
-    /// etcd runs on it.
+    /// An etcd is running on the directory.
     #[error("it is in use by another process: end that etcd first")]
     InUse,
-    /// The database.
+    /// The database cannot be read.
     #[error("member/snap/db: {0}")]
     Database(#[from] etched_bolt::Error),
-    /// What is in the database.
+    /// The database contents cannot be imported.
     #[error("member/snap/db: {0}")]
     Content(ImportError),
     /// The new store cannot be written. The error contains its path.
     #[error("cannot write the new store: {0}")]
     NewFile(#[from] StorageError),
-    /// The log.
+    /// A WAL error.
     #[error(transparent)]
     Log(#[from] etched_wal::Error),
-    /// A membership change in the log.
+    /// A membership change in the WAL is invalid.
     #[error(transparent)]
     Consensus(#[from] etched_consensus::Error),
     /// The database has no `meta` bucket.
     #[error("member/snap/db has no bucket \"meta\": it is not etcd's")]
     NoMeta,
-    /// A row of `meta`.
+    /// A row in the `meta` bucket is malformed.
     #[error("member/snap/db: row {name:?} of bucket \"meta\" is not a number of eight bytes")]
     MetaRow {
         /// Its name.
@@ -43,20 +43,20 @@ pub enum TakeOverError {
     /// Rows of members, leases, users or other tables are malformed, or invalid for this version.
     #[error("member/snap/db: {0}")]
     Rows(String),
-    /// A schema that is not known.
+    /// The storage version is not supported.
     #[error("its storage version is {version}; those of etcd 3.4 to 3.8 can be taken over")]
     Version {
         /// The version in the database.
         version: String,
     },
-    /// The other members would stay at this version.
+    /// The cluster version is too new, and the other members would keep it.
     #[error(
         "its cluster has version {version}, and etched can only be a member of a cluster of version {OWN} or lower: start \
          etcd again, run `etcdctl downgrade enable {} --endpoints=MEMBER_URL`, and stop etcd when \
          `etcdctl endpoint status --endpoints=MEMBER_URL` shows storage version {OWN}", OWN.short()
     )]
     NewerCluster {
-        /// The cluster's.
+        /// The cluster version.
         version: String,
     },
     /// The directory was written by etcd before 3.4.
@@ -70,7 +70,7 @@ pub enum TakeOverError {
          directory without these data, create the empty file {}", consent.display()
     )]
     V2Data {
-        /// One of them.
+        /// An example key.
         key: String,
         /// The file that allows the conversion.
         consent: PathBuf,
@@ -83,22 +83,22 @@ pub enum TakeOverError {
     NoMembers {
         /// The `.snap` file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A database without its log.
+    /// The WAL is missing.
     #[error("its write-ahead log in {} is missing", dir.display())]
     NoLog {
-        /// Where it should be.
+        /// The expected WAL directory.
         dir: PathBuf,
     },
-    /// A log in each of two places.
+    /// Both the data directory and `--wal-dir` contain a WAL.
     #[error(transparent)]
     TwoLogs(#[from] TwoLogs),
-    /// No place to start reading the log at.
+    /// The WAL has no valid snapshot record to start reading from.
     #[error("its write-ahead log has no valid snapshot record")]
     NoMark,
-    /// The log's metadata.
+    /// The WAL metadata cannot be decoded.
     #[error("its write-ahead log has metadata that does not decode")]
     Metadata,
     /// The log starts after the database's index.
@@ -125,17 +125,17 @@ pub enum TakeOverError {
         /// Last index of the log.
         last: u64,
     },
-    /// The log ends before what it calls committed.
+    /// The WAL ends before its commit index.
     #[error(
         "its write-ahead log calls entries up to {commit} committed, but ends at {last}: it has lost its end"
     )]
     Commit {
-        /// By its last hard state.
+        /// Commit index in the last hard state.
         commit: u64,
         /// Last index of the log.
         last: u64,
     },
-    /// Different histories.
+    /// The WAL and the database belong to different histories.
     #[error(
         "entry {index} has term {log} in the write-ahead log and {database} in the database: they do not belong \
          together"
@@ -148,18 +148,18 @@ pub enum TakeOverError {
         /// Term in the database.
         database: u64,
     },
-    /// The rows of members are stale, and the v2 store is lost.
+    /// The member rows are stale, and the v2 store is missing.
     #[error(
         "members are {log} by the write-ahead log and {database} by the database, and the .snap file that would \
          decide is missing: put the files member/snap/*.snap back, or replace this member"
     )]
     Disagree {
-        /// By the log.
+        /// The members according to the WAL.
         log: Ids,
-        /// By the database.
+        /// The members according to the database.
         database: Ids,
     },
-    /// Removed from its cluster.
+    /// The local member has been removed from its cluster.
     #[error("its member {own:x} is none of its cluster (members: {ids})")]
     NoMember {
         /// The member's id.
@@ -173,12 +173,12 @@ pub enum TakeOverError {
     /// The final rename is done, but could not be synced: see `StartError::TakenOver`.
     #[error("it is taken over, but that may not be on disk: {0}")]
     NotSynced(io::Error),
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
         /// What was attempted.
         action: &'static str,
-        /// With this file.
+        /// The file involved.
         path: PathBuf,
         /// The underlying error.
         source: io::Error,

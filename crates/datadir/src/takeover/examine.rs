@@ -30,15 +30,16 @@ use crate::paths::Paths;
 use crate::snap_file;
 use crate::takeover::Ids;
 
-/// The version that stores the members twice.
+/// The etcd version that stores members both in the v2 store and in the database.
 const VERSION_3_5: &str = "3.5";
-/// The version that stores no term, and whose index can be behind its leases, alarms and members.
+/// The etcd version that stores no term, and whose consistent index can lag behind its leases, alarms and members.
 pub const VERSION_3_4: &str = "3.4";
 
 /// A data directory of etcd that can be converted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EtcdDirectory {
-    /// Version of the schema, such as `3.7`. 3.4 or 3.5 if the database names none; None for an empty database.
+    /// Storage version, such as `3.7`. Inferred as 3.4 or 3.5 if the database records none. `None` for an empty
+    /// database.
     pub version: Option<String>,
     /// Id of the member.
     pub member_id: u64,
@@ -48,7 +49,7 @@ pub struct EtcdDirectory {
     pub index: u64,
     /// Term of that entry.
     pub term: u64,
-    /// Later entries in the log.
+    /// Number of WAL entries after that index.
     pub waiting: u64,
     /// Bytes of the database, free pages included.
     pub database_bytes: u64,
@@ -57,7 +58,7 @@ pub struct EtcdDirectory {
 }
 
 impl EtcdDirectory {
-    /// The second name of the database, unless the name is taken.
+    /// Returns the preferred file name for the backup link to the database.
     pub fn kept_name(&self) -> String {
         let version = self.version.as_ref().map(|version| format!("-{version}"));
         format!("db.etcd{}", version.unwrap_or_default())
@@ -72,9 +73,9 @@ impl EtcdDirectory {
 #[derive(Debug)]
 pub struct Examined {
     pub found: EtcdDirectory,
-    /// The last index that the log calls committed.
+    /// The commit index recorded in the WAL.
     pub committed: u64,
-    /// The present and removed members at the database's index, if they replace those in the database.
+    /// The current and removed members at the database's index, if they override the rows in the database.
     pub members: Option<Cluster>,
 }
 
@@ -190,7 +191,7 @@ impl DatabaseState {
         let cluster = cluster_rows(database)?;
         let version = rows.get(meta::STORAGE_VERSION.as_bytes())?;
         let version = match version.map(|text| String::from_utf8_lossy(&text).into_owned()) {
-            // That release leaves a version and a term as they are, if a restored snapshot had them.
+            // etcd 3.4 leaves a storage version and term untouched if they came from a restored snapshot.
             _ if cluster.version_at_least(3, 4) && !cluster.version_at_least(3, 5) => {
                 Some(VERSION_3_4.to_owned())
             }
@@ -205,19 +206,19 @@ impl DatabaseState {
         Ok(Self { index, term, version, cluster })
     }
 
-    /// The allowed number of learners, if the version has no flag for it.
+    /// Returns the learner limit, for versions in which it is not configurable.
     fn learners_max(&self) -> Option<usize> {
         self.is_before_3_6().then_some(OLD_LEARNERS_MAX)
     }
 
-    /// Later releases write the version of the schema up to some seconds after that of the cluster.
+    /// Also checks the cluster version, because later releases write the storage version up to a few seconds after it.
     fn is_before_3_6(&self) -> bool {
         matches!(self.version.as_deref(), Some(VERSION_3_5 | VERSION_3_4))
             && !self.cluster.version_at_least(3, 6)
     }
 
     fn members_in_v2_store(&self, disk: &impl Disk, paths: &Paths) -> Option<Cluster> {
-        // A restored database has no cluster version at first. Then the version of its schema decides.
+        // A freshly restored database has no cluster version, so the storage version decides.
         if self.cluster.version.is_empty() && !self.is_before_3_6() {
             return None;
         }
@@ -229,8 +230,8 @@ impl DatabaseState {
     }
 }
 
-/// Fails if this server cannot have the version of the cluster. A cluster of one member gets a lower version with the
-/// conversion. In a larger cluster, the other members would keep theirs, so it needs a downgrade first.
+/// Fails if this server does not support the cluster version. The conversion lowers the version of a single-member
+/// cluster. A larger cluster must be downgraded first, because the other members would keep their version.
 fn check_version(cluster: &Cluster) -> Result<(), TakeOverError> {
     let version = &cluster.version;
     let Some(Err(error)) = Version::parse(version).map(version::check_compatible) else {
@@ -279,8 +280,8 @@ fn newest_mark<D: Disk>(
     Ok(mark)
 }
 
-/// The members at a mark of etcd 3.4. Such a mark has no members; they are in the `.snap` file that belongs to it. A
-/// directory has such a mark until a later release makes its first snapshot, after a hundred thousand entries.
+/// Reads the members at an etcd 3.4 snapshot mark from its `.snap` file, since the mark itself has none. Such a mark
+/// remains until a later release takes its first snapshot, after 100,000 entries.
 fn members_of_snap_file<D: Disk>(
     disk: &D,
     paths: &Paths,
@@ -297,7 +298,7 @@ fn ids(log: &Contents) -> Result<(u64, u64), TakeOverError> {
     Ok((metadata.node_id.unwrap_or_default(), metadata.cluster_id.unwrap_or_default()))
 }
 
-/// The term at the database's index in the log. The database must have the same term.
+/// Returns the term of the WAL entry at the database's index, which must match the database's term.
 fn term_at(
     state: &DatabaseState,
     mark: &SnapshotMark,
@@ -323,9 +324,9 @@ fn check_commit(mark: &SnapshotMark, log: &Contents) -> Result<(), TakeOverError
     if commit > last { Err(TakeOverError::Commit { commit, last }) } else { Ok(()) }
 }
 
-/// The members after `entries`, which follow the mark, by the log alone.
+/// Computes the membership from the WAL alone, by applying `entries` on top of the mark.
 ///
-/// The URLs of members also decide which changes are valid. A mark has no URLs, so they come from `known`.
+/// Whether a change is valid also depends on peer URLs. A mark has none, so they are taken from `known`.
 fn members_by_log(
     mark: &SnapshotMark,
     entries: &[Entry],
@@ -345,8 +346,8 @@ fn members_by_log(
     Ok(cluster)
 }
 
-/// Compares the members in the log and in the database, where no v2 store decides. Before etcd 3.6 that store is then
-/// lost, and rows that differ are stale. Later releases use the rows.
+/// Compares the membership in the WAL with the database rows when no v2 store is available. Before etcd 3.6, that means
+/// the v2 store was lost, and rows that differ are stale. Later releases trust the rows.
 fn compare_members(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError> {
     let database = Ids::from_cluster(&state.cluster);
     if *log == database {
@@ -473,7 +474,7 @@ mod tests {
         assert_eq!(unapplied(3), [(1, false)]);
     }
 
-    /// The bytes that a `.snap` file has its checksum over.
+    /// Returns the bytes covered by a `.snap` file's checksum.
     fn snapshot() -> Vec<u8> {
         let conf_state =
             ConfState { voters: vec![1, 0xabc], learners: vec![2], ..ConfState::default() };
@@ -509,7 +510,7 @@ mod tests {
         };
         let mut file = snap_file(&snapshot());
         assert_eq!(members(&file).expect("a whole file").voters, [1, 0xabc]);
-        // Another id of a member, which decodes as well.
+        // Change a member ID in a way that still decodes.
         let at = file.windows(2).position(|bytes| bytes == b"\xbc\x15").expect("it is there");
         file[at + 1] = 0x14;
         assert!(matches!(members(&file), Err(TakeOverError::NoMembers { .. })));
@@ -527,7 +528,7 @@ mod tests {
         });
     }
 
-    /// Hardly any change leaves the checksum right, so each input is also put into a file of its own.
+    /// Almost every mutation breaks the checksum, so each input is also wrapped in a file with a valid one.
     #[test]
     fn fuzzed_snap_files_have_members_or_are_refused() {
         let seeds = [snapshot(), snap_file(&snapshot())];
@@ -537,7 +538,7 @@ mod tests {
             let inside = members_in(Bytes::copy_from_slice(&file));
             let snapshot = raftpb::Snapshot::decode(input).ok();
             assert_eq!(inside, snapshot.and_then(|snapshot| snapshot.metadata?.conf_state));
-            // The file ends with what the checksum is over.
+            // The checksummed bytes are at the end of the file.
             *file.last_mut().expect("it has a checksum") ^= 1;
             assert_eq!(members_in(file.into()), None);
             let learners = inside.as_ref().map_or(0, |members| members.learners.len());

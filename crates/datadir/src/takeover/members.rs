@@ -1,7 +1,7 @@
-//! Finds the members where etcd 3.4 and 3.5 find them: in the v2 store of a raft snapshot, and in the later entries.
+//! Determines the membership as etcd 3.4 and 3.5 do: from the v2 store in a raft snapshot, plus later entries.
 //!
-//! These releases write rows of members into their database, but do not read them. Up to 3.5.19 a row never changes after
-//! the member was added, and an upgrade does not correct all rows. Rows of former members can remain too.
+//! These releases write member rows to their database but never read them. Up to 3.5.19, a row is never updated after
+//! the member is added, and upgrading does not fix every row. Rows of former members may remain too.
 
 use std::ops::ControlFlow;
 
@@ -16,28 +16,28 @@ use etched_wal::{Entry, EntryKind, SnapshotMark};
 use crate::paths::Paths;
 use crate::snap_file;
 
-/// The number of learners in a cluster of these releases, which have no flag for it.
+/// The fixed learner limit of these releases.
 pub(super) const OLD_LEARNERS_MAX: usize = 1;
 
-/// The cluster in the `rows` of a database, with the members of the v2 store that belongs to it.
+/// Returns the cluster in `rows` with its members replaced by those in the v2 store `json`.
 ///
-/// None if the rows count, or if `json` has no members.
+/// Returns `None` if the rows are authoritative or `json` contains no members.
 pub fn from_v2_store(rows: &Cluster, json: &[u8], roles: Option<&ConfState>) -> Option<Cluster> {
     if rows.version_at_least(3, 6) {
         return None;
     }
     let Cluster { members, removed, .. } = v2store::read(json)?.cluster;
     let mut cluster = Cluster { members, removed, ..rows.clone() };
-    // When a learner gets new peer URLs, the v2 store of 3.5.16 calls it a voter. Raft does not.
+    // The v2 store of 3.5.16 marks a learner as a voter when its peer URLs change. Raft does not.
     if let Some(roles) = roles {
         cluster.set_roles(roles);
     }
     (!cluster.members.is_empty()).then_some(cluster)
 }
 
-/// The cluster in the `rows` of a database at `index`, with the members that etcd has there.
+/// Returns the cluster in `rows` with the members that etcd would have at `index`.
 ///
-/// None if the rows count, or if the log does not lead from a `.snap` file to `index`.
+/// Returns `None` if the rows are authoritative, or if the WAL does not cover the range from a `.snap` file to `index`.
 pub fn from_directory(
     disk: &impl Disk,
     paths: &Paths,
@@ -75,7 +75,7 @@ fn at_mark(
 /// Applies the effect of an entry on the members. None if it is a malformed membership change.
 fn apply_entry(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<()> {
     if entry.kind != EntryKind::Normal {
-        // A row proves that etcd has accepted a learner, whatever its limit or its count was.
+        // A row proves that etcd accepted the learner, regardless of the learner limit and count at the time.
         let id = conf_change::decode(entry).ok()?.node_id;
         let has_row = rows.members.contains_key(&id) || rows.removed.contains(&id);
         return cluster

@@ -45,19 +45,19 @@ use crate::takeover::rows::check_rows;
 pub use error::Ids;
 pub use examine::{DiskSource, EtcdDirectory, Examined, examine};
 
-/// Name of the store's file until it is complete.
+/// Temporary name of the new database file until it is complete.
 const UNFINISHED: &str = "db.takeover";
-/// Name of that file before it has its tables.
+/// Name of that file until its tables are created.
 const UNFINISHED_NEW: &str = "db.takeover.new";
 /// Time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Old databases that may stay in one directory, one from each conversion.
+/// Maximum number of old etcd databases kept in one directory. Each conversion adds one.
 const KEPT_MAX: u32 = 100;
-/// Two databases are the same if their first bytes are equal: there are both meta pages, and each write changes one of
-/// them.
+/// Number of leading bytes compared to tell whether two databases are identical. They include both meta pages, one of
+/// which changes with every write.
 const HEAD_BYTES: usize = 128 << 10;
-/// The value of `--max-learners` for checks. A directory does not contain the value that etcd had, and with a lower one
-/// a learner could be missing among the members.
+/// The `--max-learners` value used for checks. A data directory does not record etcd's setting, and a lower value could
+/// drop a learner from the membership.
 pub(crate) const LEARNERS_UNKNOWN: usize = usize::MAX;
 /// bbolt's meta page has this after its 16-byte page header.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
@@ -66,15 +66,15 @@ const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 #[derive(Debug)]
 pub struct LockedDatabase<F>(#[allow(dead_code, reason = "held for its lock")] DiskSource<F>);
 
-/// etcd's database, and the index of the store that has replaced it.
+/// The lock on etcd's database, and the key index of the store that replaced it.
 pub type TakenOver<F> = (LockedDatabase<F>, Option<PreparedIndex>);
 
-/// Converts the directory if it is etcd's; None if it is not. `learners_max` is the value of `--max-learners`, and
-/// `open` creates a store's file.
+/// Converts the directory if it belongs to etcd, and returns `None` otherwise. `learners_max` is the value of
+/// `--max-learners`, and `open` creates the database file.
 ///
 /// # Errors
-/// [`StartError::TakeOver`]: the directory is unchanged. [`StartError::TakenOver`]: it is converted, but after a power
-/// cut it may be etcd's again.
+/// After [`StartError::TakeOver`], the directory is unchanged. After [`StartError::TakenOver`], it is converted, but a
+/// power failure may undo that.
 pub fn take_over<D: Disk>(
     disk: &D,
     paths: &Paths,
@@ -119,7 +119,7 @@ pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
     Some((examine::read_cluster(disk, paths, &database).ok()?, users.is_enabled()))
 }
 
-/// As [`check`], with all results.
+/// Like [`check`], but returns the full results.
 ///
 /// # Errors
 /// The directory cannot be converted.
@@ -162,7 +162,7 @@ impl<D: Disk> Conversion<'_, D> {
             return Ok(None);
         }
         let file = {
-            // No other conversion can replace the database between its open and its lock.
+            // Holding the WAL lock stops another conversion from replacing the database between opening and locking it.
             let _log = self.lock_log()?;
             self.lock(|disk, path| disk.open(path, OpenMode::Write))?
         };
@@ -227,7 +227,8 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(Some(segment))
     }
 
-    /// Whether the file is a database of etcd. For other and missing files, opening the store reports the error.
+    /// Returns whether the file is an etcd database. If it is missing or of another kind, opening the store reports any
+    /// error.
     fn is_bbolt(&self) -> Result<bool, TakeOverError> {
         let store = &self.paths.store;
         let file = match self.disk.open(store, OpenMode::Read) {
@@ -277,7 +278,7 @@ impl<D: Disk> Conversion<'_, D> {
         import::fill(storage, kept, indexing, &mut progress, |importer| {
             // Only a cluster of one member can have a higher version here.
             importer.lowers_version = true;
-            // The start needs this memory next anyway.
+            // Startup needs this memory right afterwards anyway.
             importer.limits.index_bytes = usize::MAX;
             importer.import_database(database)?;
             importer.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
@@ -309,13 +310,13 @@ impl<D: Disk> Conversion<'_, D> {
             }
             return Err(io_error("sync", directory)(error));
         }
-        // The link stays even if this fails, because a failed rename may have removed the database's first name.
+        // Keep the backup link even if this fails, because a failed rename may have unlinked the original name.
         let unfinished = self.sibling(UNFINISHED);
         self.disk.rename(&unfinished, store).map_err(io_error("rename", &unfinished))?;
         let sync_and_lock = || {
             self.disk.sync_dir(directory)?;
             let file = self.disk.open(&path, OpenMode::Write)?;
-            // A process that has got the database in the meantime cannot get the log, so it ends soon.
+            // Any process that locked the database in the meantime cannot lock the WAL, so it exits soon.
             file.lock()?;
             Ok(LockedDatabase(DiskSource(file)))
         };

@@ -1,4 +1,4 @@
-//! Checks the rows of a store, except the keys, before a start depends on them.
+//! Validates the non-key rows of a store before startup depends on them.
 
 use bytes::Bytes;
 use etched_cluster::state::Cluster;
@@ -8,7 +8,7 @@ use etched_storage::Table;
 use crate::load::{OFFLINE_LEASE_OPTIONS, compact_rows};
 use crate::takeover::error::TakeOverError;
 
-/// Reads all rows that a start reads, except the keys. So a later start cannot fail because of them.
+/// Reads all non-key rows that startup reads, so that they cannot make a later startup fail.
 pub fn check_rows<E>(
     rows: impl Fn(Table) -> Result<Vec<(Bytes, Bytes)>, E>,
 ) -> Result<(), TakeOverError>

@@ -1,8 +1,8 @@
-//! Refuses a start when both the data directory and `--wal-dir` have a log.
+//! Refuses to start when both the data directory and `--wal-dir` contain a WAL.
 //!
-//! A restore makes a new log beside the store. An operator who restores without `--wal-dir`, and then starts with it as
-//! always, would apply the old log to the restored store. Both logs begin with the same members, so the server cannot
-//! tell which one belongs to the store.
+//! A restore creates a new WAL next to the store. If an operator restores without `--wal-dir` and then starts with it
+//! as usual, the old WAL would be applied to the restored store. Both WALs begin with the same members, so the server
+//! cannot tell which one belongs to the store.
 
 use std::path::Path;
 
@@ -12,8 +12,8 @@ use etched_wal::disk::Disk;
 use crate::paths::{Paths, resolved};
 use crate::takeover::error::TwoLogs;
 
-/// Fails if the data directory has a log beside the one that `paths` name. A log that ends before the store's index
-/// `store` is allowed: it is an old copy that was not removed.
+/// Fails if the data directory contains a WAL in addition to the one in `paths`. A WAL that ends before the store's
+/// applied index `store` is allowed, since it is just an old copy.
 ///
 /// # Errors
 /// [`TwoLogs`].

@@ -1,6 +1,7 @@
-//! Finds keys in the v2 store of etcd 3.4 and 3.5, which a conversion would leave behind.
+//! Finds keys in the v2 store of etcd 3.4 and 3.5, which a conversion would lose.
 //!
-//! The store is not in the database. etcd makes it from its last `.snap` file and the later entries, and so does this module.
+//! The v2 store is not in the database. Like etcd, this module rebuilds it from the last `.snap` file and the later
+//! entries.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +16,7 @@ use super::error::{TakeOverError, io_error};
 use crate::paths::Paths;
 use crate::snap_file;
 
-/// A file in the directory `member`, with which an operator gives up the keys of the v2 API.
+/// A marker file in `member` that an operator creates to agree to dropping the v2 keys.
 const DROP_V2_MARKER: &str = "drop-v2-data";
 
 /// The store at a mark.
@@ -27,7 +28,7 @@ fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V
     v2store::read(&json).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Fails if the store has keys after the entry `last`, unless the operator has given them up.
+/// Fails if the v2 store contains keys as of entry `last`, unless the operator has agreed to drop them.
 pub(super) fn check_no_keys(
     disk: &impl Disk,
     paths: &Paths,
@@ -56,7 +57,7 @@ pub(super) fn check_no_keys(
     Err(TakeOverError::V2Data { key: key.strip_prefix("/1").unwrap_or(key).to_owned(), consent })
 }
 
-/// Follows a request. In doubt a key stays: conditions and expiries are not evaluated.
+/// Applies a request conservatively: conditions and TTLs are not evaluated, so a key is kept when in doubt.
 fn apply_request(keys: &mut BTreeSet<String>, request: &V2Request) {
     let path = &request.path;
     match request.method.as_str() {
