@@ -1,48 +1,48 @@
-//! Compares the directories of one cluster by raft's rules.
+//! Compares the data directories of one cluster using raft's rules.
 //!
-//! An entry that was committed is in every log with a greater last position: of two last entries, the one with the higher
-//! term counts, and of the same term the one with the higher index. So the most advanced directory has every committed
-//! entry that any of the directories has. Entries that no directory has can only be missing if the voters without a
-//! directory are a majority.
+//! Logs are ordered by the term of their last entry, and then by its index. A committed entry is present in every more
+//! up-to-date log, so the most advanced directory contains every committed entry that any directory has. Other
+//! committed entries can exist only if the voters without a directory form a majority.
 //!
-//! A member with the alarm CORRUPT has other data than its log says. Its directory is chosen only if there is no other.
-//! The same holds for a member that a quorum has outvoted.
+//! The data of a member with a CORRUPT alarm does not match its log, so its directory is chosen only as a last resort.
+//! The same applies to a member that a quorum has outvoted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::directory::{Alarm, Directory, MemberRole};
 
-/// Servers write to their logs a little longer than the leader, and the times of copies differ.
+/// Tolerance for comparing modification times. Followers write slightly later than the leader, and copies are made at
+/// different times.
 const WRITTEN_LATER: Duration = Duration::from_secs(60);
 
-/// What the directories say together.
+/// The result of comparing the directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
     /// The index of the most advanced directory.
     pub best: usize,
-    /// The index up to which the entries of each directory are surely committed.
+    /// For each directory, the index up to which its entries are known to be committed.
     pub committed: Vec<u64>,
     /// Voters without a directory.
     pub missing: Vec<u64>,
-    /// These voters could commit entries that no directory has.
+    /// Whether the missing voters could have committed entries that no directory contains.
     pub may_miss_writes: bool,
-    /// What a reader may wonder about.
+    /// Remarks for the operator.
     pub notes: Vec<Note>,
 }
 
 /// A remark about a directory, which is identified by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Note {
-    /// It has a higher revision than the most advanced one, but only by entries that were never committed.
+    /// The directory has a higher revision than the most advanced one, but only because of uncommitted entries.
     NeverCommitted(usize),
     /// It was written later than the most advanced one.
     WrittenLater(usize),
-    /// Both are of the same member.
+    /// Both directories belong to the same member.
     SameMember(usize, usize),
-    /// It was passed over, because its member has the alarm CORRUPT or was outvoted.
+    /// The directory was skipped because its member has a CORRUPT alarm or was outvoted.
     Corrupt(usize),
-    /// The most advanced log ends with this alarm.
+    /// This alarm is active at the end of the most advanced log.
     Alarm(Alarm),
 }
 
@@ -51,7 +51,7 @@ pub enum Note {
 pub enum Incomparable {
     /// These two belong to different clusters.
     Clusters(usize, usize),
-    /// These two name the same cluster, but their logs contradict each other.
+    /// These two have the same cluster ID, but their logs contradict each other.
     Histories(usize, usize),
 }
 
@@ -74,7 +74,7 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
             return Err(Incomparable::Histories(one, two));
         }
     }
-    // The first one of equals.
+    // On a tie, pick the first directory.
     let newest = directories.iter().rev().max_by_key(|directory| directory.last);
     let newest = newest.expect("there is a directory");
     let is_corrupt = |position: usize| {
@@ -85,7 +85,7 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
         .rev()
         .max_by_key(|position| (!is_corrupt(*position), directories[*position].last));
     let best = best.expect("there is a directory");
-    // A log that was passed over proves nothing about writes that only it may have.
+    // A skipped directory with a longer log counts as missing, because it may hold writes that no other has.
     let has_no_more = |other: &&Directory| other.last <= directories[best].last;
     let (missing, may_miss_writes) =
         missing_voters(&directories[best], directories.iter().filter(has_no_more));
@@ -103,7 +103,8 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
     Ok(Comparison { best, committed, missing, may_miss_writes, notes })
 }
 
-/// Whether two logs can be of one cluster. A cluster that was restored from a snapshot may have its old id.
+/// Returns whether two logs can belong to the same cluster. The ID is not enough, because a restored cluster may reuse
+/// it.
 fn share_history(one: &Directory, two: &Directory) -> bool {
     let common = one.committed.min(two.committed);
     if let (Some(one), Some(two)) = (one.terms.at(common), two.terms.at(common))
@@ -122,8 +123,8 @@ fn share_history(one: &Directory, two: &Directory) -> bool {
     (0..=entries).contains(&(later.store.1 - earlier.store.1))
 }
 
-/// The index up to which the entries of a log are surely committed: by its own hard state, or because it has the same
-/// entry as another log at an index that is committed there.
+/// Returns the index up to which a log is known to be committed, either from its hard state or because it matches a
+/// committed entry of another log.
 fn committed(target: &Directory, directories: &[Directory]) -> u64 {
     let proven = directories.iter().map(|other| {
         let index = other.committed.min(target.last.index);
@@ -133,7 +134,7 @@ fn committed(target: &Directory, directories: &[Directory]) -> u64 {
     proven.max().unwrap_or_default().max(target.committed)
 }
 
-/// The voters without a directory, and whether they can have committed entries alone.
+/// Returns the voters without a directory, and whether they could have committed entries on their own.
 fn missing_voters<'d>(
     best: &Directory,
     directories: impl Iterator<Item = &'d Directory>,
@@ -229,7 +230,7 @@ mod tests {
     fn a_member_with_the_alarm_corrupt_is_chosen_only_if_there_is_no_other() {
         let alarm = Alarm::Corrupt(1);
         let corrupt = Directory { alarms: vec![alarm], ..member(1, &[1, 1, 1], 3) };
-        // The healthy one does not even have the entry with the alarm.
+        // The healthy member does not even have the entry that raised the alarm.
         let found = compare(&[corrupt.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
         assert_eq!((found.best, found.may_miss_writes), (1, true));
         assert_eq!(found.notes, [Note::Corrupt(0), Note::Alarm(alarm)]);
@@ -244,7 +245,7 @@ mod tests {
         let directories =
             [member(1, &[1, 1, 1, 1, 1], 2), member(2, &[1, 1, 1, 2], 4), member(3, &[1, 1, 1], 1)];
         let found = compare(&directories).expect("one cluster");
-        // Entry 4 of the first is of another term, and nothing is known of its entry 3.
+        // Entry 4 of the first log has a different term, and nothing is known about its entry 3.
         assert_eq!(found.committed, [2, 4, 3]);
     }
 
@@ -272,7 +273,7 @@ mod tests {
         let before = member(1, &[1, 2, 2, 2], 4);
         let after = member(2, &[1, 1, 2], 2);
         assert_eq!(compare(&[before.clone(), after]), Err(Incomparable::Histories(0, 1)));
-        // A restore brings many revisions with few entries.
+        // A restored cluster has many revisions but few entries.
         let after = Directory { store: (3, 900), ..member(2, &[1, 2, 2], 3) };
         assert_eq!(compare(&[before.clone(), after]), Err(Incomparable::Histories(0, 1)));
         let other = Directory { cluster_id: 8, ..before.clone() };

@@ -1,4 +1,4 @@
-//! Reads one directory, and makes a new cluster from it.
+//! Reads a data directory and creates a new cluster from it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -26,21 +26,21 @@ use crate::log::{Log, Terms};
 use crate::replay::{Replayed, replay};
 use crate::state_file::{Software, StateFile};
 
-/// The place of an entry in a log. Of two logs, the one with the greater last position is the more advanced one.
+/// The position of an entry in a raft log. The log with the greater last position is the more advanced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Position {
-    /// Its term, which counts first.
+    /// The term, which is compared first.
     pub term: u64,
     /// Its index.
     pub index: u64,
 }
 
-/// What a member is in its cluster, by its own log.
+/// A member's role according to its local log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberRole {
-    /// It has a vote.
+    /// A voting member.
     Voter,
-    /// It has no vote.
+    /// A non-voting member.
     Learner,
     /// It was removed.
     Removed,
@@ -70,7 +70,7 @@ impl Alarm {
 /// A directory that can be recovered from.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Directory {
-    /// Where it is.
+    /// Path of the directory.
     pub path: PathBuf,
     /// The server that wrote it.
     pub software: Software,
@@ -78,7 +78,7 @@ pub struct Directory {
     pub has_log: bool,
     /// Id of its member.
     pub member_id: u64,
-    /// What that member is.
+    /// The member's role.
     pub standing: MemberRole,
     /// Id of the cluster.
     pub cluster_id: u64,
@@ -92,9 +92,9 @@ pub struct Directory {
     pub committed: u64,
     /// The log ends before entries that were committed: the rest is lost, or in another directory.
     pub is_log_truncated: bool,
-    /// Its member has recorded that a quorum has other data.
+    /// Whether the member has recorded that its data differs from a quorum's.
     pub is_outvoted: bool,
-    /// The damaged place at which the readable part of the log ends.
+    /// The corruption that ends the readable part of the WAL, if any.
     pub damage: Option<String>,
     /// The alarms of the cluster at the end of the log.
     pub alarms: Vec<Alarm>,
@@ -107,7 +107,7 @@ pub struct Directory {
     pub(crate) terms: Terms,
     /// See [`Replayed::voters`].
     pub(crate) voters: Vec<BTreeSet<u64>>,
-    /// The first change of each revision that only the log has, as a hash.
+    /// A hash of the first change of each revision that is in the WAL but not in the store.
     pub(crate) changes: HashMap<i64, u64>,
 }
 
@@ -120,7 +120,7 @@ impl Directory {
         Ok(OpenDirectory::open(path, true)?.describe(path, true))
     }
 
-    /// The same for a directory whose log is lost. The store may be some minutes older.
+    /// Like `read`, for a directory whose WAL is lost. The store may be a few minutes out of date.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -134,10 +134,10 @@ impl Directory {
         self.revision.saturating_sub_unsigned(uncertain_entries).max(self.store.1)
     }
 
-    /// Whether the log has made this change as the first one of its revision. The store is not searched.
+    /// Returns whether this is the first change of `revision` in the WAL. The store is not searched.
     pub fn has_changed(&self, revision: i64, is_deletion: bool, kv: &KeyValue) -> bool {
         let kv = match is_deletion {
-            // As in the store of a server.
+            // The store records only the key of a deletion.
             true => KeyValue { key: kv.key.clone(), ..KeyValue::default() },
             false => kv.clone(),
         };
@@ -158,7 +158,7 @@ fn hash(record: &Record) -> u64 {
     hasher.finish()
 }
 
-/// An open directory, with the effect of the entries that its store does not have.
+/// An open directory, with its unapplied entries replayed.
 struct OpenDirectory {
     file: StateFile,
     applied: Applied,
@@ -184,14 +184,14 @@ impl OpenDirectory {
         let (marks, damage) = etched_wal::valid_snapshots_until_damage(&RealDisk, &paths.wal)?;
         let newest = marks.iter().map(|mark| mark.index).max().unwrap_or_default();
         if newest > applied.index {
-            // The member was killed before it had put a snapshot of its leader in the place of the store.
+            // The member was killed before it had installed a snapshot received from the leader.
             let received = paths.store.with_file_name(format!("{newest:016x}.snap.db"));
             if !received.exists() {
                 return Err(ReadError::StoreBehindLog { store: applied.index, mark: newest });
             }
             (file, applied) = StateFile::open(&received)?;
         }
-        // Without any readable entry, only the damage explains why the log cannot be used.
+        // If the WAL cannot be read at all, report the corruption, since that is the cause.
         let log = Log::read(&paths.wal, marks, applied)
             .map_err(|error| damage.map_or(error, ReadError::from))?;
         let members = match file.software() {
@@ -267,7 +267,7 @@ impl OpenDirectory {
     }
 }
 
-/// Refuses a path with other contents than a member's.
+/// Fails unless `path` is a member's data directory.
 fn check_is_data_dir(path: &Path, paths: &Paths) -> Result<(), ReadError> {
     let mut contents = std::fs::read_dir(path).map_err(io_error("open", path))?;
     restore::check_no_unfinished(&RealDisk, path)?;
@@ -283,7 +283,7 @@ fn check_is_data_dir(path: &Path, paths: &Paths) -> Result<(), ReadError> {
 struct Contents<'o> {
     file: &'o StateFile,
     changes: &'o Commit,
-    /// The rows of the alarms that do not concern this data.
+    /// Keys of the alarm rows that do not apply to this data.
     ended_alarms: Vec<Bytes>,
 }
 
@@ -321,12 +321,11 @@ impl RestoreSource for Contents<'_> {
     }
 }
 
-/// Makes the data directory of `plan` from the state at the end of the log of the directory at the place `best`.
-/// [`Restore::snapshot`] is not used. Returns the revision. Calls `progress` from time to time with the bytes that were
-/// read and the total.
+/// Creates the data directory of `plan` from the state at the end of the log of directory `best`, and returns its
+/// revision. [`Restore::snapshot`] is not used. Periodically calls `progress` with the bytes read and the total.
 ///
 /// # Errors
-/// [`RecoverError`]. Then nothing is left behind except an empty directory.
+/// [`RecoverError`]. At most an empty directory is left behind.
 pub fn recover(
     plan: &Restore,
     directories: &[Directory],
@@ -348,7 +347,7 @@ pub fn recover(
     if opened.last() != directory.last {
         return Err(RecoverError::Changed);
     }
-    // The damaged data of another member is not in the new cluster.
+    // Drop CORRUPT alarms of other members, whose data is not part of the new cluster.
     let is_of_other = |id| directory.has_log && id != 0 && id != directory.member_id;
     let ended = opened.replayed.alarms.iter();
     let ended = ended.filter(

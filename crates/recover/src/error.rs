@@ -1,4 +1,4 @@
-//! The reasons why a directory cannot be read, and why no new one was made.
+//! Errors from reading a data directory and from creating a new one.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,18 +14,18 @@ pub enum ReadError {
     /// The directory is locked.
     #[error("a server still uses it: stop that server first")]
     InUse,
-    /// There is nothing in it.
+    /// The directory is empty.
     #[error("it is empty")]
     Empty,
-    /// The directory has other contents than a member.
+    /// The directory is not a member's data directory.
     #[error("it is no data directory: it has no file member/snap/db")]
     NoStore,
-    /// The log has another place, or is lost.
+    /// The WAL is stored elsewhere or is lost.
     #[error(
         "it has no write-ahead log in member/wal: if the server had the flag --wal-dir, copy that folder to member/wal; if the log is lost, add --without-log"
     )]
     NoLog,
-    /// The member has never had an entry.
+    /// The member never received an entry.
     #[error("its member has never received any data")]
     NoData,
     /// The store has had no checkpoint, and the log was not read.
@@ -56,16 +56,16 @@ pub enum ReadError {
         /// Term of the store.
         term: u64,
     },
-    /// The log has no readable ids.
+    /// The WAL metadata cannot be decoded.
     #[error("its write-ahead log does not name its member")]
     Metadata,
     /// The database of etcd is damaged.
     #[error("member/snap/db: {0}")]
     Database(#[from] etched_bolt::Error),
-    /// The store's file of etched.
+    /// An error in etched's database file.
     #[error(transparent)]
     Storage(StorageError),
-    /// The log.
+    /// A WAL error.
     #[error(transparent)]
     Log(LogError),
     /// A row cannot be read, or an entry cannot be applied.
@@ -109,7 +109,7 @@ pub(crate) fn io_error(
     move |source| ReadError::Io { action, path, source }
 }
 
-/// The reason why there is no new data directory.
+/// The reason why the new data directory could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The directory cannot be read again.
@@ -118,7 +118,7 @@ pub enum RecoverError {
     /// A server was started on the directory and stopped again.
     #[error("it has changed since it was compared with the others")]
     Changed,
-    /// The new directory would change this one.
+    /// The new directory would be inside this source directory.
     #[error("the new directory must not lie in {}", .0.display())]
     Overlap(PathBuf),
     /// The new directory cannot be written.

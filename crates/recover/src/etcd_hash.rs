@@ -15,7 +15,7 @@ use crate::state_file::{EtcdDatabase, StateFile};
 /// The file cannot be read, or it does not have that revision.
 pub fn hash_etcd_database(path: &Path, revision: i64) -> Result<KvHash, ReadError> {
     let file = StateFile::Etcd(EtcdDatabase::open(path)?);
-    // The hash depends only on the keys and their compaction, so no cluster version is refused.
+    // The hash depends only on the keys and the compaction state, so any cluster version is accepted.
     let rows = |table| match table {
         Table::Meta => file.rows(table),
         _ => Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! The write-ahead log of a directory: the ids of its member, and the entries that its store does not have.
+//! Reads a directory's WAL: the member and cluster IDs, and the entries not yet applied to the store.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -21,14 +21,14 @@ pub(crate) struct Log {
     pub(crate) unapplied: Vec<Entry>,
     /// The log ends before entries that were committed. The rest is lost, or in another directory.
     pub(crate) is_truncated: bool,
-    /// The damaged place at which the readable part of the log ends.
+    /// The corruption that ends the readable part of the WAL, if any.
     pub(crate) damage: Option<LogError>,
     /// The time of the last write to the log, from its files.
     pub(crate) modified_at: Option<SystemTime>,
 }
 
 impl Log {
-    /// Stands for a lost log. The store is at `applied`.
+    /// Returns a placeholder for a lost WAL. `applied` is the store's position.
     pub(crate) fn lost(applied: Applied) -> Self {
         Self {
             member_id: 0,
@@ -42,7 +42,7 @@ impl Log {
         }
     }
 
-    /// Reads the log from one of `marks` on, up to its end or to a damaged place. The store is at `applied`.
+    /// Reads the WAL from one of `marks` to its end or to the first corruption. `applied` is the store's position.
     pub(crate) fn read(
         dir: &Path,
         marks: Vec<SnapshotMark>,
@@ -58,7 +58,7 @@ impl Log {
         let mut terms = Terms::new((mark.index, mark.term), &contents.entries);
         let has_lost_end = damage.is_some() || terms.last < hard_state.commit.max(applied.index);
         if terms.last < applied.index {
-            // What the store has is complete in spite of that.
+            // The store is nevertheless complete up to its applied index.
             terms = Terms::new((applied.index, applied.term), &[]);
         }
         if terms.at(applied.index) != Some(applied.term) {

@@ -1,4 +1,4 @@
-//! Applies the entries of the log that the store does not have, in memory.
+//! Replays unapplied WAL entries in memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use prost::Message as _;
 
 use crate::state_file::StateFile;
 
-/// The settings of a server with default flags. The directory does not contain those that its server had.
+/// The default timing settings. A data directory does not record the ones its server used.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,8 +32,8 @@ pub(crate) struct Replayed {
     /// Revision after the last one.
     pub(crate) revision: i64,
     pub(crate) cluster: Cluster,
-    /// The voters at the end. If the last membership changes are not surely committed, also the voters before each of
-    /// them, because the old ones may have gone on.
+    /// The final voter set. If the last membership changes may be uncommitted, this also holds the set before each of
+    /// them, because the old voters may have carried on.
     pub(crate) voters: Vec<BTreeSet<u64>>,
     /// The alarms at the end, with their rows.
     pub(crate) alarms: Vec<(Bytes, AlarmMember)>,
@@ -53,8 +53,8 @@ pub(crate) fn applier(
     Ok((applier, state.cluster))
 }
 
-/// Applies `entries` to the state in `file`. Those up to index `committed` are surely committed. `members` replace
-/// those in the file.
+/// Applies `entries` to the state in `file`. Entries up to `committed` are known to be committed. `members` overrides
+/// the membership in the file.
 pub(crate) fn replay(
     file: &StateFile,
     members: Option<Cluster>,
@@ -72,7 +72,7 @@ pub(crate) fn replay(
             voters.push(voters_of(&cluster.read()));
         }
         apply(&mut applier, entry)?;
-        // Nobody needs the hashes of compactions here.
+        // Compaction hashes are not needed here.
         drop(applier.take_hash_jobs());
     }
     let cluster = cluster.read().clone();
@@ -100,7 +100,7 @@ pub(crate) fn apply(applier: &mut Applier, entry: &Entry) -> Result<(), Fatal> {
             let Some(request) = decoded.request else { return Ok(()) };
             let applied =
                 applier.apply(entry.index, &decoded.caller, request, Duration::ZERO, false);
-            // A refused request has no effect, as on the old servers.
+            // A rejected request has no effect, as on the original servers.
             applied.map(drop)
         });
     }

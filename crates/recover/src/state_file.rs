@@ -36,7 +36,7 @@ pub(crate) enum StateFile {
 pub(crate) struct EtcdDatabase(pub(crate) Database<DiskSource<RealFile>>);
 
 impl StateFile {
-    /// Opens and locks the file, and returns the index of the log that it belongs to.
+    /// Opens and locks the file, and returns it with its applied index.
     pub(crate) fn open(path: &Path) -> Result<(Self, Applied), ReadError> {
         if Offline::is_store(path).map_err(io_error("open", path))? {
             let (storage, found) = Storage::open_read_only(path, Options::default())?;
@@ -86,7 +86,7 @@ impl StateFile {
     }
 }
 
-/// The index of the log that a database of etcd belongs to. Fails if it is not of a supported release.
+/// Returns the applied index of an etcd database. Fails if its release is not supported.
 fn applied(database: &Database<DiskSource<RealFile>>) -> Result<Applied, ReadError> {
     let meta = database.root().bucket(etcd::META.as_bytes())?.ok_or(ReadError::Version)?;
     let number = |name: &str| match meta.get(name.as_bytes())? {
@@ -174,7 +174,8 @@ impl Records for EtcdDatabase {
         self.record(revision).map_err(|error| records_error(&error))
     }
 
-    /// Reads all earlier records too. Only reads of the whole bucket come here: for the index, and for a hash.
+    /// Also reads all records before `from`. That is acceptable because the only callers, indexing and hashing, scan
+    /// the whole bucket.
     fn scan(
         &self,
         from: Revision,

@@ -19,7 +19,7 @@ use super::error::{BAD_COPY, BAD_WORK, Inconclusive, context};
 /// A batch is written when its records have this many bytes, or after this many entries.
 const BATCH_BYTES: usize = 8 << 20;
 const BATCH_ENTRIES: u64 = 10_000;
-/// The keys in one step of a compaction.
+/// Number of keys processed in one compaction step.
 const SWEEP_KEYS: usize = 100_000;
 
 const CANNOT_APPLY: &str = "a member of etched would exit";
@@ -27,13 +27,13 @@ const CANNOT_APPLY: &str = "a member of etched would exit";
 /// The log of the copy.
 pub(super) struct Log<'p> {
     pub(super) dir: &'p Path,
-    /// The index that the database of the copy names.
+    /// The consistent index of the copy's database.
     pub(super) database_index: u64,
     /// Whether etcd 3.4 wrote it.
     pub(super) is_3_4: bool,
 }
 
-/// Applies the entries from `first` to `last`, and returns their numbers by kind.
+/// Applies the entries from `first` to `last`, and returns how many there were of each kind.
 pub(super) fn run(
     mut applier: Applier,
     storage: &Storage,
@@ -75,7 +75,7 @@ pub(super) fn run(
 
 /// Writes the changes, and completes a compaction.
 fn write(applier: &mut Applier, storage: &Storage, at: Applied) -> Result<(), Inconclusive> {
-    // A compaction would wait for its hash.
+    // Discard the hash jobs, or a compaction would wait for them.
     drop(applier.take_hash_jobs());
     loop {
         let commit = applier.finish_batch(at).map_err(context(CANNOT_APPLY))?.commit;

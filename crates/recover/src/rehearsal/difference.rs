@@ -1,7 +1,7 @@
-//! Compares etcd's database with ours: each revision of each key, leases, users, roles and alarms.
+//! Compares etcd's database with ours: every revision of every key, plus leases, users, roles and alarms.
 //!
-//! A difference names its key, lease or user, and never a value. Records that a compaction has made unreadable do not count,
-//! because each server removes them at its own pace.
+//! A difference names the key, lease or user, but never includes a value. Compacted records are ignored, because each
+//! server removes them at its own pace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use crate::state_file::{EtcdDatabase, StateFile};
 
-/// Further differences are only counted.
+/// Maximum number of differences to describe. The rest are only counted.
 const NAMED_MAX: usize = 10;
 
 const ONLY: [&str; 2] = ["is only in etcd's data", "is only in etched's data"];
@@ -25,9 +25,9 @@ const ONLY: [&str; 2] = ["is only in etcd's data", "is only in etched's data"];
 /// The differences between two stores.
 #[derive(Debug, Clone, Default)]
 pub struct Differences {
-    /// Their number.
+    /// Total number of differences.
     pub count: u64,
-    /// The first ones.
+    /// Descriptions of the first differences.
     pub named: Vec<String>,
 }
 
@@ -73,7 +73,8 @@ pub(super) fn between(
     Ok(found)
 }
 
-/// The name of a row, and the part of its value that all members have alike. None for a row that is not compared.
+/// Returns a row's name and the part of its value that is the same on all members, or `None` if the row is not
+/// compared.
 fn comparable_row(
     table: Table,
     (key, value): (Bytes, Bytes),
@@ -81,7 +82,7 @@ fn comparable_row(
 ) -> Option<(String, Bytes)> {
     let name = key.escape_ascii();
     Some(match table {
-        // A setting of each member decides whether it stores the remaining time.
+        // Whether the remaining TTL is stored depends on a per-member setting, so it is not compared.
         Table::Lease => match leasepb::Lease::decode(value.clone()) {
             Ok(lease) => (format!("lease {:x}", lease.id), lease.ttl.to_string().into()),
             Err(_) => (format!("lease \"{name}\""), value),
@@ -106,7 +107,7 @@ fn comparable_row(
     })
 }
 
-/// Goes through the records of both, in the order of their revisions.
+/// Compares the records of both stores in revision order.
 fn records(
     theirs: &EtcdDatabase,
     ours: &StateFile,
@@ -160,7 +161,7 @@ struct RecordComparer {
 }
 
 impl RecordComparer {
-    /// Takes the records of etcd and of etched at the next revision.
+    /// Compares etcd's and etched's records at the next revision.
     fn revision(&mut self, at: Revision, records: [Option<Record>; 2]) {
         let key = |record: &Record| KeyValue::decode(record.bytes.clone()).unwrap_or_default().key;
         if let [Some(one), Some(other)] = &records
@@ -170,7 +171,7 @@ impl RecordComparer {
         }
         for (side, record) in records.iter().enumerate() {
             match record {
-                // An empty record only marks the raised revision of a restore.
+                // An empty record only marks the revision bump of a restore.
                 Some(record) if at.main <= self.floor && !record.bytes.is_empty() => {
                     let revisions = self.at_floor.entry(key(record)[..].into()).or_default();
                     revisions[side] = (!record.tombstone).then_some(at);

@@ -1,4 +1,4 @@
-//! The error of a rehearsal that has compared nothing.
+//! The error for a rehearsal that could not reach a comparison.
 
 use std::fmt::Display;
 

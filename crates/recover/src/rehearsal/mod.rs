@@ -48,18 +48,19 @@ pub struct Rehearsal {
     pub data_dir: PathBuf,
     /// The copy of its log, if that is elsewhere.
     pub wal_dir: Option<PathBuf>,
-    /// The private directory is made in this one.
+    /// The parent of the temporary working directory.
     pub work_dir: PathBuf,
-    /// The member's heartbeat interval and election timeout, which decide the shortest lease. None is the default.
+    /// The member's heartbeat interval and election timeout, which determine the minimum lease TTL. `None` uses the
+    /// defaults.
     pub timing: Option<(Duration, Duration)>,
 }
 
 /// The result of a complete rehearsal.
 #[derive(Debug, Clone)]
 pub struct RehearsalReport {
-    /// The copy.
+    /// The examined copy of the data directory.
     pub directory: EtcdDirectory,
-    /// The release for the way back.
+    /// The etcd release to roll back to.
     pub release: Release,
     /// The number of members.
     pub members: usize,
@@ -69,21 +70,21 @@ pub struct RehearsalReport {
     pub entries: BTreeMap<&'static str, u64>,
     /// The numbers of revisions of keys, of leases, of users and of roles in the result.
     pub counts: [u64; 4],
-    /// Between etcd's database and the store.
+    /// Differences between etcd's database and the store.
     pub applied: Differences,
-    /// Between etcd's database and the one for the way back.
+    /// Differences between etcd's database and the rollback database.
     pub rollback: Differences,
     /// The time to convert and to load the snapshot.
     pub conversion: Duration,
-    /// The highest memory use of this process until then, if the system reports it.
+    /// Peak memory use of this process up to that point, if the system reports it.
     pub memory_bytes: Option<u64>,
     /// The used bytes of the store.
     pub store_bytes: u64,
-    /// The bytes of the database for the way back.
+    /// Size of the rollback database.
     pub rollback_bytes: u64,
 }
 
-/// Rehearses. Calls `step` at the beginning of each step; `progress` counts within a step.
+/// Runs a rehearsal. Calls `step` at the start of each step, and reports progress within a step to `progress`.
 ///
 /// # Errors
 /// [`Inconclusive`].
@@ -223,7 +224,7 @@ impl Inputs {
         }
     }
 
-    /// The first and the last entry that only the copy has applied.
+    /// Returns the first and last index of the entries that are applied in the copy but not in the snapshot.
     fn indexes(&self) -> Result<(u64, u64), Inconclusive> {
         let rows = self.snapshot.rows(Table::Meta).map_err(context(BAD_SNAPSHOT))?;
         let index = rows.iter().find(|(key, _)| key == etcd::meta::CONSISTENT_INDEX);
@@ -236,7 +237,7 @@ impl Inputs {
                  snapshot first, let clients write, and then make the copy"
             )));
         }
-        // The index of etcd 3.4 does not count the last changes of leases, alarms and compactions.
+        // etcd 3.4's consistent index does not cover trailing lease, alarm and compaction entries.
         Ok((snapshot + 1, if self.is_3_4() { copy.max(self.examined.committed) } else { copy }))
     }
 }
