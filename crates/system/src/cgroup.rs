@@ -1,13 +1,13 @@
-//! Finds the limit of memory of this process in its cgroup, of version 1 or 2.
+//! Reads the memory limit of this process from cgroup v1 or v2.
 //!
-//! `/proc/self/cgroup` names the group, and `/proc/self/mountinfo` says where its directory is. The limits of the groups
-//! above it count too, as far as they are visible. Version 1 also reports the limit of hidden ones in `memory.stat`.
-//! A system without these files has no limit.
+//! `/proc/self/cgroup` names the cgroup, and `/proc/self/mountinfo` locates its directory. The limits of all visible
+//! ancestors apply too. cgroup v1 also reports the limit of hidden ancestors in `memory.stat`. A system without these
+//! files has no limit.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-/// Version 1 shows a number near the largest one if there is no limit.
+/// cgroup v1 represents "no limit" as a number close to the maximum.
 const NO_LIMIT: u64 = 1 << 60;
 
 /// The lowest limit in bytes. `root` is the root of the file system.
@@ -16,19 +16,19 @@ pub(crate) fn memory_limit(root: &Path) -> Option<usize> {
     let mounts = read_lossy(&root.join("proc/self/mountinfo")).ok()?;
     let limits = mounts.lines().filter_map(Mount::parse).filter_map(|mount| {
         let top = root.join(mount.point.strip_prefix("/").ok()?);
-        // A container often sees only its own group, under another name or under none.
+        // A container often sees only its own cgroup, under a different name or none at all.
         let below = mount.group_in(&groups)?.strip_prefix(&mount.root).unwrap_or(Path::new(""));
         below.ancestors().filter_map(|group| mount.limit_in(&top.join(group))).min()
     });
     limits.min().and_then(|bytes| usize::try_from(bytes).ok())
 }
 
-/// Reads a file of the kernel that has names in it. Any mount point may have a name that is not UTF-8.
+/// Reads a kernel file that contains paths. Mount point names need not be valid UTF-8.
 pub(crate) fn read_lossy(path: &Path) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
 }
 
-/// A mounted tree of groups that may limit memory.
+/// A mounted cgroup hierarchy that may limit memory.
 struct Mount {
     is_version_2: bool,
     /// The group at the top of the mount.
@@ -49,7 +49,7 @@ impl Mount {
         Some(Self { is_version_2, root: paths.next()?, point: paths.next()? })
     }
 
-    /// The group of this process in this tree.
+    /// Returns this process's cgroup in this hierarchy.
     fn group_in<'a>(&self, groups: &'a str) -> Option<&'a Path> {
         groups.lines().find_map(|line| {
             let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
@@ -59,7 +59,8 @@ impl Mount {
         })
     }
 
-    /// Above `memory.high`, the kernel stalls the process. So that is a limit too.
+    /// Returns the limit of one cgroup. `memory.high` counts as a limit, because the kernel throttles the process above
+    /// it.
     fn limit_in(&self, directory: &Path) -> Option<u64> {
         let files: &[&str] = match self.is_version_2 {
             true => &["memory.max", "memory.high"],
@@ -71,7 +72,7 @@ impl Mount {
     }
 }
 
-/// The lowest limit of a group of version 1 and of all groups above it.
+/// Returns the lowest limit of a v1 cgroup and its ancestors.
 fn inherited_limit(directory: &Path) -> Option<u64> {
     let stat = read_to_string(directory.join("memory.stat")).ok()?;
     stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok())
@@ -108,7 +109,7 @@ pub(crate) mod tests {
         root
     }
 
-    /// A container with its own namespace of groups.
+    /// Simulates a container with its own cgroup namespace.
     pub(crate) fn version_2(limit: &str) -> TempDir {
         system("0::/", MOUNT_2, &[("memory.max", limit)])
     }

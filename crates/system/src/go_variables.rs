@@ -1,5 +1,5 @@
-//! Reads the variables of Go's runtime that operators of etcd set. Each function returns None for an invalid text, and
-//! `Some(None)` for a text that sets no limit.
+//! Parses the Go runtime variables that etcd operators set. Each function returns `None` for an invalid value and
+//! `Some(None)` for a value that means "no limit".
 
 /// `GOMEMLIMIT`: a whole number of bytes with an optional unit, or `off`.
 pub(crate) fn memory_limit(text: &str) -> Option<Option<usize>> {
@@ -16,7 +16,7 @@ pub(crate) fn memory_limit(text: &str) -> Option<Option<usize>> {
         _ => return None,
     };
     let bytes = digits.parse::<i64>().ok()?.checked_mul(1 << shift)?;
-    // The largest number is Go's default. With 0, Go collects garbage all the time, but it limits nothing.
+    // `i64::MAX` is Go's default. With 0, Go collects garbage continuously but does not limit anything.
     Some(usize::try_from(bytes).ok().filter(|_| bytes != i64::MAX && bytes != 0))
 }
 

@@ -44,41 +44,42 @@ pub struct Limit {
     pub source: &'static str,
 }
 
-/// What the process may use.
+/// The resource limits of the process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// The lower one of the cgroup's limit and `GOMEMLIMIT`.
+    /// The lower of the cgroup limit and `GOMEMLIMIT`.
     pub memory: Option<Limit>,
     /// The cgroup's limit in bytes.
     cgroup_memory: Option<usize>,
-    /// The lowest one of the usable cores, the cgroup's quota and `GOMAXPROCS`.
+    /// The minimum of the usable cores, the cgroup quota and `GOMAXPROCS`.
     pub cores: Limit,
-    /// Variables whose values are not valid, with these values.
+    /// Names and values of environment variables that were ignored as invalid.
     pub ignored: Vec<(&'static str, String)>,
 }
 
-/// Bytes for each use of memory. The parts add up to more than the limit, because no load needs all of them at once.
+/// Byte budgets for each use of memory. They add up to more than the limit, because no workload exhausts all of them at
+/// once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budgets {
-    /// The limit of memory that these are parts of.
+    /// The memory limit that the budgets are derived from.
     pub limit: Option<usize>,
     /// The limit that a single response must fit into. `GOMEMLIMIT` does not count, because etcd may exceed it.
     pub hard_limit: Option<usize>,
-    /// Requests that arrive or wait for their response.
+    /// Requests that are being received or are awaiting a response.
     pub requests: usize,
-    /// Answers and events that are made or wait for their clients.
+    /// Responses and events that are being built or are waiting to be sent.
     pub responses: usize,
-    /// Records that are not in the store's file yet.
+    /// Records not yet written to the database file.
     pub unstored: usize,
-    /// The cache of the store's file. None: as configured.
+    /// The database page cache. `None` keeps the configured size.
     pub cache: Option<usize>,
     /// Applied entries that are kept for slow followers.
     pub log: usize,
-    /// Entries that are kept for a follower that gets a snapshot.
+    /// Entries kept for a follower that is receiving a snapshot.
     pub log_for_snapshot: usize,
-    /// Messages of other members that wait for the raft thread.
+    /// Peer messages queued for the raft thread.
     pub peer_messages: usize,
-    /// Proposals of other members that are held back.
+    /// Proposals from peers that are being held back.
     pub held_proposals: usize,
 }
 
@@ -89,7 +90,7 @@ impl Default for Budgets {
 }
 
 impl Budgets {
-    /// The part of `responses` for reads that are sent piece by piece.
+    /// The part of `responses` for read responses that are sent in chunks.
     pub const fn read_responses(&self) -> usize {
         self.responses / 9 * 5
     }
@@ -99,7 +100,7 @@ impl Budgets {
         self.responses / 9 * 2
     }
 
-    /// The part of `responses` for those that are sent in one piece.
+    /// The part of `responses` for responses that are sent in one piece.
     pub const fn unsent(&self) -> usize {
         self.responses / 9
     }
@@ -130,7 +131,7 @@ impl Budgets {
 }
 
 impl Limits {
-    /// The budgets of a member of this process, which may have its `own` limit in bytes.
+    /// Returns the budgets for a member in this process. `own` is an optional per-member limit in bytes.
     pub fn budgets(&self, own: Option<usize>) -> Budgets {
         let lowest = |limit: Option<usize>| own.into_iter().chain(limit).min();
         Budgets {
@@ -139,7 +140,8 @@ impl Limits {
         }
     }
 
-    /// Reads the files below `root` and the variables. `usable` cores already respect the cgroup's quota.
+    /// Reads the limits from the files under `root` and from the environment. `usable` already reflects the cgroup's
+    /// CPU quota.
     fn read(root: &Path, usable: usize, variable: impl Fn(&str) -> Option<String>) -> Self {
         let mut ignored = Vec::new();
         let mut from_env = |source, parse: fn(&str) -> Option<Option<usize>>| {
@@ -162,7 +164,7 @@ impl Limits {
     }
 }
 
-/// Reads the limits of this process, unless that was done before. From now on [`cores`] follows them.
+/// Reads the limits of this process on the first call. Afterwards, [`cores`] respects them.
 pub fn init_limits() -> &'static Limits {
     let read = || {
         let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
@@ -171,7 +173,7 @@ pub fn init_limits() -> &'static Limits {
     PROCESS_LIMITS.get_or_init(read)
 }
 
-/// The number of cores that this process should keep busy at most.
+/// Returns the maximum number of cores that this process should use.
 pub fn cores() -> usize {
     PROCESS_LIMITS.get().map_or_else(usable_cores, |limits| limits.cores.value)
 }

@@ -11,14 +11,13 @@ use libc::{F_SETLEASE, F_UNLCK, F_WRLCK, SIGURG};
 /// Linux's value. The crate `libc` defines it for only a few architectures.
 const F_SETSIG: c_int = 10;
 
-/// Whether this is the only open file description of `file`.
+/// Returns whether this is the only open file description of `file`.
 ///
 /// # Errors
-/// The operating system's: some file systems know no leases, and only a file's owner may ask for one.
+/// Any I/O error. Some file systems do not support leases, and only a file's owner may take one.
 pub fn is_only_handle(file: &File) -> io::Result<bool> {
-    // If another process opens the file between the two calls (even a file without a name can be opened below /proc),
-    // the kernel sends a signal. The default one would end this process, so a signal is chosen that is ignored by
-    // default.
+    // The kernel sends a signal if another process opens the file between the two calls. Even an unlinked file can be
+    // opened through /proc. The default signal would kill this process, so select one that is ignored by default.
     fcntl_int(file, F_SETSIG, SIGURG)?;
     match fcntl_int(file, F_SETLEASE, F_WRLCK) {
         Ok(()) => fcntl_int(file, F_SETLEASE, F_UNLCK).map(|()| true),

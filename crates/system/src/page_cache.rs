@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::cgroup;
 
-/// Bytes that the page cache can take now without pushing anything out that is in use. 0 if that is not known.
+/// Returns how many bytes the page cache can take without evicting anything in use, or 0 if unknown.
 pub fn page_cache_bytes() -> u64 {
     read(Path::new("/")).unwrap_or(0)
 }

@@ -13,11 +13,11 @@ static IS_SAFE: LazyLock<bool> = LazyLock::new(|| {
     is_safe(&status, |name| std::env::var(name).ok())
 });
 
-/// Gives the current thread a lower priority, for the rest of its life. A thread that writes files must not call this:
-/// while it waits for the CPU, it could hold up the file system, and with it the sync of the log.
+/// Permanently lowers the priority of the current thread. A thread that writes files must not call this: while waiting
+/// for the CPU, it could block the file system and delay WAL fsyncs.
 pub fn lower_priority() {
-    // Only on Linux does each thread have its own nice value; elsewhere the call would slow down the whole process. If a
-    // sandbox refuses the call, background work only disturbs requests more.
+    // Only Linux has per-thread nice values. Elsewhere the call would slow down the whole process. If a sandbox denies
+    // the call, background work merely interferes more with requests.
     if cfg!(target_os = "linux") && *IS_SAFE {
         let _ = rustix::process::nice(NICE);
     }

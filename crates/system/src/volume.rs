@@ -1,7 +1,7 @@
-//! Finds how many of a volume's free blocks this process can get.
+//! Determines how many of a volume's free blocks this process can use.
 //!
-//! ext4 reserves blocks for one user, usually root, and `statvfs` does not count them as available for anybody. The
-//! kernel also gives them to one group, and to processes with `CAP_SYS_RESOURCE`. In doubt, they do not count here.
+//! ext4 reserves blocks for one user, usually root, and `statvfs` never counts them as available. The kernel also
+//! grants them to one group and to processes with `CAP_SYS_RESOURCE`. When in doubt, this module does not count them.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,10 +13,10 @@ use crate::cgroup::read_lossy;
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
 /// ext4 keeps a fiftieth of the device for itself, up to this many blocks. They are reported as free.
 const INTERNAL_BLOCKS_MAX: u64 = 4096;
-/// The reported size lacks the journal and the inodes, so this part is larger than a fiftieth.
+/// The reported size excludes the journal and inodes, so a fraction larger than a fiftieth is used.
 const INTERNAL_PART: u64 = 40;
 
-/// For each device with a data directory or a log, whether this process gets its reserved blocks.
+/// For each device that holds a data directory or WAL, whether this process may use its reserved blocks.
 static DEVICES: Mutex<BTreeMap<u64, bool>> = Mutex::new(BTreeMap::new());
 
 /// The counts that `statvfs` reports.
@@ -31,7 +31,7 @@ pub struct Blocks {
 }
 
 impl Blocks {
-    /// The blocks that this process can get in `directory`, which is on their volume.
+    /// Returns the number of blocks that this process can use in `directory`, which must be on this volume.
     pub fn usable_in(self, directory: &Path) -> u64 {
         let with_reserve =
             self.free.saturating_sub(INTERNAL_BLOCKS_MAX.min(self.total / INTERNAL_PART));
@@ -79,7 +79,7 @@ fn is_privileged(options: &str, status: &str, uid_map: &str) -> bool {
     };
     let capabilities = field("CapEff:").next().and_then(|bits| u64::from_str_radix(bits, 16).ok());
     let group = option("resgid=").filter(|group| *group != "0");
-    // The fourth id is the one for file systems.
+    // The fourth ID is the file system UID or GID.
     field("Uid:").nth(3) == option("resuid=").or(Some("0"))
         || field("Gid:").skip(3).chain(field("Groups:")).any(|own| Some(own) == group)
         || capabilities.is_some_and(|bits| bits & CAP_SYS_RESOURCE != 0)
