@@ -1,4 +1,4 @@
-//! A bucket of a bbolt file: look-up of a key, and a walk through all keys in order.
+//! A bbolt bucket: key lookup and ordered iteration.
 
 use crate::database::Database;
 use crate::error::{Error, Result};
@@ -6,7 +6,7 @@ use crate::layout::{BUCKET_HEADER_BYTES, Header, u64_at};
 use crate::node::Node;
 use crate::source::Source;
 
-/// No valid tree is deeper: with two children for each page, it would have 2^32 pages.
+/// Maximum tree depth. Even with only two children per page, a deeper tree would have 2^32 pages.
 pub(crate) const DEPTH_MAX: usize = 32;
 
 /// A bucket of an open file.
@@ -19,7 +19,7 @@ pub struct Bucket<'d, S> {
 #[derive(Debug)]
 enum Root {
     Page(u64),
-    /// A small bucket lies in the value of its element, as a page of its own.
+    /// A small bucket, stored as a page inside its parent's value.
     Inline {
         page: u64,
         bytes: Vec<u8>,
@@ -31,14 +31,14 @@ enum Root {
 pub struct Entry<'e> {
     /// The key, or the name of a bucket.
     pub key: &'e [u8],
-    /// The value, or what stands for the bucket.
+    /// The value, or the encoded nested bucket.
     pub value: &'e [u8],
     /// Whether it is a bucket.
     pub is_bucket: bool,
 }
 
 impl<S: Source> Database<S> {
-    /// The bucket of buckets.
+    /// Returns the root bucket, which contains the top-level buckets.
     pub const fn root(&self) -> Bucket<'_, S> {
         Bucket::from_root_page(self, self.meta().root)
     }
@@ -49,7 +49,7 @@ impl<'d, S: Source> Bucket<'d, S> {
         Self { database, root: Root::Page(root) }
     }
 
-    /// The bucket that stands in an element of page `page`.
+    /// Opens the nested bucket encoded in `value`, an element of page `page`.
     pub(crate) fn nested(database: &'d Database<S>, page: u64, value: &[u8]) -> Result<Self> {
         let root = u64_at(value, 0);
         if root != 0 {
@@ -84,7 +84,7 @@ impl<'d, S: Source> Bucket<'d, S> {
             .map(|(node, at)| node.value(at).to_vec()))
     }
 
-    /// The bucket of that name in this one.
+    /// Returns the nested bucket with this name.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -131,7 +131,7 @@ impl<'d, S: Source> Bucket<'d, S> {
     }
 }
 
-/// Checks what the order of keys leaves open: that a branch has children, and how deep it lies.
+/// Checks what key ordering cannot: that a branch has children and is not too deep.
 pub(crate) fn check_inner(node: &Node, depth: usize) -> Result<()> {
     if depth > DEPTH_MAX {
         return Err(Error::damaged(node.page(), "lies too deep"));
@@ -198,7 +198,7 @@ impl<'d, S: Source> Entries<'d, S> {
         Ok(None)
     }
 
-    /// The bucket of the element that [`next`](Self::next) gave last; none when it was a value.
+    /// Returns the bucket for the element last returned by [`next`](Self::next), or `None` if that was a plain value.
     ///
     /// # Errors
     /// [`Error::Damaged`].
@@ -214,7 +214,7 @@ impl<'d, S: Source> Entries<'d, S> {
         if self.path.is_empty() {
             node.check_order(None, None)?;
         }
-        // Only the root of a bucket without elements is a page without elements.
+        // Only the root page of an empty bucket may be empty.
         if !(node.is_leaf() && self.path.is_empty()) {
             check_inner(&node, self.path.len())?;
         }

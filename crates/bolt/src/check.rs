@@ -9,23 +9,23 @@ use crate::error::{Error, Result};
 use crate::layout::{FREELIST, HEADER_BYTES, NO_FREELIST, u64_at};
 use crate::source::Source;
 
-/// Buckets inside buckets that are followed; etcd has one level.
+/// Maximum bucket nesting depth. etcd uses one level.
 const NESTING_MAX: usize = 16;
 /// Bytes of the free list that are read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
 impl<S: Source> Database<S> {
-    /// Reads every page that the file uses and checks it.
+    /// Reads and checks every page in use.
     ///
     /// # Errors
-    /// The first thing that is wrong: [`Error::Damaged`], [`Error::Io`].
+    /// The first problem found: [`Error::Damaged`], [`Error::Io`].
     pub fn check(&self) -> Result<()> {
         let mut check = Checker { database: self, used: PageBitmap::new(self.meta().pages) };
         check.used.mark(0, 1)?;
         check.used.mark(1, 1)?;
         check.tree(self.meta().root, (None, None), 0, 0)?;
         if self.meta().freelist == NO_FREELIST {
-            // What is not reached is free.
+            // Without a free list, every unreachable page is free.
             return Ok(());
         }
         check.free_list()?;
@@ -38,7 +38,7 @@ struct Checker<'d, S> {
     used: PageBitmap,
 }
 
-/// From which key on, and below which one.
+/// An inclusive lower and an exclusive upper key bound.
 type Bounds<'k> = (Option<&'k [u8]>, Option<&'k [u8]>);
 
 impl<S: Source> Checker<'_, S> {
@@ -78,7 +78,7 @@ impl<S: Source> Checker<'_, S> {
         }
         let mut entries = bucket.entries()?;
         while let Some(entry) = entries.next()? {
-            // bbolt moves a bucket out of its value before it puts another one into it.
+            // bbolt never keeps a bucket inline once it contains another bucket.
             if entry.is_bucket {
                 return Err(Error::damaged(page, "has a bucket in a bucket in a value"));
             }

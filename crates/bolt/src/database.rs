@@ -9,7 +9,8 @@ use crate::source::Source;
 
 /// The accepted page sizes. bbolt searches this range for its second meta page too.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 1 << 9..=1 << 24;
-/// Largest leaf or branch with its overflow. etcd refuses requests long before; one that is larger is damage.
+/// Maximum size of a leaf or branch, including overflow pages. etcd rejects far smaller requests, so a larger node is
+/// corrupt.
 const NODE_BYTES_MAX: u64 = 512 << 20;
 
 /// A bbolt file, open for reading.
@@ -23,11 +24,11 @@ pub struct Database<S> {
 }
 
 impl<S: Source> Database<S> {
-    /// Reads the newest meta page that is whole.
+    /// Opens the database at its newest valid meta page.
     ///
     /// # Errors
-    /// [`Error::Invalid`], [`Error::VersionMismatch`], [`Error::Checksum`] as bbolt would say it,
-    /// [`Error::CutShort`], [`Error::Damaged`], [`Error::Io`].
+    /// [`Error::Invalid`], [`Error::VersionMismatch`] and [`Error::Checksum`] in the same cases as bbolt; also
+    /// [`Error::CutShort`], [`Error::Damaged`] and [`Error::Io`].
     pub fn open(source: S) -> Result<Self> {
         let length = source.length()?;
         let meta = newest_meta(&source, length)?;
@@ -112,7 +113,7 @@ impl<S: Source> Database<S> {
             self.source.read_at(bytes, self.offset(id))?;
         }
         let end = node::check_offsets(id, bytes, length as usize)?;
-        // Old releases of bolt took one page more when the last one was full.
+        // Old bolt releases allocated an extra page when the last one was exactly full.
         if (end as u64).div_ceil(page_size) < u64::from(header.overflow) {
             return Err(Error::damaged(
                 id,
@@ -129,7 +130,7 @@ fn newest_meta(source: &impl Source, length: u64) -> Result<Meta> {
     let first = meta_at(source, length, 0);
     let positions: Vec<u64> = match &first {
         Ok(meta) => vec![u64::from(meta.page_size)],
-        // Without the first, nothing says how large a page is.
+        // Without the first meta page, the page size is unknown.
         Err(Error::Io(_)) => Vec::new(),
         Err(_) => (9..=24).map(|bits| 1 << bits).collect(),
     };

@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// The result of everything that reads or writes a file here.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Why a file cannot be read or written.
@@ -11,24 +11,24 @@ pub enum Error {
     /// Neither meta page is valid. The text is bbolt's.
     #[error("invalid database")]
     Invalid,
-    /// The file is of a bbolt format that nobody writes yet. The text is bbolt's.
+    /// The file has an unknown bbolt format version. The text is bbolt's.
     #[error("version mismatch")]
     VersionMismatch,
-    /// A meta page is there and none has the right checksum. The text is bbolt's.
+    /// A meta page exists, but none has a valid checksum. The text is bbolt's.
     #[error("checksum error")]
     Checksum,
-    /// The file ends before the pages that its meta page counts.
+    /// The file is shorter than its meta page says.
     #[error("database is cut short: it has {length} bytes and should have {expected}")]
     CutShort {
         /// Bytes in the file.
         length: u64,
-        /// Bytes that its pages take.
+        /// Expected length in bytes.
         expected: u64,
     },
     /// A page has invalid contents.
     #[error("page {page}: {what}")]
     Damaged {
-        /// The page id. For an inline bucket, that of the page that contains it.
+        /// The page ID. For an inline bucket, the ID of the containing page.
         page: u64,
         /// What is wrong there.
         what: String,
@@ -51,18 +51,18 @@ pub enum Error {
     /// The hash at the end does not match the bytes before it. The text is etcdutl's.
     #[error("expected sha256 {}, got {}", format_go_bytes(expected), format_go_bytes(found))]
     OtherHash {
-        /// What the file says.
+        /// The hash stored in the file.
         expected: [u8; 32],
-        /// What its bytes give.
+        /// The hash computed from the contents.
         found: [u8; 32],
     },
     /// A key to be written is empty, too long or not above the one before it.
     #[error("cannot write key: {0}")]
     Unwritable(&'static str),
-    /// What was to be written is not what was measured before.
+    /// The contents differ between the measuring pass and the writing pass.
     #[error("the contents changed between measuring and writing")]
     Changed,
-    /// The disk, or whatever is behind the reader or writer.
+    /// An I/O error from the underlying reader or writer.
     #[error(transparent)]
     Io(#[from] io::Error),
 }

@@ -17,13 +17,13 @@
 
 /// Revisions of keys.
 pub const KEY: &str = "key";
-/// How far the log is applied, and the compaction.
+/// The applied index and the compaction state.
 pub const META: &str = "meta";
 /// Leases.
 pub const LEASE: &str = "lease";
 /// Members of the cluster.
 pub const MEMBERS: &str = "members";
-/// Those that were removed: their IDs do not come back.
+/// Removed members, whose IDs are never reused.
 pub const MEMBERS_REMOVED: &str = "members_removed";
 /// Version of the cluster.
 pub const CLUSTER: &str = "cluster";
@@ -38,7 +38,7 @@ pub const AUTH_ROLES: &str = "authRoles";
 /// Alarms.
 pub const ALARM: &str = "alarm";
 
-/// All buckets in the order of their names, which is that of the file.
+/// All buckets, sorted by name as in the file.
 pub const BUCKETS: [&str; 10] =
     [ALARM, AUTH, AUTH_ROLES, AUTH_USERS, CLUSTER, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META];
 
@@ -54,18 +54,19 @@ pub mod meta {
     pub const STORAGE_VERSION: &str = "storageVersion";
     /// 17 bytes as in bucket `key`, sub revision 0: a compaction has begun.
     pub const SCHEDULED_COMPACT_REV: &str = "scheduledCompactRev";
-    /// The same: it is complete.
+    /// Same encoding: the compaction has finished.
     pub const FINISHED_COMPACT_REV: &str = "finishedCompactRev";
 }
 
-/// A key of bucket `key`.
+/// A key in the `key` bucket.
 ///
-/// Eight bytes big endian of the main revision, `_`, eight of the sub revision, and `t` for a tombstone.
+/// It consists of the main revision, `_`, the sub revision, and a trailing `t` for a tombstone. Both revisions are 8
+/// bytes, big endian.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision {
-    /// Which write it was.
+    /// The revision of the transaction.
     pub main: i64,
-    /// Which change of that write.
+    /// The position of the change within the transaction.
     pub sub: i64,
     /// Whether the key was deleted.
     pub tombstone: bool,
@@ -75,7 +76,7 @@ impl Revision {
     /// Longest form in bytes.
     pub const BYTES_MAX: usize = 18;
 
-    /// Reads one.
+    /// Parses an encoded revision.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (main, rest) = bytes.split_first_chunk::<8>()?;
         let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
@@ -87,7 +88,7 @@ impl Revision {
         Some(Self { main, sub, tombstone: !rest.is_empty() })
     }
 
-    /// Its bytes: the first 17 or 18 of the array.
+    /// Encodes the revision into `buffer`, and returns the 17 or 18 bytes used.
     pub fn encode(self, buffer: &mut [u8; Self::BYTES_MAX]) -> &[u8] {
         buffer[..8].copy_from_slice(&self.main.to_be_bytes());
         buffer[8] = b'_';

@@ -22,19 +22,19 @@ pub(crate) const ELEMENT_BYTES: usize = 16;
 pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
 /// Bytes of a meta without its page header.
 pub(crate) const META_BYTES: usize = 64;
-/// What a branch page has as flags.
+/// Page flag of a branch page.
 pub(crate) const BRANCH: u16 = 0x01;
-/// What a leaf page has as flags.
+/// Page flag of a leaf page.
 pub(crate) const LEAF: u16 = 0x02;
-/// What a meta page has as flags.
+/// Page flag of a meta page.
 pub(crate) const META_PAGE: u16 = 0x04;
-/// What a page of free pages has as flags.
+/// Page flag of a free list page.
 pub(crate) const FREELIST: u16 = 0x10;
 /// Flag of a leaf element whose value is a bucket.
 pub(crate) const IS_BUCKET: u32 = 0x01;
-/// Instead of the page of the free list: it is not stored.
+/// The free list page ID that means no free list is stored.
 pub(crate) const NO_FREELIST: u64 = u64::MAX;
-/// Longest key that bbolt takes.
+/// Maximum key length in bbolt.
 pub(crate) const KEY_BYTES_MAX: usize = 32768;
 
 const MAGIC: u32 = 0xED0C_DAED;
@@ -88,21 +88,21 @@ impl Header {
     }
 }
 
-/// What a meta page says.
+/// The contents of a meta page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) page_size: u32,
-    /// Root page of the bucket of buckets.
+    /// Root page of the root bucket.
     pub(crate) root: u64,
     /// First page of the list of free pages, or [`NO_FREELIST`].
     pub(crate) freelist: u64,
-    /// Pages in use, free ones included: page numbers are below it.
+    /// Total number of pages, including free ones. All page IDs are below this.
     pub(crate) pages: u64,
     pub(crate) transaction: u64,
 }
 
 impl Meta {
-    /// The meta behind the header of a meta page.
+    /// Parses the metadata that follows the page header.
     pub(crate) fn read(page: &[u8]) -> Result<Self> {
         let meta = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES).ok_or(Error::Invalid)?;
         if u32_at(meta, 0) != MAGIC {
@@ -123,7 +123,7 @@ impl Meta {
         })
     }
 
-    /// The meta page number `id`, without its padding.
+    /// Appends meta page `id` to `out`, without padding.
     pub(crate) fn write(&self, id: u64, out: &mut Vec<u8>) {
         Header { id, flags: META_PAGE, count: 0, overflow: 0 }.write(out);
         let start = out.len();

@@ -6,7 +6,7 @@ use crate::layout::{
     LEAF, u32_at, u64_at,
 };
 
-/// A page whose elements lie inside it, in order and apart from each other.
+/// A validated page: its elements are in bounds, in order and do not overlap.
 #[derive(Debug)]
 pub(crate) struct Node {
     /// As in [`Error::Damaged`].
@@ -24,10 +24,10 @@ struct Offsets {
 }
 
 impl Node {
-    /// Takes the bytes of page `page`, header included.
+    /// Validates the bytes of page `page`, including its header.
     ///
     /// # Errors
-    /// [`Error::Damaged`] when they are no leaf or branch, or an element reaches where it must not.
+    /// [`Error::Damaged`] if the page is neither a leaf nor a branch, or an element is out of bounds.
     pub(crate) fn new(page: u64, bytes: Vec<u8>) -> Result<Self> {
         let leaf = is_leaf_page(page, &bytes)?;
         let count = usize::from(Header::read(&bytes).count);
@@ -135,7 +135,7 @@ pub(crate) fn check_offsets(page: u64, bytes: &[u8], length: usize) -> Result<us
         if offsets.key < free_from || offsets.end > length {
             return Err(Error::damaged(page, format!("element {at} lies outside")));
         }
-        // A bucket's name has no other limit in bbolt than the page, a key has.
+        // bbolt limits the length of a key, whereas a bucket name is limited only by the page.
         if offsets.value - offsets.key > KEY_BYTES_MAX {
             return Err(Error::damaged(page, format!("key {at} is too long")));
         }

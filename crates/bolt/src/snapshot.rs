@@ -32,7 +32,7 @@ pub struct Status {
     pub hash: u32,
     /// Main revision of the last change.
     pub revision: i64,
-    /// Keys that exist there.
+    /// Number of live keys at that revision.
     pub total_key: u64,
     /// Bytes of the database.
     pub total_size: u64,
@@ -58,12 +58,12 @@ impl<W> std::fmt::Debug for HashingWriter<W> {
 }
 
 impl<W> HashingWriter<W> {
-    /// A hash of nothing yet.
+    /// Creates a writer that hashes everything written to `out`.
     pub fn new(out: W) -> Self {
         Self { out, hash: Context::new(&SHA256) }
     }
 
-    /// The hash of all bytes that went through, to be written behind them.
+    /// Returns the inner writer and the hash of all bytes written, which the caller appends.
     pub fn finish(self) -> (W, [u8; HASH_BYTES]) {
         (self.out, self.hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
@@ -121,7 +121,7 @@ impl<S: Source> Read for Reader<'_, S> {
 
 /// Checks a database and returns its summary.
 ///
-/// In memory are 16 bytes for each key that exists.
+/// Uses 16 bytes of memory per live key.
 ///
 /// # Errors
 /// [`Error::Integrity`], [`Error::Row`], [`Error::Io`].

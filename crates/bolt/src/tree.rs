@@ -1,19 +1,19 @@
-//! One B+ tree that is written from its first key to its last, each page once.
+//! Writes a B+ tree in key order, with each page written once.
 //!
 //! ```text
 //! elements ──> leaf, full ──> page ──(first key, page)──> branch, full ──> page ──> ...
 //! ```
-//! One page of each level is in memory. A page number is given when a page is full, so children have lower ones
-//! than their parents and the root has the highest: the same elements give the same pages each time, which is how
-//! the size of a file is known before it is written.
+//! One page per level is kept in memory. A page gets its ID when it is full, so children have lower IDs than their
+//! parents and the root has the highest. The same elements always produce the same pages, so a file's size can be
+//! computed before it is written.
 
 use std::io::{self, Write};
 
 use crate::layout::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF};
 
-/// The page size of written files. It is that of nearly all machines, and etcd can read any page size.
+/// The page size of written files. Nearly all machines use it, and etcd can read any page size.
 pub(crate) const PAGE_SIZE: usize = 4096;
-/// Fewest children of a branch: bbolt panics when it deletes from a page without siblings.
+/// Minimum number of children of a branch. bbolt panics when it deletes from a page without siblings.
 const CHILDREN_MIN: usize = 2;
 
 /// A leaf with fewer pages than this may overflow further rather than leave much of its last page empty. Otherwise
@@ -22,7 +22,7 @@ const LEAF_PAGES_MAX: usize = 4;
 /// A leaf accepts another element if more than 1/n of it would stay empty.
 const SLACK_DIVISOR: usize = 8;
 
-/// Where pages go.
+/// Assigns page IDs and writes the pages.
 #[derive(Debug)]
 pub(crate) struct PageWriter<W> {
     pub(crate) out: W,
@@ -58,7 +58,7 @@ impl<W: Write> PageWriter<W> {
 struct Node {
     leaf: bool,
     elements: Vec<Element>,
-    /// Keys and values, one behind the other; values are left out while measuring.
+    /// Concatenated keys and values. Values are omitted while measuring.
     data: Vec<u8>,
     /// Bytes of the page so far.
     length: usize,
@@ -66,11 +66,11 @@ struct Node {
 
 #[derive(Debug, Clone, Copy)]
 struct Element {
-    /// Of a leaf.
+    /// Used only in leaves.
     flags: u32,
     key: usize,
     value: usize,
-    /// Of a branch.
+    /// Used only in branches.
     child: u64,
 }
 
@@ -140,10 +140,10 @@ impl Node {
     }
 }
 
-/// A tree that grows to the right.
+/// A tree that is built by appending keys in order.
 #[derive(Debug)]
 pub(crate) struct Tree {
-    /// Leaf first.
+    /// The current node of each level, starting with the leaf.
     levels: Vec<Node>,
     /// No leaf was written yet.
     one_leaf: bool,
@@ -154,7 +154,7 @@ impl Tree {
         Self { levels: vec![Node::new(true)], one_leaf: true }
     }
 
-    /// Adds an element, whose key is above all before.
+    /// Appends an element. Its key must be greater than all previous keys.
     pub(crate) fn put<W: Write>(
         &mut self,
         flags: u32,
@@ -172,7 +172,7 @@ impl Tree {
         Ok(())
     }
 
-    /// The bytes of the tree as a page in a value, when it is small enough; bbolt allows a quarter of a page.
+    /// Encodes the tree as an inline page if it fits in bbolt's limit of a quarter of a page.
     pub(crate) fn inline(&self) -> Option<Vec<u8>> {
         let leaf = &self.levels[0];
         if !self.one_leaf || leaf.length() > PAGE_SIZE / 4 {
@@ -184,7 +184,7 @@ impl Tree {
         Some(bytes)
     }
 
-    /// Writes what is still in memory; the root page.
+    /// Writes the remaining nodes and returns the ID of the root page.
     pub(crate) fn finish<W: Write>(mut self, pages: &mut PageWriter<W>) -> io::Result<u64> {
         let mut level = 0;
         loop {
@@ -207,8 +207,8 @@ impl Tree {
         self.put_child(1, &key, id, pages)
     }
 
-    /// Adds a child to the branch of that level. A full branch keeps its last child back for the next one, so that
-    /// none is left with one child at the end.
+    /// Adds a child to the branch at `level`. A full branch passes its last child on to the next branch, so that no
+    /// branch ends up with a single child.
     fn put_child<W: Write>(
         &mut self,
         level: usize,

@@ -18,10 +18,10 @@ use crate::tree::{PAGE_SIZE, PageWriter, Tree};
 
 /// The transaction id in the first meta page. The second one has the previous id.
 const TRANSACTION: u64 = 2;
-/// Largest value that bbolt takes.
+/// Maximum value length in bbolt.
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 
-/// What has to be known of a file before its first byte.
+/// The properties of a file that must be known before writing starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
@@ -55,10 +55,10 @@ impl Layout {
 #[derive(Debug)]
 pub struct Builder<W> {
     pages: PageWriter<W>,
-    /// The bucket of buckets.
+    /// The root bucket.
     root: Tree,
     bucket: Option<OpenBucket>,
-    /// What the file is to become.
+    /// The layout from the measuring pass.
     expected: Option<Layout>,
 }
 
@@ -71,17 +71,17 @@ struct OpenBucket {
 }
 
 impl Builder<Sink> {
-    /// Only finds out the layout.
+    /// Creates a builder that only computes the layout.
     pub fn measure() -> Self {
         Self::new(io::sink(), None)
     }
 }
 
 impl<W: Write> Builder<W> {
-    /// Writes to `out` what was measured before.
+    /// Creates a builder that writes a file with the measured `layout` to `out`.
     ///
     /// # Errors
-    /// [`Error::Io`] of `out`.
+    /// [`Error::Io`] if writing to `out` fails.
     pub fn write(layout: Layout, mut out: W) -> Result<Self> {
         out.write_all(&layout.meta_pages())?;
         Ok(Self::new(out, Some(layout)))
@@ -105,10 +105,10 @@ impl<W: Write> Builder<W> {
         Ok(())
     }
 
-    /// Adds to the bucket that was begun last.
+    /// Adds a key-value pair to the current bucket.
     ///
     /// # Errors
-    /// [`Error::Unwritable`] for a key out of order or a pair that bbolt would not take, [`Error::Io`].
+    /// [`Error::Unwritable`] if the key is out of order or bbolt would reject the pair; [`Error::Io`].
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let bucket = self.bucket.as_mut().ok_or(Error::Unwritable("there is no bucket yet"))?;
         check_key(key, &bucket.last_key)?;
@@ -121,10 +121,10 @@ impl<W: Write> Builder<W> {
         Ok(())
     }
 
-    /// Ends the last bucket and the file.
+    /// Finishes the last bucket and the file.
     ///
     /// # Errors
-    /// [`Error::Changed`] when that is not what was measured, [`Error::Io`].
+    /// [`Error::Changed`] if the layout differs from the measured one; [`Error::Io`].
     pub fn finish(mut self) -> Result<(Layout, W)> {
         self.close_bucket()?;
         let root = self.root.finish(&mut self.pages)?;

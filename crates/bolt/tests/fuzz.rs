@@ -1,4 +1,4 @@
-//! bbolt files and snapshots with anything in them. `robustness.rs` damages whole pages.
+//! Fuzz tests of bbolt files and snapshots. `robustness.rs` corrupts whole pages.
 
 mod common;
 

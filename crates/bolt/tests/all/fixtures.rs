@@ -1,4 +1,4 @@
-//! Files that the real ones wrote: bbolt 1.5 (`compat-tests/support/bolt`), etcd 3.5.35, 3.6.16 and 3.7.1.
+//! Tests with files written by bbolt 1.5 (`compat-tests/support/bolt`) and by etcd 3.5.35, 3.6.16 and 3.7.1.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 

@@ -1,6 +1,5 @@
-//! Files that were changed with knowledge of the format: pages that lead to others, run over into each other, call
-//! themselves something else, and metas with a right checksum. Whatever they are: no panic, and no more is read, and so
-//! no more is in memory, than the file is worth.
+//! Format-aware corruption: pages with wrong children, overlapping overflow or the wrong type, and altered meta pages
+//! with valid checksums. No file may cause a panic, and reads and memory use must stay proportional to the file's size.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -13,7 +12,7 @@ use etched_fuzz::Rng;
 
 use crate::common::{Contents, contents, contents_of, file_of};
 
-/// A file that counts what is read of it.
+/// A source that counts the bytes read.
 #[derive(Debug)]
 struct Counted<'f> {
     bytes: &'f Vec<u8>,
@@ -38,10 +37,10 @@ impl<'f> Counted<'f> {
         Self { bytes, read: Cell::default(), largest: Cell::default() }
     }
 
-    /// Nothing read by `walks` walks through the whole file is more than the file is worth: a page is read at most
-    /// three times, for its header, for its elements and for what it runs over into.
+    /// Asserts that the bytes read are within the bound for `walks` full traversals. Each traversal reads a page at
+    /// most three times: for its header, its elements and its overflow.
     fn check(&self, walks: usize, what: &str) {
-        // Where a page begins is not known while meta pages are looked for.
+        // Page boundaries are unknown while searching for the meta pages.
         let length = self.bytes.len();
         let most = walks * 3 * self.bytes.len() + 4096;
         assert!(self.read.get() <= most, "{what}: {} bytes of {length} were read", self.read.get());
@@ -49,7 +48,7 @@ impl<'f> Counted<'f> {
     }
 }
 
-/// What came of the reading.
+/// The outcomes of reading the files.
 #[derive(Debug, Default)]
 struct Seen {
     opened: u32,
@@ -94,7 +93,7 @@ fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
     }
 }
 
-/// Makes the checksums of both metas right again.
+/// Recomputes the checksums of both meta pages.
 fn seal(file: &mut [u8], page_size: usize) {
     for meta in [16, page_size + 16] {
         let bytes = &file[meta..meta + 56];
@@ -125,17 +124,17 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
                     if rng.below(2) == 0 { strange(rng) } else { 2 + rng.below(pages - 2) as u64 };
                 put(file, element + 8, &to.to_le_bytes());
             }
-            // A copy of another page, under its own number.
+            // A copy of another page, with the ID adjusted.
             2 => {
                 let from = (2 + rng.below(pages - 2)) * page_size;
                 file.copy_within(from..from + page_size, start);
                 put(file, start, &(page as u64).to_le_bytes());
             }
-            // How far it runs over.
+            // The overflow count.
             3 => put(file, start + 12, &(rng.below(pages + 2) as u32).to_le_bytes()),
-            // How many elements it has.
+            // The element count.
             4 => put(file, start + 10, &[rng.next_u64() as u8, [0, 0, 0, 0xff][rng.below(4)]]),
-            // Whether it is a leaf, a branch, or what not.
+            // The page type.
             5 => put(file, start + 8, &[[1, 2, 4, 0x10, 0][rng.below(5)]]),
             // Any field of a meta.
             6 => {
@@ -178,7 +177,7 @@ fn files_damaged_with_knowledge_of_the_format_are_survived() {
     let mut tried = 0;
     let seeds = given.map_or(0..etched_fuzz::gate_or_all(1000, 3000), |seed| seed..seed + 1);
     for seed in seeds {
-        // Captured unless the test fails; then the last line is the one.
+        // Output is shown only on failure, and the last line then has the failing seed.
         println!("ETCHED_SEED={seed}");
         let mut rng = Rng::new(seed);
         let (mut file, page_size) = files[rng.below(files.len())].clone();
@@ -201,7 +200,7 @@ fn pages_that_run_over_into_each_other_are_not_each_read_with_all_the_others() {
     let mut file = file_of(&Contents::from([(b"key".to_vec(), pairs.collect())]));
     let pages = file.len() / 4096;
     let leaves: Vec<usize> = (2..pages).filter(|page| file[page * 4096 + 8] == 2).collect();
-    // Each one's last value reaches to the end of the file.
+    // Make the last value of each leaf extend to the end of the file.
     for page in leaves.iter().map(|page| page * 4096) {
         let count = usize::from(u16::from_le_bytes([file[page + 10], file[page + 11]]));
         let last = page + 16 * count;

@@ -1,4 +1,4 @@
-//! What is written is read again, whatever its sizes are.
+//! Round-trip tests for keys and values of all sizes.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 

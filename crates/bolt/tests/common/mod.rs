@@ -14,7 +14,7 @@ fn bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
     (0..length).map(|_| rng.next_u64() as u8).collect()
 }
 
-/// Pairs of all sizes that matter: small, about a page, over several.
+/// Generates pairs of all relevant sizes: small, about one page, and several pages.
 pub fn contents(rng: &mut Rng, buckets: usize, pairs: usize) -> Contents {
     let mut made = Contents::new();
     for _ in 0..buckets {
@@ -46,7 +46,7 @@ fn fill<W: std::io::Write>(contents: &Contents, mut builder: Builder<W>) -> Resu
     builder.finish()
 }
 
-/// The file of these buckets.
+/// Builds a file that contains these buckets.
 pub fn file_of(contents: &Contents) -> Vec<u8> {
     let (layout, _) = fill(contents, Builder::measure()).unwrap();
     let (_, file) = fill(contents, Builder::write(layout, Vec::new()).unwrap()).unwrap();
@@ -54,7 +54,7 @@ pub fn file_of(contents: &Contents) -> Vec<u8> {
     file
 }
 
-/// Everything in a file whose buckets have no buckets in them.
+/// Reads the contents of a file without nested buckets.
 pub fn contents_of<S: Source>(database: &Database<S>) -> Result<Contents> {
     let mut found = Contents::new();
     let mut buckets = database.root().entries()?;
