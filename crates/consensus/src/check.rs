@@ -1,21 +1,21 @@
-//! Checks each message of other members before raft-rs gets it.
+//! Validates each message from a peer before it reaches raft-rs.
 //!
-//! raft-rs trusts its peers: a malformed message, or one that no healthy member sends, ends the process. This module
-//! refuses messages that would end the process or damage the log, with a reason. It lets useless messages pass, such as
-//! those of an old term, because raft-rs ignores them.
+//! raft-rs trusts its peers: a malformed message, or one that no healthy member would send, terminates the process.
+//! This module rejects, with a reason, messages that would terminate the process or corrupt the log. Harmless messages,
+//! such as those from an old term, pass because raft-rs ignores them.
 
 use etched_proto::raftpb::{ConfState, Entry, Message, MessageType, SnapshotMetadata};
 
 use crate::Role;
 use crate::convert::ConfChange;
 
-/// Higher terms and indexes are refused. So sums of valid ones do not overflow.
+/// Upper bound on terms and indexes, so that sums of valid values cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Longest context of a message. Contexts of etcd and etched have at most 24 bytes.
 pub(crate) const CONTEXT_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes of the entries in one message, the limit of etcd's transport.
+/// Maximum total size of the entries in one message. This is the limit of etcd's transport.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 512 << 20;
 
 /// The reason why a message is refused.
@@ -30,10 +30,10 @@ pub enum InvalidMessage {
     /// The sender is missing, or is this member itself, which is allowed only for a proposal.
     #[error("the message is said to come from {0:x}")]
     Sender(u64),
-    /// The sender of the response is no member.
+    /// The response comes from a sender that is not a member.
     #[error("{0:x} is no member")]
     UnknownPeer(u64),
-    /// The term is missing or too high, or the type has no term.
+    /// The term is missing, too high, or set on a message type that carries none.
     #[error("a message of this type cannot have term {0}")]
     Term(u64),
     /// An index is too high, or the indexes of the entries would be.
@@ -56,7 +56,7 @@ pub enum InvalidMessage {
         /// What is wrong.
         reason: &'static str,
     },
-    /// The leader expects entries here that this member does not have: its log was replaced or damaged.
+    /// The leader's commit index is beyond the end of the local log, which must have been replaced or damaged.
     #[error(
         "the leader knows index {commit} to be committed here, but the log ends at {last}: was it \
          replaced, or did it lose its tail?"
@@ -92,7 +92,7 @@ pub enum InvalidMessage {
     Dropped,
 }
 
-/// The state of this member, as far as the checks need it.
+/// The part of the local member's state that the checks need.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NodeView {
     pub(crate) id: u64,
@@ -103,7 +103,7 @@ pub(crate) struct NodeView {
     pub(crate) commit_term: u64,
     /// A received snapshot is not installed yet.
     pub(crate) is_installing: bool,
-    /// This member has promised something that is not on disk yet.
+    /// The local member has a vote or entries that are not on disk yet.
     pub(crate) is_unsynced: bool,
 }
 
@@ -175,7 +175,7 @@ fn check_envelope(
     }
     // raft-rs treats a message without a term as a local message.
     let term = message.term();
-    // A proposal that is bound to a term has a number too. It loses its term before raft-rs gets it.
+    // A proposal that is bound to a term also carries a sequence number. The term is cleared before raft-rs sees it.
     let has_term = match kind {
         Type::MsgProp => term != 0 && message.index() != 0,
         _ => kind != Type::MsgReadIndex,
@@ -194,7 +194,7 @@ fn check_envelope(
     if !has_entries && !message.entries.is_empty() {
         return Err(InvalidMessage::Foreign("entries"));
     }
-    // etcd 3.5 writes an empty one into every message.
+    // etcd 3.5 puts an empty snapshot into every message.
     let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let is_empty = metadata.is_none_or(|metadata| metadata.index() == 0 && metadata.term() == 0);
     if kind != Type::MsgSnap && !is_empty {
@@ -204,7 +204,7 @@ fn check_envelope(
     if context > CONTEXT_BYTES_MAX { Err(InvalidMessage::TooLong(context)) } else { Ok(()) }
 }
 
-/// Entries that follow `index` without a gap, with terms that never go back.
+/// Checks that the entries follow `index` without gaps, and that their terms never decrease.
 fn check_append(message: &Message) -> Result<(), InvalidMessage> {
     // In raft-rs, term 0 matches every index that the log does not have.
     if (message.index() == 0) != (message.log_term() == 0) {
@@ -252,7 +252,7 @@ fn check_entry(entry: &Entry) -> Result<(), InvalidMessage> {
             let data = entry.data.clone().unwrap_or_default();
             if ConfChange::decode(data).is_ok() { Ok(()) } else { refused("no change of a member") }
         }
-        // No etcd proposes it, and each refuses to apply it.
+        // No etcd version proposes this entry type, and all of them refuse to apply it.
         2 => refused("a change of several members"),
         _ => refused("its type is unknown"),
     }
@@ -289,7 +289,8 @@ fn check_snapshot(message: &Message, view: &NodeView) -> Result<(), InvalidMessa
         return Err(InvalidMessage::Snapshot("it has no place in the log"));
     }
     check_members(conf_state.as_ref().unwrap_or(&ConfState::default()))?;
-    // No leader can send this. The member would be alone at once, and a lone member installs no snapshot.
+    // No leader can send this. The receiver would become the only member, and a single-member cluster never installs
+    // snapshots.
     if conf_state
         .as_ref()
         .is_some_and(|state| state.voters == [view.id] && state.learners.is_empty())

@@ -1,17 +1,18 @@
-//! Decides which committed entries may be applied, and when the commit index needs a write of its own.
+//! Decides which committed entries may be applied, and when the commit index needs a separate WAL write.
 //!
 //! ```text
 //! committed entries ──> add ──> Output::committed
-//!                        └── a membership change, and all behind it, wait until the log's commit index covers it
+//!                        └── a membership change, and all later entries, wait until the commit index on disk covers it
 //! ```
-//! The commit index usually reaches the disk with the next entries: a write of its own would cost one more sync for
-//! each batch. Two cases need more than that.
-//! 1. A membership change is applied only when the commit index on disk covers it. So a restarted member never goes
-//!    back to an older set of members than the one whose votes it has counted. Otherwise the survivor of two would wait
-//!    forever for the vote of the removed member.
-//! 2. A member that gets no more entries writes the commit index at the second tick after the last ones, because
-//!    `--force-new-cluster` drops all entries above that index. A lone member has no ticks and does not need it: all
-//!    entries of a sole voter's log are committed.
+//! The commit index usually reaches the disk with the next entries, because a separate write would cost an extra fsync
+//! per batch. There are two exceptions:
+//!
+//! 1. A membership change is applied only once the commit index on disk covers it. A restarted member therefore never
+//!    reverts to an older membership than the one whose votes it has counted. Otherwise the survivor of a two-member
+//!    cluster would wait forever for the removed member's vote.
+//! 2. An idle member writes the commit index on the second tick after its last entries, because `--force-new-cluster`
+//!    discards all entries above that index. A single-member cluster does not tick and does not need this: every entry
+//!    in a sole voter's log is committed.
 
 use std::collections::VecDeque;
 
@@ -24,7 +25,7 @@ pub(crate) struct Commits {
     saved: u64,
     /// The commit index in the last append that was returned; `saved <= returned`.
     returned: u64,
-    /// Index of the last entry that was added, or that the store has in another way.
+    /// Index of the last entry that was added, or that the store already contains.
     last: u64,
     /// Index of the last membership change that had to wait.
     last_conf_change: u64,
@@ -40,7 +41,7 @@ impl Commits {
         Self { saved, returned: saved, last: applied, ..Self::default() }
     }
 
-    /// Adds newly committed `entries`, and moves those to `out` that may be applied now.
+    /// Adds newly committed `entries`, and moves those that can be applied now to `out`.
     pub(crate) fn add(
         &mut self,
         entries: impl ExactSizeIterator<Item = Entry>,
@@ -61,7 +62,7 @@ impl Commits {
         }
     }
 
-    /// Moves entries to `out` that need not wait any more.
+    /// Moves the entries that no longer have to wait to `out`.
     pub(crate) fn release(&mut self, out: &mut Vec<Entry>) {
         while self.waiting.front().is_some_and(|entry| self.covers(entry)) {
             out.extend(self.waiting.pop_front());
@@ -94,7 +95,7 @@ impl Commits {
         self.idle_ticks = 0;
     }
 
-    /// An append with this commit index is on disk.
+    /// Records that an append with this commit index has reached the disk.
     pub(crate) fn append_saved(&mut self, commit: u64) {
         debug_assert!(commit <= self.returned, "an append is returned before it is saved");
         self.saved = self.saved.max(commit);

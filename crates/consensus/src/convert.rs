@@ -1,4 +1,4 @@
-//! Converts between raft-rs's types and etcd's. The log on disk has etcd's numbers.
+//! Converts between raft-rs's types and etcd's. The WAL uses etcd's enum values.
 
 use bytes::Bytes;
 use etched_proto::schema::Schema;
@@ -20,7 +20,7 @@ pub struct ConfChange {
     pub context: Bytes,
 }
 
-/// The type of a change, with etcd's numbers. raft-rs has other ones.
+/// The type of a membership change, numbered as in etcd. raft-rs numbers them differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfChangeKind {
     /// 0
@@ -94,8 +94,9 @@ impl ConfChange {
     }
 }
 
-/// Converts an entry. raft-rs decodes a membership change when it is proposed, and has other numbers for the types. So
-/// such an entry has etcd's bytes in its context, and no data; raft-rs decodes that as a change without a member.
+/// Converts an entry for raft-rs. raft-rs decodes membership changes when they are proposed, but numbers their types
+/// differently. Such an entry therefore carries etcd's encoding in its context and has empty data, which raft-rs
+/// decodes as a change without a member.
 pub(crate) fn entry_to_raft(entry: Entry) -> eraftpb::Entry {
     let Entry { term, index, kind, data } = entry;
     let mut out = eraftpb::Entry { term, index, ..eraftpb::Entry::default() };

@@ -1,18 +1,20 @@
-//! Finds the commit index that the membership changes in a log prove.
+//! Derives a commit index from the membership changes in a log.
 //!
-//! A write has its entries first, and its commit index last. After a torn write, a log can have two changes above its
-//! commit index. The member would campaign with the voters from before both, and a quorum of these need not overlap with
-//! a quorum of the present voters. But a leader appends a change only after the previous one is committed.
+//! A WAL write stores its entries first and its commit index last. After a torn write, the log can contain two
+//! membership changes above its commit index. The member would then campaign with the voters from before both changes,
+//! whose quorum need not overlap with a quorum of the current voters. However, a leader appends a change only after the
+//! previous one is committed.
 
 use etched_wal::{Entry, EntryKind, HardState};
 
 use crate::convert::ConfChange;
 
-/// The hard state that commits the last membership change but one. None if `saved` does so already.
+/// Returns the hard state that commits the second-to-last membership change, or `None` if `saved` already does.
 pub fn implied_hard_state(saved: HardState, entries: &[Entry]) -> Option<HardState> {
     let uncommitted = entries.iter().rev().take_while(|entry| entry.index > saved.commit);
     let mut changes = uncommitted.filter(|entry| entry.kind == EntryKind::ConfChange);
-    // The changes of a bootstrap and of `--force-new-cluster` have no id. No leader has appended them one by one.
+    // Changes written by a bootstrap or by `--force-new-cluster` have no id. They were not appended one at a time by a
+    // leader.
     changes
         .find(|entry| ConfChange::decode(entry.data.clone()).is_ok_and(|change| change.id != 0))?;
     let committed = changes.next()?;

@@ -1,11 +1,13 @@
-//! The tail of the raft log in memory.
+//! The in-memory tail of the raft log.
 //!
-//! raft-rs reads entries from its storage before they are on disk, so the write-ahead log alone cannot serve it.
-//! Applied entries are kept only for slow followers, up to
-//! [`Config::catch_up_entries`](crate::Config::catch_up_entries) and [`KEEP_BYTES_MAX`]; a lone member keeps none. A
-//! leader can keep more for a follower that is away ([`Log::backlog_after`]). A follower that is further behind needs a
-//! snapshot. raft-rs requests it from [`Log`], which first answers that it is not available yet. After the caller has
-//! made the snapshot, raft-rs finds it here. The entries after it stay, in memory or in [`SpilledEntries`].
+//! raft-rs reads entries from its storage before they are on disk, so the WAL alone cannot serve as that storage.
+//! Applied entries are retained only for slow followers, up to
+//! [`Config::catch_up_entries`](crate::Config::catch_up_entries) and [`KEEP_BYTES_MAX`]. A single-member cluster
+//! retains none. A leader can retain more for a follower that is offline ([`Log::backlog_after`]).
+//!
+//! A follower that is further behind needs a snapshot. raft-rs requests it from [`Log`], which reports it as
+//! unavailable until the caller has created it. The entries after the snapshot are retained, in memory or in
+//! [`SpilledEntries`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,14 +19,15 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use crate::convert::{entry_from_raft, entry_to_raft};
 use crate::spill::SpilledEntries;
 
-/// Bytes of applied entries that are kept for slow followers.
+/// Maximum total size of the applied entries retained for slow followers.
 pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;
-/// The most entries that a leader keeps for a follower that is away. Each takes memory in addition to its bytes.
+/// Maximum number of entries that a leader retains for an offline follower. Each entry has a memory overhead beyond its
+/// payload.
 const BACKLOG_ENTRIES_MAX: u64 = 1_000_000;
 /// The entry buffer is not shrunk while its capacity is at most this.
 const CAPACITY_MIN: usize = 1 << 16;
 
-/// Applied entries that must be kept for a follower that is away or gets a snapshot.
+/// Applied entries that must be retained for a follower that is offline or receiving a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetainedEntries {
     /// Entries after this index.
@@ -40,13 +43,13 @@ pub(crate) struct Log {
     prev_term: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// If there are any, they end at `first - 1`.
+    /// Entries moved out of memory. If there are any, the last one has index `first - 1`.
     pub(crate) spilled: SpilledEntries,
     /// Entries after this index are spilled when they leave memory.
     spill_above: Option<u64>,
     /// [`KEEP_BYTES_MAX`] or less.
     pub(crate) keep_bytes_max: usize,
-    /// Entries for a follower that gets a snapshot never take more.
+    /// Hard limit on the size of the entries retained for a follower that is receiving a snapshot.
     pub(crate) retained_bytes_max: usize,
     /// See [`Node::set_backlog_bytes_max`](crate::Node::set_backlog_bytes_max).
     pub(crate) backlog_bytes_max: usize,
@@ -87,7 +90,7 @@ impl Log {
         }
     }
 
-    /// A snapshot replaces the whole log.
+    /// Replaces the whole log with a snapshot at `index` and `term`.
     pub(crate) fn restart_after(&mut self, index: u64, term: u64) {
         self.first = index + 1;
         self.prev_term = term;
@@ -130,7 +133,7 @@ impl Log {
         }
     }
 
-    /// Whether it has more bytes than are kept for slow followers.
+    /// Whether the log exceeds the size that is normally retained for slow followers.
     pub(crate) fn is_oversized(&self) -> bool {
         self.bytes > self.keep_bytes_max || self.spilled.first().is_some()
     }
@@ -158,8 +161,9 @@ impl Log {
         }
     }
 
-    /// The entries to keep for a follower that has the log up to `matched`. None if some of those that it lacks are gone,
-    /// because then it needs a snapshot anyway. If it lacks at most `keep` entries, a higher limit of bytes may apply.
+    /// Returns the entries to retain for a follower whose log matches up to `matched`. Returns `None` if some of its
+    /// missing entries are already gone, because it then needs a snapshot anyway. A higher size limit may apply if the
+    /// follower is at most `keep` entries behind.
     pub(crate) fn backlog_after(&self, matched: u64, keep: usize) -> Option<RetainedEntries> {
         let lacked = self.last().saturating_sub(matched);
         let is_whole = matched + 1 >= self.first && lacked <= BACKLOG_ENTRIES_MAX;
@@ -171,8 +175,8 @@ impl Log {
             .then_some(RetainedEntries { above: matched, bytes_max })
     }
 
-    /// Removes entries up to `applied`, except the newest `keep` ones and those that `held` retains, up to their limits
-    /// of bytes.
+    /// Removes entries up to `applied`. The newest `keep` entries and those covered by `held` are retained, within
+    /// their size limits.
     pub(crate) fn trim(&mut self, applied: u64, keep: usize, held: Option<RetainedEntries>) {
         assert!(applied <= self.last(), "entry {applied} is applied, but not in the log");
         if self.entries.capacity() > CAPACITY_MIN.max(4 * self.entries.len()) {
@@ -229,7 +233,8 @@ impl raft::Storage for Log {
     ) -> raft::Result<Vec<Entry>> {
         let max_size = max_size.into().unwrap_or(u64::MAX);
         if low < self.first {
-            // Only an append for a follower reads applied entries. raft-rs repeats it with the follower's next response.
+            // Applied entries are only read to build an append for a follower. raft-rs retries on the follower's next
+            // response.
             return match self.spilled.read(low) {
                 Poll::Ready(Some(entries)) => {
                     let entries = entries.into_iter().take((high - low) as usize);
@@ -277,9 +282,9 @@ impl raft::Storage for Log {
     }
 }
 
-/// The first entry, and those after it that fit.
+/// Returns the first entry, and as many of the following ones as fit in `max_size`.
 fn up_to_size(entries: impl ExactSizeIterator<Item = Entry>, max_size: u64) -> Vec<Entry> {
-    /// A follower can lack a million entries, of which few fit.
+    /// Caps the preallocation: a follower can be a million entries behind, and few of them fit.
     const RESERVED_MAX: usize = 1024;
     let mut out = Vec::with_capacity(entries.len().min(RESERVED_MAX));
     let mut size = 0;
@@ -293,7 +298,7 @@ fn up_to_size(entries: impl ExactSizeIterator<Item = Entry>, max_size: u64) -> V
     out
 }
 
-/// Bytes of an entry. A membership change has them in the context.
+/// Returns the payload size of an entry. A membership change stores its payload in the context.
 fn bytes(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len()
 }

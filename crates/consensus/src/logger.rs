@@ -1,8 +1,7 @@
-//! Converts the log lines of raft-rs, which uses slog, to tracing events of target `raft` with the texts of etcd's
-//! raft.
+//! Converts raft-rs's slog records to tracing events with target `raft`, worded as in etcd's raft.
 //!
-//! raft-rs writes the ids of members in decimal, and has ids and terms in fields. The converted lines have everything
-//! in the text, with ids in hexadecimal, as in etcdctl.
+//! raft-rs prints member ids in decimal, and puts ids and terms in separate fields. The converted lines contain
+//! everything in the message, with ids in hexadecimal as etcdctl shows them.
 
 use std::fmt::Arguments;
 
@@ -10,7 +9,8 @@ use raft::eraftpb::ConfState;
 use raft::{Raft, Storage};
 use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
-/// A number with at least this many digits in a text of raft-rs is the id of a member. Terms and indexes are shorter.
+/// A number with at least this many digits in a raft-rs message is taken to be a member id. Terms and indexes are
+/// shorter.
 const ID_DIGITS_MIN: usize = 15;
 
 /// Lines of raft-rs that are left out, because [`configuration`] and [`started`] log the same.
@@ -102,7 +102,7 @@ fn members(state: &ConfState) -> String {
     text
 }
 
-/// The lines of etcd's raft for one line of raft-rs.
+/// Translates one raft-rs record into the lines that etcd's raft would log.
 fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
     let text = record.msg().to_string();
     if SUPPRESSED_LINES.iter().any(|said| text.starts_with(said)) {
@@ -199,7 +199,7 @@ struct Fields(Vec<(Key, String)>);
 impl Fields {
     fn from_record(record: &Record<'_>) -> Self {
         let mut fields = Self::default();
-        // The function returns no errors.
+        // This serializer never fails.
         let _ = record.kv().serialize(record, &mut fields);
         fields
     }

@@ -1,18 +1,20 @@
 //! Converts messages between etcd's and raft-rs's types.
 //!
-//! Fields that only raft-rs has (priority, a requested snapshot) are not sent, because two of them have the numbers of
-//! other fields in etcd. Fields that only etcd has (`vote`, `responses`) are never sent between members.
+//! Fields that exist only in raft-rs (priority, snapshot request) are not sent, because two of them use field numbers
+//! that mean something else in etcd. Fields that exist only in etcd (`vote`, `responses`) are never sent between
+//! members.
 //!
-//! In raft-rs, a vote request and a refused vote also have the commit index and its term. So a member learns of a
-//! committed membership change even from a member that cannot lead any more. The term is sent in a field that votes do
-//! not use: `rejectHint` of a request, `logTerm` of a response. Members of etcd ignore both.
+//! In raft-rs, vote requests and vote rejections also carry the commit index and its term. A member can thus learn of a
+//! committed membership change even from a member that can no longer lead. The term travels in a field that votes do
+//! not use: `rejectHint` in a request, `logTerm` in a response. etcd ignores both.
 //!
-//! A heartbeat and its response can be marked in `rejectHint`, which etcd ignores too. A marked heartbeat says that the leader
-//! binds proposals to its term. A marked response says that the follower avoids the leadership. Above the mark, a
-//! heartbeat has the last index that all members have.
+//! Heartbeats and their responses can carry a mark in the lowest bit of `rejectHint`, which etcd also ignores. A marked
+//! heartbeat means that the leader binds proposals to its term. A marked response means that the follower avoids
+//! leadership. The higher bits of a heartbeat hold the last index replicated to all members.
 //!
-//! A leader that asks for a successor puts its time into the `index` of its heartbeats. A follower that could lead returns
-//! this time in its response, with its lateness above the mark. Both are milliseconds, and etcd ignores them.
+//! A leader looking for a successor puts a timestamp in the `index` of its heartbeats. A follower that could lead
+//! echoes the timestamp, and puts its tick delay in the bits above the mark. Both values are in milliseconds, and etcd
+//! ignores them.
 
 use std::time::Duration;
 
@@ -146,7 +148,7 @@ pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
 pub(crate) struct LeadershipOffer {
     /// The leader's timestamp from the heartbeat that requested this offer.
     pub(crate) requested_at: Duration,
-    /// How late the follower's ticks are on average.
+    /// The follower's mean tick delay.
     pub(crate) lateness: Duration,
 }
 

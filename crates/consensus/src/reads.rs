@@ -1,19 +1,18 @@
-//! Rounds of ReadIndex, each with a context of its own.
+//! ReadIndex rounds, each with a unique context.
 //!
-//! raft-rs identifies a pending read and its acknowledgements by the context alone. If a context were used twice, a
-//! leader that was paused and deposed could answer a new read with an old commit index (etcd issue 20418). So each
-//! attempt has a unique context of member, boot and counter. The contexts of peers are replaced by such contexts for
-//! raft-rs, and restored in the responses.
+//! raft-rs identifies a pending read and its acknowledgements by the context alone. If a context were reused, a leader
+//! that was paused and deposed could serve a new read at an old commit index (etcd issue 20418). Each attempt therefore
+//! gets a unique context made of member id, boot number and counter. Contexts from peers are replaced with such
+//! contexts before raft-rs sees them, and restored in the responses.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 use raft::eraftpb;
 
-/// Reads of peers that may wait for acknowledgements at the same time. Further ones are dropped, and the peers ask
-/// again.
+/// Maximum number of peer reads awaiting acknowledgement. Further reads are dropped, and the peers retry.
 const PEER_READS_MAX: usize = 4096;
-/// Reads that may wait for the first commit in this leader's term. Further ones are dropped.
+/// Maximum number of reads waiting for the first commit in the leader's term. Further reads are dropped.
 const POSTPONED_MAX: usize = 4096;
 
 /// A linearizable read may be answered when the state machine has applied `index`.
@@ -60,7 +59,7 @@ impl ReadContexts {
         (self.counter, message)
     }
 
-    /// The same for the request of a peer. None if too many reads wait.
+    /// Like `new_request`, but on behalf of a peer. Returns `None` if too many reads are pending.
     pub(crate) fn request_for_peer(
         &mut self,
         mut message: eraftpb::Message,
@@ -105,7 +104,7 @@ impl ReadContexts {
         }
     }
 
-    /// The result of a read of this member. None if the context is from before its start.
+    /// Converts the result of a local read. Returns `None` if the context predates this start of the member.
     pub(crate) fn to_read_state(&self, state: &raft::ReadState) -> Option<ReadState> {
         self.id(&state.request_ctx).map(|id| ReadState { id, index: state.index })
     }

@@ -74,8 +74,8 @@ impl Node {
         self.after_step();
     }
 
-    /// Whether to call [`Self::advance_inline`] instead of [`Self::advance`]: this member is alone, so there is no
-    /// other work during a write, and no earlier append waits for the disk.
+    /// Whether to call [`Self::advance_inline`] instead of [`Self::advance`]. This holds in a single-member cluster,
+    /// which has no other work during a write, if no earlier append is pending.
     pub fn syncs_inline(&self) -> bool {
         self.is_alone() && self.unsynced.is_empty()
     }
@@ -260,7 +260,7 @@ impl Node {
         let mut same =
             self.held_messages.iter_mut().rev().take_while(|(other, _)| *other == number);
         match same.find(|(_, held)| is_superseded_by(held, &message)) {
-            // This answers an old append, and a later response already acknowledges more.
+            // This response is for an old append, and the held one already acknowledges more.
             Some((_, held)) if !message.reject && message.index < held.index => {}
             Some((_, held)) => *held = message,
             None => self.held_messages.push_back((number, message)),
@@ -304,8 +304,8 @@ fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
     }
 }
 
-/// Whether the newer of two messages replaces the older one, if its index is not lower. A response to a heartbeat that
-/// acknowledges a read also acknowledges all earlier reads, so a response without a read must not replace it.
+/// Whether `message` supersedes `held`, provided that its index is not lower. A heartbeat response that acknowledges a
+/// read also acknowledges all earlier reads, so a response without a read must not replace it.
 fn is_superseded_by(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
     let about = |message: &eraftpb::Message| {
         let has_read = !message.context.is_empty();
@@ -325,7 +325,8 @@ fn is_superseded_by(held: &eraftpb::Message, message: &eraftpb::Message) -> bool
 mod tests {
     use super::*;
 
-    /// Which of these are sent. Each has a type, a receiver, an index, and a number of entries.
+    /// Returns the positions of the messages that are kept. Each input is a type, a receiver, an index and an entry
+    /// count.
     fn sent(all: &[(MessageType, u64, u64, usize)]) -> Vec<u64> {
         let message = |(&(msg_type, to, index, entries), commit)| eraftpb::Message {
             msg_type,

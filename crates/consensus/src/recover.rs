@@ -6,15 +6,15 @@ use etched_wal::{Entry, EntryKind, HardState};
 use crate::InitialState;
 use crate::convert::{ConfChange, ConfChangeKind};
 
-/// Keeps only entries in `start` that are certainly committed, and sets its commit index to the last of them.
-/// `is_sole_voter` says whether this member is the only voter at [`InitialState::applied`]. `follow` applies an entry to a
-/// copy of the members, and returns the same for the members after it.
+/// Truncates `start` to the entries that are certainly committed, and sets its commit index to the last of them.
+/// `is_sole_voter` says whether the local member is the only voter at [`InitialState::applied`]. `follow` applies an
+/// entry to a copy of the membership, and returns whether the member is the only voter afterwards.
 ///
-/// All entries in the log of a sole voter are committed. Otherwise, only entries up to the commit index are certain,
-/// because it is unknown which other members have the later ones.
+/// Every entry in a sole voter's log is committed. Otherwise only entries up to the commit index are certain, because
+/// it is unknown which other members have the later ones.
 ///
 /// # Errors
-/// Those of `follow`.
+/// Returns any error from `follow`.
 pub fn keep_committed<E>(
     start: &mut InitialState,
     mut is_sole_voter: bool,

@@ -1,7 +1,8 @@
-//! Applied entries that a follower needs after its snapshot, and that do not fit into memory.
+//! Applied entries that a follower needs after its snapshot, but that do not fit in memory.
 //!
-//! Without them, the follower would need another snapshot, which takes just as long. So it would never catch up.
-//! [`SpilledEntries`] knows their indexes and terms. Their bytes are behind [`Spill`], because this crate has no threads.
+//! Without them the follower would need another snapshot, which takes just as long, and it would never catch up.
+//! [`SpilledEntries`] tracks their indexes and terms. The payloads are stored behind the [`Spill`] trait, because this
+//! crate has no threads.
 
 use std::fmt::Debug;
 use std::task::Poll;
@@ -13,8 +14,8 @@ pub trait Spill: Debug + Send {
     /// Appends an entry. Returns false if the spill has failed, or has no space.
     fn push(&mut self, entry: Entry) -> bool;
 
-    /// The entry at `index`, which was pushed, and some of the next ones. None if the spill has failed. While they are
-    /// being read, the caller has to ask again.
+    /// Returns the previously pushed entry at `index` and some of its successors, or `None` if the spill has failed.
+    /// The caller must poll again while the read is pending.
     fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>>;
 
     /// Drops all entries, and forgets a failure.
@@ -43,7 +44,7 @@ impl SpilledEntries {
         self.spill.as_ref().filter(|_| has_index).map_or(Poll::Ready(None), |it| it.read(index))
     }
 
-    /// Appends the entry that follows one of `prev_term`. If that fails, all entries are dropped, and it returns false.
+    /// Appends `entry`, whose predecessor has term `prev_term`. On failure, drops all entries and returns false.
     pub(crate) fn push(&mut self, prev_term: u64, entry: Entry) -> bool {
         if self.terms.is_empty() {
             self.terms.push((entry.index - 1, prev_term));

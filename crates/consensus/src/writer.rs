@@ -11,7 +11,7 @@ use etched_wal::{Entry, HardState, SnapshotMark, Wal};
 
 use crate::Error;
 
-/// A write to the log that the node waits for.
+/// A WAL write that the node is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     /// Increasing number for [`Node::persisted`](crate::Node::persisted).
@@ -59,12 +59,12 @@ pub fn mark_to_open_at(
     marks.into_iter().nth(far.saturating_sub(1))
 }
 
-/// The only writer of the log.
+/// The only writer of the WAL.
 #[derive(Debug)]
 pub struct Writer<D: Disk> {
     wal: Wal<D>,
     saved: HardState,
-    /// Checkpoints that the log still covers: index, and the bytes that the log had at that time.
+    /// Checkpoints that the WAL still covers: the index, and the bytes appended to the WAL at that time.
     checkpoints: Vec<(u64, u64)>,
 }
 
@@ -89,8 +89,8 @@ impl<D: Disk> Writer<D> {
             hit(Failpoint::RaftBeforeSaveSnap);
             self.wal.save_snapshot(mark)?;
             hit(Failpoint::RaftAfterSaveSnap);
-            // A write of its own, because the mark is valid only with a commit index. After a crash, entries after an
-            // invalid mark would leave a gap in the log.
+            // This needs a separate write, because the snapshot mark is valid only together with a commit index. After
+            // a crash, entries following an invalid mark would leave a gap in the WAL.
             self.save(HardState { commit: mark.index, ..append.hard_state }, &[])?;
         }
         self.save(append.hard_state, &append.entries)
@@ -202,7 +202,7 @@ impl<D: Disk> Writer<D> {
         Ok(self.wal.reserve_next(largest)?)
     }
 
-    /// Bytes left in the current segment, if the disk had no space for the next one.
+    /// Returns the bytes left in the current segment if the next segment could not be allocated.
     pub fn remaining_bytes_if_full(&self) -> Option<u64> {
         self.wal.bytes_until_full()
     }

@@ -1,4 +1,4 @@
-//! Who waits for the disk, and who must not.
+//! Tests of which actions wait for the disk, and which must not.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -102,7 +102,7 @@ fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
     assert_eq!(filter_by_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp).len(), 1);
 }
 
-/// Each response to a heartbeat brings it one more append, which it is not to answer before its disk does.
+/// Each heartbeat response triggers another append, which the follower must not acknowledge until it is on disk.
 #[test]
 fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_it_is() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -147,7 +147,7 @@ fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_ackn
     assert_eq!(contexts, [b"".as_slice(), b"two"]);
 }
 
-/// A crash would let it lead the same term a second time.
+/// Otherwise, after a crash, the member could lead the same term a second time.
 #[test]
 fn a_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_on_disk() {
     let mut group = Group::default();
@@ -172,7 +172,7 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
         context: bytes::Bytes::new(),
     };
     assert!(group.at(1).node.propose_conf_change(&remove).unwrap());
-    // One more entry, behind the removal, that comes late and that follower 2 does not get onto its disk.
+    // One more entry follows the removal. It arrives late, and follower 2 never persists it.
     group.propose(1, "late");
     let sent = filter_by_type(&group.at(1).drain(), MessageType::MsgApp);
     assert_eq!(sent.len(), 2);
@@ -200,7 +200,7 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
     assert_eq!(group.at(2).texts(), ["late"]);
 }
 
-/// When the disk works again, each further term would be sent, and would depose the present leader.
+/// Once the disk recovers, each additional term would be sent and would depose the current leader.
 #[test]
 fn a_member_whose_disk_hangs_raises_its_term_once() {
     let mut group = Group::new(&[1, 2, 3]);
@@ -218,7 +218,7 @@ fn a_member_whose_disk_hangs_raises_its_term_once() {
     assert_eq!(group.elect(&[1]), 1);
 }
 
-/// Between the two the disk holds another entry there, and a crash would leave that one.
+/// Between the two writes, the disk holds a different entry at that index, which would survive a crash.
 #[test]
 fn an_entry_that_was_replaced_and_came_back_is_on_disk_only_when_it_is_there_again() {
     let mut group = Group::new(&[1, 2, 3]);
@@ -331,7 +331,7 @@ fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_f
         group.tick(1);
         group.run_holding(|message| message.r#type() == MessageType::MsgTimeoutNow);
     }
-    // Who is asked does not hear it.
+    // The transferee never receives the request.
     for beats in 0..=ELECTION_TICKS {
         assert!(group.at(1).node.is_leader(), "{beats}");
         group.tick(1);
@@ -401,7 +401,7 @@ fn a_leader_whose_disk_hangs_asks_an_active_voter_each_time() {
         group.tick(1);
         group.run_holding(is_request);
         assert_eq!(group.held.drain(..).map(|request| request.to()).collect::<Vec<_>>(), [3]);
-        // The disk answers before the other member has heard of it.
+        // The disk recovers before the other member receives the transfer request.
         group.at(1).disk_works = true;
         for _ in 0..=ELECTION_TICKS {
             group.run_holding(is_request);

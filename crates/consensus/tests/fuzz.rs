@@ -1,4 +1,4 @@
-//! Configuration changes and messages with anything in them: they come from the log, and from other members.
+//! Fuzz tests for configuration changes and messages, which come from the log and from peers.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -23,7 +23,8 @@ fn fuzzed_changes_of_members_read_back() {
         context: Bytes::from_static(b"{\"id\":7}"),
     };
     let seeds = [change.encode(), Bytes::from_static(b"\x10\x00\x18\x05")];
-    // Read when the first change is not of the usual form, and no input's fault.
+    // Load the schema up front. It is otherwise loaded on the first unusual change, and that input would be blamed for
+    // the cost.
     Schema::get();
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "changes");
     target.seeds(seeds.map(|bytes| bytes.to_vec())).run(|input| {
@@ -38,7 +39,7 @@ fn fuzzed_changes_of_members_read_back() {
     });
 }
 
-/// Member 1 in a part that the first byte says, in a group whose other members never answer.
+/// Returns member 1 in the role selected by `part`, in a group whose other members never respond.
 fn member(part: u8) -> Member {
     let mut group = match part % 6 {
         // A follower with a few entries, some of them not on disk.
@@ -57,7 +58,7 @@ fn member(part: u8) -> Member {
             group.run();
             group
         }
-        // One that asks for votes, or for what others would say to that.
+        // A candidate or a pre-candidate.
         3 | 4 => {
             let mut group = Group::new(&[1, 2, 3]);
             group.at(1).node.campaign().unwrap();
@@ -66,7 +67,7 @@ fn member(part: u8) -> Member {
             }
             group
         }
-        // Nobody yet.
+        // A member that has not joined yet.
         _ => {
             let mut group = Group::default();
             group.members.insert(1, Member::new(1, &[], &[]));
@@ -136,8 +137,8 @@ fn messages() -> Vec<Message> {
     all
 }
 
-/// The first byte says which part the member has, and what it does between messages; then come messages, each behind its
-/// length. Whatever they are, the member lives, and takes ticks and proposals afterwards.
+/// The first byte selects the member's role and its actions between messages. Length-prefixed messages follow. The
+/// member must survive any input, and still accept ticks and proposals.
 #[test]
 fn fuzzed_messages_consensus_step_never_end_the_process() {
     let all: Vec<Vec<u8>> =

@@ -1,4 +1,4 @@
-//! The lines in a member's log are those of etcd's raft.
+//! Checks that a member's log lines match those of etcd's raft.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -13,7 +13,7 @@ use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Keeps each line after its level.
+/// Collects each line, prefixed with its level.
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<String>>>);
 

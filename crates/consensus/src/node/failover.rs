@@ -18,7 +18,8 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Node;
 
-/// How long a report that a member is down stays valid. The transport repeats it three times within this time.
+/// How long a report that a member is down stays valid. The transport repeats the report three times within this
+/// period.
 const DOWN_REPORT_TTL: Duration = Duration::from_millis(300);
 
 /// At least one whole heartbeat interval.
@@ -27,7 +28,7 @@ const IGNORE_RIVAL_TICKS: usize = 2;
 /// The members that are down, and the search for a new leader.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
-    /// The time of the last report about each member that has sent nothing since.
+    /// When each member was last reported down. An entry is removed when that member sends a message.
     down: BTreeMap<u64, Duration>,
     search: Option<LeaderSearch>,
     /// Ticks since a leader was found to be down, up to the election timeout.
@@ -38,9 +39,9 @@ pub(crate) struct Failover {
 struct LeaderSearch {
     /// The term of the leader that is down.
     term: u64,
-    /// The better candidate whose pre-vote this member has granted; 0 is none.
+    /// The better candidate to which the local member has granted its pre-vote, or 0 if there is none.
     supported_candidate: u64,
-    /// The tick at which this member first ignored the rival of a candidate that has its vote.
+    /// The tick at which the local member first ignored a rival of the candidate that it voted for.
     ignores_rival_since: Option<usize>,
 }
 
@@ -99,7 +100,7 @@ impl Node {
         self.search_leader();
     }
 
-    /// Called before raft gets a message. Returns false if raft must not get it.
+    /// Inspects a message before raft sees it. Returns false if the message must be dropped.
     pub(super) fn passes_failover(&mut self, message: &Message) -> bool {
         self.failover.down.remove(&message.from);
         let is_next = message.term == self.term() + 1;
@@ -132,12 +133,13 @@ impl Node {
             StateRole::Follower => self.begin_pre_vote(),
             StateRole::Candidate | StateRole::Leader => {}
         }
-        // Raft refuses a shorter log itself, and tells the commit index with that.
+        // Raft itself rejects a candidate with a shorter log, and includes the commit index in the rejection.
         own > theirs || self.raw.raft.state == StateRole::Follower
     }
 
-    /// A candidate that has lost cannot tell a split vote from the victory of another one. If the voters of the winner
-    /// supported it, it would depose the new leader. So they wait a moment for the first message of that leader.
+    /// Whether to ignore a pre-vote request from `rival`. A losing candidate cannot tell a split vote from another
+    /// candidate's victory. If the winner's voters supported the loser, it would depose the new leader. They therefore
+    /// wait briefly for that leader's first message.
     fn ignores_rival(&mut self, search: LeaderSearch, rival: u64) -> bool {
         let raft = &self.raw.raft;
         let ticks = self.failover.ticks.unwrap_or_default();
@@ -152,14 +154,14 @@ impl Node {
         ticks < since + IGNORE_RIVAL_TICKS
     }
 
-    /// Called after raft has got a vote. After a split vote, the next election begins at once.
+    /// Called after raft has handled a vote response. After a split vote, starts the next election immediately.
     pub(super) fn on_vote_response(&mut self) {
         if self.raw.raft.state == StateRole::Candidate {
             self.search_leader();
         }
     }
 
-    /// The search, unless it is over.
+    /// Returns the search in progress, after ending it if a leader is known.
     fn search(&mut self) -> Option<LeaderSearch> {
         if self.leader() != raft::INVALID_ID {
             self.failover.search = None;
@@ -196,14 +198,14 @@ impl Node {
             || self.failover.ticks.is_some_and(|ticks| 2 * ticks >= self.config.election_ticks)
     }
 
-    /// Whether the voters that are not down are a quorum, even without `refusing` of them.
+    /// Whether the voters that are up still form a quorum if `refusing` of them vote no.
     fn is_quorum_without(&self, refusing: usize) -> bool {
         let voters = self.raw.raft.prs().conf().voters().ids();
         let up = voters.iter().filter(|id| !self.failover.down.contains_key(id)).count();
         up.saturating_sub(refusing) > voters.len() / 2
     }
 
-    /// With a pre-vote even if `--pre-vote` is off, because the leader may be alive.
+    /// Starts a campaign with a pre-vote, even if `--pre-vote` is off, because the leader may be alive.
     fn begin_pre_vote(&mut self) {
         if self.raw.raft.promotable() && self.may_campaign() {
             self.raw.raft.pre_vote = true;
@@ -213,7 +215,7 @@ impl Node {
         }
     }
 
-    /// Repeats the request of this pre-candidate. It keeps the pre-votes that it has.
+    /// Resends this pre-candidate's request to `to`, keeping the pre-votes already received.
     fn request_pre_vote(&mut self, to: u64) {
         let raft = &mut self.raw.raft;
         if to == raft.id {

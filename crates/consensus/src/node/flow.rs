@@ -1,12 +1,12 @@
-//! Limits how much is sent to a follower before it answers.
+//! Flow control: limits the unacknowledged data in flight to each follower.
 //!
-//! raft-rs limits the number of messages only, and sends one more with each response to a heartbeat. A follower whose
-//! disk hangs still answers heartbeats. So this module counts the bytes too. At the limit it sends no further entries
-//! until answers to appends come. After each response to a heartbeat it sends an empty append instead: the response to that
-//! one shows whether entries were lost.
+//! raft-rs limits only the number of messages, and sends one more for each heartbeat response. A follower with a hung
+//! disk still responds to heartbeats, so this module counts bytes too. At the limit, no more entries are sent until
+//! appends are acknowledged. Each heartbeat response triggers an empty append instead, whose response reveals whether
+//! entries were lost.
 //!
-//! A follower drops entries that it has no space for. Lost bytes therefore narrow its window, and answers widen it again.
-//! A follower that has caught up has the whole window.
+//! A follower drops entries that it has no room for. Lost bytes therefore shrink its window, and acknowledgements grow
+//! it again. A follower that has caught up gets the full window.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,19 +20,19 @@ const MESSAGES_AFTER_LOSS: usize = 2;
 /// A response widens a narrowed window by the acknowledged bytes divided by this.
 const WINDOW_RECOVERY_DIVISOR: usize = 4;
 
-/// Limits for unanswered messages to one follower.
+/// Limits on the messages in flight to one follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowLimits {
-    /// Messages with entries.
+    /// Maximum number of messages that carry entries.
     pub messages: usize,
-    /// Bytes of the entries in one message. A single entry may be larger.
+    /// Maximum size of the entries in one message. A single entry may be larger.
     pub message_bytes: u64,
-    /// Bytes of entries after which no more are sent. Large entries may exceed it.
+    /// No more entries are sent once this many bytes are in flight. Large entries may overshoot the limit.
     pub bytes: usize,
 }
 
-/// 512 messages of a megabyte are etcd's limits. With fewer messages, writes would wait for the window at a distance.
-/// But these two are no useful limit for bytes.
+/// etcd's limits are 512 messages of one megabyte. With fewer messages, writes over high-latency links would wait for
+/// the window. The product of the two is too large to be a useful byte limit.
 impl Default for FlowLimits {
     fn default() -> Self {
         Self { messages: 512, message_bytes: 1 << 20, bytes: 64 << 20 }
@@ -43,7 +43,7 @@ impl FlowLimits {
     /// The window for raft-rs, given the `messages` and `bytes` in flight. raft-rs may fill it at once with messages of
     /// the maximum size, before their bytes are counted here.
     pub(crate) fn window(&self, messages: usize, bytes: usize) -> usize {
-        /// A wide window changes in steps, because a change may copy it.
+        /// A large window is resized in steps, because resizing may copy its buffer.
         const STEP: usize = 16;
         let more =
             (self.bytes.saturating_sub(bytes) as u64).div_ceil(self.message_bytes.max(1)) as usize;
@@ -52,7 +52,7 @@ impl FlowLimits {
     }
 }
 
-/// The unanswered messages to each follower.
+/// The messages in flight to each follower.
 #[derive(Debug)]
 pub(crate) struct Flow {
     limits: FlowLimits,
@@ -167,7 +167,7 @@ impl InFlight {
         }
     }
 
-    /// Forgets messages with entries from `first` on, because these entries are sent again.
+    /// Stops tracking messages with entries at or after `first`, because those entries are being resent.
     fn truncate_from(&mut self, first: u64) {
         while let Some((_, bytes)) = self.messages.back().filter(|(last, _)| *last >= first) {
             self.bytes -= bytes;
@@ -177,8 +177,8 @@ impl InFlight {
 }
 
 impl Node {
-    /// Lowers the bytes of entries that are kept for slow followers and that are on their way to one of them. Also
-    /// limits the entries that are kept for a follower that gets a snapshot.
+    /// Lowers to `bytes` the limits on entries retained for slow followers and on entries in flight to each follower.
+    /// `bytes_for_snapshot` limits the entries retained for a follower that is receiving a snapshot.
     pub fn limit_memory(&mut self, bytes: usize, bytes_for_snapshot: usize) {
         self.flow.limits.bytes = self.flow.limits.bytes.min(bytes);
         let log = self.raw.mut_store();
@@ -201,8 +201,8 @@ impl Node {
         }
     }
 
-    /// Steps a response to a heartbeat. raft-rs repeats an unanswered probe, with its entries, at each of them. Each round
-    /// of linearizable reads causes one, so only one repetition is sent between two ticks.
+    /// Steps a heartbeat response. raft-rs resends a pending probe, with its entries, on every such response. Every
+    /// round of linearizable reads causes one, so at most one resend per tick is allowed.
     pub(crate) fn step_heartbeat_response(&mut self, response: Message) -> raft::Result<()> {
         let peer = response.from;
         let queued = self.raw.raft.msgs.len();
@@ -220,8 +220,8 @@ impl Node {
         stepped
     }
 
-    /// Sends an empty append to a follower whose window is closed. If entries were lost on the way, the follower would
-    /// wait for them without a word. Its response to this append shows what it lacks.
+    /// Sends an empty append to a follower whose window is closed. If entries were lost in transit, the follower would
+    /// wait for them silently. Its response to this append shows what is missing.
     fn probe_for_lost_entries(&mut self, peer: u64) {
         let Some(progress) = self.raw.raft.prs().get(peer).filter(|_| self.flow.is_closed(peer))
         else {

@@ -21,37 +21,37 @@ use crate::check::NUMBER_MAX;
 /// The maximum number of senders whose sequence numbers a leader tracks. Each boot of a member is one sender. The least
 /// recently active one is evicted.
 const SENDERS_MAX: usize = 256;
-/// A message is dropped if this many later ones of its sender have overtaken it.
+/// A message is dropped once this many later messages from the same sender have overtaken it.
 const REORDER_WINDOW: usize = 4096;
 
-/// Where a batch of proposals went.
+/// Identifies the term and the message in which a batch of proposals was submitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Binding {
     /// The only term in which the batch can be in the log.
     pub term: u64,
-    /// The number of its message; 0 if this member has appended it itself.
+    /// The sequence number of the message, or 0 if the local member appended the batch itself.
     number: u64,
 }
 
-/// What has become of a batch of proposals.
+/// The outcome of proposing a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proposed {
-    /// No leader takes proposals now.
+    /// No leader currently accepts proposals.
     Refused,
-    /// It went to a leader that may pass it on to a later one.
+    /// The batch was sent to a leader that may forward it to a later leader.
     Unbound,
-    /// It can be in the log only in one term.
+    /// The batch can enter the log in one term only.
     Bound(Binding),
 }
 
-/// Both sides of the forwarding.
+/// Forwarding state, for both the follower and the leader role.
 #[derive(Debug, Default)]
 pub(crate) struct Forwarded {
     /// The last term whose leader binds proposals, and the number of the last message to it.
     last: (u64, u64),
     /// The term of `senders`.
     term: u64,
-    /// The one with the latest message comes first.
+    /// Ordered by most recent message first.
     senders: VecDeque<DedupWindow>,
 }
 
@@ -65,7 +65,7 @@ struct DedupWindow {
 }
 
 impl DedupWindow {
-    /// Returns false if this number was taken before.
+    /// Records `number`. Returns false if it is a duplicate.
     fn insert(&mut self, number: u64) -> bool {
         if number <= self.upto || !self.later.insert(number) {
             return false;
@@ -105,7 +105,7 @@ impl Node {
         })
     }
 
-    /// Sends proposals of a bound batch, perhaps not for the first time. The leader drops them if it has had the batch.
+    /// Sends or resends the proposals of a bound batch. The leader drops them if it has already received the batch.
     pub fn forward(&mut self, binding: Binding, batch: impl IntoIterator<Item = Bytes>) {
         let Binding { term, number } = binding;
         if term != self.term() || self.is_leader() || !self.accepts_proposals() {
@@ -129,7 +129,7 @@ impl Node {
         }
     }
 
-    /// Makes a plain proposal of a bound one. Returns false if it must be dropped.
+    /// Converts a bound proposal to a plain one. Returns false if it must be dropped.
     pub(super) fn unbind(&mut self, proposal: &mut Message) -> bool {
         let term = std::mem::take(&mut proposal.term);
         if term != self.term() || !self.is_leader() {

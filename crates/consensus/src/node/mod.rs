@@ -44,7 +44,7 @@ pub use stall::DISK_STALL_MAX;
 use stall::Stall;
 pub use types::{Config, InitialState, Output, PeerProgress, Role, SoftState};
 
-/// An append that was returned and is not known to be on disk.
+/// An append that was returned to the caller but is not yet known to be on disk.
 #[derive(Debug)]
 pub(crate) struct UnsyncedAppend {
     pub(crate) number: u64,
@@ -55,7 +55,7 @@ pub(crate) struct UnsyncedAppend {
     /// The last index of the log with this append.
     pub(crate) last_index: u64,
     pub(crate) since: Duration,
-    /// It has a new term, a vote or a snapshot. Until it is on disk, answers to other members wait.
+    /// The append contains a new term, a vote or a snapshot. Responses to peers are held until it is on disk.
     pub(crate) blocks_messages: bool,
     pub(crate) has_entries: bool,
     /// Its entries replace entries of earlier appends.
@@ -63,7 +63,8 @@ pub(crate) struct UnsyncedAppend {
     pub(crate) snapshot: Option<SnapshotMark>,
 }
 
-/// The most election timeouts that a candidate allows for the syncs of its voters. Its own disk may have hung for long.
+/// Maximum number of election timeouts that a candidate allows for its voters' fsyncs. The cap is needed because the
+/// candidate's disk may have hung for a long time.
 const VOTER_SYNC_ELECTION_TIMEOUTS: usize = 2;
 
 /// An acknowledgement to a leader: the log of this member matches up to `index`.
@@ -105,7 +106,7 @@ pub struct Node {
     pub(crate) acknowledged: Option<Acknowledgement>,
     /// Messages that wait until the append of this number is on disk.
     pub(crate) held_messages: VecDeque<(u64, eraftpb::Message)>,
-    /// A snapshot whose mark is on disk. The next [`Self::advance`] returns it.
+    /// A snapshot whose WAL record is on disk. The next [`Self::advance`] returns it.
     pub(crate) installed: Option<SnapshotMark>,
     pub(crate) reads: ReadContexts,
     pub(crate) flow: Flow,
@@ -117,11 +118,11 @@ pub struct Node {
     preference: Preference,
     /// The ticks that a candidate still allows for the syncs of its voters.
     vote_sync_ticks: usize,
-    /// The entries that are kept for each follower that gets a snapshot.
+    /// The entries retained for each follower that is receiving a snapshot.
     pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
     /// See [`Self::set_stored`].
     stored: Option<u64>,
-    /// The last index that all members have, as the leader has said.
+    /// The last index replicated to all members, as reported by the leader.
     replicated: u64,
     pub(crate) now: Duration,
 }
@@ -137,10 +138,10 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Continues from the state on the disk.
+    /// Restores the node from the state on disk.
     ///
     /// # Errors
-    /// [`Error::StoreAheadOfLog`] if the log lacks entries that the store has applied.
+    /// [`Error::StoreAheadOfLog`] if the store has applied entries that are missing from the log.
     pub fn new(config: &Config, start: InitialState) -> Result<Self, Error> {
         let mut hard_state = start.hard_state;
         hard_state.commit = hard_state.commit.max(start.applied);
@@ -201,8 +202,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Sets the time, by the clock of [`Self::tick`]. A lone member needs no ticks. Its caller must call this before
-    /// each [`Self::advance`] instead, so that the node knows the age of each append.
+    /// Sets the current time, on the same clock as [`Self::tick`]. A single-member cluster needs no ticks. In that
+    /// case, call this before each [`Self::advance`] so that the node knows the age of each append.
     pub fn set_time(&mut self, now: Duration) {
         self.now = now;
     }
@@ -305,9 +306,9 @@ impl Node {
         }
     }
 
-    /// Drops the response to an append without entries, if it repeats the previous acknowledgement. Such appends only
-    /// carry a commit index, and with few writes half of all responses would be such repetitions. The next one is sent,
-    /// in case the leader has missed the first.
+    /// Drops the response to an empty append if it repeats the previous acknowledgement. Empty appends only carry a
+    /// commit index, and under a light write load half of all responses would be duplicates. The next duplicate is
+    /// sent, in case the leader missed the original.
     fn drop_duplicate_ack(&mut self) {
         let Some(last_ack) = self.acknowledged else { return };
         let is_duplicate =
@@ -361,8 +362,8 @@ impl Node {
         !self.is_leader() || !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
 
-    /// Whether this change would remove the only voter. Every process that applies such a change ends, with raft-rs and
-    /// with etcd's raft.
+    /// Whether this change would remove the only voter. Applying such a change terminates the process, with both
+    /// raft-rs and etcd's raft.
     pub fn leaves_no_voter(&self, change: &ConfChange) -> bool {
         let voters = self.raw.raft.prs().conf().voters().ids();
         change.kind == ConfChangeKind::RemoveNode
@@ -452,7 +453,7 @@ impl Node {
         self.after_step();
     }
 
-    /// Tells a transferee again to campaign. It ignores that message until it has applied each membership change.
+    /// Resends the request to campaign to the transferee, which ignores it until it has applied all membership changes.
     fn repeat_timeout_now(&mut self) {
         let last = self.last_index();
         let raft = &mut self.raw.raft;
@@ -584,10 +585,11 @@ impl Node {
             || self.appended_term_vote != (raft.term, raft.vote)
     }
 
-    /// Whether this member may start an election. Not while a snapshot is being installed, because raft-rs then reads
-    /// all entries that are not applied. A sole voter becomes leader at once, so its log must be on disk. With other
-    /// members, each vote waits for the disk; while the disk hangs, more elections would only raise the term of the
-    /// cluster.
+    /// Whether the local member may start an election.
+    ///
+    /// It may not while a snapshot is being installed, because raft-rs reads all unapplied entries when it campaigns. A
+    /// sole voter becomes leader immediately, so its log must be on disk. In a larger cluster each vote waits for the
+    /// disk. While the disk hangs, further elections would only raise the cluster's term.
     fn may_campaign(&self) -> bool {
         let raft = &self.raw.raft;
         let waits_for_disk = if raft.prs().is_singleton() {
@@ -599,11 +601,12 @@ impl Node {
         !self.is_installing() && !waits_for_disk
     }
 
-    /// Returns whether this tick is spent on the sync of a vote, and so does not count towards the election timeout.
+    /// Returns whether this tick is spent waiting for a vote's fsync, and so does not count towards the election
+    /// timeout.
     ///
-    /// An election needs two syncs in a row: that of the candidate, and then those of its voters. If they counted, each
-    /// election on slow disks would time out before its votes arrive. A candidate expects its voters to need as long as
-    /// it has needed itself.
+    /// An election needs two consecutive fsyncs: first the candidate's, then the voters'. If that time counted, every
+    /// election on slow disks would time out before the votes arrive. A candidate assumes that its voters' fsyncs take
+    /// as long as its own did.
     fn tick_vote_syncs(&mut self) -> bool {
         let ticks = std::mem::take(&mut self.vote_sync_ticks);
         if self.leader() != raft::INVALID_ID {

@@ -1,8 +1,8 @@
-//! Keeps the leadership away from members that avoid it.
+//! Keeps leadership away from members that are configured to avoid it.
 //!
-//! Such a member campaigns later than the others. It still wins if it has the longest log, or if the others cannot lead.
-//! Then it transfers the leadership as soon as a willing voter has caught up. It says in its responses to heartbeats that it
-//! avoids the leadership, so that a leader chooses another successor.
+//! Such a member campaigns later than the others. It still wins if it has the longest log, or if the others cannot
+//! lead. It then transfers leadership as soon as a willing voter has caught up. It also marks its heartbeat responses,
+//! so that a leader chooses a different successor.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use super::{Node, PeerProgress};
 
 /// Election timeouts before another attempt, after a transfer has failed.
 const RETRY_ELECTION_TIMEOUTS: usize = 10;
-/// Election timeouts in which a leader does not return the leadership to the member that has given it away. That member
-/// may be stopping, or its disk may hang.
+/// Election timeouts for which a leader does not transfer leadership back to its predecessor. The predecessor may be
+/// shutting down, or its disk may be hung.
 const COOLDOWN_ELECTION_TIMEOUTS: usize = 60;
 
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub(crate) struct Preference {
 }
 
 impl Node {
-    /// Notes what a response to a heartbeat says.
+    /// Records whether the heartbeat response from `peer` says that it avoids leadership.
     pub(super) fn record_peer_preference(&mut self, peer: u64, avoids: bool) {
         if !avoids {
             let Preference { avoiding, responded: answered, .. } = &mut self.preference;
@@ -71,8 +71,8 @@ impl Node {
         !self.preference.avoiding.contains(&peer)
     }
 
-    /// Lets a leader that avoids the leadership hand it over. It leads for one election timeout first, in which it
-    /// learns which members are willing.
+    /// Transfers leadership away from a leader that avoids it. The leader first waits one election timeout to learn
+    /// which members are willing.
     pub(super) fn tick_preference(&mut self) {
         let answered = std::mem::take(&mut self.preference.responded);
         if !self.config.avoids_leadership || !self.is_leader() {

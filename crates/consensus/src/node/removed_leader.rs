@@ -46,9 +46,9 @@ impl Node {
         }
     }
 
-    /// Gives a refused pre-vote of an older term the current term, if it shows that more of this log is committed.
-    /// Otherwise raft-rs would ignore it. A pre-vote does not raise the term of its receiver, so each further refusal would
-    /// be as old.
+    /// Raises a pre-vote rejection from an older term to the current term, if it proves that more of the local log is
+    /// committed. raft-rs would otherwise ignore it. A pre-vote does not raise its receiver's term, so later rejections
+    /// would be just as stale.
     pub(crate) fn accept_stale_rejection(&self, response: &mut Message) {
         let log = &self.raw.raft.raft_log;
         let commits_more = response.commit > log.committed
@@ -58,7 +58,8 @@ impl Node {
         }
     }
 
-    /// Tells these members the commit index, as the leader of the term in which this member was removed.
+    /// Sends the commit index to the caught-up peers, acting as leader of the term in which the local member was
+    /// removed.
     pub(crate) fn send_commit_index(&mut self) {
         let is_over = |removal: &mut RemovedLeader| {
             removal.term != self.raw.raft.term || self.raw.raft.leader_id != raft::INVALID_ID

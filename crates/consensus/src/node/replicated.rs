@@ -1,16 +1,17 @@
-//! Frees the entries in memory that all members have on their disks.
+//! Frees in-memory entries once all members have persisted them.
 //!
-//! Applied entries are kept for slow followers. A follower keeps them too, because it may become the leader. So the leader
-//! says in its heartbeats up to which index no member needs them. Under a leader that does not say it, they all stay.
+//! Applied entries are retained for slow followers. Followers retain them too, because they may become leader. The
+//! leader's heartbeats therefore carry the index up to which no member needs them. If the leader does not send that
+//! index, nothing is freed early.
 //!
-//! A wrong or outdated index can only cause a snapshot, because no entry is freed before the store's file has it.
+//! A wrong or stale index can at worst cause a snapshot, because no entry is freed before it is in the database file.
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::Node;
 use crate::check::NUMBER_MAX;
 
-/// This many bytes stay in any case, so that a new member of a young cluster needs no snapshot.
+/// This many bytes are always retained, so that a member joining a young cluster needs no snapshot.
 const KEEP_BYTES_MIN: usize = 4 << 20;
 
 impl Node {

@@ -13,12 +13,12 @@ use crate::spill::Spill;
 /// install it. As in etcd.
 const HOLD_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
 
-/// Bytes of entries that are kept in memory for a follower that gets a snapshot. Older ones go to the [`Spill`]. If that fails,
-/// the follower needs another snapshot, and the limit doubles for that one.
+/// Maximum size of the entries kept in memory for a follower that is receiving a snapshot. Older entries move to the
+/// [`Spill`]. If spilling fails, the follower needs another snapshot, for which the limit doubles.
 const HOLD_BYTES: usize = 512 << 20;
 /// The limit does not grow above this.
 const HOLD_BYTES_MAX: usize = 2 << 30;
-/// Most entries and bytes that a leader keeps because the store's file lacks them.
+/// Maximum number and size of the entries that a leader retains because they are not in the database file yet.
 const UNSTORED_MAX: u64 = 1 << 20;
 const UNSTORED_BYTES_MAX: usize = 320 << 20;
 /// A peer's higher limit is forgotten after this time.
@@ -35,7 +35,7 @@ pub(crate) struct SnapshotHold {
 }
 
 impl Node {
-    /// Gives a leader a place for the entries after a snapshot that exceed their memory.
+    /// Sets where a leader stores the entries after a snapshot when they exceed the memory limit.
     pub fn set_spill(&mut self, spill: Box<dyn Spill>) {
         self.raw.mut_store().spilled.spill = Some(spill);
     }
@@ -70,7 +70,7 @@ impl Node {
         });
         let now = self.now;
         let progress = self.raw.raft.prs();
-        // Without the followers that have left, or did not get a snapshot after all.
+        // Drop the holds of followers that have left, or that were not sent a snapshot after all.
         let waits = |peer: u64, until: Duration| {
             progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
         };

@@ -11,7 +11,8 @@ use raft::eraftpb::{Message, MessageType};
 use super::Node;
 
 impl Node {
-    /// Refuses a vote request of an older term, unless a leader or this member's own requests will tell the term.
+    /// Rejects a vote request from an older term, unless the candidate will learn the term from a leader or from the
+    /// local member's vote requests.
     pub(crate) fn reject_stale_candidate(&mut self, request: &Message) {
         let raft = &mut self.raw.raft;
         // A learner does not forget its leader.

@@ -1,8 +1,9 @@
-//! Takes the leadership from a member whose disk hangs, whose links lose large packets, or that gets too little CPU
-//! time. `fitness` finds the last two.
+//! Moves leadership away from a member whose disk hangs, whose links drop large packets, or that is starved of CPU.
+//! `fitness` detects the last two conditions.
 //!
-//! Its followers hear its heartbeats and start no election, but proposals to it wait. So it transfers the leadership. If no
-//! member takes it within an election timeout, the leader becomes a follower. Only a starved one goes on leading then.
+//! The followers of such a leader receive its heartbeats and start no election, but proposals stall. The leader
+//! therefore transfers leadership. If no member takes over within an election timeout, the leader steps down, unless
+//! its problem is CPU starvation.
 
 use std::time::Duration;
 
@@ -12,14 +13,14 @@ use super::Node;
 use super::fitness::{Fitness, TickInput, TransferDecision, TransferReason};
 use crate::message;
 
-/// A leader gives up if appends wait, and its disk completes none for this time.
+/// A leader resigns if appends are pending and its disk completes none for this long.
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
 /// An append that takes longer is late.
 const APPEND_LATE: Duration = Duration::from_secs(1);
-/// The most election timeouts by which a leader with a slow disk delays a check of its quorum.
+/// Maximum number of election timeouts by which a leader with a slow disk postpones its quorum check.
 const QUORUM_DELAY_TIMEOUTS: usize = 2;
 
-/// The state of a leader that gives up.
+/// The state of a leader that is stalled or resigning.
 #[derive(Debug, Default)]
 pub(crate) struct Stall {
     /// Ticks since another member was asked to become leader.
@@ -28,11 +29,12 @@ pub(crate) struct Stall {
     is_cut_off: bool,
     /// Consecutive ticks at which the followers had committed all of this leader's late appends.
     overtaken_ticks: usize,
-    /// Whether it has begun a transfer during these ticks. It takes no proposals during one, so it tries only once.
+    /// Whether a transfer was started during those ticks. Proposals are refused during a transfer, so the leader tries
+    /// only once.
     has_tried: bool,
     /// When the disk has last completed an append.
     persisted_at: Duration,
-    /// The ticks of this leader since then at which an append has waited.
+    /// Ticks as leader since `persisted_at` during which an append was pending.
     sync_ticks: usize,
     /// Whether a sync has taken over half an election timeout since the last check of the quorum.
     had_slow_sync: bool,
@@ -53,14 +55,14 @@ impl Stall {
 }
 
 impl Node {
-    /// The time since the oldest append was returned that is not on disk yet.
+    /// Returns the age of the oldest append that is not on disk yet.
     pub fn disk_wait_time(&self) -> Duration {
         self.unsynced.front().map_or(Duration::ZERO, |append| self.now.saturating_sub(append.since))
     }
 
     /// Whether this leader has waited too long for its disk or its links, and other members could lead.
     pub(crate) fn check_stalled(&mut self) -> bool {
-        // On a slow disk, an append also waits for the sync before its own.
+        // On a slow disk, an append also waits for the preceding fsync.
         let silence = self.disk_wait_time().min(self.now.saturating_sub(self.stall.persisted_at));
         let stalls = (silence >= DISK_STALL_MAX || self.stall.is_cut_off)
             && self.is_leader()
@@ -71,10 +73,10 @@ impl Node {
         stalls
     }
 
-    /// Delays a check of the quorum that would fail, if this leader's own disk has been slow.
+    /// Postpones a quorum check that would fail, if the leader's disk has been slow.
     ///
-    /// A follower of etcd responds to no heartbeat during its sync, and a leader of etcd does not tick during its own. So
-    /// they keep their leader if all disks are slow.
+    /// An etcd follower does not respond to heartbeats during an fsync, and an etcd leader does not tick during one. An
+    /// etcd cluster therefore keeps its leader when all disks are slow.
     pub(super) fn delay_quorum_check(&mut self) {
         let is_leader = self.is_leader();
         let timeout = self.config.election_ticks;
@@ -103,7 +105,7 @@ impl Node {
         voters.iter().filter(|peer| peer.recent_active).count() > voters.len() / 2
     }
 
-    /// Whether this member leads although it has heard no quorum for an election timeout.
+    /// Whether the local member is still leader despite not hearing from a quorum for an election timeout.
     pub const fn is_quorum_overdue(&self) -> bool {
         self.stall.overdue_ticks > 0
     }
@@ -131,7 +133,7 @@ impl Node {
         }
     }
 
-    /// Replaces a tick of a leader that stalls. No heartbeats are sent.
+    /// Runs instead of the normal tick while the leader is stalled. No heartbeats are sent.
     pub(crate) fn tick_stalled_leader(&mut self) {
         let ticks = self.stall.ticks.map_or(0, |ticks| ticks + 1);
         self.stall.ticks = Some(ticks);
@@ -154,13 +156,14 @@ impl Node {
         true
     }
 
-    /// Lets this member give up the leadership when another one would do better, and take it from such a leader.
-    /// `heartbeat` is the time between two ticks. The caller must then send [`Self::take_probe_targets`].
+    /// Lets the local member resign when another member would lead better, and take over from an unfit leader.
+    /// `heartbeat` is the tick interval. The caller must then probe the members returned by
+    /// [`Self::take_probe_targets`].
     pub fn enable_fitness_checks(&mut self, heartbeat: Duration) {
         self.fitness = Some(Fitness::new(heartbeat, self.config.election_ticks));
     }
 
-    /// The members that should get a probe now that is larger than any packet. Call it after each tick.
+    /// Returns the members that should now be sent a probe larger than any single packet. Call this after each tick.
     pub fn take_probe_targets(&mut self) -> Vec<u64> {
         self.fitness.as_mut().map(Fitness::take_probes).unwrap_or_default()
     }
@@ -172,7 +175,7 @@ impl Node {
         }
     }
 
-    /// Notes the question in a heartbeat, or the offer in its response.
+    /// Records the offer request in a heartbeat, or the offer in a heartbeat response.
     pub(super) fn read_fitness_fields(&mut self, message: &Message) {
         let is_current = message.term == self.term();
         let Some(fitness) = self.fitness.as_mut().filter(|_| is_current) else { return };
@@ -185,7 +188,7 @@ impl Node {
         }
     }
 
-    /// Adds the question to a heartbeat, or the offer to its response.
+    /// Adds the offer request to a heartbeat, or the offer to a heartbeat response.
     pub(crate) fn write_fitness_fields(&self, message: &mut Message) {
         let Some(fitness) = &self.fitness else { return };
         if message.get_msg_type() == MessageType::MsgHeartbeat && fitness.requests_offers() {
@@ -218,7 +221,8 @@ impl Node {
         if trouble == TransferReason::LosesLargePackets {
             self.stall.ticks = Some(0);
             self.stall.is_cut_off = true;
-            // A transfer waits until the successor has all entries, which cannot happen. The votes protect the committed ones.
+            // A normal transfer waits for the successor to catch up, which cannot happen here. The election protects
+            // committed entries.
             self.raw.raft.send_timeout_now(successor);
         }
     }

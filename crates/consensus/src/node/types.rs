@@ -1,4 +1,4 @@
-//! What a [`Node`] takes and returns.
+//! The input and output types of [`Node`].
 
 use etched_proto::raftpb;
 use etched_wal::{Entry, HardState, SnapshotMark};
@@ -25,27 +25,28 @@ pub struct Config {
     /// Applied entries that are kept for slow followers (`--snapshot-catchup-entries`), up to 64 MiB. A follower that
     /// is further behind gets a snapshot. A lone member keeps none.
     pub catch_up_entries: usize,
-    /// Limits for unanswered messages to a follower.
+    /// Limits on the messages in flight to a follower.
     pub flow: FlowLimits,
-    /// A different number after each start of the member. It is part of the ids of reads.
+    /// A number that differs on each start of the member. It is part of every read id.
     pub boot: u64,
     /// Computes election timeouts from seed, member and term instead of random numbers; for simulations.
     pub seed: Option<u64>,
 }
 
 impl Config {
-    /// The fewest ticks without a leader before a campaign. A member that avoids the leadership lets all others try first.
+    /// Minimum number of ticks without a leader before campaigning. A member that avoids leadership lets all others try
+    /// first.
     pub(super) const fn min_election_ticks(&self) -> usize {
         if self.avoids_leadership { 2 * self.election_ticks } else { self.election_ticks }
     }
 }
 
-/// The state on the disk when the member starts.
+/// The state on disk when the member starts.
 ///
-/// A crash may have happened after the log got the mark of a received snapshot, but before the snapshot replaced the
-/// store. Then the caller opens the log at this mark, and replaces the store only after that: opening the log also
-/// syncs it, and without the sync a second crash could take back a part of what was read. If there is no snapshot for a
-/// mark, the mark is older than the entries of the log, and the caller opens the log at the previous one.
+/// The member may have crashed after recording a received snapshot in the WAL, but before the snapshot replaced the
+/// store. The caller then opens the WAL at that snapshot mark first, and replaces the store afterwards. Opening the WAL
+/// also fsyncs it; otherwise a second crash could lose part of what was read. If a mark has no snapshot, it is older
+/// than the WAL's entries, and the caller opens the WAL at the previous mark.
 #[derive(Debug, Clone)]
 pub struct InitialState {
     /// Last hard state of the log.
@@ -60,7 +61,7 @@ pub struct InitialState {
     pub applied: u64,
 }
 
-/// Who leads, as far as this member knows.
+/// The current leader and role, as known to the local member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SoftState {
     /// Leader's id; 0 when there is none.
@@ -76,7 +77,7 @@ pub enum Role {
     Follower,
     /// Asks for votes or pre-votes.
     Candidate,
-    /// Leads.
+    /// Leads the cluster.
     Leader,
 }
 
@@ -88,8 +89,8 @@ pub struct Output {
     /// Messages to send now. Messages that wait for the disk are returned by a later call. A `MsgSnap` has only the
     /// metadata of its snapshot, and the caller must report its outcome with [`Node::report_snapshot`].
     pub messages: Vec<raftpb::Message>,
-    /// For the log's [`Writer`](crate::Writer). The caller calls [`Node::persisted`] when it is on disk. A lone member
-    /// never has one.
+    /// A write for the WAL's [`Writer`](crate::Writer). The caller calls [`Node::persisted`] once it is on disk. Never
+    /// set in a single-member cluster.
     pub append: Option<Append>,
     /// A received snapshot must replace the store. Its mark is in the log already. The caller calls [`Node::applied`]
     /// with its index afterwards.
@@ -98,7 +99,7 @@ pub struct Output {
     pub committed: Vec<Entry>,
     /// Reads that may be answered once their index is applied.
     pub read_states: Vec<ReadState>,
-    /// Followers that need a snapshot, because the log does not have the entries that they lack. Repeated with each
+    /// Followers that need a snapshot because their missing entries are no longer in the log. Repeated on each
     /// heartbeat until the caller calls [`Node::offer_snapshot`].
     pub snapshots_wanted: Vec<u64>,
 }

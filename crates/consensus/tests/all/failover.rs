@@ -9,7 +9,7 @@ use etched_sim::Rng;
 
 use crate::support::{ELECTION_TICKS, Group, Member, config};
 
-/// A group that member 1 leads, with these changes to the settings.
+/// Returns a group led by member 1, with `change` applied to each configuration.
 fn group(voters: &[u64], change: impl Fn(Config) -> Config) -> Group {
     let member = |id: &u64| (*id, Member::from_config(&change(config(*id)), voters, &[]));
     let mut group = Group { members: voters.iter().map(member).collect(), ..Group::default() };
@@ -30,7 +30,7 @@ fn leaders(group: &Group) -> Vec<(u64, u64)> {
     leading.map(|(id, member)| (*id, member.node.term())).collect()
 }
 
-/// These members notice the end of `dead`, all at once or one after the other.
+/// Reports `dead` as down to the members `ids`, simultaneously or one after another.
 fn notice(group: &mut Group, dead: u64, ids: &[u64], at_once: bool) {
     group.cut.insert(dead);
     for id in ids {

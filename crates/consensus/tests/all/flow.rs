@@ -1,4 +1,4 @@
-//! How much goes to a follower that does not answer.
+//! Tests of flow control towards an unresponsive follower.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -10,7 +10,7 @@ use crate::support::{Group, Member, filter_by_type};
 
 const LARGE: usize = 1 << 20;
 
-/// What the leader sends follower 2 when it is proposed this many large entries one by one.
+/// Proposes `entries` large entries one at a time, and returns the messages sent to follower 2.
 fn sent_to_2(group: &mut Group, entries: usize) -> Vec<Message> {
     sent_of_size(group, entries, LARGE)
 }
@@ -37,7 +37,7 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
     let sent = sent_to_2(&mut group, 100);
     assert_eq!(bytes(&sent), 64 * LARGE);
 
-    // What it answers for makes space for as much again.
+    // Acknowledged bytes free the same amount of window.
     for message in filter_by_type(&sent, MessageType::MsgApp).into_iter().take(10) {
         let _ = group.at(2).node.step(message);
     }
@@ -61,7 +61,7 @@ fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messa
 #[test]
 fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
     let voters = [1, 2, 3];
-    // Else the leader would look for the end of its log first, and hear of it that way.
+    // Otherwise the leader would first probe for the end of the follower's log, and detect the loss that way.
     let member = |id| {
         let config = Config { catch_up_entries: 5000, ..crate::support::config(id) };
         (id, Member::from_config(&config, &voters, &[]))
@@ -111,7 +111,7 @@ fn what_is_sent_again_counts_once() {
     let sent = sent_to_2(&mut group, 40);
     group.at(2).node.step(sent[0].clone()).unwrap();
     let responses = group.at(2).drain();
-    // The rest was lost; the response comes late, so that the follower is never seen as one that is probed.
+    // The rest was lost. The response arrives late, so flow control never sees the follower in the probe state.
     group.at(1).node.report_unreachable(2);
     for response in responses {
         group.at(1).node.step(response).unwrap();
@@ -128,7 +128,7 @@ fn what_is_lost_does_not_keep_the_window_closed() {
     group.cut.insert(3);
     let sent = sent_to_2(&mut group, 70);
     assert_eq!(bytes(&sent), 64 * LARGE);
-    // The first one's response comes when the rest is known to be lost, before anything goes out.
+    // The response to the first message arrives after the rest is reported lost, but before anything is resent.
     group.at(2).node.step(sent[0].clone()).unwrap();
     let responses = group.at(2).drain();
     group.at(1).node.report_unreachable(2);
@@ -237,7 +237,7 @@ fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_s
         group.tick(1);
         group.run_holding(|message| message.r#type() == MessageType::MsgApp);
         let probe = group.held.iter().find(|held| held.to() == 2 && held.entries.is_empty());
-        // raft-rs itself asks a follower whose window is open, once.
+        // raft-rs itself sends one probe to a follower whose window is open.
         let probes = group.held.iter().filter(|held| held.to() == 2).count();
         assert_eq!(probes, 1, "{:?}", group.held);
         assert_eq!(probe.map(Message::index), asked.or(Some(1 + entries as u64)));

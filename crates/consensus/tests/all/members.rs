@@ -1,4 +1,4 @@
-//! Changes of members, with etcd's bytes outside and nothing of them in raft-rs.
+//! Tests of membership changes, which use etcd's encoding externally and hide it from raft-rs.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -85,7 +85,7 @@ fn a_leader_that_is_removed_follows_at_once() {
 fn a_member_that_joins_with_nothing_takes_the_log_and_its_members() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.members.insert(4, Member::new(4, &[], &[]));
-    // As etcd has it, the log says who the first members were.
+    // As in etcd, the initial members are recorded in the log.
     for id in [1, 2, 3] {
         group.at(1).node.propose_conf_change(&change(ConfChangeKind::AddNode, id)).unwrap();
         group.run();
@@ -121,7 +121,7 @@ fn a_leader_that_is_handing_over_takes_no_change() {
     assert!(group.at(1).node.accepts_conf_changes(), "the new leader gets it");
 }
 
-/// Pre-votes are for that: it asks in no new term before somebody would vote for it.
+/// This is the purpose of pre-vote: the follower does not raise its term until it could win an election.
 #[test]
 fn a_follower_that_was_cut_off_unseats_nobody_when_it_comes_back() {
     let pass = |group: &mut Group| {
@@ -188,7 +188,8 @@ fn only_the_sole_voter_without_learners_writes_its_log_itself() {
     assert!(!inline(1, &[1], &[2]) && !inline(1, &[1, 2], &[]) && !inline(2, &[1], &[]));
 }
 
-/// The voters are 3 and 4, without pre-vote. But 3 has missed changes of members, and knows only these.
+/// Returns a group with voters 3 and 4, without pre-vote. Member 3 has missed membership changes, and knows only
+/// `voters` and `learners`.
 fn with_a_member_behind(voters: &[u64], learners: &[u64]) -> Group {
     let config = |id| Config { pre_vote: false, ..crate::support::config(id) };
     let mut group = Group::default();
@@ -197,7 +198,7 @@ fn with_a_member_behind(voters: &[u64], learners: &[u64]) -> Group {
     group
 }
 
-/// Gives member 3 a message, and returns the term of each vote that it refuses then.
+/// Delivers a message to member 3, and returns the term of each vote rejection that it sends.
 fn refusals(group: &mut Group, kind: MessageType, from: u64, term: u64) -> Vec<u64> {
     let kind = Some(kind.into());
     let from = Some(from);

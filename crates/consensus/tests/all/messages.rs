@@ -1,4 +1,4 @@
-//! What peers may send, and what is refused before raft-rs sees it.
+//! Tests of which peer messages are accepted, and which are rejected before raft-rs sees them.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -39,7 +39,7 @@ fn snapshot(index: u64, term: u64, voters: &[u64]) -> Message {
     }
 }
 
-/// What a follower of a group of three says to a message.
+/// Returns the result of delivering `message` to a follower in a group of three.
 fn follower_says(message: Message) -> Result<(), InvalidMessage> {
     let mut group = Group::led_by(2, &[1, 2, 3]);
     let said = group.at(1).node.step(message);
@@ -93,12 +93,12 @@ fn senders_and_receivers_must_be_right() {
     assert_eq!(follower_says(wrong), Err(InvalidMessage::NotForMe(3)));
     let stranger = Message { from: Some(9), ..message(MessageType::MsgAppResp, 5) };
     assert_eq!(follower_says(stranger), Err(InvalidMessage::UnknownPeer(9)));
-    // As in etcd a leader need not be known: who joins knows nobody.
+    // As in etcd, the leader need not be a known member, because a joining member knows no members yet.
     let stranger = Message { from: Some(9), ..heartbeat };
     assert_eq!(follower_says(stranger), Ok(()));
 }
 
-/// It was on its way to a leader that was paused, and woke up to another one.
+/// The proposal was sent to a leader that was paused, and had been deposed by the time it resumed.
 #[test]
 fn a_proposal_that_comes_back_to_who_made_it_and_leads_now_is_taken() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -144,7 +144,7 @@ fn a_commit_index_beyond_the_log_is_refused_with_what_it_means() {
     let said = follower_says(beyond).unwrap_err();
     assert_eq!(said, InvalidMessage::CommitBeyondLog { commit: 7, last: 1 });
     assert!(said.to_string().contains("lose its tail"));
-    // In an append it counts only as far as the entries go.
+    // In an append, the commit index is capped at the last entry.
     let ahead = Message { commit: Some(7), ..append(vec![entry(2, 5)]) };
     assert_eq!(follower_says(ahead), Ok(()));
 }
@@ -219,7 +219,7 @@ fn snapshots_without_a_place_or_with_impossible_members_are_refused() {
         snapshot(9, 5, &[0, 1]),
         // The receiver is the only member.
         snapshot(9, 5, &[1]),
-        // Another entry than the one that is committed there.
+        // The term conflicts with the entry committed at that index.
         snapshot(1, 5, &[1, 2]),
     ] {
         assert!(matches!(follower_says(wrong), Err(InvalidMessage::Snapshot(_))));

@@ -1,4 +1,4 @@
-//! Linearizable reads, and the ways in which they were wrong elsewhere.
+//! Tests of linearizable reads, including bugs known from other implementations.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -38,8 +38,8 @@ fn a_leader_alone_in_its_partition_answers_no_read() {
     assert_eq!(group.at(1).reads, []);
 }
 
-/// etcd issue 20418: pending reads and their acknowledgements meet by context alone. A leader that was deposed while its
-/// process was paused gets a request that was sent twice, and an acknowledgement from before it was deposed.
+/// etcd issue 20418: pending reads are matched to acknowledgements by context alone. A leader that was deposed while
+/// paused receives a duplicated request, and an acknowledgement from before it was deposed.
 #[test]
 fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -108,7 +108,7 @@ fn a_new_leader_answers_reads_only_after_its_first_entry_is_committed() {
     }
     group.run();
     group.cut.insert(1);
-    // Nobody hears that the other has the new term's first entry.
+    // Hold back the acknowledgements of the new term's first entry.
     let holds =
         |message: &Message| message.r#type() == MessageType::MsgAppResp && message.term() > 1;
     let leader = loop {

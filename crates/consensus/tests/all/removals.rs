@@ -1,4 +1,5 @@
-//! Members that leave: who is left knows it, after a restart too, and somebody is always left.
+//! Tests of member removal. The remaining members learn of it, even across a restart, and the last voter is never
+//! removed.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -40,7 +41,7 @@ fn a_removed_leader_tells_the_one_that_is_left_until_it_knows() {
     assert_eq!(group.at(2).texts(), ["on"]);
 }
 
-/// As after a restart: it does not know any more that it led.
+/// Simulates a restart, after which the removed member no longer knows that it was leader.
 #[test]
 fn a_removed_member_that_is_asked_for_its_vote_says_what_is_committed() {
     let mut group = removed_without_a_word();
@@ -104,7 +105,7 @@ fn a_removed_leader_says_nothing_more_when_another_one_leads() {
     group.at(1).node.propose_conf_change(&remove(1)).unwrap();
     group.run();
     group.elect(&[2, 3]);
-    // Its vote may have been asked for.
+    // The removed member may have received a vote request.
     group.tick(1);
     group.run();
     group.tick(1);
@@ -116,7 +117,7 @@ fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.propose_conf_change(&remove(1)).unwrap();
     group.run();
-    // It goes on telling all that it was removed.
+    // The removed leader keeps announcing its removal.
     group.tick(1);
     group.run();
     assert!(!group.propose(2, "lost"), "it would be sent to the removed one");
@@ -138,7 +139,7 @@ fn a_forwarded_removal_of_the_last_voter_is_dropped() {
     assert_eq!(group.at(1).node.conf_state().voters, [1]);
     let last = group.at(1).node.last_index();
     assert!(group.at(1).node.step(late.clone()).is_err());
-    // What came with it is taken.
+    // The other entries in the same proposal are accepted.
     let write = etched_proto::raftpb::Entry { data: Some("w".into()), ..Default::default() };
     let mut both = late;
     both.entries.push(write);
@@ -155,7 +156,7 @@ fn members_change_only_when_the_disk_knows_that_the_change_is_committed() {
     group.at(1).node.propose_conf_change(&remove(2)).unwrap();
     group.propose(1, "behind");
     let index = group.at(1).node.last_index() - 1;
-    // The disk of 1 stops as soon as it has the entries.
+    // Member 1's disk hangs as soon as the entries are written.
     let answered = Cell::new(false);
     group.run_holding(|message| {
         let responses = message.r#type() == MessageType::MsgAppResp && message.index() >= index;
@@ -202,7 +203,8 @@ fn an_idle_member_writes_its_commit_index_once() {
     assert_eq!(group.at(2).applied.last().unwrap().kind, EntryKind::Normal);
 }
 
-/// It would take the removed leader for one that leads, refuse the others its vote, and never get what it lacks.
+/// A lagging follower would treat the removed member as leader, refuse to vote for others, and never receive its
+/// missing entries.
 #[test]
 fn a_removed_leader_tells_nobody_who_lacks_entries() {
     let mut group = Group::led_by(1, &[1, 2, 3]);

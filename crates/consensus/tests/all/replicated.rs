@@ -17,7 +17,7 @@ fn group() -> Group {
     group
 }
 
-/// Returns for each member whether it still has the beginning of the log after that.
+/// Writes `count` MiB, and returns whether each member still has the start of the log.
 fn write_mebibytes(group: &mut Group, count: usize) -> [bool; 3] {
     for _ in 0..count {
         assert!(group.propose(1, &"x".repeat(1 << 20)));

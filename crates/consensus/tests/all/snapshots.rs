@@ -1,4 +1,4 @@
-//! Followers that the log does not reach back for.
+//! Tests of followers that lag behind the start of the leader's log.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -13,7 +13,7 @@ use etched_wal::SnapshotMark;
 
 use crate::support::{ELECTION_TICKS, Group, filter_by_type};
 
-/// A group whose follower 3 lags by more than the log keeps, and the leader has been asked for a snapshot.
+/// Returns a group in which follower 3 lags behind the retained log, and raft has requested a snapshot from the leader.
 fn lagging() -> Group {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.cut.insert(3);
@@ -30,7 +30,7 @@ fn lagging() -> Group {
     group
 }
 
-/// The leader's state as it is now; the message that says so.
+/// Offers a snapshot of the leader's current state, and returns the resulting message.
 fn offered(group: &mut Group) -> Message {
     let leader = group.at(1);
     let last = leader.applied.last().unwrap();
@@ -90,7 +90,7 @@ fn a_second_snapshot_before_the_first_is_installed_is_refused() {
     assert_eq!(group.at(3).installed, [21]);
 }
 
-/// raft-rs ends the process when one is applied that it does not know to be on disk.
+/// raft-rs panics if a snapshot is applied before it is reported as persisted.
 #[test]
 fn a_snapshot_whose_next_entry_is_being_replaced_comes_out_when_raft_counts_it() {
     let mut group = lagging();
@@ -122,7 +122,7 @@ fn a_snapshot_whose_next_entry_is_being_replaced_comes_out_when_raft_counts_it()
     assert_eq!(group.at(3).installed, [21]);
 }
 
-/// raft-rs would look for entries that the snapshot has taken away.
+/// raft-rs would look for entries that the snapshot has replaced.
 #[test]
 fn nobody_campaigns_while_a_snapshot_is_installed() {
     let mut group = lagging();

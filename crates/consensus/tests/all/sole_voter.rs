@@ -1,4 +1,4 @@
-//! One voter over its log: what is committed survives every crash, and nothing else comes out.
+//! Tests of a single voter on a WAL: committed entries survive every crash, and no other entries are returned.
 
 use std::path::Path;
 
@@ -48,7 +48,7 @@ impl Node {
     }
 }
 
-/// Opens the log, or makes it, with a store that stands at `applied`.
+/// Opens or creates the WAL, for a store that has applied up to `applied`.
 fn open(disk: &SimDisk, applied: &SnapshotMark) -> Result<Node, Error> {
     let (wal, hard_state, entries) = if etched_wal::exists(disk, dir())? {
         let (wal, found) = Wal::open(disk.clone(), dir(), applied, &options())?;
@@ -68,7 +68,7 @@ fn open(disk: &SimDisk, applied: &SnapshotMark) -> Result<Node, Error> {
     Ok(Node { node: etched_consensus::Node::new(&config(), start)?, writer })
 }
 
-/// Becomes leader and gives what came out on the way.
+/// Makes the node leader, and returns the entries committed in the process.
 fn lead(node: &mut Node) -> Result<Vec<Entry>, Error> {
     let mut committed = take(node)?;
     node.node.campaign()?;
@@ -194,7 +194,7 @@ fn a_store_ahead_of_its_log_is_refused() {
     assert!(matches!(refused, Some(Error::StoreAheadOfLog { applied: 5, last: 0 })));
 }
 
-/// A commit index alone is not synced; raft-rs ends the process when it is told of more than is committed.
+/// A change of only the commit index is not fsynced. raft-rs panics if the applied index exceeds the commit index.
 #[test]
 fn a_store_ahead_of_the_synced_commit_index_counts_as_committed() {
     let entry = |index| Entry { term: 1, index, ..Entry::default() };

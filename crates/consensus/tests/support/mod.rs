@@ -1,4 +1,4 @@
-//! A few members without disks: an append is on disk when the test says so.
+//! Test members with simulated disks: an append is persisted when the test says so.
 
 #![allow(dead_code, reason = "each test file uses its own part of this")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
@@ -15,21 +15,21 @@ use etched_proto::raftpb::{ConfState, Message, MessageType};
 
 pub(crate) const ELECTION_TICKS: usize = 5;
 
-/// One member and what came out of it.
+/// A member and its recorded output.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) node: Node,
     /// Appends that the disk has not finished.
     pub(crate) appends: Vec<Append>,
-    /// Its disk answers at once.
+    /// Whether appends are persisted immediately.
     pub(crate) disk_works: bool,
     pub(crate) applied: Vec<Entry>,
     pub(crate) reads: Vec<ReadState>,
     pub(crate) soft_states: Vec<SoftState>,
     pub(crate) wanted: Vec<u64>,
-    /// Indexes of snapshots that took the place of the state.
+    /// Indexes of the installed snapshots.
     pub(crate) installed: Vec<u64>,
-    /// The state is not brought up to a snapshot until the test says so.
+    /// Whether snapshot installation is deferred until the test allows it.
     pub(crate) holds_install: bool,
 }
 
@@ -77,7 +77,7 @@ impl Member {
         }
     }
 
-    /// Everything that follows, without the disk's response where the disk does not work.
+    /// Advances the node until it is idle, and returns its messages. Appends are persisted only if `disk_works`.
     pub(crate) fn drain(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
         loop {
@@ -118,7 +118,7 @@ impl Member {
         more
     }
 
-    /// The disk has written all it was given.
+    /// Completes all pending appends.
     pub(crate) fn persist(&mut self) {
         if let Some(last) = self.appends.drain(..).next_back() {
             self.node.persisted(last.number);
@@ -132,12 +132,12 @@ impl Member {
     }
 }
 
-/// Members and what is under way between them.
+/// Members and the messages in flight between them.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) wire: VecDeque<Message>,
-    /// Nothing comes from or to these.
+    /// Partitioned members. Messages to and from them are dropped.
     pub(crate) cut: BTreeSet<u64>,
     /// Messages that were kept back.
     pub(crate) held: Vec<Message>,
@@ -167,7 +167,7 @@ impl Group {
         self.run_holding(|_| false);
     }
 
-    /// Until nothing is under way; messages for which `holds` says so are kept in `held`.
+    /// Delivers messages until none are in flight. Messages that match `holds` are diverted to `held`.
     pub(crate) fn run_holding(&mut self, holds: impl Fn(&Message) -> bool) {
         loop {
             for member in self.members.values_mut() {
@@ -191,7 +191,7 @@ impl Group {
         self.at(id).node.tick(now);
     }
 
-    /// Ticks these until one of them leads.
+    /// Ticks the members `ids` until one of them becomes leader, and returns its id.
     pub(crate) fn elect(&mut self, ids: &[u64]) -> u64 {
         for _ in 0..20 * ELECTION_TICKS {
             for id in ids {

@@ -29,19 +29,20 @@ const SUCCESSOR_LATENESS_DIVISOR: u32 = 10;
 const SUCCESSOR_LATENESS_MAX: Duration = Duration::from_millis(20);
 /// Rounds in which a leader must get prompt offers, but no responses to its large probes.
 const OFFERED_ROUNDS: u32 = 2;
-/// Rounds after which a question, an offer or a passed probe does not count any more.
+/// Rounds after which an offer request, an offer or a successful probe expires.
 const STALE_ROUNDS: u32 = 2;
 /// Rounds without probes after a quorum has answered them.
 const PROBE_COOLDOWN_ROUNDS: u32 = 3;
-/// Rounds in which a member that has given up lets the others campaign. It may have the longest log, and would win.
+/// Rounds for which a member that has resigned leaves campaigning to the others. It may have the longest log, and would
+/// win again.
 const YIELD_ROUNDS: u32 = 4;
-/// Rounds in which a member that has given up makes no offer, and does not try again in the same term.
+/// Rounds for which a member that has resigned makes no offers, and does not try to resign again in the same term.
 const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
 /// Rounds for which a successor keeps leading if it has the problem from the start. The cause is then the leader's
 /// workload, and not the machine.
 const INHERITED_ROUNDS: u32 = 600;
 
-/// Why a leader gives up.
+/// Why a leader resigns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TransferReason {
     Starved,
@@ -55,7 +56,7 @@ pub(super) struct TransferDecision {
     pub(super) successor: u64,
 }
 
-/// What raft knows at a tick.
+/// The raft state at a tick.
 #[derive(Debug, Clone)]
 pub(super) struct TickInput {
     pub(super) now: Duration,
@@ -74,7 +75,7 @@ pub(super) struct TickInput {
     pub(super) peers_for_quorum: usize,
 }
 
-/// The evidence that one member has.
+/// The measurements on which the local member bases its decisions.
 #[derive(Debug, Default)]
 pub(super) struct Fitness {
     heartbeat: Duration,
@@ -93,7 +94,7 @@ pub(super) struct Fitness {
 /// How well this member keeps up.
 #[derive(Debug, Default)]
 struct TickStats {
-    /// The beginning of this round, and its ticks so far.
+    /// When the current round began, and the number of ticks since.
     current: Option<(Duration, u32)>,
     /// The mean lateness of the ticks in each of the last rounds, the newest first.
     lateness: VecDeque<Duration>,
@@ -125,7 +126,7 @@ struct LeaderState {
 #[derive(Debug)]
 struct Follower {
     matched: u64,
-    /// When it last acknowledged more entries, or had all.
+    /// When the follower last acknowledged new entries, or was fully caught up.
     last_progress_at: Duration,
     last_response_at: Duration,
     offer: Option<LeadershipOffer>,
@@ -164,7 +165,7 @@ impl TickStats {
 }
 
 impl LeaderState {
-    /// Notes the progress of the voters. Returns whether one of them has been stuck or silent for a round.
+    /// Records the voters' progress. Returns whether any voter has been stuck or silent for a round.
     fn track_progress(&mut self, facts: &TickInput, round: Duration) -> bool {
         let now = facts.now;
         self.followers.retain(|id, _| facts.peers.iter().any(|(other, _)| other == id));
@@ -182,7 +183,7 @@ impl LeaderState {
             .any(|one| now >= one.last_progress_at.min(one.last_response_at) + round)
     }
 
-    /// Of the followers whose offer fits, the one with the most entries, and then the nearest.
+    /// Among the followers whose offer satisfies `fits`, picks the one with the most entries. Ties go to the nearest.
     fn best_successor(&self, fits: impl Fn(&Follower, LeadershipOffer) -> bool) -> Option<u64> {
         let ranks = self.followers.iter().filter_map(|(id, follower)| {
             let offer = follower.offer.filter(|offer| fits(follower, *offer))?;
@@ -246,7 +247,7 @@ impl Fitness {
         if !leading.requests_offers {
             return None;
         }
-        // On a link that is merely full, the heartbeats wait in the same queue as the probes.
+        // On a link that is merely congested, heartbeats wait in the same queue as the probes.
         let prompt = leading
             .best_successor(|_, offer| now <= offer.requested_at + self.heartbeat + round / 2);
         if let Some(doubt) = leading.link_check.as_mut().filter(|_| probes_vanish) {
@@ -286,7 +287,7 @@ impl Fitness {
         now >= doubt.since + self.round
     }
 
-    /// Probes the links of a follower while its leader asks. Returns whether it could lead.
+    /// Probes this follower's links while its leader requests offers. Returns whether this follower could lead.
     fn check_can_lead(&mut self, facts: &TickInput) -> bool {
         let now = facts.now;
         let is_asked = self.offer_request.is_some_and(|last| {
@@ -318,7 +319,7 @@ impl Fitness {
         std::mem::take(&mut self.probes.0)
     }
 
-    /// A large probe was answered after `took`, or was refused. A refusal does not show that packets get lost.
+    /// Records that a large probe succeeded after `took`, or was refused. A refusal is no evidence of packet loss.
     pub(super) fn on_probe_result(&mut self, peer: u64, took: Option<Duration>, now: Duration) {
         if took.is_some_and(|took| took <= self.round / 2) {
             self.probe_passed_at.insert(peer, now);
@@ -338,7 +339,7 @@ impl Fitness {
         self.offer_request = Some(OfferRequest { term, sent_at: asked, received_at: now });
     }
 
-    /// What this follower adds to its responses to the heartbeats of `term`.
+    /// Returns the offer that this follower attaches to its heartbeat responses in `term`.
     pub(super) fn offer(&self, term: u64) -> Option<LeadershipOffer> {
         let question = self.offer_request.filter(|last| self.can_lead && last.term == term)?;
         Some(LeadershipOffer {
@@ -360,7 +361,7 @@ impl Fitness {
         }
     }
 
-    /// Whether this member has just given up, and lets the others campaign first.
+    /// Whether the local member has just resigned, and lets the others campaign first.
     pub(super) fn defers_campaign(&self, now: Duration) -> bool {
         self.resigned_at.is_some_and(|at| self.within(YIELD_ROUNDS, at, now))
     }

@@ -1,4 +1,4 @@
-//! The decisions of members whose clocks and links follow a script.
+//! Tests of the fitness decisions, with scripted clocks and links.
 
 use super::*;
 
@@ -6,7 +6,7 @@ const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// The circumstances of three members. Member 0 leads first.
+/// A scenario for three members. Member 0 is the first leader.
 #[derive(Clone, Copy)]
 struct Scene {
     /// Milliseconds between two ticks, by member and leader.
@@ -15,7 +15,7 @@ struct Scene {
     link: fn(u64, u64) -> Option<Option<Duration>>,
     round_trip: Duration,
     is_stuck: bool,
-    /// Changes what a follower knows of itself.
+    /// Modifies a follower's tick input.
     follower: fn(&mut TickInput),
 }
 
@@ -181,7 +181,7 @@ fn trouble_that_follows_the_leadership_does_not_pass_it_around() {
     let busy = Scene { period: |id, leader| if id == leader { 400 } else { 100 }, ..WELL };
     let mut play = Play::new();
     assert_eq!(play.run(busy, 500).len(), 1);
-    // A leader that has worked well in between has trouble of its own.
+    // The leader was healthy in between, so this problem does not count as inherited.
     assert_eq!(play.run(WELL, 10), []);
     assert_eq!(play.run(busy, 8).len(), 1);
 }
