@@ -1,12 +1,14 @@
-//! A member that votes and acknowledges, and in a cluster of two leads when it is told to. It keeps its log in memory
-//! only: what the tests put beside real etcd, so that it speaks with the transport in both directions.
+//! A minimal member that votes, acknowledges appends, and leads a two-member cluster when told to. Its log is in memory
+//! only. Tests run it next to a real etcd to exercise the transport in both directions.
 //!
 //! ```text
 //! voter LISTEN_ADDRESS ID CLUSTER_ID PEER_ID=PEER_URL...
 //! ```
-//! Ids are hexadecimal. Each message that comes in is a line of output: its kind, its index, its number of entries.
-//! It does what raft asks for only as far as a healthy cluster needs it. As soon as it leads it sends a snapshot of index 1,
-//! which raft passes over because everybody has more, after the receiver has kept its database: ten megabytes of nothing.
+//! Ids are hexadecimal. It prints one line per received message: the type, the index and the number of entries. It
+//! implements only as much of raft as a healthy cluster needs.
+//!
+//! On becoming leader, it sends a snapshot at index 1 with ten megabytes of zeros. The receiver saves the database, and
+//! raft then ignores the snapshot because every member is further ahead.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -26,13 +28,13 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-/// How often a leader says that it is there.
+/// The leader's heartbeat interval.
 const HEARTBEAT: Duration = Duration::from_millis(100);
-/// Pieces of the snapshot that a new leader sends, and their bytes.
+/// The number and size of the chunks in the snapshot that a new leader sends.
 const PIECES: u64 = 160;
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Passes everything on to the task that is the member.
+/// Forwards all messages to the member's task.
 struct Inbox(mpsc::UnboundedSender<Message>);
 
 impl Raft for Inbox {
@@ -81,19 +83,19 @@ impl Raft for Inbox {
 #[derive(Default)]
 struct Member {
     me: u64,
-    /// Who spoke last.
+    /// The sender of the last message.
     peer: u64,
     term: u64,
     leads: bool,
     commit: u64,
-    /// The entry at index 1, and all behind it.
+    /// All entries, starting at index 1.
     log: Vec<Entry>,
     /// Where the peer's next append begins, while this member leads.
     next: u64,
 }
 
 impl Member {
-    /// What there is to say about a message.
+    /// Handles a message, and returns the responses.
     fn step(&mut self, message: Message) -> Vec<Message> {
         let kind = MessageType::try_from(message.r#type.unwrap_or_default());
         let term = message.term.unwrap_or_default();
@@ -151,7 +153,7 @@ impl Member {
         entry.and_then(|entry| entry.term).unwrap_or_default()
     }
 
-    /// A leader's append: taken if the log reaches as far and agrees there.
+    /// Handles an append, which is accepted if the local log matches at its previous index.
     fn append(&mut self, message: Message) -> Message {
         let index = message.index.unwrap_or_default();
         let mut response = self.message(MessageType::MsgAppResp);
@@ -172,7 +174,7 @@ impl Member {
         response
     }
 
-    /// What a snapshot covers is from now on there as entries without content.
+    /// Replaces the log with empty entries up to the snapshot's index.
     fn restore(&mut self, message: &Message) -> Message {
         let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let (index, term) =
@@ -214,7 +216,7 @@ impl Member {
         vec![self.news()]
     }
 
-    /// What the peer has not been sent yet, and what is committed.
+    /// Builds an append with the unsent entries and the commit index.
     fn news(&mut self) -> Message {
         let index = self.next - 1;
         let place = usize::try_from(index).expect("no longer than the log");
@@ -235,7 +237,7 @@ impl Member {
     }
 }
 
-/// What came, and what the member says to it, as long as it lives.
+/// Runs the member: handles incoming messages, and sends responses and heartbeats.
 async fn live(
     mut member: Member,
     mut inbox: mpsc::UnboundedReceiver<Message>,
@@ -260,7 +262,7 @@ async fn live(
     }
 }
 
-/// Sends what a receiver keeps and raft does not want.
+/// Sends a snapshot that the receiver saves and raft ignores.
 fn send_snapshot(member: &Member, transport: &Transport) {
     let metadata = SnapshotMetadata { index: Some(1), term: Some(1), conf_state: None };
     let snapshot = Snapshot { data: None, metadata: Some(metadata) };

@@ -1,4 +1,4 @@
-//! The client's side of TLS between members, with errors in the words that etcd's log has.
+//! The client side of peer TLS, with errors worded as in etcd's log.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -39,8 +39,8 @@ fn describe_tls_error(error: io::Error, reason: fn(&rustls::Error) -> String) ->
     }
 }
 
-/// A connection after its handshake. With TLS 1.3, a client learns only at its first read that its certificate was
-/// refused.
+/// An established TLS connection. With TLS 1.3, a client learns that its certificate was rejected only on its first
+/// read.
 pub(crate) struct TlsConnection<S> {
     stream: TlsStream<S>,
     reason: fn(&rustls::Error) -> String,

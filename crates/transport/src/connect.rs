@@ -1,7 +1,7 @@
-//! Connections to peers: TCP or a Unix socket, with TLS or without, and HTTP/1.1 on them.
+//! HTTP/1.1 connections to peers, over TCP or a Unix socket, with optional TLS.
 //!
-//! Each stream and snapshot has a connection of its own, as with etcd's streams. Requests that are safe to repeat, such
-//! as lease renewals, reuse a connection. So do messages that are posted, because raft copes with a lost one.
+//! Each stream and each snapshot uses a dedicated connection, like etcd's streams. Idempotent requests, such as lease
+//! renewals, reuse connections. So do raft messages sent by POST, because raft tolerates message loss.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -28,9 +28,9 @@ use crate::tcp::SocketOptions;
 use crate::url::{Address, PeerUrl};
 use crate::{Error, tcp};
 
-/// Idle connections that are kept to one URL.
+/// Maximum number of idle connections kept per URL.
 const IDLE_CONNECTIONS_MAX: usize = 16;
-/// The most bytes of one read below TLS. rustls itself asks for only 4 KiB at a time.
+/// Size of the socket read buffer underneath TLS. rustls itself reads only 4 KiB at a time.
 const TLS_READ_BYTES: usize = 64 << 10;
 
 /// A connection, whatever its transport.
@@ -40,16 +40,16 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
 type BoxedStream = Box<dyn AsyncStream>;
 pub(crate) type Connection = http1::Connection<TokioIo<IdleTimeout<BoxedStream>>, RequestBody>;
 
-/// How connections to members are made.
+/// Opens connections to peers.
 #[derive(Clone)]
 pub struct Dialer {
-    /// How long connecting may take, TLS included. etcd: one second more than the election timeout.
+    /// Timeout for connecting, including the TLS handshake. etcd uses the election timeout plus one second.
     pub(crate) timeout: Duration,
     /// TLS for members with https URLs; without it, they cannot be reached.
     pub(crate) tls: Option<ClientTls>,
     /// The local address of TCP connections. Without one, the system chooses it.
     pub(crate) local: Option<IpAddr>,
-    /// Clones of a dialer share it.
+    /// Shared by all clones of the dialer.
     pub(crate) resolver: Arc<Resolver>,
     pub(crate) pool: Arc<IdleConnections>,
     pub(crate) routes: Arc<Routes>,
@@ -89,7 +89,7 @@ impl IdleConnections {
 }
 
 impl Dialer {
-    /// A dialer that has looked up no names yet.
+    /// Creates a dialer with an empty DNS cache.
     pub fn new(timeout: Duration, tls: Option<ClientTls>) -> Self {
         Self {
             timeout,
@@ -107,7 +107,7 @@ impl Dialer {
         Self { local, ..self }
     }
 
-    /// Connects to a member. The connection fails when no byte moves for `idle`.
+    /// Connects to a member. The connection fails after `idle` without traffic.
     pub(crate) async fn dial(
         &self,
         url: &PeerUrl,
@@ -117,7 +117,8 @@ impl Dialer {
         Ok((sender, connection))
     }
 
-    /// As [`Self::dial`], but an `address` takes the place of the URL's host. Also returns the address that has accepted.
+    /// Like [`Self::dial`], but `address`, if given, overrides the URL's host. Also returns the address that accepted
+    /// the connection.
     pub(crate) async fn dial_at(
         &self,
         url: &PeerUrl,
@@ -185,7 +186,7 @@ impl std::fmt::Debug for Dialer {
     }
 }
 
-/// Runs `work`, which uses the connection. The connection ends with it, and dropping the future ends both.
+/// Drives `connection` until `work` completes, then closes it. Dropping the future cancels both.
 pub(crate) async fn drive<T>(connection: Connection, work: impl Future<Output = T>) -> T {
     let mut connection = pin!(connection);
     let mut work = pin!(work);

@@ -1,4 +1,4 @@
-//! A response of another member that is read piece by piece, because it may be as large as the store.
+//! Streams a response from a peer in chunks, because it may be as large as the store.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use crate::request::Target;
 use crate::{Dialer, Error};
 
-/// The body of such a response. Its connection ends when it is dropped.
+/// A streamed response body. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct Download(Incoming);
 
@@ -30,10 +30,10 @@ impl Download {
 }
 
 impl Dialer {
-    /// Sends a request on a connection of its own, which fails when no byte moves for `idle`.
+    /// Sends a request on a dedicated connection, which fails after `idle` without traffic.
     ///
     /// # Errors
-    /// No response has begun.
+    /// The request failed before the response headers arrived.
     pub async fn download(
         &self,
         url: &str,

@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use crate::DecodeError;
 
-/// A peer that could not be reached, or did not do what it was asked.
+/// A failure to reach a peer, or a failed request to one.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A peer URL is invalid.
@@ -15,10 +15,10 @@ pub enum Error {
     /// The connection could not be made, or broke.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The peer's HTTP cannot be understood, or the connection broke inside it.
+    /// The peer sent invalid HTTP, or the connection broke in the middle of a message.
     #[error("{}", with_source(.0))]
     Http(#[from] hyper::Error),
-    /// No connection, or no response, in time.
+    /// The connection or the response timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),
     /// A stream that cannot be decoded.
@@ -27,22 +27,22 @@ pub enum Error {
     /// The peer's version and this one's have no common cluster version.
     #[error("incompatible version")]
     IncompatibleVersion,
-    /// The peer is of another cluster.
+    /// The peer belongs to another cluster.
     #[error("cluster ID mismatch")]
     ClusterIdMismatch,
-    /// The request for the member with this id has reached another one, or a copy with another history.
+    /// A request for the member with this id reached a different member, or a copy of it with a different history.
     #[error("another server than the member {0:x} has its address")]
     OtherMember(u64),
-    /// The response names no member, and the stream of the member with this id is not open at its address.
+    /// The response does not identify its sender, and the member with this id has no raft stream open at that address.
     #[error("the server at this address is not known to be the member {0:x}")]
     Unidentified(u64),
-    /// The peer knows this member as removed.
+    /// The peer reports that the local member was removed.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
     /// The peer does not know this member (yet).
     #[error("peer {peer:x} failed to find local node {local:x}")]
     Unknown {
-        /// Who was asked.
+        /// The id of the peer.
         peer: u64,
         /// This member.
         local: u64,
@@ -50,7 +50,7 @@ pub enum Error {
     /// Status 412 with an unknown reason.
     #[error("unhandled error {0:?} when precondition failed")]
     Precondition(String),
-    /// Any other answer.
+    /// Any other HTTP status.
     #[error("unexpected http status {0}")]
     Status(StatusCode),
     /// The snapshot is shorter or longer than its announced size.

@@ -1,4 +1,4 @@
-//! Streams with anything in them.
+//! Fuzz tests for the stream decoders.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -9,8 +9,8 @@ use prost::Message as _;
 
 use crate::codec::{Decoder, Encoder, StreamType, link_heartbeat};
 
-/// What an entry takes besides its bytes, and a growing list of them half of that again: two bytes of input can ask
-/// for an entry.
+/// The memory limit allows for each entry's overhead, plus half as much for vector growth. Two bytes of input can
+/// produce an entry.
 const MEMORY: (u64, u64) = (64 << 10, 256);
 
 fn messages() -> Vec<Message> {
@@ -36,15 +36,15 @@ fn seed(kind: StreamType) -> Vec<u8> {
     bytes.to_vec()
 }
 
-/// What became of a stream.
+/// The result of decoding a stream.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Decoded {
     messages: usize,
-    /// Over all of them.
+    /// A hash of all messages.
     digest: u64,
-    /// An encoder keeps all that they say.
+    /// Whether an encoder preserves every field of the messages.
     plain: bool,
-    /// They again.
+    /// The messages, re-encoded.
     encoded: BytesMut,
     error: String,
 }
@@ -77,7 +77,7 @@ fn decode(kind: StreamType, input: &[u8], piece: usize) -> Decoded {
     decoded
 }
 
-/// Whether an encoder of appends keeps all of a message: it is for appends only.
+/// Whether the append encoder preserves every field of `message`. It is designed for appends only.
 fn is_plain(message: &Message) -> bool {
     let fields = (message.term, message.log_term, message.index, message.commit);
     let plain = Message {

@@ -1,4 +1,4 @@
-//! Answers requests of other members below `/raft`, with etcd's order of checks, status codes and texts.
+//! Serves peer requests under `/raft`, with the same order of checks, status codes and messages as etcd.
 
 #![allow(
     clippy::result_large_err,
@@ -26,12 +26,12 @@ use crate::peer::Peer;
 use crate::stream_writer::Stream;
 use crate::{MessageRefused, SnapshotRefused, Transport, identity, probe, snapshot, wire};
 
-/// Bytes of all messages that are being received by POST at one moment. A message that would exceed it is refused as
-/// unreadable. Small messages are not counted, so that votes always arrive.
+/// Byte budget for all messages being received by POST at the same time. A message that would exceed it is rejected as
+/// unreadable. Small messages are exempt, so that votes always get through.
 pub const POSTED_BYTES_MAX: u64 = 1 << 30;
 const SMALL_BYTES: u64 = 64 << 10;
 
-/// The paths that this module serves begin with it.
+/// The prefix of all paths that this module serves.
 const PREFIX: &str = "/raft";
 const STREAMS: &str = "/raft/stream/";
 
@@ -84,7 +84,7 @@ struct BodyPermit<'a> {
 }
 
 impl BodyPermit<'_> {
-    /// Grows to the size of a body; false if the limit does not allow it.
+    /// Grows the permit to cover a body of `size` bytes. Returns false if that exceeds the budget.
     fn try_grow(&mut self, size: u64) -> bool {
         let more = size.saturating_sub(SMALL_BYTES).saturating_sub(self.bytes);
         self.bytes += more;
@@ -109,7 +109,7 @@ impl Transport {
 
     /// If this request opens a stream, the metrics will count the TCP segments of its `socket`.
     pub fn attach_socket<B>(request: &mut Request<B>, socket: BorrowedFd<'_>) {
-        // With HTTP/2, one connection could take any number of file descriptors.
+        // HTTP/1.1 only: with HTTP/2, one connection could use up any number of file descriptors.
         if request.version() == Version::HTTP_11
             && request.uri().path().starts_with(STREAMS)
             && let Some(segments) = SegmentCounter::new(socket)
@@ -118,11 +118,11 @@ impl Transport {
         }
     }
 
-    /// Checks the [`Recipient`](crate::Recipient) of any request at the peer port. If it has one, returns the value of
-    /// [`RESPONDER`](crate::RESPONDER) for the response.
+    /// Checks the [`Recipient`](crate::Recipient) of any request on the peer port. If the request names one, returns
+    /// the [`RESPONDER`](crate::RESPONDER) value for the response.
     ///
     /// # Errors
-    /// The response to a request for another member.
+    /// Returns the response to send if the request is meant for another member.
     pub fn check_recipient(
         &self,
         headers: &HeaderMap,
@@ -138,10 +138,11 @@ impl Transport {
         Err(self.with_cluster_id(text(StatusCode::MISDIRECTED_REQUEST, "this is another member")))
     }
 
-    /// Answers a request of a peer, which came from `remote` (for metrics). HTTP/1.1: the body of a stream's
-    /// answer is written as messages arrive, and ends when the peer disconnects or is removed.
+    /// Handles a request from a peer. `remote` is the peer's address, for metrics. Over HTTP/1.1, a stream's response
+    /// body is written as messages arrive, and ends when the peer disconnects or is removed.
     ///
-    /// Wrap connections in [`IdleTimeout::for_writes`](crate::IdleTimeout::for_writes), so that they end when a peer stops reading.
+    /// Wrap connections in [`IdleTimeout::for_writes`](crate::IdleTimeout::for_writes), so that they close when a peer
+    /// stops reading.
     pub async fn serve(&self, remote: &str, request: Request<Incoming>) -> Response<Body> {
         let response = match request.uri().path() {
             "/raft" => self.receive_message(remote, request).await,
@@ -157,7 +158,7 @@ impl Transport {
     async fn receive_message(&self, remote: &str, request: Request<Incoming>) -> HandlerResult {
         self.check(&request, Method::POST)?;
         self.add_sender_as_remote(request.headers());
-        // A new member asks for no stream before it has got its snapshot.
+        // A new member does not open a stream until it has received its snapshot.
         let sender = wire::parse_id(wire::header_str(request.headers(), &wire::SERVER_FROM));
         if let Some(peer) = sender.and_then(|id| self.peer(id)) {
             record_snapshot_format(&peer, request.headers());
@@ -333,7 +334,7 @@ impl Transport {
             .map_err(|reason| self.with_cluster_id(text(StatusCode::PRECONDITION_FAILED, reason)))
     }
 
-    /// Remembers the URLs of a sender, so that it can be answered before this member knows that it joined.
+    /// Records the sender's URLs, so that the local member can reply before it learns that the sender has joined.
     fn add_sender_as_remote(&self, headers: &HeaderMap) {
         if let Some(from) = wire::parse_id(wire::header_str(headers, &wire::SERVER_FROM)) {
             self.add_remote_from_headers(from, headers);
@@ -342,7 +343,7 @@ impl Transport {
 
     fn add_remote_from_headers(&self, from: u64, headers: &HeaderMap) {
         let urls = wire::header_str(headers, &wire::PEER_URLS);
-        // A removed member must not push out one that is joining.
+        // A removed member must not evict one that is joining.
         if urls.is_empty() || self.local.raft.is_id_removed(from) {
             return;
         }
@@ -403,7 +404,7 @@ fn redirect_to_streams(method: &Method) -> Response<Body> {
     response
 }
 
-/// A plain text response as Go's helper makes it.
+/// Builds a plain-text response like Go's `http.Error`.
 fn text(status: StatusCode, reason: &str) -> Response<Body> {
     let mut response = Response::new(Body::Full(Some(Bytes::from(format!("{reason}\n")))));
     *response.status_mut() = status;

@@ -24,17 +24,18 @@ pub struct Recipient {
     pub cluster_id: u64,
     /// Its own id.
     pub member_id: u64,
-    /// The sender's [history](crate::Raft::history), which tells the member from a restored copy with the same ids.
+    /// The sender's [history](crate::Raft::history), which distinguishes the member from a restored copy with the same
+    /// ids.
     pub history: Option<String>,
-    /// False while the sender joins, starts or is repaired. It has no streams then, so it trusts a response that names
-    /// no member, unless that response names another cluster.
+    /// False while the sender is joining, starting or being repaired. It has no streams then, so it trusts a response
+    /// without a member id, unless the response names another cluster.
     pub needs_proof: bool,
 }
 
 /// The evidence that a response comes from the intended member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Proof {
-    /// It names the member.
+    /// The response names the member.
     Named,
     /// The stream with this [number](crate::routes::Route::number) was open at the same address.
     Stream(u64),

@@ -1,4 +1,4 @@
-//! Closes connections on which no bytes move.
+//! Closes idle connections.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -25,17 +25,18 @@ pub struct IdleTimeout<S> {
 }
 
 impl<S> IdleTimeout<S> {
-    /// Limits reads and writes.
+    /// Applies the timeout to reads and writes.
     pub fn new(io: S, limit: Duration) -> Self {
         Self { io, timeout: limit, limits_reads: true, last_activity: Instant::now(), timer: None }
     }
 
-    /// Limits only writes. For accepted connections: the reader of a stream sends nothing, and a request may take long.
+    /// Applies the timeout to writes only. Use this for accepted connections, because a stream's reader sends nothing
+    /// and a request may take a long time.
     pub fn for_writes(io: S, limit: Duration) -> Self {
         Self { limits_reads: false, ..Self::new(io, limit) }
     }
 
-    /// The connection below.
+    /// Returns the underlying connection.
     pub const fn get_ref(&self) -> &S {
         &self.io
     }
@@ -59,7 +60,8 @@ impl<S> IdleTimeout<S> {
         polled: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if polled.is_pending() {
-            // A connection that was only read may be silent for long. The time counts from the first write that waits.
+            // A connection that is only read from may be idle for a long time. The timeout starts at the first blocked
+            // write.
             if !self.limits_reads && self.timer.is_none() {
                 self.last_activity = Instant::now();
             }

@@ -1,22 +1,22 @@
-//! Raft messages between members, in the protocol of etcd's rafthttp. So etcd and etched can be members of one
+//! Carries raft messages between members using etcd's rafthttp protocol, so etcd and etched can be members of one
 //! cluster.
 //!
 //! ```text
-//!            ┌ MsgApp ────> queue ─> answer to GET /raft/stream/msgapp/<id>  ┐
-//! send ──> peer, other ───> queue ─> answer to GET /raft/stream/message/<id> ├─> peer: Raft::process
-//!            └ no stream ─> queue ─> POST /raft, four at a time              ┘
-//! send_snapshot ──────────────────> POST /raft/snapshot ──> peer: Raft::receive_snapshot
+//!                  ┌ MsgApp ────> queue ─> response to GET /raft/stream/msgapp/<id>  ┐
+//! send ──> peer ───┼ other ─────> queue ─> response to GET /raft/stream/message/<id> ├─> peer: Raft::process
+//!                  └ no stream ─> queue ─> POST /raft, four at a time                ┘
+//! send_snapshot ─────────────────────────> POST /raft/snapshot ──> peer: Raft::receive_snapshot
 //! ```
-//! The receiver of messages connects: each member asks each other member for its two streams, and asks again when one
-//! ends. Messages that are lost with a connection are not repeated. Raft expects that of a network, and learns of it by
+//! The receiver opens the connection: each member requests two streams from every peer, and reconnects when one ends.
+//! Messages lost with a connection are not resent. Raft expects a lossy network, and is notified through
 //! [`Raft::report_unreachable`].
 //!
-//! Invariants: [`Transport::send`] never waits. Each peer has its own queues and tasks, so that no peer waits for
-//! another. No message is sent twice, not even after a connection or a POST has failed. Every queue and every received
-//! message is bounded, and memory is allocated for bytes that have arrived, not for a length that a peer announces.
+//! Invariants: [`Transport::send`] never blocks. Each peer has separate queues and tasks, so a slow peer cannot delay
+//! another. No message is sent twice, even after a failed connection or POST. Every queue and every received message is
+//! bounded. Memory is allocated for bytes that have arrived, never for a length that a peer announces.
 //!
-//! This crate knows nothing of consensus: it reads only the sender, the receiver and the type of a message. The server
-//! has the listener of the peer port, its certificates, and the other paths that it serves.
+//! This crate knows nothing about consensus: it reads only the sender, receiver and type of a message. The server owns
+//! the peer port's listener, its certificates, and its other paths.
 
 mod client_tls;
 mod codec;

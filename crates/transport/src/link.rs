@@ -19,13 +19,13 @@ pub(crate) struct Link {
     pub(crate) metrics: Arc<PeerMetrics>,
     /// Whether a snapshot is being sent.
     pub(crate) snapshot_in_flight: AtomicBool,
-    /// Whether the peer accepts snapshots as rows, by its last message or request for a stream.
+    /// Whether the peer accepts snapshots as rows, according to its last message or stream request.
     pub(crate) accepts_rows: AtomicBool,
     /// Open streams, in both directions.
     streams: AtomicUsize,
 }
 
-/// The streams of a working link: two kinds, in both directions.
+/// Number of streams on a healthy link: two types in each direction.
 const STREAMS: usize = 4;
 
 /// Counts a stream while it is open.
@@ -72,7 +72,8 @@ impl Link {
     /// Reports that a connection to `url` failed.
     pub(crate) fn report_failure(&self, url: &PeerUrl, source: &str, action: &str, error: &Error) {
         self.picker.unreachable(url);
-        // A request can fail long after it began. If all streams have opened since, no event would activate the peer again.
+        // A request can fail long after it started. If all streams have opened since then, no later event would mark
+        // the peer active again.
         if self.streams.load(Ordering::Relaxed) < STREAMS {
             self.status.deactivate(source, action, error);
         }

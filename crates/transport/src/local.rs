@@ -1,4 +1,4 @@
-//! The settings, the metrics and the handle of raft that the connections to all peers share.
+//! The configuration, metrics and raft handle shared by the connections to all peers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ pub struct Config {
     pub id: u64,
     /// The id of its cluster.
     pub cluster_id: u64,
-    /// Its peer URLs. Members that do not know this one yet can answer there.
+    /// The local member's peer URLs. Members that do not know it yet send their replies there.
     pub urls: Vec<String>,
     /// Its version, `major.minor.patch`.
     pub version: &'static str,
     /// Connects to peers.
     pub dialer: Dialer,
-    /// `--raft-read-timeout`: a stream ends when nothing arrives for this long. Heartbeats are sent three times as
-    /// often, and a peer is probed a second before this time is over.
+    /// `--raft-read-timeout`: a stream is closed when nothing arrives for this long. Heartbeats are sent three times
+    /// per timeout, and the probe interval is one second shorter than the timeout.
     pub read_timeout: Duration,
-    /// `--raft-write-timeout`: a message that is posted is given up when no byte moves for this long.
+    /// `--raft-write-timeout`: a POST is abandoned when it makes no progress for this long.
     pub write_timeout: Duration,
-    /// Runs the connections to peers; needs time and I/O.
+    /// The runtime for peer connections. Its time and I/O drivers must be enabled.
     pub runtime: Handle,
 }
 
@@ -106,7 +106,7 @@ impl LocalMember {
     }
 }
 
-/// An id as etcd writes it.
+/// Displays an id in hexadecimal, as etcd does.
 pub(crate) struct Hex(pub(crate) u64);
 
 impl fmt::Display for Hex {
@@ -115,7 +115,7 @@ impl fmt::Display for Hex {
     }
 }
 
-/// An id as a header.
+/// Formats an id as a header value.
 pub(crate) fn hex(id: u64) -> HeaderValue {
     HeaderValue::from_str(&format!("{id:x}")).expect("hex digits")
 }

@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 /// The maximum number of peer ids with their own metrics, including ids that senders only claim. Further ids share one
 /// set of metrics, which is not exported.
 const IDS_MAX: usize = 256;
-/// Addresses whose bad requests are counted apart; those of further ones are not counted.
+/// Maximum number of addresses whose bad requests are counted. Further addresses are ignored.
 const ADDRESSES_MAX: usize = 256;
 
-/// Upper bounds in seconds of [`PeerMetrics::round_trips`]: 16 from 0.1 ms on, each twice the one before.
+/// Bucket bounds of [`PeerMetrics::round_trips`] in seconds: 16 buckets, doubling from 0.1 ms.
 pub const ROUND_TRIP_BUCKETS: [f64; 16] = exponential_buckets(0.0001);
-/// Upper bounds in seconds of [`SnapshotMetrics::seconds`]: 10 from 0.1 s on, each twice the one before.
+/// Bucket bounds of [`SnapshotMetrics::seconds`]: 10 buckets, doubling from 0.1 s.
 pub const SNAPSHOT_BUCKETS: [f64; 10] = exponential_buckets(0.1);
 
 const fn exponential_buckets<const N: usize>(first: f64) -> [f64; N] {
@@ -30,7 +30,7 @@ const fn exponential_buckets<const N: usize>(first: f64) -> [f64; N] {
     bounds
 }
 
-/// Everything that is counted.
+/// All transport metrics.
 #[derive(Debug, Default)]
 pub struct Metrics {
     peers: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
@@ -72,7 +72,7 @@ impl Metrics {
     }
 }
 
-/// What is counted of one peer.
+/// The metrics of one peer.
 #[derive(Debug, Default)]
 pub struct PeerMetrics {
     /// `peer_sent_bytes_total`.
@@ -81,7 +81,7 @@ pub struct PeerMetrics {
     pub sent_failures: Counter,
     /// TCP segments with data that the streams have sent.
     pub sent_segments: Counter,
-    /// Those of them that were lost.
+    /// The number of those segments that were lost.
     pub lost_segments: Counter,
     /// `peer_received_bytes_total`.
     pub received_bytes: Counter,
@@ -107,7 +107,7 @@ impl PeerMetrics {
     }
 }
 
-/// What is counted of snapshots in one direction.
+/// Snapshot metrics for one direction.
 #[derive(Debug, Default)]
 pub struct SnapshotMetrics {
     /// `..._success`.
@@ -181,10 +181,10 @@ impl Drop for GaugeGuard<'_> {
     }
 }
 
-/// How many observations lie below each of `N` bounds.
+/// A histogram with `N` buckets.
 #[derive(Debug)]
 pub struct Histogram<const N: usize> {
-    /// By the first bound that is not below the observation.
+    /// Non-cumulative counts. An observation goes into the first bucket whose bound it does not exceed.
     counts: [AtomicU64; N],
     above: AtomicU64,
     nanoseconds: AtomicU64,
@@ -202,7 +202,7 @@ impl<const N: usize> Default for Histogram<N> {
 pub struct HistogramSnapshot<const N: usize> {
     /// Observations at or below each bound.
     pub cumulative: [u64; N],
-    /// All of them.
+    /// The total number of observations.
     pub count: u64,
     /// Their sum in seconds.
     pub sum: f64,
@@ -218,7 +218,7 @@ impl<const N: usize> Histogram<N> {
         self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
     }
 
-    /// What was observed so far.
+    /// Returns the current values.
     pub fn snapshot(&self) -> HistogramSnapshot<N> {
         let mut sum = 0;
         let cumulative = std::array::from_fn(|bucket| {

@@ -17,7 +17,7 @@ use crate::stream_writer::{QueueResult, Stream, StreamWriter};
 use crate::url::PeerUrl;
 use crate::{pipeline, probe, snapshot, stream_reader, wire};
 
-/// A member that messages go to and come from.
+/// A member with which the local member exchanges messages.
 pub(crate) struct Peer {
     pub(crate) link: Arc<Link>,
     msgapp: StreamWriter,
@@ -67,7 +67,8 @@ impl Peer {
         }
     }
 
-    /// Sends one snapshot at a time: if a second one arrived first, the first would take the peer back.
+    /// Sends a snapshot, unless one is in flight. If a newer snapshot overtook an older one, the older one would roll
+    /// the peer back.
     pub(crate) fn send_snapshot(&self, message: Message, source: SnapshotSource) {
         if self.link.snapshot_in_flight.swap(true, Ordering::Relaxed) {
             self.link.local.raft.report_snapshot(self.link.id, false);
@@ -83,7 +84,7 @@ impl Peer {
         tasks.spawn_on(task, &self.link.local.config.runtime);
     }
 
-    /// The peer asks for a stream.
+    /// Opens the stream that the peer has requested.
     pub(crate) fn attach(&self, kind: StreamType) -> Stream {
         match kind {
             StreamType::MsgApp => self.msgapp.attach(&self.link),
@@ -91,7 +92,7 @@ impl Peer {
         }
     }
 
-    /// Ends everything at once.
+    /// Aborts the peer's tasks and closes its streams.
     pub(crate) fn stop(&self) {
         self.tasks.lock().abort_all();
         self.msgapp.close();
@@ -100,7 +101,8 @@ impl Peer {
     }
 }
 
-/// A member that this one does not know yet. It has no streams, but gets responses, which it may need to join.
+/// A member that is not yet known as a peer. It has no streams, but is sent responses, which it may need in order to
+/// join.
 pub(crate) struct Remote {
     link: Arc<Link>,
     pipeline: mpsc::Sender<Message>,

@@ -1,9 +1,9 @@
-//! Sends messages to a peer that has no open stream, each with its own POST.
+//! Sends messages to a peer that has no open stream, one POST per message.
 //!
-//! Four messages are sent at the same time and 64 more wait; others are dropped and reported to raft. No message is
-//! sent twice: a read request that arrives twice could be answered with an old state.
+//! Four messages can be in flight and 64 queued. Further messages are dropped and reported to raft. No message is sent
+//! twice, because a duplicated read request could return stale state.
 //!
-//! A connection is used again, because a new one costs up to three round trips.
+//! Connections are reused, because opening one costs up to three round trips.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
 use crate::{Error, wire};
 
-/// Messages that are sent at the same time, as in etcd.
+/// Maximum number of messages in flight, as in etcd.
 const WORKERS: usize = 4;
-/// Messages that may wait, as in etcd. Further ones are dropped, and raft gets a report.
+/// Maximum number of queued messages, as in etcd. Further messages are dropped and reported to raft.
 pub const PIPELINE_QUEUE_MAX: usize = 64;
 
 /// The idle timeout of a pooled connection. etcd's peer port closes it after five seconds, and one round trip counts

@@ -1,8 +1,8 @@
-//! Asks a peer for its time every few seconds, to measure the round trip and the difference of the clocks.
+//! Requests each peer's time every few seconds, to measure round-trip time and clock drift.
 //!
-//! etcd runs two such probes, one for each of its two kinds of connections. etched has one kind.
+//! etcd runs two such probes, one for each of its two kinds of connection. etched has only one kind.
 //!
-//! Raft can also ask for a large probe, which shows whether a link carries full packets.
+//! Raft can also request a large probe, which shows whether a link carries full-size packets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +25,19 @@ use crate::{Dialer, Error, IO_TIMEOUT, wire};
 pub(crate) const PATH: &str = "/raft/probing";
 /// The time between two probes is this much shorter than the read timeout, so that the connection stays open.
 const MARGIN: Duration = Duration::from_secs(1);
-/// How often the results are reported, for a healthy peer and for another one; as in etcd.
+/// How often results are reported for a healthy and for an unhealthy peer, as in etcd.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Clocks may differ by this much without a warning.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
-/// Bytes of a response.
+/// Maximum size of a response.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// A new sample has the weight `1 / SMOOTHING` in the smoothed round-trip time.
 const SMOOTHING: u32 = 8;
 
 /// The header that makes a probe large. etched returns it in the response.
 pub(crate) const PADDING: HeaderName = HeaderName::from_static("x-etched-padding");
-/// More than a jumbo frame, and less than TCP sends in its first round trip.
+/// Larger than a jumbo frame, but smaller than TCP's initial congestion window.
 const PADDING_BYTES: usize = 10_000;
 
 /// The results of the last probes of a peer.
@@ -68,7 +68,7 @@ pub(crate) async fn run(link: Arc<Link>) {
     }
 }
 
-/// Probes on a connection that the dialer has kept, or else on a new one, and leaves it to the dialer.
+/// Sends a probe on a pooled or new connection, then returns the connection to the pool.
 async fn probe(
     dialer: &Dialer,
     target: &Target,
@@ -112,7 +112,7 @@ pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Dura
         let padding = HeaderValue::from_bytes(&[b'x'; PADDING_BYTES]).expect("letters");
         request.headers_mut().insert(PADDING, padding);
         request.headers_mut().insert(wire::SERVER_FROM, link.local.headers.id.clone());
-        // Each status shows that the request has arrived.
+        // Any status proves that the request arrived.
         let body = channel.send(request).await?.into_body();
         Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|_| Error::Probe)?;
         dialer.return_to_pool(channel);

@@ -7,29 +7,30 @@ use etched_proto::raftpb::Message;
 
 use crate::SnapshotBody;
 
-/// Receives messages from peers, and reports about the delivery of sent messages.
+/// Receives messages from peers, and delivery reports for sent messages.
 ///
-/// Every function but [`Raft::receive_snapshot`] is called on network threads, [`Raft::report_unreachable`] and
-/// [`Raft::report_snapshot`] also from inside [`send`](crate::Transport::send): none may wait, or call the transport
-/// back.
+/// Every method except [`Raft::receive_snapshot`] is called on network threads. [`Raft::report_unreachable`] and
+/// [`Raft::report_snapshot`] are also called from inside [`send`](crate::Transport::send). None of them may block or
+/// call back into the transport.
 pub trait Raft: Send + Sync + 'static {
-    /// Hands a message to raft, which works on it later. It is addressed to this member and its sender was not
-    /// removed; nothing else about it has been checked.
+    /// Queues a message for raft. The message is addressed to the local member and its sender has not been removed;
+    /// nothing else has been checked.
     ///
     /// # Errors
-    /// It is dropped; the sender hears of it only when it came by POST.
+    /// The message is dropped. The sender is told only if the message arrived by POST.
     fn process(&self, message: Message) -> Result<(), MessageRefused>;
 
     /// Whether a member was removed from the cluster. Its messages are rejected, and it is notified of its removal.
     fn is_id_removed(&self, id: u64) -> bool;
 
-    /// A text that tells this member's log from other logs with the same cluster id. Each request has it in a header.
+    /// Returns a string that distinguishes the local raft log from other logs with the same cluster id. Every request
+    /// carries it in a header.
     fn history(&self) -> Option<String> {
         None
     }
 
-    /// Whether to serve a request of the member `from` with this header. It is empty for etcd. `from` is 0 if the
-    /// request does not name its sender.
+    /// Whether to serve a request from member `from` with this history header. The header is empty if the sender runs
+    /// etcd. `from` is 0 if the request does not name its sender.
     fn accepts_history(&self, _from: u64, _history: &str, _peer_urls: &str) -> bool {
         true
     }
@@ -46,16 +47,17 @@ pub trait Raft: Send + Sync + 'static {
     /// Reports whether the peer `id` has accepted its snapshot.
     fn report_snapshot(&self, id: u64, sent: bool);
 
-    /// The member `by` says that this one was removed from the cluster for good. May be called many times.
+    /// Member `by` reports that the local member was permanently removed from the cluster. May be called repeatedly.
     fn report_removed(&self, by: u64);
 
-    /// Keeps a database that a leader sends, then hands its MsgSnap to raft. The message has a snapshot with
-    /// metadata, is addressed to this member, and its sender was not removed.
+    /// Saves a database sent by a leader, then passes the `MsgSnap` to raft. The message contains snapshot metadata, is
+    /// addressed to the local member, and its sender has not been removed.
     ///
-    /// The future is dropped if the connection closes, so it must be cancel-safe: partly written data must be harmless.
+    /// The future is dropped if the connection closes, so it must be cancel-safe: partially written data must be
+    /// harmless.
     ///
     /// # Errors
-    /// The leader is told, and will try again.
+    /// The error is reported to the leader, which retries.
     fn receive_snapshot(
         &self,
         message: Message,
@@ -63,10 +65,10 @@ pub trait Raft: Send + Sync + 'static {
     ) -> Pin<Box<dyn Future<Output = Result<(), SnapshotRefused>> + Send + '_>>;
 }
 
-/// A message that raft does not get.
+/// The reason why a message was not passed to raft.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageRefused {
-    /// Its sender is no member any more.
+    /// The sender has been removed from the cluster.
     #[error("cannot process message from removed member")]
     Removed,
     /// It is for another member.
@@ -80,13 +82,13 @@ pub enum MessageRefused {
     Other(String),
 }
 
-/// A snapshot that was not taken.
+/// The reason why a snapshot was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotRefused {
-    /// The database could not be kept.
+    /// The database could not be saved.
     #[error("failed to save KV snapshot ({0})")]
     Save(String),
-    /// Raft does not want its message.
+    /// Raft rejected the snapshot's message.
     #[error("failed to process raft message ({0})")]
     Process(String),
 }

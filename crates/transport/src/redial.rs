@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// The usual time from one attempt to the next, as in etcd.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// A peer is down when it has refused connections for this long. A proxy that stops has closed all its links by then.
+/// A peer counts as down once it has refused connections for this long. A proxy that is shutting down has closed all
+/// its connections by then.
 pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(10);
 /// The first pause after the end of a stream. It grows by this factor until it reaches [`RETRY_INTERVAL`].
 const FIRST_BACKOFF: Duration = Duration::from_millis(4);

@@ -1,10 +1,10 @@
-//! Sends the requests that the peer port serves beside raft: `/members`, `/version`, `/leases` and others.
+//! Sends non-raft requests to a member's peer port: `/members`, `/version`, `/leases` and others.
 //!
-//! All of them pass [`Channel::send`], which [checks who responds](crate::identity). A connection is kept for a member only
-//! if it is proven to lead there.
+//! All of them go through [`Channel::send`], which [verifies the responder](crate::identity). A connection is pooled
+//! for a member only once it is proven to lead to that member.
 //!
-//! The probes of a peer share the connections of repeatable requests, and so keep one of them open. Like raft's streams,
-//! it goes on working when no new connection can be made, for example after a certificate has expired.
+//! Probes share the pool of idempotent requests, and so keep one connection open. Like the raft streams, that
+//! connection keeps working when no new one can be opened, for example after a certificate expires.
 
 use std::io;
 use std::time::Duration;
@@ -23,8 +23,8 @@ use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
 use crate::{Error, IO_TIMEOUT};
 
-/// Bytes of a response to [`Dialer::request`]: as many as a response to a client may have, because a follower passes on the
-/// keys of a lease. A larger one is an error.
+/// Maximum size of a response to [`Dialer::request`]. It equals the limit for client responses, because a follower
+/// relays the keys of a lease. A larger response is an error.
 pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 /// Receiving this many bytes of a response extends the deadline by one second. A large response can then arrive over a
 /// link of one megabit per second.
@@ -33,7 +33,7 @@ const RESPONSE_BYTES_PER_SECOND: u32 = 100_000;
 /// Where a request goes.
 pub(crate) struct Target {
     pub(crate) url: PeerUrl,
-    /// None if the request asks who is at the URL.
+    /// `None` if the request is meant to discover which member is at the URL.
     pub(crate) recipient: Option<Recipient>,
     /// Only requests with the same pool share connections.
     pub(crate) pool: &'static str,
@@ -87,11 +87,11 @@ impl Channel<'_> {
 }
 
 impl Dialer {
-    /// Sends a request on a connection of its own. The request's URI is a path; this function adds the Host header.
+    /// Sends a request on a dedicated connection. The request's URI is a path; this function adds the Host header.
     ///
     /// # Errors
-    /// No response began within `timeout`, or it came too slowly, or it had more than [`RESPONSE_BYTES_MAX`] bytes, or it is
-    /// not from the [`Recipient`]. The member may have carried out the request nevertheless.
+    /// The response did not start within `timeout`, arrived too slowly, exceeded [`RESPONSE_BYTES_MAX`], or did not
+    /// come from the [`Recipient`]. The member may still have executed the request.
     pub async fn request(
         &self,
         url: &str,
@@ -100,7 +100,7 @@ impl Dialer {
     ) -> Result<Response<Bytes>, Error> {
         let target = Target::new(url, &mut request)?;
         let deadline = Instant::now() + timeout;
-        // `timeout` ends before the idle time of the connection does.
+        // Make the idle timeout longer than `timeout`, so that `timeout` expires first.
         let mut channel = with_deadline(deadline, self.open(&target, timeout + IO_TIMEOUT)).await?;
         collect_body(with_deadline(deadline, channel.send(request)).await?, deadline).await
     }
@@ -125,7 +125,7 @@ impl Dialer {
                     Ok(Ok(begun)) => return Ok((begun, channel)),
                     Ok(Err(_)) => {}
                     Err(_) => {
-                        // If the member is only slow, the next request has a new connection and all its time.
+                        // If the member is merely slow, the next request gets a new connection and its full timeout.
                         self.pool.close(&target.key(channel.proof));
                         return Err(Error::Timeout("request"));
                     }
@@ -140,7 +140,7 @@ impl Dialer {
         Ok(response)
     }
 
-    /// Connects where the recipient's stream is open, or else to the URL.
+    /// Connects to the address of the recipient's open raft stream, falling back to the URL.
     pub(crate) async fn open<'t>(
         &self,
         target: &'t Target,
@@ -165,7 +165,7 @@ impl Dialer {
         })
     }
 
-    /// Takes an idle connection, also after a long pause, because it may be impossible to make another one.
+    /// Takes a connection from the pool, however long it has been idle, because opening a new one may be impossible.
     pub(crate) fn reuse<'t>(&self, target: &'t Target) -> Option<Channel<'t>> {
         let take = |proof| {
             let sender = self.pool.take(&target.key(proof), Duration::MAX)?;
@@ -178,7 +178,7 @@ impl Dialer {
             })
         };
         let Some(recipient) = &target.recipient else { return take(None) };
-        // An older connection may lead to a copy of the member, whose history did not differ yet.
+        // An older connection may lead to a copy of the member whose history had not diverged yet.
         let route = self.routes.get(recipient.member_id);
         take(Some(route.map_or(Proof::Named, |route| Proof::Stream(route.number))))
     }
@@ -198,7 +198,7 @@ async fn with_deadline<T>(
     timeout_at(deadline, work).await.map_err(|_| Error::Timeout("request"))?
 }
 
-/// Reads the body of a response. Its bytes move the deadline.
+/// Reads a response body, extending the deadline as bytes arrive.
 async fn collect_body(
     begun: Response<Incoming>,
     mut deadline: Instant,

@@ -24,9 +24,9 @@ pub(crate) struct SnapshotRequest {
     /// The encoded message; None after it was sent.
     pub(crate) head: Option<Bytes>,
     pub(crate) chunks: mpsc::Receiver<io::Result<Bytes>>,
-    /// Bytes of the database that were not sent yet; None for rows, which mark their end themselves.
+    /// Database bytes left to send. `None` for rows, which carry an end marker.
     pub(crate) left: Option<u64>,
-    /// Bytes that the connection took so far.
+    /// Bytes handed to the connection so far.
     pub(crate) sent: Arc<AtomicU64>,
 }
 
@@ -78,7 +78,7 @@ impl Body for RequestBody {
         }
     }
 
-    /// Exact, except for rows. So the receiver notices a body that was cut short.
+    /// The size is exact, except for rows, so the receiver can detect a truncated body.
     fn size_hint(&self) -> SizeHint {
         let whole = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         match self {

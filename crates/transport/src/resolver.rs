@@ -1,12 +1,11 @@
-//! Looks up the names in peer URLs.
+//! Resolves the host names in peer URLs.
 //!
 //! ```text
-//! dial ──> is there a look-up of this name? no: start one on a new thread
-//!            └──> its response, or after FALLBACK_TIMEOUT the last known addresses
+//! dial ──> lookup of this name in flight? no: start one on a new thread
+//!            └──> its result, or after FALLBACK_TIMEOUT the last known addresses
 //! ```
-//! A look-up can take as long as the name servers like, also after the connection attempt has ended. The runtime has
-//! few threads for blocking work, and they also serve large reads. So each look-up has a thread of its own, and there
-//! is at most one for each name.
+//! A lookup can take arbitrarily long, and can outlive the connection attempt. The runtime has few blocking threads,
+//! and they also serve large reads. Each lookup therefore runs on a dedicated thread, with at most one per name.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,8 +20,8 @@ use tokio::time::{Instant, timeout_at};
 /// A dial waits until a look-up has taken this long, and then uses the addresses that an earlier look-up has found. Later
 /// dials do not wait for the same look-up again.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Names that are remembered. A further name replaces all those that are not being looked up; it is refused if there
-/// are none.
+/// Maximum number of cached names. When the cache is full, a new name evicts all names without a lookup in flight. If
+/// there are none, it is rejected.
 const NAMES_MAX: usize = 256;
 
 /// The addresses of a name, or the reason why it has none.
@@ -64,10 +63,10 @@ impl Resolver {
         Self { cache: Mutex::default(), look_up: Box::new(look_up) }
     }
 
-    /// The addresses of `host`, which is a name or an address itself.
+    /// Returns the addresses of `host`, which is a name or an IP address.
     ///
     /// # Errors
-    /// No look-up has found it.
+    /// Neither this lookup nor an earlier one found an address.
     pub(crate) async fn resolve(
         self: &Arc<Self>,
         host: &str,
@@ -78,7 +77,7 @@ impl Resolver {
         }
         let (known, PendingLookup { began, mut response }) = self.start_lookup(host)?;
         let answered = async {
-            // The sender is dropped without a result only if the thread panicked or was refused.
+            // The sender is dropped without a result only if the thread panicked or could not be spawned.
             response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone())
         };
         let response = match known.is_empty() {
@@ -95,7 +94,7 @@ impl Resolver {
         Ok(found)
     }
 
-    /// The addresses that `host:port` has now. If the system refuses a thread, the look-up blocks the caller.
+    /// Resolves `host:port` without using cached results. If no thread can be spawned, the lookup blocks the caller.
     pub(crate) async fn resolve_now(
         self: &Arc<Self>,
         address: &str,

@@ -11,7 +11,7 @@ use crate::url::PeerUrl;
 
 /// Where a member's stream is open.
 pub(crate) struct Route {
-    /// Tells this stream from all others.
+    /// Uniquely identifies the stream.
     pub(crate) number: u64,
     pub(crate) url: PeerUrl,
     /// None for a Unix socket.

@@ -23,11 +23,11 @@ use crate::request_body::{RequestBody, SnapshotRequest};
 use crate::url::PeerUrl;
 use crate::{DecodeError, Error, wire};
 
-/// Bytes of the message before the database; etcd's. It holds the list of members.
+/// Maximum size of the raft message that precedes the database, as in etcd. The message contains the member list.
 pub const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
-/// The connection may be idle for this long, because the receiver syncs the database before it answers.
+/// How long the connection may be idle. The receiver fsyncs the database before it responds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// The receiver also makes a store from the database before it answers. A slow disk is expected to read this fast.
+/// The read rate assumed for a slow disk. The receiver also converts the database to a store before it responds.
 const READ_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// The name in etcd's log.
@@ -40,8 +40,8 @@ pub(crate) const ROWS_PATH: &str = "/raft/snapshot/rows";
 /// A database to be sent.
 #[derive(Debug)]
 pub struct SnapshotSource {
-    /// The size of the database. None for rows: they mark their end themselves, and only a member that
-    /// [accepts rows](crate::Transport::accepts_rows) gets them.
+    /// The size of the database, or `None` for rows. Rows carry an end marker, and are sent only to a member that
+    /// [accepts rows](crate::Transport::accepts_rows).
     pub size: Option<u64>,
     /// The bytes. The channel is closed when the receiver needs no more of them.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
@@ -166,7 +166,7 @@ pub struct SnapshotBody {
 }
 
 impl SnapshotBody {
-    /// Whether it consists of rows, which mark their end themselves, and not of a database.
+    /// Whether the snapshot consists of rows, which carry an end marker, rather than a database file.
     pub fn are_rows(&self) -> bool {
         self.are_rows
     }
@@ -197,7 +197,7 @@ pub(crate) async fn next_chunk(body: &mut Incoming, idle: Duration) -> io::Resul
     }
 }
 
-/// Bytes of the length before the message.
+/// Size of the message's length prefix.
 const LENGTH_BYTES: usize = 8;
 
 /// The message before a database could not be read.

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::metrics::PeerMetrics;
 
-/// One for all connections of a peer: the last event of any of them counts, as in etcd.
+/// The status shared by all connections to a peer. As in etcd, the latest event on any connection determines it.
 pub(crate) struct Status {
     id: u64,
     metrics: Arc<PeerMetrics>,
@@ -26,7 +26,7 @@ impl Status {
         Self { id, metrics, state: Mutex::default() }
     }
 
-    /// Something arrived at the peer, or from it.
+    /// Marks the peer active after a successful send or receive.
     pub(crate) fn activate(&self) {
         let mut state = self.state.lock();
         if state.since.is_none() && !state.ended {
@@ -36,7 +36,7 @@ impl Status {
         }
     }
 
-    /// `source` could not do `action`.
+    /// Marks the peer inactive because `action` failed on `source`.
     pub(crate) fn deactivate(&self, source: &str, action: &str, reason: &dyn std::fmt::Display) {
         let id = format!("{:x}", self.id);
         let error = format!("failed to {action} {id} on {source} ({reason})");

@@ -1,7 +1,7 @@
-//! The receiving side of a stream: it connects to the peer, reads messages, and connects again when the stream ends.
+//! The receiving side of a stream: connects to the peer, reads messages, and reconnects when the stream ends.
 //!
-//! It also notices that the peer's process has ended: no stream is left in either direction, and each URL refuses
-//! connections. A living peer behind a proxy that restarts still has the streams that it has opened itself.
+//! It also detects that the peer's process has exited: no stream is open in either direction, and every URL refuses
+//! connections. A live peer behind a restarting proxy keeps the streams that it opened itself.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ async fn read_messages(link: &Arc<Link>) {
 async fn read_appends(link: &Arc<Link>) {
     loop {
         let began = Instant::now();
-        // A failure has been reported, and changes nothing here.
+        // The failure has already been reported, and needs no handling here.
         let _ = attempt(link, StreamType::MsgApp, &link.picker.pick()).await;
         // The other streams of a dead peer end within `DOWN_AFTER`.
         tokio::time::sleep_until((began + RETRY_INTERVAL).max(Instant::now() + DOWN_AFTER)).await;
@@ -86,13 +86,13 @@ fn cause(error: &Error) -> &'static str {
     match source.map(std::io::Error::kind) {
         Some(ErrorKind::ConnectionRefused) => "refused",
         Some(ErrorKind::TimedOut) => "timeout",
-        // Only TLS gives this kind to the errors of a socket.
+        // On a socket, only TLS errors have this kind.
         Some(ErrorKind::InvalidData) => "tls",
         _ => "other",
     }
 }
 
-/// The attempts to dial that were refused in a row.
+/// Tracks consecutive refused connection attempts.
 #[derive(Default)]
 struct Refusals {
     since: Option<Instant>,
@@ -117,7 +117,7 @@ impl Refusals {
     }
 }
 
-/// One connection. An error means that there was no stream.
+/// Opens one connection and reads its stream. An error means that the stream was never established.
 async fn connect_and_read(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
     let local = &link.local;
     let dialer = &local.config.dialer;
@@ -130,7 +130,8 @@ async fn connect_and_read(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> 
         if response.status() != StatusCode::OK {
             let refusal = wire::error_from_response(local, link.id, response).await;
             if matches!(refusal, Error::Removed) {
-                // A copy that was started with `--force-new-cluster` says that too, and may have got a former address.
+                // A copy started with `--force-new-cluster` also reports a removal, and may have taken over an old
+                // address of the peer.
                 if let Some(address) = address
                     && !dialer.resolver.resolves_to(url.host(), address.ip()).await
                 {

@@ -1,11 +1,12 @@
-//! The sending half of a stream: a queue, and the body of the response to a peer that asked for the stream.
+//! The sending side of a stream: a queue, and the response body for the peer that requested the stream.
 //!
 //! ```text
-//! send ──try──> queue ──> Stream: encode all that waits ──> HTTP chunk ──> peer
-//!   full: lost      └── until a peer comes: down        └── heartbeat when it is time
+//! send ──try──> queue ──> Stream: encode all queued messages ──> HTTP chunk ──> peer
+//!                 │         └── heartbeat when due
+//!                 └── full: message dropped; no peer attached: down
 //! ```
-//! A peer that asks again gets a new queue. The old stream ends; the messages that waited in it are lost, and raft gets
-//! a report. Raft repeats what is still needed, and a message must not arrive twice.
+//! A peer that reconnects gets a new queue. The old stream ends, and its queued messages are dropped and reported to
+//! raft. Raft resends whatever is still needed, and no message may arrive twice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,15 +24,16 @@ use crate::link::{Link, StreamGuard};
 use crate::local::Hex;
 use crate::packet_loss::SegmentCounter;
 
-/// Messages that may wait in one stream, as in etcd. Further ones are dropped, and raft gets a report.
+/// Maximum number of messages queued in one stream, as in etcd. Further messages are dropped and reported to raft.
 pub const STREAM_QUEUE_MAX: usize = 4096;
-/// Bytes of messages that may wait in the stream for appends. Further ones are dropped, and raft gets a report; but an
-/// empty queue takes a message of any size. The messages share their data with the log. Raft sends at most 64 appends
-/// of a megabyte to one follower before it waits for responses, and a few more for a larger entry. The limit is half as
-/// much again, because messages contain more than data.
+/// Byte budget of the append stream's queue. Further messages are dropped and reported to raft, but an empty queue
+/// accepts a message of any size. The messages share their data with the raft log.
+///
+/// Raft sends at most 64 one-megabyte appends to a follower before it waits for responses, and a few more for a larger
+/// entry. The budget is 50% higher than that, to allow for message overhead.
 pub const APPENDS_BYTES_MAX: usize = 96 << 20;
-/// The same for the other stream. It carries the writes of a follower's clients. If such a message is lost, nobody
-/// repeats it, and the client waits until its request times out.
+/// Byte budget of the general stream's queue, which carries the writes that a follower forwards. Such a message is not
+/// resent if it is lost, and the client waits until its request times out.
 pub const MESSAGES_BYTES_MAX: usize = 512 << 20;
 /// A chunk is sent when it has this many bytes.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -75,7 +77,7 @@ impl StreamWriter {
         Self { kind, slot: Mutex::default() }
     }
 
-    /// Takes a message out of `slot` if there is a queue for it; never waits.
+    /// Moves the message from `slot` to the queue, if a stream is open. Never blocks.
     pub(crate) fn try_enqueue(&self, slot: &mut Option<Message>) -> QueueResult {
         // Measured without the lock, because the stream's connection waits for the lock too.
         let Some(bytes) = slot.as_ref().map(|message| message.encoded_len()) else {
@@ -172,7 +174,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// All waiting messages as one chunk; None at the end.
+    /// Returns the queued messages as one chunk, or `None` at the end of the stream.
     pub(crate) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.queue.is_closed() {
             return Poll::Ready(None);
@@ -184,7 +186,8 @@ impl Stream {
                 Poll::Ready(Some(SizedMessage { message, bytes })) => {
                     let waiting = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
                     if chunk.is_empty() {
-                        // A buffer that grows copies its entries again. The addition is for the lengths.
+                        // Reserve up front, because growing the buffer would copy the entries again. The margin covers
+                        // length prefixes.
                         let expected = waiting.min(CHUNK_BYTES).max(bytes);
                         chunk.reserve(expected + expected / 16 + 16);
                     }

@@ -1,7 +1,7 @@
-//! Connects to the first address of a peer that answers.
+//! Connects to the first address of a peer that responds.
 //!
-//! An address may be silent, for example where IPv6 has no route. So the next attempt begins before the last one has
-//! failed, and the two families take turns, as in RFC 8305.
+//! An address may never respond, for example when IPv6 has no route. The next attempt therefore starts before the
+//! previous one has failed, and the address families alternate, as in RFC 8305.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,16 +15,16 @@ use tokio::task::JoinSet;
 use crate::packet_loss::shorten_retransmission_timeouts;
 use crate::resolver::Resolver;
 
-/// The longest time for which an attempt delays the next one.
+/// Maximum delay between the starts of two attempts.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Addresses that are tried. Further ones are ignored.
+/// Maximum number of addresses to try. The rest are ignored.
 const ADDRESSES_MAX: usize = 32;
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct SocketOptions {
     /// Without one, the system chooses the local address.
     pub(crate) local: Option<IpAddr>,
-    /// Whether the connection is between members. Such a connection waits less for a lost packet.
+    /// Whether the connection is between members. Such connections retransmit lost packets sooner.
     pub(crate) is_peer: bool,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct SocketOptions {
 /// # Errors
 /// The name is unknown, or all its addresses refuse the connection.
 pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    // tokio's look-up panics if the system refuses a thread.
+    // tokio's lookup panics if it cannot spawn a thread.
     static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(Arc::default);
     let addresses = RESOLVER.resolve_now(address).await?;
     connect(SocketOptions::default(), addresses, Duration::from_secs(2)).await

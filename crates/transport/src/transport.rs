@@ -16,11 +16,11 @@ use crate::snapshot::SnapshotSource;
 use crate::url::PeerUrl;
 use crate::{Error, Raft, probe, wire};
 
-/// Members that are remembered because they sent a request, although they are no peers yet. A further one replaces the
-/// oldest, which is remembered again at its next request.
+/// Maximum number of remotes: members that have sent a request but are not peers yet. A new remote evicts the oldest,
+/// which is added again on its next request.
 const REMOTES_MAX: usize = 64;
 
-/// Sends raft messages to the other members and takes theirs.
+/// Sends raft messages to peers and receives theirs.
 pub struct Transport {
     pub(crate) local: Arc<LocalMember>,
     members: RwLock<Members>,
@@ -85,8 +85,8 @@ impl Transport {
         }
     }
 
-    /// Sends a peer a probe that is larger than any packet. `report` gets the time of the response, or None after an error.
-    /// It is not called if the probe times out.
+    /// Sends a peer a probe larger than any single packet. `report` receives the round-trip time, or `None` after an
+    /// error. It is not called if the probe times out.
     pub fn probe_large(&self, id: u64, report: impl FnOnce(Option<Duration>) + Send + 'static) {
         match self.peer(id) {
             Some(peer) => peer.spawn(probe::probe_large(Arc::clone(&peer.link), report)),
@@ -119,10 +119,10 @@ impl Transport {
         );
     }
 
-    /// Remembers the URLs of a member that is no peer yet, so that it can be answered.
+    /// Records the URLs of a member that is not a peer yet, so that replies can reach it.
     ///
     /// # Errors
-    /// [`Error::Url`]. The member is not remembered then, so its next request can supply valid URLs.
+    /// [`Error::Url`]. The member is not recorded, so its next request can supply valid URLs.
     pub fn add_remote(&self, id: u64, urls: &[impl AsRef<str>]) -> Result<(), Error> {
         if id == self.local.config.id || self.members.read().contains(id) {
             return Ok(());
@@ -183,7 +183,7 @@ impl Transport {
         );
     }
 
-    /// The time since which a peer is reachable; None if it is unreachable or unknown.
+    /// Returns when the peer became reachable, or `None` if it is unreachable or unknown.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         self.peer(id)?.link.status.active_since()
     }

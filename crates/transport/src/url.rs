@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::Error;
 
-/// The URLs of one peer that are dialed. Further ones are ignored.
+/// Maximum number of URLs dialed per peer. The rest are ignored.
 const URLS_MAX: usize = 64;
 
 /// Validates the peer URLs of a request, and returns them normalized and sorted. None if one is invalid, or if there
@@ -53,10 +53,10 @@ impl fmt::Display for PeerUrl {
 }
 
 impl PeerUrl {
-    /// Parses each URL that some release of etcd can dial.
+    /// Parses any URL that some release of etcd can dial.
     ///
     /// # Errors
-    /// [`Error::Url`] in etcd's words.
+    /// [`Error::Url`], with etcd's message.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let text = text.trim();
         let refuse = |reason: &str| Error::Url(format!("{reason}: {text}"));

@@ -1,4 +1,4 @@
-//! The headers of requests between members, and the meaning of their refusals.
+//! The headers of peer requests, and the interpretation of error responses.
 
 use etched_proto::raftpb::{Message, MessageType};
 use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue};
@@ -18,7 +18,7 @@ pub(crate) const SERVER_VERSION: HeaderName = HeaderName::from_static("x-server-
 pub(crate) const MIN_CLUSTER_VERSION: HeaderName = HeaderName::from_static("x-min-cluster-version");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
-/// The other format in which a member accepts snapshots, beside etcd's database. etcd neither sends nor reads this
+/// Names the snapshot format that a member accepts besides etcd's database file. etcd neither sends nor reads this
 /// header.
 pub(crate) const ACCEPTS: HeaderName = HeaderName::from_static("x-etched-takes");
 /// See [`Raft::history`](crate::Raft::history).
@@ -26,17 +26,17 @@ pub(crate) const HISTORY: HeaderName = HeaderName::from_static("x-etched-history
 /// Snapshots as rows, in the format of this release. Another format gets another name.
 pub(crate) const ROWS: &str = "rows-1";
 
-/// Bytes of a response's body that are read; the body is a sentence.
+/// Maximum number of bytes read from an error response. The body is a single sentence.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
-/// The oldest version of a peer. etcd 3.4 panics on the entry with which this member publishes its name, also after each
-/// restart. It reads this version in our requests, and refuses them.
+/// The oldest supported peer version. etcd 3.4 panics on the entry that publishes this member's name, and again after
+/// every restart. It sees this version in our requests and rejects them.
 const MIN_CLUSTER: &str = "3.5.0";
 const MIN: Version = Version { major: 3, minor: 5 };
 /// The version of a peer that does not send one.
 const DEFAULT_VERSION: Version = Version { major: 2, minor: 0 };
 
-/// Refusals that a peer reads: see [`error_from_response`].
+/// Rejection messages that peers match on. See [`error_from_response`].
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 pub(crate) const MISMATCH: &str = "cluster ID mismatch";
 
@@ -155,7 +155,7 @@ fn request(
     request
 }
 
-/// The error for a peer's response that is no success.
+/// Converts a peer's unsuccessful response to an error.
 pub(crate) async fn error_from_response(
     local: &LocalMember,
     peer: u64,
@@ -202,12 +202,12 @@ fn precondition_error(local: &LocalMember, peer: u64, theirs: &str, body: &str) 
     }
 }
 
-/// The kind of a message; one without a type is MsgHup, as protobuf has it.
+/// Returns the type of a message. A missing type means `MsgHup`, the protobuf default.
 pub(crate) fn kind(message: &Message) -> i32 {
     message.r#type.unwrap_or_default()
 }
 
-/// The name of that kind, for the log.
+/// Returns the name of a message type, for logging.
 pub(crate) fn kind_name(kind: i32) -> &'static str {
     MessageType::try_from(kind).map_or("unknown", |kind| kind.as_str_name())
 }

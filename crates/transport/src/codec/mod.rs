@@ -21,16 +21,16 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 pub(crate) use msgapp::{MsgAppDecoder, MsgAppEncoder};
 
-/// Bytes of one message, as etcd limits them; a stream with a larger one is given up.
+/// Maximum size of one message, as in etcd. A larger message terminates the stream.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
-/// The maximum number of entries in one message, because each entry has a memory overhead. Leaders put a megabyte into
-/// a message, which holds at most a fifth of this number.
+/// Maximum number of entries in one message, because each entry has a memory overhead. Leaders put up to a megabyte
+/// into a message, which amounts to at most a fifth of this number.
 pub const ENTRIES_MAX: u64 = 1 << 20;
 
-/// Fields of a raftpb.Message.
+/// Field numbers of `raftpb.Message`.
 const ENTRIES: u32 = 7;
 const RESPONSES: u32 = 14;
-/// Bytes of a length.
+/// Size of a length prefix.
 const LENGTH_BYTES: usize = 8;
 
 /// An error after which the stream cannot be decoded any further.
@@ -48,10 +48,10 @@ pub enum DecodeError {
     /// An append whose entry indexes would overflow.
     #[error("an append beyond the last index there is")]
     Index,
-    /// The first byte of a msgapp frame.
+    /// A msgapp frame starts with an unknown type byte.
     #[error("failed to parse type {0} in msgappv2 stream")]
     Type(u8),
-    /// Not protobuf.
+    /// The message is not valid protobuf.
     #[error("{0}")]
     Message(#[from] prost::DecodeError),
 }
@@ -61,12 +61,12 @@ pub enum DecodeError {
 pub(crate) enum StreamType {
     /// Appends.
     MsgApp,
-    /// Everything else, and appends while the other is down.
+    /// All other messages, and appends while the `MsgApp` stream is down.
     Message,
 }
 
 impl StreamType {
-    /// The last but one part of its path.
+    /// Returns the second-to-last segment of the stream's URL path.
     pub(crate) fn path(self) -> &'static str {
         match self {
             Self::MsgApp => "msgapp",
@@ -95,7 +95,7 @@ pub(crate) fn is_link_heartbeat(message: &Message) -> bool {
         && message.to.unwrap_or_default() == 0
 }
 
-/// Encodes what goes over one connection.
+/// Encodes the messages sent on one connection.
 #[derive(Debug)]
 pub(crate) enum Encoder {
     MsgApp(MsgAppEncoder),
@@ -118,7 +118,7 @@ impl Encoder {
     }
 }
 
-/// Decodes what comes over one connection.
+/// Decodes the messages received on one connection.
 #[derive(Debug)]
 pub(crate) enum Decoder {
     MsgApp(MsgAppDecoder),
@@ -126,7 +126,7 @@ pub(crate) enum Decoder {
 }
 
 impl Decoder {
-    /// For a stream from member `remote` to member `local`.
+    /// Creates a decoder for a stream from member `remote` to member `local`.
     pub(crate) fn new(kind: StreamType, local: u64, remote: u64) -> Self {
         match kind {
             StreamType::MsgApp => Self::MsgApp(MsgAppDecoder::new(local, remote)),
@@ -164,7 +164,7 @@ pub(crate) struct MessageDecoder {
 }
 
 impl MessageDecoder {
-    /// Takes messages up to `limit` bytes.
+    /// Creates a decoder that accepts messages of up to `limit` bytes.
     pub(crate) fn new(limit: u64) -> Self {
         Self { pending: InputBuffer::default(), limit, length: None }
     }
@@ -207,7 +207,7 @@ impl InputBuffer {
         (self.0.len() >= LENGTH_BYTES).then(|| self.0.get_u64())
     }
 
-    /// A number of bytes, at most `limit`.
+    /// Reads a length prefix, which must not exceed `limit`.
     fn read_length(&mut self, limit: u64) -> Result<Option<usize>, DecodeError> {
         let Some(length) = self.read_u64() else { return Ok(None) };
         match usize::try_from(length) {
@@ -232,7 +232,7 @@ fn put_length_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
 /// Decodes an untrusted message.
 ///
 /// # Errors
-/// Not protobuf, too many entries, or a message inside it.
+/// The bytes are not valid protobuf, or contain too many entries or a nested message.
 pub(crate) fn parse_message(bytes: Bytes) -> Result<Message, DecodeError> {
     check_fields(&bytes)?;
     Ok(Message::decode(bytes)?)

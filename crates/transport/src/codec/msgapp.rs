@@ -76,17 +76,17 @@ pub(crate) struct MsgAppDecoder {
     state: State,
 }
 
-/// What comes next.
+/// The item that the decoder expects next.
 #[derive(Debug)]
 enum State {
     Type,
     Count,
     Entries(Entries),
-    /// The length of a whole message, or the message of that length.
+    /// Expects the length of a full message (`None`), or a message of the given length.
     Message(Option<usize>),
 }
 
-/// Entries of an append that is not whole yet.
+/// The entries of a partially received append.
 #[derive(Debug)]
 struct Entries {
     /// The number of entries that are not read yet.
@@ -149,7 +149,7 @@ impl MsgAppDecoder {
         }
     }
 
-    /// The message that entries and a commit index stand for.
+    /// Reconstructs the full append from its entries and commit index.
     fn append(&mut self, entries: Vec<Entry>, commit: u64) -> Result<Message, DecodeError> {
         let Position { term, index } = self.position;
         self.position.index = index.checked_add(entries.len() as u64).ok_or(DecodeError::Index)?;
@@ -175,7 +175,7 @@ impl Entries {
         Ok(Self { left, bytes_left: MESSAGE_BYTES_MAX, length: None, read: Vec::new() })
     }
 
-    /// Reads the received entries. Returns the commit index after the last one.
+    /// Reads the buffered entries. Once all are read, returns the commit index that follows them.
     fn read_all(&mut self, pending: &mut InputBuffer) -> Result<Option<u64>, DecodeError> {
         while self.left > 0 {
             if self.length.is_none() {

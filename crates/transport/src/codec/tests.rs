@@ -1,4 +1,4 @@
-//! The formats byte by byte: made by hand, and as real etcd members sent them.
+//! Byte-level tests of the formats, against handwritten data and streams recorded from etcd.
 
 use std::path::PathBuf;
 

@@ -7,10 +7,10 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use libc::{IPPROTO_TCP, TCP_INFO, TCP_THIN_LINEAR_TIMEOUTS, socklen_t, tcp_info};
 
-/// Linux has it from 6.15 on. The crate `libc` lacks it.
+/// Available since Linux 6.15, but missing from the `libc` crate.
 const TCP_RTO_MIN_US: c_int = 45;
 const TCPI_OPT_SACK: u8 = 2;
-/// TCP adds the round trip to it. Linux's default is 200 ms.
+/// The minimum retransmission timeout, to which TCP adds the round-trip time. Linux defaults to 200 ms.
 const RTO_MIN_MICROS: c_int = 20_000;
 
 /// Makes TCP repeat a lost segment sooner. A socket that refuses an option still works.
@@ -22,20 +22,20 @@ pub fn shorten_retransmission_timeouts(socket: BorrowedFd<'_>) {
     set(socket, TCP_THIN_LINEAR_TIMEOUTS, 1);
     // The operator may have chosen a shorter time for the machine.
     let mut micros: c_int = 0;
-    // SAFETY: All bytes are a valid integer.
+    // SAFETY: Every bit pattern is a valid integer.
     unsafe { get(socket, TCP_RTO_MIN_US, &mut micros) };
     if micros > RTO_MIN_MICROS {
         set(socket, TCP_RTO_MIN_US, RTO_MIN_MICROS);
     }
 }
 
-/// The segments with data that this socket has sent, and how many of them were lost. A retransmission is no loss if the
-/// peer reports that it has got the data twice, which needs SACK.
+/// Returns the number of data segments sent on this socket, and how many of them were lost. A retransmission does not
+/// count as a loss if the peer reports a duplicate, which requires SACK.
 ///
-/// None without SACK, for a Unix socket, and before Linux 4.19. Also None after a timeout until the peer responds, so
-/// that a peer that is down does not look like packet loss.
+/// Returns `None` without SACK, for a Unix socket, and before Linux 4.19. Also returns `None` from a timeout until the
+/// peer responds, so that a dead peer does not look like packet loss.
 pub(super) fn sent_and_lost_segments(socket: BorrowedFd<'_>) -> Option<(u32, u32)> {
-    // SAFETY: The struct consists of integers, so all bytes are valid.
+    // SAFETY: The struct contains only integers, so every bit pattern is valid.
     let (length, info) = unsafe {
         let mut info = MaybeUninit::<tcp_info>::zeroed().assume_init();
         (get(socket, TCP_INFO, &mut info), info)
@@ -49,18 +49,18 @@ pub(super) fn sent_and_lost_segments(socket: BorrowedFd<'_>) -> Option<(u32, u32
 fn set(socket: BorrowedFd<'_>, option: c_int, value: c_int) {
     let from = (&raw const value).cast();
     let length = size_of_val(&value) as socklen_t;
-    // SAFETY: The call reads at most `length` bytes, which `value` has.
+    // SAFETY: The call reads at most `length` bytes, which is the size of `value`.
     unsafe { libc::setsockopt(socket.as_raw_fd(), IPPROTO_TCP, option, from, length) };
 }
 
-/// Returns the number of bytes that the kernel has written to `value`.
+/// Returns the number of bytes that the kernel wrote to `value`.
 ///
 /// # Safety
-/// All bytes must be a valid `T`.
+/// Every bit pattern must be a valid `T`.
 unsafe fn get<T>(socket: BorrowedFd<'_>, option: c_int, value: &mut T) -> usize {
     let to = std::ptr::from_mut(value).cast();
     let mut length = size_of::<T>() as socklen_t;
-    // SAFETY: The call writes at most `length` bytes, which `value` has.
+    // SAFETY: The call writes at most `length` bytes, which is the size of `value`.
     let result =
         unsafe { libc::getsockopt(socket.as_raw_fd(), IPPROTO_TCP, option, to, &raw mut length) };
     if result == 0 { length as usize } else { 0 }

@@ -1,7 +1,8 @@
-//! Packet loss between members: TCP repeats a lost segment sooner, and the streams count such segments.
+//! Handles packet loss between members: makes TCP retransmit sooner, and counts the lost segments of each stream.
 //!
-//! A stream of raft often has only one segment in flight. No later segment shows TCP that it is lost, so all calls wait
-//! for a retransmission timeout. Only Linux has the options and the counts. See `docs/decisions/0190-packet-loss.md`.
+//! A raft stream often has only one segment in flight. If it is lost, no later segment reveals the loss, and all
+//! requests wait for a retransmission timeout. The socket options and counters exist only on Linux. See
+//! `docs/decisions/0190-packet-loss.md`.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -17,7 +18,7 @@ use crate::metrics::PeerMetrics;
 #[cfg(target_os = "linux")]
 pub use linux::shorten_retransmission_timeouts;
 
-/// The least time between two readings of a socket's counts.
+/// Minimum interval between two samples of a socket's counters.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Does nothing on this system.
@@ -34,7 +35,7 @@ pub(crate) struct SegmentCounter {
 }
 
 impl SegmentCounter {
-    /// None if no file descriptor is left.
+    /// Returns `None` if the process is out of file descriptors.
     pub(crate) fn new(socket: BorrowedFd<'_>) -> Option<Self> {
         let socket = Arc::new(socket.try_clone_to_owned().ok()?);
         Some(Self { socket, next_sample: Instant::now(), sent: 0, lost: 0 })

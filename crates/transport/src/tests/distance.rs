@@ -1,4 +1,4 @@
-//! Peers that are far away or slow, played by hand.
+//! Tests with scripted peers that are distant or slow.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait()
         read_until(&mut stream, b"\r\n\r\n").await.unwrap();
         let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", piece.len() + 1);
         stream.write_all(&[head.as_bytes(), &piece].concat()).await.unwrap();
-        // The slow line.
+        // Simulate a slow link.
         tokio::time::sleep(timeout).await;
         stream.write_all(b"!").await.unwrap();
     };

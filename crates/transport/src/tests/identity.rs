@@ -1,4 +1,4 @@
-//! Whose responses are believed. The members of these tests name nobody in their responses, as those of etcd do.
+//! Tests of which responses are trusted. Like etcd, the members in these tests do not identify themselves in responses.
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};

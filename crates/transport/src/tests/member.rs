@@ -1,4 +1,4 @@
-//! A member as the transport sees one: a listener, and a raft that writes down what it is told.
+//! A test member: a listener, and a fake raft that records the calls it receives.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -22,17 +22,17 @@ use crate::{
 };
 
 pub(crate) const CLUSTER: u64 = 0xc1;
-/// No test waits for as long as this, unless it fails.
+/// A timeout that only a failing test reaches.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a member was told.
+/// An event recorded by a member.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Event {
     Message(Box<Message>),
     Unreachable(u64),
     Sent(u64, bool),
     Removed,
-    /// Bytes of a database and their sum, and whether it ended well. Or rows.
+    /// A received snapshot: its size and checksum, whether it was complete, and whether it consisted of rows.
     Database {
         index: u64,
         bytes: u64,
@@ -47,7 +47,7 @@ pub(crate) enum Event {
 pub(crate) struct Fake {
     events: mpsc::UnboundedSender<Event>,
     pub(crate) removed: Mutex<HashSet<u64>>,
-    /// Why messages are refused.
+    /// If set, messages are rejected with this error.
     pub(crate) refuse: Mutex<Option<MessageRefused>>,
     /// Notified when a peer is reported as down.
     pub(crate) down: Notify,
@@ -55,7 +55,7 @@ pub(crate) struct Fake {
 
 impl Fake {
     fn tell(&self, event: Event) {
-        // A test that has ended hears nothing.
+        // The receiver is gone once the test has ended.
         let _ = self.events.send(event);
     }
 }
@@ -176,7 +176,7 @@ impl Member {
         format!("http://{}", self.address)
     }
 
-    /// Breaks everything that others have open to this member.
+    /// Closes all incoming connections.
     pub(crate) async fn kill_connections(&self) {
         let mut connections = std::mem::take(&mut *self.connections.lock());
         connections.shutdown().await;
@@ -186,7 +186,7 @@ impl Member {
         self.transport.add_peer(other.id, &[other.url()]);
     }
 
-    /// The first event for which there is a response; others are passed over.
+    /// Waits for the first event for which `pick` returns `Some`, discarding the others.
     pub(crate) async fn wait<T>(&mut self, mut pick: impl FnMut(Event) -> Option<T>) -> T {
         let picked = async {
             loop {
@@ -211,7 +211,7 @@ impl Member {
         .await
     }
 
-    /// Waits until others have asked for both their streams.
+    /// Waits until each of `others` has requested both of its streams.
     pub(crate) async fn asked_by(&mut self, others: impl IntoIterator<Item = u64>) {
         let mut paths = HashSet::new();
         for other in others {
@@ -253,7 +253,7 @@ async fn accept(
             });
             let io = TokioIo::new(IdleTimeout::for_writes(stream, Duration::from_secs(5)));
             let http = hyper::server::conn::http1::Builder::new();
-            // How it ends shows at the other side.
+            // The client observes any connection error.
             let _ = http.serve_connection(io, service).await;
         });
     }
@@ -307,7 +307,7 @@ pub(crate) fn snapshot(from: u64, to: u64, index: u64) -> Message {
     }
 }
 
-/// Sends a request as it stands; the whole response.
+/// Sends raw request bytes, and returns the whole response.
 pub(crate) async fn raw(address: SocketAddr, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request).await.unwrap();

@@ -1,4 +1,4 @@
-//! Who is turned away, with which words.
+//! Tests of which requests are rejected, and with which messages.
 
 use std::time::Duration;
 
@@ -194,7 +194,7 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
         let response = dialer.request_idempotent(&url, request, Duration::from_secs(10)).await;
         response.unwrap().into_body()
     };
-    // Two responses on each connection, which the response names; then it ends.
+    // Serve two responses per connection, each naming the connection, then close it.
     let serve = async {
         for connection in 0.. {
             let (socket, _) = listener.accept().await.unwrap();

@@ -1,4 +1,4 @@
-//! Databases from member to member.
+//! Tests of snapshot transfer between members.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use crate::SnapshotSource;
 
 const PIECE: usize = 64 << 10;
 
-/// `pieces` pieces, and how many bytes of them were asked for so far.
+/// Returns a source of `pieces` chunks, and a counter of the bytes produced so far.
 fn source(pieces: u64) -> (SnapshotSource, Arc<AtomicU64>) {
     let (to, chunks) = mpsc::channel(2);
     let made = Arc::new(AtomicU64::new(0));
@@ -55,7 +55,7 @@ async fn a_database_of_fifty_megabytes_arrives_whole() {
 async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
     let [mut one, mut two] = cluster().await;
     assert!(!one.transport.accepts_rows(7), "nobody");
-    // It says so with its streams, over which messages go.
+    // The peer announces row support when it opens its streams.
     while !one.transport.accepts_rows(2) {
         one.transport.send([message(MessageType::MsgHeartbeat, 1, 2)]);
         two.wait_for(&Event::Message(Box::new(message(MessageType::MsgHeartbeat, 1, 2)))).await;
@@ -113,7 +113,7 @@ async fn what_the_receiver_does_not_take_is_not_made() {
         seen += 1;
         assert!(seen < 1000, "no snapshot came");
     };
-    // The sender gets as far as it can, which the pause of its source shows.
+    // Wait until the sender is blocked, which shows as its source no longer being read.
     let mut before = u64::MAX;
     while before != made.load(Ordering::Relaxed) {
         before = made.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Messages: order, loss, and what a bad peer does to others.
+//! Tests of message order, message loss, and isolation from a misbehaving peer.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
@@ -59,7 +59,7 @@ async fn a_request_that_fails_late_leaves_a_peer_with_all_its_streams_active() {
 async fn an_append_of_many_megabytes_arrives() {
     let [one, mut two] = cluster().await;
     let data: Vec<u8> = (0..20_u32 << 20).map(|at| (at % 251) as u8).collect();
-    // The first is sent as a whole, the second as what is new.
+    // The first append is sent in full, and the second in the compact form.
     for index in [7, 8] {
         let append = append(1, 2, index, Bytes::from(data.clone()));
         one.transport.send([append.clone()]);
@@ -83,7 +83,7 @@ async fn streams_come_back_when_their_connections_are_killed() {
 async fn without_streams_messages_go_by_themselves() {
     let one = Member::start(1).await;
     let mut two = Member::start(2).await;
-    // Two does not ask for streams, because it does not know one.
+    // Member 2 requests no streams, because it does not know member 1.
     one.add(&two);
     let vote = message(MessageType::MsgPreVote, 1, 2);
     one.transport.send([vote.clone()]);
@@ -187,7 +187,7 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
     while streams < 4 {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut head = [0; 11];
-        // The prober asks too.
+        // Probes connect to this listener too.
         if stream.read_exact(&mut head).await.is_ok() && &head == b"GET /raft/s" {
             streams += 1;
             stream
@@ -248,7 +248,7 @@ async fn a_stopped_transport_ends_its_streams_and_takes_no_peers() {
     assert_eq!(two.transport.active_peers(), 0);
     one.kill_connections().await;
     one.transport.send([message(MessageType::MsgHeartbeat, 1, 2)]);
-    // Nobody asks any more, so that it goes by POST, to a listener that still takes it.
+    // With no stream open, messages go by POST to a listener that still accepts connections.
     drop(two);
     one.transport.send((0..200).map(|_| message(MessageType::MsgHeartbeat, 1, 2)));
     one.wait_for(&Event::Unreachable(2)).await;
@@ -295,7 +295,7 @@ async fn what_waits_is_bounded_in_bytes_too() {
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let _unread = one.transport.peer(2).unwrap().attach(StreamType::MsgApp);
     let mut large = append(1, 2, 1, vec![7; 1 << 20]);
-    // All of them share the memory of one.
+    // The entries share one buffer.
     large.entries = std::iter::repeat_n(large.entries.remove(0), 600).collect();
     one.transport.send([large.clone()]);
     assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0, "the first is taken");
@@ -311,12 +311,12 @@ async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
     let _unread = one.transport.peer(2).unwrap().attach(StreamType::Message);
     let mut proposal = append(1, 2, 1, vec![7; 1 << 20]);
     proposal.r#type = Some(MessageType::MsgProp as i32);
-    // All of them share the memory of one.
+    // The proposals share one buffer.
     one.transport.send(std::iter::repeat_n(proposal, 400));
     assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0);
 }
 
-/// What a member's raft is told first when a message gets this response. `head` is the status and the headers.
+/// Returns the first event that raft sees when a POST gets this response. `head` is the status line and headers.
 async fn result_of_response(head: &str) -> Event {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
