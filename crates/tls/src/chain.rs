@@ -15,10 +15,11 @@ use crate::x509::key::Algorithms;
 use crate::x509::rejection::Rejection;
 use crate::x509::{constraints, extensions, policies};
 
-/// Issuers that one verification may try, as in Go. After that the chain is rejected. This also limits the recursion.
+/// Maximum number of issuers that one verification may try before it rejects the chain, as in Go. This also bounds the
+/// recursion.
 const SIGNATURE_CHECKS_MAX: usize = 100;
 
-/// The side of a connection that shows a certificate.
+/// The side of the connection that presents the certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Client,
@@ -41,7 +42,7 @@ impl Purpose {
     }
 }
 
-/// Seconds since 1970, as the dates of certificates have them.
+/// Converts to seconds since the Unix epoch, the unit used for certificate dates.
 pub(crate) fn seconds(time: UnixTime) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
@@ -61,7 +62,7 @@ pub(crate) fn verify(
         if !intermediates[..position].contains(der) {
             match parse_sent(der) {
                 Ok(certificate) => sent.push(certificate),
-                // Unlike in Go, this matters only if there is no valid chain without it.
+                // Unlike in Go, an unusable certificate matters only if no valid chain exists without it.
                 Err(reason) => unusable = unusable.or(Some(reason)),
             }
         }
@@ -85,7 +86,7 @@ pub(crate) fn verify(
     search.extend(&[&leaf]).map_err(|reason| unusable.unwrap_or(reason))
 }
 
-/// Parses a certificate of the handshake, and refuses a key whose size would make its verification slow.
+/// Parses a certificate sent in the handshake. Rejects a key so large that verification would be slow.
 fn parse_sent(der: &[u8]) -> Result<Certificate<'_>, Rejection> {
     let certificate = Certificate::parse(der)?;
     if certificate.key.is_oversized() {
@@ -198,7 +199,8 @@ fn is_repeated(chain: &[&Certificate<'_>], issuer: &Certificate<'_>) -> bool {
         == Some(names)
 }
 
-/// How much a reason says about the chain that the sender meant. A wrong signature may be that of a namesake.
+/// Ranks a rejection by how much it says about the chain that the sender intended. A bad signature may just mean a
+/// different CA with the same name.
 const fn specificity(reason: Rejection) -> u8 {
     match reason {
         Rejection::UnknownAuthority => 0,

@@ -1,7 +1,7 @@
-//! The connecting side: checks whether a server is another member, with the current files.
+//! The client side: verifies that a server is another member, using the current certificate files.
 //!
-//! The certificate of a server must have a valid [`chain`], and be valid for the name in the URL. If only some names are
-//! allowed, this applies to servers too, as in etcd.
+//! The server's certificate must have a valid [`chain`] and be valid for the host in the URL. As in etcd, a list of
+//! allowed names applies to servers too.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -29,7 +29,7 @@ use crate::{
 /// The TLS settings for outgoing connections: the client certificate, and the rules for verifying servers.
 #[derive(Debug)]
 pub struct Client {
-    /// Where the CAs of the system are, if these are trusted.
+    /// The locations of the system CAs, if they are trusted.
     system: Option<Vec<PathBuf>>,
     /// The name that certificates of servers must have; None is the host in the URL.
     server_name: Option<ServerName<'static>>,
@@ -43,7 +43,7 @@ pub struct Client {
 #[derive(Clone)]
 struct LoadedConfig {
     credentials: Credentials,
-    /// The CAs of the system. They are many, so they are read only for the first connection with TLS.
+    /// The system CAs. There are many, so they are not loaded until the first TLS connection.
     system: Option<Reloadable<Arc<Roots>>>,
     /// None if the configuration must be rebuilt from the files.
     config: Option<Arc<ClientConfig>>,
@@ -86,7 +86,7 @@ impl Client {
         let credentials = Credentials::new(info, own, trusted, Purpose::Client, &provider)?;
         let allowed = AllowedNames::new(info);
         let versions = suites::versions(info);
-        // Versions and cipher suites that do not fit together are refused now, and not at the first connection.
+        // Reject incompatible versions and cipher suites now rather than at the first connection.
         ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)?;
         let loaded = LoadedConfig { credentials, system: None, config: None };
@@ -94,17 +94,17 @@ impl Client {
         Ok(Self { system, server_name: None, allowed, provider, versions, current })
     }
 
-    /// Also checks renewed files against what others expect.
+    /// Also validates renewed files against `expected`.
     #[must_use]
     pub fn renewing_for(self, expected: Expected) -> Self {
         locked(&self.current).value.credentials.rules.expected = expected;
         self
     }
 
-    /// Expects certificates for this name, not for the hosts in the URLs.
+    /// Verifies server certificates against `name` instead of the host in the URL.
     ///
     /// # Errors
-    /// [`Error`]: it is not a name.
+    /// [`Error`] if `name` is not a valid server name.
     pub fn with_server_name(mut self, name: &str) -> Result<Self, Error> {
         let invalid = |error| RustlsError::General(format!("server name {name:?}: {error}"));
         let name = ServerName::try_from(name.trim_end_matches('.').to_owned());
@@ -126,7 +126,7 @@ impl Client {
         let mut thread = locked(&self.current);
         let places = self.system.clone();
         let current = thread.update(move |loaded| loaded.refresh(places.as_deref()));
-        // The first reading has no former value to fall back on, so it has no time limit.
+        // The first load has no previous value to fall back on, so it has no timeout.
         if let (Some(places), None) = (&self.system, &current.system) {
             let paths: Vec<_> = places.iter().map(PathBuf::as_path).collect();
             let load = || Ok(Arc::new(system_roots::load(places)));
@@ -166,7 +166,7 @@ impl Client {
 struct ServerVerifier {
     /// None skips the verification of the chain and the host name.
     roots: Option<Arc<Roots>>,
-    /// Takes the place of the name in the URL.
+    /// Overrides the host in the URL.
     server_name: Option<ServerName<'static>>,
     allowed: AllowedNames,
     provider: Arc<CryptoProvider>,

@@ -1,8 +1,8 @@
-//! The certificate, the key and the CAs that one side uses now, and the rule for replacing them.
+//! The certificate, key and CAs that one side currently uses, and the rules for replacing them.
 //!
-//! Other programs renew these files, and may fail halfway. So a changed file is refused if it has a fault that the one in
-//! use does not have. A refused file is judged again each second, because time or another file may mend it. At the start
-//! there is nothing to compare with, so files with such faults are used, as in etcd.
+//! Other programs renew these files, and may fail halfway. A changed file is therefore rejected if it has a fault that
+//! the current one does not have. A rejected file is rechecked every second, because the passage of time or a change to
+//! another file may make it valid. At startup there is nothing to compare with, so faulty files are used, as in etcd.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use crate::{Error, Identity, TlsInfo, files, go_errors};
 
 const INCOMPLETE: &str = "the file has an incomplete or malformed PEM block";
 
-/// What others expect of a side's own certificate. A renewed one is checked against this.
+/// What the remote side expects of the local certificate. Renewed certificates are validated against this.
 #[derive(Debug, Clone, Default)]
 pub struct Expected {
     /// The hosts of the advertised URLs. The certificate must stay valid for one of them.
     pub hosts: Vec<String>,
-    /// Whether the others have the same CAs and allowed names as this side, as members do.
+    /// Whether the remote side uses the same CAs and allowed names as the local side, as members do.
     pub is_mutual: bool,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Credentials {
     roots: Option<(PathBuf, Reloadable<Arc<Roots>>)>,
 }
 
-/// What changed files are judged by.
+/// The rules for validating changed files.
 #[derive(Clone)]
 pub(crate) struct RenewalPolicy {
     pub(crate) expected: Expected,
@@ -49,7 +49,7 @@ pub(crate) struct RenewalPolicy {
 }
 
 impl Credentials {
-    /// Reads the certificate and key `own`, which are shown for `purpose`, and the file of CAs.
+    /// Loads the certificate and key in `own`, which are presented for `purpose`, and the CA file.
     pub(crate) fn new(
         info: &TlsInfo,
         own: Option<(&Path, &Path)>,
@@ -95,12 +95,12 @@ impl Credentials {
         }
     }
 
-    /// Reads the files that have changed. Returns whether something else is in use now.
+    /// Reloads the files that have changed. Returns whether the credentials in use changed.
     pub(crate) fn refresh(&mut self) -> bool {
         let rules = &self.rules;
         let mut changed = false;
         let unfit = |path: &Path, reason| Error::Unfit { path: path.to_owned(), reason };
-        // The CAs come first, because a new certificate is judged by them.
+        // Reload the CAs first, because a new certificate is verified against them.
         if let Some((path, roots)) = &mut self.roots {
             if roots.has_failed() && self.pair.as_ref().is_some_and(|(.., pair)| pair.has_changed())
             {
@@ -162,8 +162,8 @@ impl RenewalPolicy {
         if new.is_empty() {
             return Some("the file has no certificate");
         }
-        // A file that keeps a CA was edited on purpose. A removed CA may be in the wrong hands, so its removal counts even if
-        // it locks everybody out.
+        // A file that retains some CA was edited on purpose. A removed CA may be compromised, so the removal takes
+        // effect even if it locks everyone out.
         if new.certificates().any(|certificate| old.contains(certificate)) {
             return None;
         }
@@ -197,7 +197,8 @@ impl RenewalPolicy {
             .or_else(|| self.missing_intermediate(old, new, roots))
     }
 
-    /// The CAs of clients are unknown. But if they were sent an intermediate CA so far, they need it for the renewal too.
+    /// Detects a renewal that drops the intermediate CA. The CAs that clients trust are unknown, but clients that were
+    /// sent an intermediate before still need it.
     fn missing_intermediate(
         &self,
         old: &KeyPair,
@@ -234,7 +235,7 @@ impl RenewalPolicy {
         ]
     }
 
-    /// Why a member with these CAs would refuse the chain.
+    /// Returns why a member that trusts `roots` would reject the chain.
     fn verification_error(&self, roots: &Roots, chain: &[CertificateDer<'_>]) -> Option<String> {
         let Some((leaf, rest)) = chain.split_first() else { return Some(INCOMPLETE.to_owned()) };
         let algorithms = self.provider.signature_verification_algorithms.all;

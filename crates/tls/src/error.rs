@@ -1,4 +1,4 @@
-//! The errors of certificates and rules, with etcd's texts where etcd has one.
+//! Certificate and configuration errors, using etcd's messages where they exist.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ pub enum Error {
         /// Path of the certificate; may be empty.
         cert: String,
     },
-    /// The same for the pair that is used when dialing. The odd bracket is etcd's.
+    /// Like `HalfPair`, for the pair used when dialing. The stray bracket in the message matches etcd's.
     #[error(
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
     )]
@@ -24,7 +24,7 @@ pub enum Error {
         /// Path of the certificate; may be empty.
         cert: String,
     },
-    /// Common names and host names at once.
+    /// Both allowed common names and allowed host names are configured.
     #[error(
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns:?}, hostnames={hostnames:?})"
     )]
@@ -34,10 +34,10 @@ pub enum Error {
         /// Allowed host names.
         hostnames: Vec<String>,
     },
-    /// The name is not that of a cipher suite.
+    /// The name is not a known cipher suite.
     #[error("unexpected TLS cipher suite {0:?}")]
     UnknownSuite(String),
-    /// All configured cipher suites are ones that only Go has.
+    /// All configured cipher suites are supported only by Go.
     #[error("TLS cipher suite {name:?} is not supported by etched; it has: {known}")]
     SuiteNotHere {
         /// The suite asked for.
@@ -50,7 +50,7 @@ pub enum Error {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
     /// A file holds no usable certificate, key or CRL. The reason never quotes the file's content.
@@ -58,7 +58,7 @@ pub enum Error {
     Content {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// What is wrong with the content.
         reason: String,
     },
     /// A changed file would not work now, while the one in use does.
@@ -66,37 +66,37 @@ pub enum Error {
     Unfit {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// Why the file would not work.
         reason: String,
     },
-    /// The certificate and the key do not belong together, or the key is of no kind that can be used.
+    /// The certificate and key do not match, or the key type is unsupported.
     #[error("tls: {reason} (certificate {}, key {})", cert.display(), key.display())]
     Pair {
         /// Path of the certificate.
         cert: PathBuf,
         /// Path of the key.
         key: PathBuf,
-        /// Why.
+        /// Why the pair is unusable.
         reason: String,
     },
-    /// rustls refuses the rules.
+    /// rustls rejects the configuration.
     #[error("{0}")]
     Rules(#[from] rustls::Error),
-    /// A certificate of zero years.
+    /// The validity period of a self-signed certificate is zero years.
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     ValidityZero,
-    /// A certificate cannot be made.
+    /// A certificate could not be generated.
     #[error("cannot generate a certificate: {0}")]
     Generate(String),
     /// The certificate of a client is unreadable.
     #[error("x509: malformed certificate")]
     Malformed,
-    /// A certificate's names are not those of the address it came from.
+    /// The certificate's names do not match the remote address.
     #[error("{0}")]
     Remote(String),
 }
 
-/// What went wrong with a file, in the words of Go: `no such file or directory`.
+/// Formats an I/O error as Go does, for example `no such file or directory`.
 fn go_io_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();

@@ -1,7 +1,7 @@
-//! When certificates expire: a side's own, its CAs, and those of its callers.
+//! Tracks the expiry of the local certificate, its CAs, and callers' certificates.
 //!
-//! Names come from certificates of others, and reach logs, metrics and the console. So they are short, have no quotes,
-//! commas, markup or control characters, and their number is limited.
+//! Names come from other parties' certificates, and end up in logs, metrics and the console. They are therefore
+//! truncated, contain no quotes, commas, markup or control characters, and are limited in number.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,34 +21,34 @@ const WARNING_PERIOD: i64 = 28 * DAY;
 /// A certificate with at most this lifetime is assumed to be renewed automatically. Warnings about it begin in the last
 /// quarter of its lifetime.
 const SHORT_LIFETIME: i64 = 3 * DAY;
-/// Characters of a name. The rest is cut off.
+/// Names are truncated to this many characters.
 const NAME_MAX: usize = 64;
-/// Callers that are remembered. With one more, the one that expires last is forgotten.
+/// Maximum number of callers tracked. Beyond that, the one that expires last is evicted.
 const CALLERS_MAX: usize = 256;
-/// CAs, and callers, in a report. Those that expire later are left out.
+/// Maximum number of CAs, and of callers, in a report. Those that expire last are omitted.
 const REPORTED_MAX: usize = 16;
 
-/// The expiry of one certificate. An earlier one is smaller.
+/// The expiry of one certificate. Ordered by time, earliest first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Expiry {
     /// Seconds since 1970.
     pub time: i64,
     /// The common name, or else the first host name, organizational unit or organization, or else the serial number.
     pub name: String,
-    /// Seconds for which the certificate was issued.
+    /// The certificate's total lifetime in seconds.
     life: i64,
 }
 
 /// The state of the certificates of one side.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// The certificate of its own chain that expires first.
+    /// The first certificate to expire in the local chain.
     pub own: Option<Expiry>,
-    /// The CAs of its file.
+    /// The CAs in the CA file.
     pub authorities: Vec<Expiry>,
     /// The callers whose certificates expire soon, or have expired within the last day.
     pub callers: Vec<Expiry>,
-    /// Whether a file has changed and is not used.
+    /// Whether a changed file was rejected.
     pub has_refused_files: bool,
 }
 
@@ -79,19 +79,19 @@ impl Expiry {
         self.time - OffsetDateTime::now_utc().unix_timestamp()
     }
 
-    /// Whether it is time to warn.
+    /// Whether the expiry is close enough to warn about.
     pub fn is_near(&self) -> bool {
         self.left() < if self.life <= SHORT_LIFETIME { self.life / 4 } else { WARNING_PERIOD }
     }
 
-    /// The time in UTC, as RFC 3339 writes it.
+    /// Returns the expiry time in RFC 3339 format, in UTC.
     pub fn date(&self) -> String {
         let seconds = u64::try_from(self.time).unwrap_or(0);
         go_errors::format_rfc3339(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
     }
 }
 
-/// The expiries for a report: the earliest ones, and one for each name.
+/// Selects the earliest expiries for a report, at most one per name.
 pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry> {
     let mut all = all.collect::<Vec<_>>();
     let mut chosen = Vec::<Expiry>::new();
@@ -108,8 +108,8 @@ pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry>
 #[derive(Debug, Clone, Default)]
 pub struct Presence(Arc<()>);
 
-/// The last accepted certificate of each name, and those with which other addresses are still connected. A connection
-/// can last for months, so distant expiries are kept too.
+/// The last accepted certificate for each name, plus those still in use by connections from other addresses. A
+/// connection can last for months, so distant expiries are tracked too.
 #[derive(Debug, Default)]
 pub(crate) struct CallerCertificates(Vec<Caller>);
 

@@ -1,8 +1,8 @@
-//! A value that comes from a file system, for threads that must go on while a mount hangs.
+//! A value loaded from the file system, for threads that must not block on a hung mount.
 //!
-//! Even `stat` blocks for as long as a file server is away. So another thread updates a copy of the value, and the caller
-//! waits for it. If the update is late, the former value stays in use, and no caller waits again until that update ends.
-//! The keys of tokens and the sizes of the data volume use this too.
+//! Even `stat` blocks for as long as a file server is unreachable. A separate thread therefore updates a copy of the
+//! value while the caller waits. If the update is late, the previous value stays in use, and no caller waits again
+//! until that update finishes. Token keys and data volume sizes use this too.
 
 use std::sync::mpsc::{self, Receiver, SendError, Sender, TryRecvError};
 use std::thread::JoinHandle;
@@ -42,7 +42,7 @@ impl<T: Clone + Send + 'static> FileThread<T> {
         let mut copy = self.value.clone();
         self.run(Box::new(move || {
             work(&mut copy);
-            // The owner may be gone.
+            // The owner may have been dropped.
             let _ = sender.send(copy);
         }));
         if let Some(value) = (0..WAITS_MAX).find_map(|_| result.recv_timeout(WAIT).ok()) {

@@ -15,7 +15,7 @@ use crate::x509::certificate::Fields;
 use crate::x509::key::PublicKey;
 use crate::x509::rejection::Rejection;
 
-/// Bytes of a certificate, key, CA or CRL file; a larger one is refused before it is read.
+/// Maximum size of a certificate, key, CA or CRL file. A larger file is rejected without being read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -43,12 +43,12 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(path).map_err(failed)
 }
 
-/// The certificates of a PEM file, in its order; other blocks are passed over.
+/// Loads the certificates of a PEM file in order, skipping other blocks.
 pub(crate) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     Ok(parse_pem_certificates(&read(path)?).0)
 }
 
-/// The certificates of a PEM text, and the number of malformed blocks. Go passes over these too.
+/// Returns the certificates in PEM text, and the number of malformed blocks. Go skips malformed blocks too.
 pub(crate) fn parse_pem_certificates(text: &[u8]) -> (Vec<CertificateDer<'static>>, usize) {
     const BEGIN: &[u8] = b"-----BEGIN";
     let begins = |at: &usize| {
@@ -68,7 +68,7 @@ pub(crate) fn parse_pem_certificates(text: &[u8]) -> (Vec<CertificateDer<'static
     (certificates, broken)
 }
 
-/// The first key in the text of a PEM file, as DER. Of a certificate it is the public key.
+/// Returns the first key in PEM text, as DER. For a certificate, returns its public key.
 pub fn key_from_pem(text: &[u8]) -> Option<Vec<u8>> {
     let (block, _) = Pem::read(Cursor::new(strip_whitespace(text))).ok()?;
     match block.parse_x509() {
@@ -77,7 +77,7 @@ pub fn key_from_pem(text: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The text of a PEM file without its byte order mark, indents, and blanks between the letters of its content.
+/// Removes the byte order mark, indentation, and whitespace within the Base64 content from PEM text.
 pub(crate) fn strip_whitespace(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let line = |line: &[u8]| match line.trim_ascii_start() {
@@ -87,7 +87,7 @@ pub(crate) fn strip_whitespace(text: &[u8]) -> Vec<u8> {
     text.split_inclusive(|byte| *byte == b'\n').flat_map(line).collect()
 }
 
-/// A chain with its key, checked to belong together.
+/// Loads a certificate chain and its key, and checks that they match.
 pub(crate) fn load_key_pair(
     cert: &Path,
     key: &Path,

@@ -1,4 +1,4 @@
-//! Certificates that clients show, and files, with anything in them.
+//! Fuzz tests for client certificates and certificate files.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ fn chain() -> Chain {
     Chain { root, intermediate, leaf, key, revoked }
 }
 
-/// What a client sends before anybody knows who it is: a leaf behind two bytes of length, and an intermediate.
+/// Fuzzes the chain that an unauthenticated client sends: a leaf with a two-byte length prefix, then an intermediate.
 #[test]
 fn fuzzed_chains_of_clients_are_good_or_refused() {
     let made = chain();
@@ -106,7 +106,7 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
     assert!(taken > 0);
 }
 
-/// What comes before anything is known of a client.
+/// Fuzzes the ClientHello, which arrives before any authentication.
 #[test]
 fn fuzzed_first_messages_are_shown_without_a_name_or_not_at_all() {
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -133,7 +133,7 @@ fn fuzzed_first_messages_are_shown_without_a_name_or_not_at_all() {
     });
 }
 
-/// The first byte says which file the rest is.
+/// The first byte selects the file type, and the rest is the file's content.
 #[test]
 fn fuzzed_files_are_read_or_refused() {
     let made = chain();

@@ -1,5 +1,5 @@
-//! Describes why a handshake failed, with the texts of Go's TLS library. etcd's log has them, so people search for
-//! them.
+//! Describes handshake failures with the messages of Go's TLS library. Operators search for those messages, because
+//! they appear in etcd's log.
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -104,7 +104,7 @@ fn describe_incompatibility(problem: &PeerIncompatible, offer: &ClientOffer) -> 
     }
 }
 
-/// Numbers as Go prints a list of them.
+/// Formats a list of numbers in hexadecimal, as Go prints it.
 fn hex(numbers: &[u16]) -> String {
     let numbers: Vec<String> = numbers.iter().map(|number| format!("{number:x}")).collect();
     format!("[{}]", numbers.join(" "))
@@ -113,8 +113,8 @@ fn hex(numbers: &[u16]) -> String {
 /// Marks an error of [`bad_certificate`]. No host has this name.
 const CUSTOM_REASON_MARKER: &str = "reason.invalid";
 
-/// Refuses a certificate for a reason of our own, with the alert that Go sends: "bad certificate". rustls chooses the
-/// alert by the error, and of the errors with that alert only this one has a place for a text.
+/// Rejects a certificate with a custom reason and the "bad certificate" alert that Go sends. rustls derives the alert
+/// from the error, and this is the only error with that alert that can carry text.
 pub(crate) fn bad_certificate(reason: String) -> RustlsError {
     let expected = ServerName::try_from(CUSTOM_REASON_MARKER).expect("it is a name");
     CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
@@ -141,7 +141,8 @@ pub(crate) fn to_rustls_error(reason: Rejection, now: UnixTime) -> RustlsError {
     })
 }
 
-/// The error for a server whose certificate has only other names. They have the format that rustls gives them.
+/// Builds the error for a server certificate that is not valid for the expected name. The names are formatted as rustls
+/// formats them.
 pub(crate) fn wrong_host(
     expected: &ServerName<'_>,
     names: &[String],
@@ -237,7 +238,7 @@ fn format_names(presented: &[String]) -> String {
     text
 }
 
-/// A time in UTC as RFC 3339 has it.
+/// Formats a time as RFC 3339, in UTC.
 pub(crate) fn format_rfc3339(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return seconds.to_string() };

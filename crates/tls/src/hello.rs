@@ -28,7 +28,7 @@ const SERVER_NAME: [u8; 2] = [0, 0];
 const HOST_NAME: u8 = 0;
 const ALPN: [u8; 2] = [0, 16];
 const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
-/// TLS 1.2, 1.1 and 1.0: what a client may offer that has no list of versions.
+/// TLS 1.2, 1.1 and 1.0: the versions that a client can offer without a `supported_versions` extension.
 const VERSIONS: [u16; 3] = [0x0303, 0x0302, 0x0301];
 /// An extension number that is reserved for private use, so rustls ignores it.
 const PRIVATE_EXTENSION: [u8; 2] = [0xff, 0xfe];
@@ -42,7 +42,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Reads the message out of the first bytes of a connection; None when it names no server.
+    /// Parses the ClientHello from the first bytes of a connection. Returns `None` if it contains no server name.
     pub fn read(connection: &[u8]) -> Option<Arc<Self>> {
         let sent = reassemble_client_hello(connection)?;
         let (at, name) = server_name(&sent)?;
@@ -51,7 +51,7 @@ impl Hello {
         Some(Arc::new(Self { sent, shown, name }))
     }
 
-    /// What the client calls the server.
+    /// Returns the server name that the client sent.
     pub fn server_name(&self) -> &str {
         &self.name
     }
@@ -63,8 +63,8 @@ impl Hello {
         [&[HANDSHAKE_RECORD, 3, 1, high, low][..], &self.shown].concat()
     }
 
-    /// Runs `begin`, which starts the handshake with a configuration made for this client. Meanwhile the transcript
-    /// hash gets the original ClientHello in place of the rewritten one.
+    /// Runs `begin`, which starts the handshake with a configuration built for this client. While it runs, the
+    /// transcript hash receives the original ClientHello instead of the rewritten one.
     pub fn while_hashed<T>(self: &Arc<Self>, begin: impl FnOnce() -> T) -> T {
         CURRENT_HELLO.set(Some(Arc::clone(self)));
         let begun = begin();
@@ -95,13 +95,13 @@ fn reassemble_client_hello(connection: &[u8]) -> Option<Vec<u8>> {
     (whole && rest.is_empty() && message.len() <= RECORD_BYTES_MAX).then_some(message)
 }
 
-/// Where the extension with the server's name begins, and the name.
+/// Returns the offset of the `server_name` extension, and the name.
 fn server_name(message: &[u8]) -> Option<(usize, String)> {
     let (_suites, extensions) = suites_and_extensions(message)?;
     let (at, content) = find_extension(message, extensions, SERVER_NAME)?;
     let later = message.get(at + SERVER_NAME.len() + 2 + content.len()..)?;
     if find_extension(message, later, SERVER_NAME).is_some() {
-        // TLS forbids a second one. If the first were hidden, rustls could not refuse the message.
+        // TLS forbids a duplicate extension. If the first were hidden, rustls could not reject the message.
         return None;
     }
     // Only a list of exactly one host name is hidden. rustls judges any other list.
@@ -121,7 +121,7 @@ fn suites_and_extensions(message: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((suites, extensions))
 }
 
-/// Where the extension of this kind begins in the message, and what it holds.
+/// Returns the offset and the content of the `wanted` extension.
 fn find_extension<'a>(
     message: &[u8],
     mut extensions: &'a [u8],
@@ -148,7 +148,7 @@ pub(crate) struct ClientOffer {
 }
 
 impl ClientOffer {
-    /// Reads it out of the first bytes of a connection.
+    /// Parses the offer from the first bytes of a connection.
     pub(crate) fn parse(connection: &[u8]) -> Option<Self> {
         let message = reassemble_client_hello(connection)?;
         let (suites, extensions) = suites_and_extensions(&message)?;

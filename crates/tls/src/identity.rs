@@ -47,14 +47,14 @@ impl Identity {
             if is_host_name(&host, false) && is_host_name(pattern, true) {
                 matches(&pattern.to_ascii_lowercase(), &host)
             } else {
-                // Such names are compared as they are, so that odd private ones still work.
+                // Invalid host names are compared literally, so that unusual private names still work.
                 !matches!(&*host, "" | ".") && *pattern.to_ascii_lowercase() == host
             }
         })
     }
 }
 
-/// Label by label; a `*` stands for the whole first label.
+/// Compares label by label. A `*` matches the entire first label.
 fn matches(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     if pattern.is_empty() || host.is_empty() {

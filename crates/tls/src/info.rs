@@ -1,4 +1,4 @@
-//! The files and rules of one side of a connection, as etcd's flags give them.
+//! The TLS files and settings of one side of a connection, corresponding to etcd's flags.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ pub enum Version {
 /// Certificates and rules of one side; the default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TlsInfo {
-    /// Certificate chain that the server shows, PEM.
+    /// The certificate chain that the server presents, as PEM.
     pub cert_file: Option<PathBuf>,
     /// The key of `cert_file`, as PEM in PKCS #1, PKCS #8 or SEC 1.
     pub key_file: Option<PathBuf>,
@@ -27,26 +27,27 @@ pub struct TlsInfo {
     pub client_key_file: Option<PathBuf>,
     /// The trusted CAs, as PEM. If this is set, a client must present a certificate, regardless of `client_cert_auth`.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Clients must show a certificate; its common name may be a user's name.
+    /// Requires clients to present a certificate. Its common name may identify a user.
     pub client_cert_auth: bool,
     /// The certificate revocation list, as DER or PEM. As in etcd, only serial numbers are compared, not issuers.
     pub crl_file: Option<PathBuf>,
-    /// Common names, one of which a client's certificate must have; empty is any.
+    /// A client certificate must have one of these common names. An empty list allows any.
     pub allowed_cn: Vec<String>,
-    /// Host names, one of which a client's certificate must be for; empty is any.
+    /// A client certificate must be valid for one of these host names. An empty list allows any.
     pub allowed_hostname: Vec<String>,
-    /// Go's names of TLS 1.2 cipher suites; empty is all. Those of TLS 1.3 are always on.
+    /// The allowed TLS 1.2 cipher suites, by their Go names. An empty list allows all. TLS 1.3 suites are always
+    /// enabled.
     pub cipher_suites: Vec<String>,
-    /// Smallest version; None is TLS 1.2.
+    /// The minimum version. `None` means TLS 1.2.
     pub min_version: Option<Version>,
-    /// Largest version; None is the largest there is.
+    /// The maximum version. `None` means the newest supported.
     pub max_version: Option<Version>,
     /// Do not compare a client's certificate with its address.
     pub skip_client_san_verification: bool,
 }
 
 impl TlsInfo {
-    /// Neither certificate nor key.
+    /// Whether neither a certificate nor a key is configured.
     pub fn is_empty(&self) -> bool {
         self.cert_file.is_none() && self.key_file.is_none()
     }
@@ -61,7 +62,7 @@ impl TlsInfo {
         }
     }
 
-    /// The pair for dialing, when there is one of its own.
+    /// Returns the separate certificate and key for dialing, if configured.
     pub(crate) fn client_pair(&self) -> Result<Option<(&Path, &Path)>, Error> {
         match (&self.client_cert_file, &self.client_key_file) {
             (Some(cert), Some(key)) => Ok(Some((cert, key))),

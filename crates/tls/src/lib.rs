@@ -1,18 +1,20 @@
-//! etcd's rules for TLS: certificates, and who may connect. This crate has no sockets.
+//! etcd's TLS rules: certificates, and who may connect.
 //!
 //! ```text
 //! TlsInfo (paths, rules) --> Server --config()--> rustls::ServerConfig, for each handshake
-//!                              ^ certificate, CA and CRL files, read again when they change
+//!                              ^ certificate, CA and CRL files, reloaded when they change
 //!                            verifier: chain by Go's rules, CRL by serial, allowed names
 //! TlsInfo --> Client --config()--> rustls::ClientConfig, for each connection to another member
 //! Identity of a client's certificate: common name for users, SAN for `check_remote`
 //! ```
 //!
-//! Invariants: a file that cannot work leaves what was read before in force and is reported once; a CRL that was
-//! never readable refuses every certificate; sessions are not resumed, because a ticket would outlive the CA and the
-//! CRL it was made under. No key material reaches an error or a log line.
+//! Invariants:
+//! - An unusable file is reported once, and the previously loaded content stays in effect.
+//! - If the CRL has never been readable, every certificate is rejected.
+//! - Sessions are not resumed, because a ticket would outlive the CA and CRL under which it was issued.
+//! - No key material reaches an error or a log line.
 //!
-//! It knows no sockets, no HTTP and no gRPC: the server drives rustls with what it gets here.
+//! This crate knows nothing about sockets, HTTP or gRPC. The server drives rustls with the configurations built here.
 
 // On Windows, the build must end with the message of `etched-proto`, and not with errors of this crate.
 #![cfg(not(windows))]

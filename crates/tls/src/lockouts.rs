@@ -1,7 +1,7 @@
-//! Finds certificates that work with etcd and would lock clients or members out of etched.
+//! Finds certificates that work with etcd but would lock clients or members out of etched.
 //!
-//! Only the files in the settings can be checked. Faults that etcd has too, such as an expired certificate, are not
-//! reported, and neither are unreadable files, for which [`crate::Server::new`] fails.
+//! Only the configured files can be checked. Problems that also affect etcd, such as an expired certificate, are not
+//! reported. Neither are unreadable files, for which [`crate::Server::new`] fails.
 
 use std::path::{Path, PathBuf};
 

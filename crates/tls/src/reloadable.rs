@@ -1,9 +1,9 @@
-//! A value that is read from files, and read again when they change.
+//! A value loaded from files, and reloaded when they change.
 //!
-//! It is checked at each handshake. To look at size, times and inode of a file takes a microsecond and needs no
-//! notifications. Two changes within a short time may leave the same times. So the files are read at each
-//! check until [`TIMESTAMP_GRANULARITY`] has passed since their last change was seen. After that, the result is kept, good or bad, so a
-//! broken file is not parsed at each handshake.
+//! The files are checked on every handshake. Reading a file's size, timestamps and inode takes a microsecond and needs
+//! no notifications. Two changes in quick succession may leave the same timestamps, so the files are reread on every
+//! check until [`TIMESTAMP_GRANULARITY`] has passed since the last observed change. After that the result is cached,
+//! even a failure, so that a broken file is not parsed on every handshake.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -11,9 +11,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::Error;
 
-/// Time in which two changes of a file may leave the same time stamp, generously.
+/// A generous bound on the interval within which two changes of a file may leave the same timestamp.
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(2);
-/// Pause after a failure that may pass without a change of the file: it could not be read, or does not work yet.
+/// Delay before retrying after a failure that may clear without a file change: the file was unreadable, or is not valid
+/// yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A value and the files it came from.
@@ -24,17 +25,17 @@ pub(crate) struct Reloadable<T> {
     /// When the current stamps were first seen.
     since: Instant,
     reread: Reread,
-    /// The files that failed last, so that their failure is logged once.
+    /// The stamps of the files that last failed to load, so that each failure is logged once.
     failure: Option<Vec<FileStamp>>,
     value: T,
 }
 
-/// When to read files again whose stamps are the same.
+/// When to reread files whose stamps have not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reread {
     /// At the next check, because the content may have changed without a change of the stamps.
     Immediately,
-    /// Not before.
+    /// Not before this instant.
     After(Instant),
     /// Never: equal stamps mean equal content.
     OnChange,
@@ -108,7 +109,7 @@ impl<T: PartialEq> Reloadable<T> {
         Ok(watched.with_value(load()?))
     }
 
-    /// A value to begin with, for files that are still to be read.
+    /// Starts with `value`, for files that have not been loaded yet.
     pub(crate) fn with_initial_value(value: T, paths: &[&Path]) -> Self {
         Reloadable::unread(paths, (), Moment::now()).with_value(value)
     }
@@ -122,7 +123,7 @@ impl<T: PartialEq> Reloadable<T> {
         self.stat_files() != self.seen
     }
 
-    /// Lets the next check read files again that have failed.
+    /// If the last load failed, makes the next check reread the files.
     pub(crate) fn retry(&mut self) {
         if self.has_failed() {
             self.reread = Reread::Immediately;

@@ -1,31 +1,31 @@
-//! Checks whether the names of a certificate fit the address that its owner connects from.
+//! Checks that a certificate's names match the address from which its holder connects.
 //!
-//! This is etcd's rule for members. A certificate without names is valid from any address. One with addresses must have
-//! the remote address, or a DNS name that belongs to it, by a look-up in either direction.
+//! This is etcd's rule for peers. A certificate without names is valid from any address. Otherwise it must contain the
+//! remote address, or a DNS name that matches that address by forward or reverse lookup.
 
 use std::net::IpAddr;
 
 use crate::{Error, Identity};
 
-/// DNS and the hosts file, as far as they are needed.
+/// The DNS and hosts file lookups that the check needs.
 pub trait Resolver {
-    /// Names of an address.
+    /// Looks up the names of an address.
     ///
     /// # Errors
-    /// Why there are none.
+    /// The lookup failed.
     fn names(&self, address: IpAddr) -> std::io::Result<Vec<String>>;
 
-    /// Addresses of a name.
+    /// Looks up the addresses of a name.
     ///
     /// # Errors
-    /// Why there are none.
+    /// The lookup failed.
     fn addresses(&self, name: &str) -> std::io::Result<Vec<IpAddr>>;
 }
 
-/// Whether the holder of this certificate may come from `remote`; may wait for DNS.
+/// Checks that the holder of this certificate may connect from `remote`. May block on DNS.
 ///
 /// # Errors
-/// [`Error::Remote`] in etcd's words.
+/// [`Error::Remote`], with etcd's message.
 pub fn check_remote(
     identity: &Identity,
     remote: IpAddr,
@@ -76,7 +76,7 @@ fn matches_reverse_lookup(
     })
 }
 
-/// One of the certificate's names has the address.
+/// Whether one of the certificate's names resolves to the address.
 fn matches_forward_lookup(
     identity: &Identity,
     remote: IpAddr,

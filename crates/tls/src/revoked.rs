@@ -35,7 +35,8 @@ impl RevocationList {
         Ok(Self(serials.map(|entry| trim_leading_zeros(entry.raw_serial()).into()).collect()))
     }
 
-    /// None if the text has no list. One malformed list fails the whole file, because its certificates would be accepted.
+    /// Returns `None` if the text contains no CRL. One malformed CRL fails the whole file, because the certificates
+    /// that it revokes would otherwise be accepted.
     fn from_pem(text: &[u8]) -> Result<Option<Self>, &'static str> {
         const BEGIN: &[u8] = b"-----BEGIN X509 CRL";
         let text = files::strip_whitespace(text);

@@ -40,7 +40,7 @@ impl PartialEq for Roots {
 }
 
 impl Roots {
-    /// The certificates of a PEM file; one that cannot be parsed refuses all, as in etcd.
+    /// Loads the certificates of a PEM file. As in etcd, one unparsable certificate fails the whole file.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         let (certificates, broken_blocks) = files::parse_pem_certificates(&files::read(path)?);
         let count = certificates.len();
@@ -77,12 +77,12 @@ impl Roots {
         self.roots.is_empty()
     }
 
-    /// Subjects, told to clients so that they choose their certificate.
+    /// Returns the CA subjects, which are sent to clients to help them choose a certificate.
     pub(crate) fn subjects(&self) -> &[DistinguishedName] {
         &self.subjects
     }
 
-    /// All of them.
+    /// Returns all trusted certificates.
     pub(crate) fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         self.roots.iter().map(|root| &root.der)
     }
@@ -92,7 +92,7 @@ impl Roots {
         self.roots.iter().any(|root| root.der.as_ref() == certificate.as_ref())
     }
 
-    /// Those that have no malformed part.
+    /// Returns the trusted certificates that parse completely.
     pub(crate) fn parsed(&self) -> impl Iterator<Item = Certificate<'_>> {
         self.roots.iter().filter_map(|root| Certificate::parse(&root.der).ok())
     }
@@ -103,7 +103,7 @@ impl Roots {
         roots.filter_map(|root| Certificate::parse(&root.der).ok())
     }
 
-    /// Whether one of them is valid at that time.
+    /// Whether any trusted certificate is valid at `now`.
     pub(crate) fn has_valid(&self, now: UnixTime) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         self.roots.iter().any(|root| (root.not_before..=root.expiry.time).contains(&now))
@@ -125,7 +125,7 @@ impl Roots {
     }
 }
 
-/// Whether a trusted certificate is a CA. Fails if it is of no use, neither as a CA nor as a leaf.
+/// Whether a trusted certificate is a CA. Fails if it is unusable both as a CA and as a leaf.
 fn may_sign(der: &[u8]) -> Result<bool, Rejection> {
     let certificate = Certificate::parse(der)?;
     certificate.check_critical()?;

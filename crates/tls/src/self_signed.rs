@@ -20,13 +20,13 @@ use crate::{Error, Expiry, TlsInfo, files};
 
 /// Days of a year of validity.
 const YEAR_DAYS: i64 = 365;
-/// Longest validity in years; beyond, the end would not fit a certificate's time.
+/// Maximum validity in years. A later expiry would not fit a certificate's time format.
 const YEARS_MAX: u64 = 1000;
 
-/// The certificate in `directory`, for these hosts; made when there is none, or when its expiry is near.
+/// Returns the certificate in `directory`. Generates one for `hosts` if it is missing or about to expire.
 ///
 /// # Errors
-/// [`Error::ValidityZero`], or what stands in the way of making it.
+/// [`Error::ValidityZero`], or the error that prevented generating the certificate.
 pub fn self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<TlsInfo, Error> {
     if years == 0 {
         return Err(Error::ValidityZero);
@@ -85,7 +85,7 @@ fn generate(cert: &Path, key: &Path, hosts: &[String], years: u64) -> Result<(),
     let certificate = parameters(hosts, now, end)?.self_signed(&pair).map_err(failed)?;
     let new_key = write_temp_file(key, 0o600, &pair.serialize_pem())?;
     let new_cert = write_temp_file(cert, 0o644, &certificate.pem())?;
-    // The certificate comes last. After a crash before that, the next start makes both again.
+    // Rename the certificate last. After a crash before that, the next start regenerates both files.
     for (new, path) in [(new_key, key), (new_cert, cert)] {
         std::fs::rename(new, path)
             .map_err(|source| Error::File { path: path.to_owned(), source })?;
@@ -133,7 +133,7 @@ fn parameters(
     Ok(parameters)
 }
 
-/// Writes a temporary file that is to replace `path`, so that a crash leaves no half of a file.
+/// Writes a temporary file that will replace `path`, so that a crash cannot leave a partial file.
 fn write_temp_file(path: &Path, mode: u32, text: &str) -> Result<PathBuf, Error> {
     let failed = |source| Error::File { path: path.to_owned(), source };
     let temporary = PathBuf::from(format!("{}.tmp", path.display()));

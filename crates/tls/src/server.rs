@@ -1,4 +1,4 @@
-//! The accepting side: the rules for each handshake, with the current files.
+//! The server side: builds the configuration for each handshake from the current certificate files.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::revoked::RevocationList;
 use crate::verifier::{AllowedNames, ClientVerifier, Revocation};
 use crate::{Error, FileThread, Hello, TlsInfo, files, hello, suites};
 
-/// One side's certificate and rules.
+/// The certificate and TLS settings for accepting connections.
 #[derive(Debug)]
 pub struct Server {
     info: TlsInfo,
@@ -86,7 +86,7 @@ impl Server {
         Ok(Self { info, provider, versions, current, callers: Mutex::default() })
     }
 
-    /// Also checks renewed files against what others expect.
+    /// Also validates renewed files against `expected`.
     #[must_use]
     pub fn renewing_for(self, expected: Expected) -> Self {
         locked(&self.current).value.credentials.rules.expected = expected;
@@ -121,7 +121,7 @@ impl Server {
         build(&self.info, &provider, &self.versions, parts, Some(hello))
     }
 
-    /// When its certificate, or another one of the chain in that file, expires, in seconds since 1970.
+    /// Returns the earliest expiry in the server's certificate chain, in seconds since the Unix epoch.
     pub fn expiry(&self) -> Option<i64> {
         self.report().own.map(|expiry| expiry.time)
     }
@@ -143,13 +143,13 @@ impl Server {
         report
     }
 
-    /// The rules it was made with.
+    /// Returns the settings that the server was created with.
     pub fn info(&self) -> &TlsInfo {
         &self.info
     }
 }
 
-/// A panic while a lock is held cannot leave a value half changed: what is replaced is replaced whole.
+/// Locks `value`, ignoring poisoning. Values are only replaced whole, so a panic cannot leave one half updated.
 pub(crate) fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,13 +1,13 @@
-//! Finds a CA of clients whose certificates the peer port accepts too.
+//! Detects a client CA whose certificates the peer port would also accept.
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
 use crate::{TlsInfo, files};
 
-/// The subject of a CA of clients that members trust too, or that one of their CAs has issued.
+/// Returns the subject of a client CA that the peer port also trusts, or that a peer CA has issued.
 ///
-/// None if the peer port allows only some names, or if a file cannot be read.
+/// Returns `None` if the peer port allows only specific names, or if a file cannot be read.
 pub fn shared_ca(client: &TlsInfo, peer: &TlsInfo) -> Option<String> {
     if !peer.allowed_cn.is_empty() || !peer.allowed_hostname.is_empty() {
         return None;

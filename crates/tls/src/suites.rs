@@ -1,4 +1,4 @@
-//! Cipher suites by Go's names, and the cryptography that goes with them.
+//! Maps Go's cipher suite names to rustls suites, and builds the crypto provider.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion, versio
 
 use crate::{Error, TlsInfo, Version};
 
-/// Suites of Go that are not here: no forward secrecy, or modes with known attacks.
+/// Suites that only Go supports. They lack forward secrecy, or use modes with known attacks.
 const ONLY_IN_GO: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
@@ -27,7 +27,7 @@ const ONLY_IN_GO: [&str; 16] = [
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
-/// Name, suite.
+/// The supported suites, with their Go names.
 const SUITES: [(&str, CipherSuite); 9] = [
     ("TLS_AES_128_GCM_SHA256", CipherSuite::TLS13_AES_128_GCM_SHA256),
     ("TLS_AES_256_GCM_SHA384", CipherSuite::TLS13_AES_256_GCM_SHA384),
@@ -52,15 +52,15 @@ const SUITES: [(&str, CipherSuite); 9] = [
     ),
 ];
 
-/// Whether a server can start with these suites: Go has all of them, and at least one is here.
+/// Checks that a server can start with these suites: Go knows all of them, and etched supports at least one.
 ///
 /// # Errors
-/// [`Error::UnknownSuite`] for the first name that is no suite; [`Error::SuiteNotHere`] if none is here.
+/// [`Error::UnknownSuite`] for the first unknown name, or [`Error::SuiteNotHere`] if none is supported.
 pub fn check_names(names: &[String]) -> Result<(), Error> {
     usable(names).map(|_| ())
 }
 
-/// Those of the names that only Go has. They are left out.
+/// Returns the suites in `names` that only Go supports. They are ignored.
 pub fn unsupported(names: &[String]) -> impl Iterator<Item = &str> {
     names.iter().map(String::as_str).filter(|name| ONLY_IN_GO.contains(name))
 }
@@ -78,7 +78,7 @@ fn usable(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
 }
 
 fn find(name: &str) -> Result<CipherSuite, Error> {
-    // etcd takes the names that Go had at first, too.
+    // etcd also accepts Go's legacy names for these suites.
     let full = match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
             format!("{name}_SHA256")
@@ -89,7 +89,7 @@ fn find(name: &str) -> Result<CipherSuite, Error> {
     found.map(|(_, suite)| *suite).ok_or_else(|| Error::UnknownSuite(name.to_owned()))
 }
 
-/// The cryptography with the suites that the rules allow.
+/// Returns a crypto provider restricted to the allowed cipher suites.
 pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = aws_lc_rs::default_provider();
     // As Go does, prefer the post-quantum key exchange. rustls sends a share of X25519 with it, so a server without it
@@ -102,7 +102,7 @@ pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
     });
     if !info.cipher_suites.is_empty() {
         let wanted = usable(&info.cipher_suites)?;
-        // Go lets nobody choose among those of TLS 1.3.
+        // In Go, the TLS 1.3 suites are not configurable.
         provider.cipher_suites.retain(|suite| {
             matches!(suite, SupportedCipherSuite::Tls13(_)) || wanted.contains(&suite.suite())
         });
@@ -110,7 +110,7 @@ pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
     Ok(Arc::new(provider))
 }
 
-/// The versions that the rules allow; a smallest version above the largest leaves none.
+/// Returns the allowed TLS versions. The result is empty if the minimum is above the maximum.
 pub(crate) fn versions(info: &TlsInfo) -> Vec<&'static SupportedProtocolVersion> {
     let min = info.min_version.unwrap_or(Version::Tls12);
     let max = info.max_version.unwrap_or(Version::Tls13);

@@ -1,4 +1,4 @@
-//! The CAs of the system, which a connecting side trusts if it has no file of CAs. The places are those of Go.
+//! The system CAs, which a client trusts if no CA file is configured. The search paths are the same as Go's.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ const FILES: [&str; 5] = [
 ];
 /// All files of these directories are used too, unless `SSL_CERT_DIR` names others.
 const DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
-/// Files that are read in one directory. Further ones are ignored.
+/// Maximum number of files read per directory. The rest are ignored.
 const FILES_MAX: usize = 4096;
 
-/// The file and the directories.
+/// Returns the CA bundle and the CA directories to search.
 pub(crate) fn search_paths() -> Vec<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let file = variable("SSL_CERT_FILE").map(PathBuf::from);
@@ -28,7 +28,7 @@ pub(crate) fn search_paths() -> Vec<PathBuf> {
     file.into_iter().chain(std::env::split_paths(&directories)).collect()
 }
 
-/// The CAs in these places. What cannot be read is left out.
+/// Loads the CAs from `places`, skipping anything unreadable.
 pub(crate) fn load(places: &[PathBuf]) -> Roots {
     let files = places.iter().flat_map(|place| files_in(place)).filter(|path| path.is_file());
     let all = files.flat_map(|path| files::load_certificates(&path).unwrap_or_default());

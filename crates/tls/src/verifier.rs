@@ -31,7 +31,7 @@ pub(crate) struct ClientVerifier {
     pub(crate) hello: Option<Arc<Hello>>,
 }
 
-/// The names of which a valid certificate must have one. An empty list allows any name.
+/// A certificate must have one of these names. An empty list allows any name.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AllowedNames {
     common_names: Vec<String>,
@@ -57,18 +57,18 @@ impl AllowedNames {
     }
 }
 
-/// What is known of revoked certificates.
+/// The state of the revocation list.
 #[derive(Debug, Clone)]
 pub(crate) enum Revocation {
     /// No CRL is configured.
     Unchecked,
     /// The certificates on this list are revoked.
     Listed(Arc<RevocationList>),
-    /// There is a CRL, but it was never readable: who is revoked is unknown.
+    /// A CRL is configured but has never been readable, so any certificate might be revoked.
     Unknown,
 }
 
-/// A client whose certificate is good, but who is not allowed; etcd's words.
+/// Why a client with a valid certificate is rejected, with etcd's messages.
 #[derive(Debug, thiserror::Error)]
 enum NotAllowed {
     #[error("client certificate authentication failed")]
@@ -131,7 +131,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        // The client has signed all messages; with TLS 1.3 only their hash.
+        // In TLS 1.2 the client signs the handshake messages themselves. In TLS 1.3 it signs only their hash.
         let message = match &self.hello {
             Some(hello) => hello.original_transcript(message),
             None => message.into(),

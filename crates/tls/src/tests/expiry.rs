@@ -23,7 +23,7 @@ fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once()
     }
 }
 
-/// Valid from this many hours from now, and until this many.
+/// Sets the validity period to run from `from` to `to` hours from now.
 fn during(from: i64, to: i64, mut params: rcgen::CertificateParams) -> rcgen::CertificateParams {
     let at = |hours| OffsetDateTime::now_utc() + Duration::hours(hours);
     params.not_before = at(from);

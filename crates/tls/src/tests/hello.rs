@@ -1,4 +1,4 @@
-//! Clients whose name for the server rustls does not see.
+//! Tests of clients whose server name is hidden from rustls.
 
 use rustls::server::Acceptor;
 use rustls::version::{TLS12, TLS13};

@@ -21,7 +21,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::{Client, Server, TlsInfo, self_signed};
 
-/// A certificate with what is needed to sign with it.
+/// A certificate with the key and parameters needed to sign others.
 struct Issued {
     params: CertificateParams,
     der: CertificateDer<'static>,
@@ -135,7 +135,7 @@ impl CertificateDirectory {
         Server::new(self.info()).unwrap()
     }
 
-    /// Connects with these certificates; the server's view of it.
+    /// Connects with this chain, and returns the server side of the connection.
     fn connect(&self, server: &Server, chain: &[&Issued]) -> Result<ServerConnection, String> {
         connect(server, &self.server_ca.der, chain)
     }
@@ -144,7 +144,7 @@ impl CertificateDirectory {
         self.connect(server, chain).is_ok()
     }
 
-    /// Whether a client with such a certificate of the right CA is taken.
+    /// Whether the server accepts a client certificate with these parameters, signed by the client CA.
     fn takes_leaf(&self, params: CertificateParams) -> bool {
         self.takes(&self.server(), &[&self.client_ca.signs(params)])
     }
@@ -171,14 +171,14 @@ fn connect(
     shake_hands(Arc::new(config), server)
 }
 
-/// What the server has of it, or why there is no connection.
+/// Performs a handshake. Returns the server side of the connection, or the failure message.
 fn shake_hands(config: Arc<ClientConfig>, server: &Server) -> Result<ServerConnection, String> {
     let name = ServerName::try_from("localhost").unwrap();
     let client = ClientConnection::new(config, name).unwrap();
     talk(client, ServerConnection::new(server.config()).unwrap())
 }
 
-/// Goes on with a handshake to its end.
+/// Drives a handshake to completion.
 fn talk(
     mut client: ClientConnection,
     mut server: ServerConnection,

@@ -6,7 +6,7 @@ use time::{Duration, OffsetDateTime};
 use super::{CertificateDirectory, authority, params, root, shake_hands, with};
 use crate::{Client, Expected, Server, TlsInfo};
 
-/// Both directions of a member whose certificate is that of "m".
+/// The client and server sides of a member whose certificate is issued to "m".
 struct Member(Client, Server);
 
 impl Member {

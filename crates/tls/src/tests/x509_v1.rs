@@ -1,4 +1,5 @@
-//! Clients with certificates of version 1. What a server of etched shows is tried by clients of other libraries.
+//! Tests of clients with X.509 version 1 certificates. Server certificates are tested with clients from other
+//! libraries.
 
 use rcgen::SigningKey as _;
 use rustls::SupportedProtocolVersion;
@@ -15,7 +16,7 @@ fn split(der: &[u8]) -> (&[u8], &[u8]) {
     der.split_at(der.len() - rest.len())
 }
 
-/// The content of one.
+/// Returns the content of a DER element.
 fn content(der: &[u8]) -> &[u8] {
     Any::from_der(der).unwrap().1.data
 }

@@ -11,7 +11,8 @@ use super::{name, time};
 pub(crate) struct Fields<'a> {
     /// 1, 2 or 3.
     version: i64,
-    /// In two's complement. Unlike Go since 1.23, etched accepts a negative number, because it restricts nothing.
+    /// The serial number in two's complement. Unlike Go 1.23 and later, etched accepts a negative number, because it
+    /// restricts nothing.
     pub(crate) serial: &'a [u8],
     pub(crate) issuer: &'a [u8],
     pub(crate) subject: &'a [u8],

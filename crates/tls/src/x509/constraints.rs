@@ -10,7 +10,7 @@ use super::extensions::{AlternativeNames, NameConstraints, Network, Subtrees};
 use super::rejection::{OnlyInGo, Rejection};
 use super::syntax::{self, Mailbox};
 
-/// Pairs of a name and a constraint in one verification. A chain that needs more is rejected.
+/// Maximum number of name-to-constraint comparisons in one verification. A chain that needs more is rejected.
 pub(crate) const COMPARISONS_MAX: usize = 250_000;
 
 /// `chain` begins with the leaf. The comparisons are subtracted from `budget`.
@@ -32,7 +32,8 @@ fn check_names(
     names: &AlternativeNames<'_>,
     NameConstraints { permitted, excluded }: &NameConstraints<'_>,
 ) -> Result<(), Rejection> {
-    // Go compares such an address with neither family's networks, but it is valid for the IPv4 address.
+    // Go matches an IPv4-mapped address against neither family's networks, yet the certificate is valid for the IPv4
+    // address.
     let has_networks = !permitted.networks.is_empty() || !excluded.networks.is_empty();
     if has_networks && names.addresses.iter().any(is_mapped) {
         return Err(Rejection::OnlyInGo(OnlyInGo::MappedAddress));

@@ -33,7 +33,8 @@ pub(crate) type Algorithms<'a> = &'a [&'static dyn SignatureVerificationAlgorith
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PublicKey<'a> {
-    /// The type of the key, or why it cannot be used. Its certificate is still valid in a file or as an unused extra.
+    /// The key type, or why the key is unusable. A certificate with an unusable key may still appear in a file, or
+    /// unused in a chain.
     algorithm: Result<AlgorithmIdentifier, Rejection>,
     bytes: &'a [u8],
 }

@@ -37,7 +37,7 @@ impl Limits {
         }
     }
 
-    /// The limits below a CA that has its `own`.
+    /// Returns the limits that apply below a CA that declares the limits `own`.
     fn below(self, own: Self, is_self_issued: bool) -> Self {
         let next = |limit: u32, own| limit.saturating_sub((!is_self_issued).into()).min(own);
         Self {
@@ -48,7 +48,8 @@ impl Limits {
     }
 }
 
-/// The policies that are valid down to a certificate that has the `listed` ones, if its issuer allows the `expected` ones.
+/// Returns the policies that remain valid at a certificate with the `listed` policies, whose issuer allows the
+/// `expected` ones.
 fn valid<'a>(listed: &Policies<'a>, expected: &Policies<'a>, counts_any: bool) -> Policies<'a> {
     let is_expected = |policy: &&[u8]| *policy != ANY && allows(expected, policy);
     let mut valid: Policies<'a> = listed.iter().copied().filter(is_expected).collect();
