@@ -1,15 +1,15 @@
-//! Decides by etcd's rules which changes of the members are valid. All members come to the same result.
+//! Validates membership changes by etcd's rules. All members reach the same result.
 //!
 //! ```text
-//! entry of the log ──decode──> ConfChange ──validate──> Change ──> raft, Cluster
-//!                                             └──> Refused: raft and the rows stay as they are
+//! raft log entry ──decode──> ConfChange ──validate──> Change ──> raft, Cluster
+//!                                             └──> Refused: raft and the rows are unchanged
 //! ```
-//! The proposer of a change checked it with the members of that moment. So apply checks it again, from the change and
-//! the current members alone. A change in the log is only a request: code that counts members by the log must use this
-//! module too.
+//! The proposer validated the change against the membership at proposal time. Apply therefore validates it again, using
+//! only the change and the current members. A change in the raft log is only a request, so code that derives the
+//! membership from the log must use this module too.
 //!
-//! The order of the checks matters, because an entry may break several rules, and an entry with an unreadable member
-//! stops the server. Checks that do not need the member come first. An entry that they refuse does not stop the server.
+//! The order of the checks matters, because an entry may break several rules, and an unreadable member stops the
+//! server. Checks that do not need the member come first. An entry that they reject does not stop the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,11 +27,11 @@ pub enum Change {
     Promote(u64),
     /// A member is removed. Its id cannot be added again.
     Remove(u64),
-    /// A member gets other peer URLs.
+    /// A member's peer URLs are replaced.
     PeerUrls(u64, Vec<String>),
 }
 
-/// The reason why a committed change has no effect, in etcd's words.
+/// The reason why a committed change has no effect, with etcd's messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// The id belongs to a removed member.
@@ -59,8 +59,8 @@ pub enum MembershipError {
 pub enum ConfChangeError {
     /// All members refuse it, and continue with the next entry.
     Refused(MembershipError),
-    /// It cannot be read. The server must stop, like etcd: if it skipped the entry, its state could differ from that of
-    /// members that can read it.
+    /// The change cannot be decoded. The server must stop, as etcd does: if it skipped the entry, it could diverge from
+    /// members that can decode it.
     Malformed(String),
 }
 
@@ -183,7 +183,7 @@ mod tests {
 
     use ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode, UpdateNode};
 
-    /// A voter 1, a learner 2, and 3 that left.
+    /// A cluster with voter 1, learner 2, and removed member 3.
     fn cluster() -> Cluster {
         let member = |id: u64, is_learner| Member {
             id,
@@ -203,7 +203,7 @@ mod tests {
         ConfChange { id: 1, kind, node_id, context: Bytes::copy_from_slice(context.as_bytes()) }
     }
 
-    /// What etcd 3.7.1 says of each of these, in its order.
+    /// The expected results, and the order of the checks, match etcd 3.7.1.
     #[test]
     fn a_change_counts_by_etcds_rules_in_etcds_order() {
         use MembershipError::{
@@ -222,7 +222,7 @@ mod tests {
             (RemoveNode, 3, "", IdRemoved),
             (UpdateNode, 3, own, IdRemoved),
             (AddNode, 1, own, IdExists),
-            // An id that is there goes before its URLs, and both before what the entry says of the id.
+            // An existing id is reported before a URL conflict, and both before an id mismatch within the entry.
             (AddNode, 2, taken, IdExists),
             (AddNode, 4, taken, PeerUrlExists),
             (AddNode, 9, taken, PeerUrlExists),
@@ -248,7 +248,7 @@ mod tests {
         };
         let done: [(ConfChangeKind, u64, &str, Change); 8] = [
             (AddNode, 4, free, Change::Add(four(false))),
-            // The number of learners counts only for one that raft is told to be one as well.
+            // The learner limit applies only if raft also adds the member as a learner.
             (AddNode, 4, learner, Change::Add(four(true))),
             (AddLearnerNode, 4, free, Change::Add(four(false))),
             (AddNode, 2, &promote(2), Change::Promote(2)),

@@ -2,7 +2,7 @@
 
 use sha1::{Digest, Sha1};
 
-/// Id of a member of the initial cluster: from its peer URLs and the cluster's token.
+/// Derives the id of an initial member from its peer URLs and the cluster token.
 pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
@@ -14,7 +14,7 @@ pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
     leading_u64(hash)
 }
 
-/// Id of a cluster: from the ids of its initial members.
+/// Derives the cluster id from the ids of the initial members.
 pub fn cluster_id(members: &[u64]) -> u64 {
     let mut members = members.to_vec();
     members.sort_unstable();

@@ -1,4 +1,4 @@
-//! The configured start of a cluster: its first members, or the discovery service that knows them.
+//! The bootstrap configuration of a cluster: its initial members, or the discovery service that lists them.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::same_urls;
 
-/// A member in the configuration of a new member.
+/// A member listed in the initial cluster configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMember {
     /// Its name.
@@ -16,10 +16,11 @@ pub struct InitialMember {
 }
 
 impl InitialMember {
-    /// Checks that these URLs have the same addresses as those of the member. Waits for names without an address.
+    /// Checks that `urls` resolve to the same addresses as the member's peer URLs. Retries names that do not resolve
+    /// yet.
     ///
     /// # Errors
-    /// The first difference, in etcd's words.
+    /// The first difference, with etcd's message.
     pub fn check_peer_urls(&self, urls: &[String]) -> Result<(), String> {
         same_urls::compare(urls, &self.peer_urls)
     }

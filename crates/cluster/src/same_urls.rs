@@ -1,26 +1,27 @@
 //! Compares two lists of URLs as etcd does.
 //!
-//! Equal texts need no look-up. If the texts differ, names are looked up, and the first address of each counts. An
-//! unknown name is tried again for a while, because a member can start before the network knows its name.
+//! Identical URLs need no DNS lookup. Otherwise the host names are resolved, and their first addresses are compared.
+//! Failed lookups are retried for a while, because a member can start before its name is in DNS.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-/// Time to wait until a name has an address, as in etcd.
+/// How long to wait for a name to resolve, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a name is looked up again, as in etcd.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks that both lists have the same addresses. Waits for names without an address.
+/// Checks that both lists resolve to the same addresses. Retries names that do not resolve yet.
 ///
 /// # Errors
-/// The first difference, in etcd's words.
+/// The first difference, with etcd's message.
 pub fn compare(ours: &[String], theirs: &[String]) -> Result<(), String> {
     compare_with_deadline(Instant::now() + TIMEOUT, ours, theirs)
 }
 
-/// The first of `lists` with the same addresses as `theirs`. Looks up names only if no list has equal texts.
+/// Returns the index of the first list with the same addresses as `theirs`. Resolves names only if no list matches
+/// textually.
 pub fn position(lists: &[&[String]], theirs: &[String]) -> Option<usize> {
     let deadline = Instant::now() + TIMEOUT;
     let alike = lists.iter().position(|ours| normalize_all(ours) == normalize_all(theirs));
@@ -87,7 +88,7 @@ fn normalize(url: &str) -> String {
     }
 }
 
-/// Replaces the host in a URL by its address. Tries again until the name has one.
+/// Replaces the host in a URL with its address, retrying the lookup until `deadline`.
 fn resolve(url: &str, deadline: Instant) -> Result<String, String> {
     let Some((scheme, name, port)) = split_url(url) else { return Ok(url.to_owned()) };
     if name == "localhost" || name.parse::<IpAddr>().is_ok() {
@@ -131,7 +132,7 @@ mod tests {
             ("http://127.0.0.1:1", "http://localhost:1"),
             ("http://[::1]:1", "http://[0:0::1]:1"),
             ("https://[FE80::1%25eth0]:1", "https://[fe80::1%25eth0]:1"),
-            // A name that nobody knows: it is not looked up.
+            // This name does not resolve, which shows that no lookup happens.
             ("http://VM.invalid:1", "http://vm.invalid:1"),
             ("unix://a:1", "unix://a:1"),
         ] {

@@ -16,7 +16,7 @@ use crate::conf_change::{self, Change, ConfChangeError};
 use crate::member::{Member, Row, go_json, hex_key};
 use crate::version::Version;
 
-/// etcd's row of a downgrade.
+/// The downgrade record, in etcd's format.
 #[derive(Serialize, Deserialize)]
 struct DowngradeRow {
     #[serde(rename = "target-version", default)]
@@ -40,7 +40,7 @@ pub struct Cluster {
     pub alarms: BTreeSet<(u64, i32)>,
 }
 
-/// A row about the cluster cannot be read.
+/// A row of cluster state cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("table {table:?} holds a row that does not read: {reason}")]
 pub struct BadRow {
@@ -163,7 +163,7 @@ impl Cluster {
         vec![member.row()]
     }
 
-    /// Makes exactly those members learners that raft counts as learners.
+    /// Sets each member's learner flag to match raft's configuration.
     pub fn set_roles(&mut self, roles: &ConfState) {
         for member in self.members.values_mut() {
             member.is_learner = roles.learners.contains(&member.id);
@@ -185,8 +185,8 @@ impl Cluster {
         at_least(&self.version, (major, minor))
     }
 
-    /// Version of the data format, as etcd reports it: that of the cluster, or 3.5 while the cluster's version is
-    /// unknown.
+    /// Returns the storage version as etcd reports it: the cluster version from 3.6 on, and 3.5.0 before that. Empty
+    /// while the cluster version is unknown.
     pub fn storage_version(&self) -> &str {
         let told = self.version.is_empty() || has_storage_version(&self.version);
         if told { &self.version } else { "3.5.0" }
@@ -236,7 +236,7 @@ impl Cluster {
     }
 }
 
-/// Whether a store of this cluster version has a row with the version of the schema. etcd writes it since 3.6.
+/// Whether a store at this cluster version records its schema version. etcd has done so since 3.6.
 pub fn has_storage_version(version: &str) -> bool {
     at_least(version, (3, 6))
 }

@@ -1,7 +1,7 @@
-//! Writes the members in the form of etcd's v2 store, and reads such a store.
+//! Encodes the members in the format of etcd's v2 store, and decodes such a store.
 //!
-//! etcd up to 3.6 also reads the members from that store, which it expects in raft's snapshots. It ends when the store
-//! is missing, or when a member is removed that the store does not have.
+//! Up to 3.6, etcd also reads the members from the v2 store, which it expects in raft snapshots. It exits if the store
+//! is missing, or if a member being removed is not in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

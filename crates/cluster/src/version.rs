@@ -62,7 +62,7 @@ impl Version {
         Self { major: self.major, minor: self.minor.saturating_sub(1), patch: 0 }
     }
 
-    /// Major and minor version, as in metrics and answers.
+    /// Returns `major.minor`, as used in metrics and responses.
     pub fn short(self) -> String {
         format!("{}.{}", self.major, self.minor)
     }
@@ -83,8 +83,8 @@ pub enum Decision {
     Impossible,
 }
 
-/// Decides the next version of a cluster. `cluster` is its present version, `oldest` the lowest version among its
-/// members (None if a member did not answer), and `target` that of an active downgrade.
+/// Decides the next cluster version. `cluster` is the current version, and `target` is the target of an active
+/// downgrade. `oldest` is the lowest member version, or `None` if a member did not respond.
 pub fn decide(
     cluster: Option<Version>,
     oldest: Option<Version>,
@@ -109,7 +109,8 @@ pub fn decide(
     }
 }
 
-/// The version that a server claims for itself to keep `cluster` at its version. None if there is nothing to hold.
+/// Returns the version that a server advertises to hold the cluster at version `cluster`, or `None` if no hold is
+/// needed.
 pub fn held_version(cluster: Version) -> Option<Version> {
     // A new cluster has the lowest version only until all members have answered.
     (MIN_CLUSTER < cluster && cluster < OWN).then(|| cluster.max(OLDEST_MEMBER))
