@@ -24,13 +24,13 @@ pub struct ClientConfig {
 /// Time limits. The defaults are longer than etcdctl's, because these clients run unattended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For a connection with its TLS handshake.
+    /// Timeout for connecting, including the TLS handshake.
     pub dial: Duration,
-    /// For the response to a short request; None leaves it to the caller.
+    /// Timeout for a short request. `None` leaves it to the caller.
     pub command: Option<Duration>,
     /// Pause between two pings. etcd disconnects clients that ping more often than every 5 s.
     pub keepalive: Duration,
-    /// For the response to a ping. It is long because a copy writes its file on the same thread.
+    /// Timeout for a ping response. It is long because a copy writes its file on the same thread.
     pub keepalive_timeout: Duration,
 }
 

@@ -1,7 +1,7 @@
-//! A gRPC connection to one endpoint of an etcd, for the generated clients.
+//! A gRPC connection to one etcd endpoint, for use by the generated clients.
 //!
-//! tonic has a channel of its own. It reconnects unnoticed, perhaps to another member, and does not know etcd's rules for
-//! certificates.
+//! tonic's channel is not used, because it reconnects silently, possibly to another member, and does not follow etcd's
+//! certificate rules.
 
 use std::future::Future;
 use std::io;
@@ -25,16 +25,16 @@ use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, NO_RESPONSE};
 
-/// Time for the response to a short request, unless the user has chosen another one.
+/// Default timeout for a short request.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP/2 flow control window. It is large enough for a link with high bandwidth and latency.
 const WINDOW_BYTES: u32 = 8 << 20;
-/// Bytes of one response, as many as a gRPC server can send. A larger one is an error.
+/// Maximum size of a response: the most that a gRPC server can send. A larger response is an error.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// etcd's response to a login when authentication is disabled.
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
-/// The connection, and the token that each of its requests carries. It ends with the last clone.
+/// A connection, and the token sent with each request. The connection closes when the last clone is dropped.
 #[derive(Clone)]
 pub struct Channel {
     sender: http2::SendRequest<Body>,
@@ -47,7 +47,7 @@ pub struct Channel {
     pub token: Option<HeaderValue>,
 }
 
-/// The state of a cluster by a linearizable read. The member of the channel has applied at least that much.
+/// The cluster's state according to a linearizable read. The channel's member has applied at least this state.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterStatus {
     pub cluster_id: u64,
@@ -69,10 +69,10 @@ macro_rules! service {
 }
 
 impl Channel {
-    /// Connects without a time limit and without a login.
+    /// Connects, without a timeout and without logging in.
     ///
     /// # Errors
-    /// Those of the socket and of TLS.
+    /// Socket and TLS errors.
     pub async fn open(
         endpoint: Arc<Endpoint>,
         tls: &etched_tls::Client,
@@ -87,7 +87,7 @@ impl Channel {
             .initial_connection_window_size(WINDOW_BYTES)
             .handshake(TokioIo::new(socket));
         let (sender, connection) = connecting.await.map_err(io::Error::other)?;
-        // An error of the connection also ends each of its requests, so nobody has to look at it here.
+        // A connection error also fails every request on the connection, so it needs no handling here.
         tokio::spawn(connection);
         let scheme = if endpoint.secure { "https" } else { "http" };
         let origin = Uri::builder().scheme(scheme).authority(&*endpoint.authority);
@@ -107,7 +107,7 @@ impl Channel {
     /// Waits for the response to a short request.
     ///
     /// # Errors
-    /// That of the request, or the code Unavailable after the time limit.
+    /// The request's error, or `Unavailable` after the timeout.
     pub async fn with_deadline<T>(
         &self,
         request: impl Future<Output = Result<tonic::Response<T>, Status>>,
@@ -118,12 +118,12 @@ impl Channel {
         }
     }
 
-    /// Takes the token of another channel. One that came with TLS is not sent without it.
+    /// Copies the token of another channel. A token obtained over TLS is never sent in plaintext.
     pub fn adopt_login(&mut self, login: &Self) {
         self.token = login.token.clone().filter(|_| self.endpoint.secure || !login.endpoint.secure);
     }
 
-    /// Logs in. Without authentication there is no token, and that is no error.
+    /// Logs in. If authentication is disabled, succeeds without a token.
     pub(crate) async fn log_in(&mut self, (name, password): (String, String)) -> Result<(), Error> {
         let request = pb::AuthenticateRequest { name, password };
         let token = match self.with_deadline(self.auth().authenticate(request)).await {
@@ -132,7 +132,7 @@ impl Channel {
             Err(status) => {
                 return Err(match status.into() {
                     Error::Refused(reason) => Error::Login(reason),
-                    // etcd has no code for a user who was added without a password.
+                    // etcd returns no specific status code for a user who was created without a password.
                     Error::Unavailable(reason) if reason.contains("authentication failed") => {
                         Error::Login(reason)
                     }

@@ -14,7 +14,7 @@ use crate::channel::{Channel, ClusterStatus};
 use crate::endpoint::Endpoint;
 use crate::error::{Error, NO_RESPONSE};
 
-/// The first bytes of a client of HTTP/2, with an empty frame of settings.
+/// The HTTP/2 client preface, followed by an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 const CHECK_CA: &str =
@@ -24,10 +24,10 @@ const NO_TLS: &str =
     "if the server has no TLS, write http:// before the endpoint, or leave out --cacert and --cert";
 const HAS_TLS: &str = "the server uses TLS: write https:// before the endpoint, and give --cacert";
 
-/// The members of a cluster.
+/// A client for the endpoints of one cluster.
 pub struct Client {
     endpoints: Vec<Arc<Endpoint>>,
-    /// The endpoint that is tried first, modulo their number.
+    /// Index of the endpoint to try first, modulo the number of endpoints.
     current: AtomicUsize,
     tls: etched_tls::Client,
     user: Option<(String, String)>,
@@ -36,7 +36,7 @@ pub struct Client {
 
 impl Client {
     /// # Errors
-    /// The files of TLS cannot be used.
+    /// The TLS files cannot be loaded.
     pub fn new(access: &ClientConfig) -> Result<Self, etched_tls::Error> {
         let read = |text: &String| Arc::new(Endpoint::parse(text, access.is_secure()));
         Ok(Self {
@@ -79,15 +79,15 @@ impl Client {
         self.current.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Connects to a member that can answer a linearizable read, and logs in.
+    /// Connects to a member that can serve a linearizable read, and logs in.
     ///
     /// # Errors
-    /// A refusal, a mistake in TLS, or the error of the last endpoint.
+    /// A rejection by the cluster, a TLS misconfiguration, or the error from the last endpoint.
     pub async fn connect(&self) -> Result<(Channel, ClusterStatus), Error> {
         self.connect_with(|channel| async move { channel.status().await }).await
     }
 
-    /// Connects to a member that answers, also without a quorum, and logs in.
+    /// Connects to any responsive member, even one without a quorum, and logs in.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
@@ -119,7 +119,7 @@ impl Client {
     async fn check_responsive(channel: Channel) -> Result<(), Error> {
         let result =
             channel.with_deadline(channel.maintenance().status(pb::StatusRequest {})).await;
-        // A refusal is a response too.
+        // A rejection also proves that the member is responsive.
         match result.map_err(Error::from) {
             Err(error @ Error::Unavailable(_)) => Err(error),
             _ => Ok(()),
@@ -174,8 +174,8 @@ impl Client {
         }
     }
 
-    /// Connects to this endpoint with the login of another channel. A token that came with TLS is not sent without it.
-    /// Behind a load balancer, the same endpoint may lead to another member.
+    /// Connects to this endpoint with the token of another channel. A token obtained over TLS is never sent in
+    /// plaintext. Behind a load balancer, the same endpoint may lead to a different member.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -200,14 +200,15 @@ impl Client {
         opened.map_err(|error| Error::Unavailable(error.to_string()))
     }
 
-    /// Looks with one more connection whether TLS is why an endpoint has failed. The error of a request does not tell:
-    /// TLS 1.3 refuses a client after its handshake. This connection always begins with TLS, and carries no secret.
+    /// Opens an extra connection to find out whether an endpoint failed because of TLS. The request's error does not
+    /// show this, because TLS 1.3 rejects a client after the handshake. The extra connection always uses TLS, and
+    /// carries no secrets.
     pub async fn diagnose_tls(
         &self,
         endpoint: &Endpoint,
         lost: &str,
     ) -> Option<(String, &'static str)> {
-        // A mistake in TLS closes the connection. A member without a quorum answers, or is silent.
+        // A TLS misconfiguration closes the connection. A member without a quorum either responds or stays silent.
         if lost == NO_RESPONSE || lost.starts_with("etcdserver:") || lost.contains("deadline") {
             return None;
         }
@@ -230,7 +231,7 @@ impl Client {
     }
 }
 
-/// What to check after this error of a connection with TLS. None if the server is just away.
+/// Returns what the user should check after this TLS connection error, or `None` if the server is merely unreachable.
 fn hint_for(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind::{ConnectionReset, UnexpectedEof};
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {

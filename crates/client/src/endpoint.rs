@@ -1,6 +1,6 @@
-//! Connects to the client API of an etcd, by addresses in the form that etcd's client accepts.
+//! Connects to etcd's client API, using addresses in the formats that etcd's client accepts.
 //!
-//! The scheme of an address decides about TLS; without a scheme, the settings do.
+//! The scheme of an address determines whether TLS is used. Without a scheme, the configuration does.
 
 use std::fmt;
 use std::io;
@@ -61,10 +61,10 @@ impl Endpoint {
         }
     }
 
-    /// Refuses a text that [`parse`](Self::parse) would take for something else, such as a mistyped scheme.
+    /// Rejects input that [`parse`](Self::parse) would misinterpret, such as a mistyped scheme.
     ///
     /// # Errors
-    /// The reason.
+    /// A description of the problem.
     pub fn check(text: &str) -> Result<(), &'static str> {
         let (scheme, rest) = split_scheme(text.trim());
         let authority = rest.split('/').next().unwrap_or_default();

@@ -4,15 +4,15 @@ use tonic::{Code, Status};
 
 /// The error text for a timeout.
 pub(crate) const NO_RESPONSE: &str = "no answer";
-/// etcd's responses to a token that a new login replaces.
+/// etcd's error messages for a token problem that a new login fixes.
 const INVALID_TOKEN: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
-/// The end of etcd's response to a client without a user.
+/// Suffix of etcd's error for an unauthenticated client.
 const NO_USER: &str = "user name is empty";
-/// The end of its response to a user who lacks a permission.
+/// Suffix of etcd's error for a missing permission.
 const DENIED: &str = "permission denied";
-/// The end of the response of a learner, which a voter would not give.
+/// Suffix of the error that a learner returns for a request that only voters serve.
 const LEARNER: &str = "rpc not supported for learner";
-/// Its responses to a request that is above `--max-request-bytes` or `--max-txn-ops`.
+/// etcd's errors for a request that exceeds `--max-request-bytes` or `--max-txn-ops`.
 const TOO_LARGE: [&str; 2] =
     ["etcdserver: request is too large", "etcdserver: too many operations in txn request"];
 
@@ -21,7 +21,7 @@ pub enum Error {
     /// The connection or the member was lost. Another attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The settings of TLS do not fit the server. `hint` names the flags.
+    /// The TLS settings do not match the server's. `hint` names the flags to check.
     #[error("{reason}; {hint}")]
     Tls { reason: String, hint: &'static str },
     /// The cluster refuses the name or the password.
@@ -33,7 +33,7 @@ pub enum Error {
     /// The user lacks a permission.
     #[error("{0}")]
     PermissionDenied(String),
-    /// Each member would refuse this request.
+    /// Every member would reject this request.
     #[error("{0}")]
     Refused(String),
 }
@@ -48,7 +48,7 @@ impl Error {
         }
     }
 
-    /// Whether the cluster has users, and the request had none.
+    /// Whether the cluster requires authentication and the request named no user.
     pub fn needs_user(&self) -> bool {
         matches!(self, Self::Unauthenticated(message) if message.ends_with(NO_USER))
     }
@@ -57,7 +57,7 @@ impl Error {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = status.message().to_owned();
-        // Some requests of etcd answer with the right text, but with the code Unknown.
+        // For some requests, etcd returns the right message but the code `Unknown`.
         match status.code() {
             Code::PermissionDenied => Self::PermissionDenied(message),
             _ if message.ends_with(DENIED) => Self::PermissionDenied(message),
@@ -76,9 +76,9 @@ impl From<Status> for Error {
     }
 }
 
-/// Whether a smaller request or answer would be accepted. A request that is refused so has no effect.
+/// Whether the request or its response exceeded a size limit. A request rejected for its size has no effect.
 pub fn is_too_large(status: &Status) -> bool {
-    // The texts of gRPC's library in Go, and of tonic.
+    // The messages of grpc-go and of tonic.
     let grpc_messages = ["message larger than max", "message length too large"];
     TOO_LARGE.contains(&status.message())
         || grpc_messages.iter().any(|text| status.message().contains(text))

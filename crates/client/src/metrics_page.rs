@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::endpoint::Endpoint;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of the response. etcd's has some 200 KiB.
+/// Maximum size of the response. etcd's page is about 200 KiB.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
 pub struct MetricsPage {

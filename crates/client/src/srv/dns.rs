@@ -30,7 +30,7 @@ const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etc
 pub struct DnsDiscovery {
     /// Domain with the SRV records.
     pub domain: String,
-    /// The names of the services end with a dash and this text, if it is not empty.
+    /// If not empty, appended to the service names after a dash.
     pub service_suffix: String,
     /// Name of this member.
     pub name: String,
@@ -70,20 +70,20 @@ impl<'a> SrvLookup<'a> {
         let records = [tls, plain];
         let own = wanted.peer_urls.iter().filter_map(|url| split_url(url));
         let own = own.map(|(_, host, _)| (host.to_owned(), host.to_owned()));
-        // The dot says that the name is complete: the search list is not for it.
+        // The trailing dot makes the name absolute, so the search list does not apply.
         let listed = records.iter().flatten().flatten();
         let listed = listed.map(|(host, _)| (host.clone(), format!("{host}.")));
         let hosts = own.chain(listed).collect();
         let addresses = names.addresses(hosts).await;
         let search = Self { wanted, records, addresses };
         match search.resolution_error() {
-            // etcd says it once for each service.
+            // etcd repeats the error once per service.
             Some(reason) => Err(format!("{reason}\n{reason}")),
             None => Ok(search),
         }
     }
 
-    /// Why an advertised URL cannot be found among the records: none contains its host, and the host has no address.
+    /// Returns the lookup error for an advertised URL whose host is in no record and does not resolve.
     fn resolution_error(&self) -> Option<&String> {
         let own = self.wanted.peer_urls.iter().filter_map(|url| split_url(url));
         let mut unlisted = own.filter(|&(_, own, own_port)| {
@@ -212,7 +212,7 @@ fn split_url(url: &str) -> Option<(&str, &str, u16)> {
 pub struct SrvRecord {
     /// The lowest comes first.
     pub priority: u16,
-    /// Without the dot at the end.
+    /// The target host, without the trailing dot.
     pub host: String,
     pub port: u16,
     /// Share of the clients among records of one priority.
@@ -244,7 +244,7 @@ impl NameServers {
         let mut records = Vec::new();
         for record in found.map_err(|error| error.describe(name))? {
             if let RData::SRV(srv) = record {
-                // The ids of members depend on the spelling of their URLs, so the case stays.
+                // Preserve the case, because member ids depend on the exact spelling of their URLs.
                 let target = srv.target.to_ascii();
                 let host = target.strip_suffix('.').unwrap_or(&target).to_owned();
                 let priority = srv.priority;
@@ -262,8 +262,8 @@ impl NameServers {
         Ok(records)
     }
 
-    /// Looks up all hosts at once, by the names beside them. A response with records has at most 64 KiB, which limits
-    /// the number of hosts.
+    /// Resolves all hosts concurrently. `hosts` maps each host to the name to query. An SRV response is at most 64 KiB,
+    /// which bounds the number of hosts.
     async fn addresses(&self, hosts: BTreeMap<String, String>) -> Addresses {
         let file = Hosts::from_system();
         let mut tasks = JoinSet::new();
@@ -301,7 +301,7 @@ mod tests {
         }
     }
 
-    /// What this member finds. Hosts of the records have these last parts of an address, or none.
+    /// Returns the members that `wanted` discovers. `known` gives the last byte of each resolvable host's address.
     fn found(
         wanted: &DnsDiscovery,
         tls: &[&str],

@@ -1,4 +1,4 @@
-//! Reads `/etc/resolv.conf` and `/etc/hosts` as Go's resolver does, so that etched asks the same questions as etcd.
+//! Parses `/etc/resolv.conf` and `/etc/hosts` as Go's resolver does, so that etched sends the same DNS queries as etcd.
 //!
 //! Unknown or invalid lines are ignored, and a missing file means the defaults.
 
@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 const DNS_PORT: u16 = 53;
-/// Bytes of each file that are read. The rest is ignored.
+/// Maximum number of bytes read from each file. The rest is ignored.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const NDOTS_MAX: u32 = 15;
 

@@ -70,7 +70,7 @@ impl LookupError {
     }
 }
 
-/// The records of the first absolute name that has some of these types. The result is not empty.
+/// Returns the records of the first absolute name that has any of the requested types. The result is never empty.
 pub(super) async fn lookup(
     conf: &ResolvConf,
     name: &str,
@@ -158,7 +158,7 @@ async fn exchange(
         .ok_or(Failure::InvalidResponse)
 }
 
-/// None if the response is truncated. Packets that are no response to the request are ignored.
+/// Sends a query over UDP. Returns `None` if the response is truncated. Unrelated packets are ignored.
 async fn over_udp(
     server: SocketAddr,
     request: &Message,
@@ -195,7 +195,7 @@ async fn over_tcp(server: SocketAddr, bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-/// None unless the bytes are a response to the request. An error about the format need not repeat the question.
+/// Returns `None` unless `bytes` is a response to `request`. A format error response need not repeat the question.
 fn parse_response(request: &Message, bytes: &[u8]) -> Option<Message> {
     Message::from_vec(bytes).ok().filter(|response| {
         let header = &response.metadata;
