@@ -1,13 +1,14 @@
-//! etcd's v3 discovery: members of a new cluster find each other through another etcd cluster.
+//! etcd's v3 discovery: the members of a new cluster find each other through another etcd cluster.
 //!
 //! ```text
-//! /_etcd/registry/<token>/_config/size         size of the new cluster; an operator puts it before the start
-//! /_etcd/registry/<token>/members/<id, hex>    name=peer-URL,... of a member; the member puts it itself
+//! /_etcd/registry/<token>/_config/size         size of the new cluster; an operator writes it in advance
+//! /_etcd/registry/<token>/members/<id, hex>    name=peer-URL,... of a member; the member writes it itself
 //! ```
-//! A member registers itself and waits until there are enough members. Those with the lowest create revisions form the
-//! cluster. If the service does not answer, the member tries again without end, with growing pauses. The member writes
-//! nothing to its data directory before it knows the cluster. If it is stopped before that, only its key in the service
-//! remains, and the next start uses it.
+//! A member registers itself and waits until enough members have registered. Those with the lowest create revisions
+//! form the cluster. If the service does not respond, the member retries indefinitely with exponential backoff.
+//!
+//! The member writes nothing to its data directory until it knows the cluster. If it is stopped earlier, only its key
+//! in the service remains, and the next start reuses that key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,11 +25,11 @@ mod service;
 pub use registry::Registry;
 use service::KeyValue;
 
-/// The keys of all new clusters begin with it.
+/// The key prefix for all clusters.
 const PREFIX: &str = "/_etcd/registry";
-/// Time between two requests for the members. etcd watches them instead.
+/// Interval between polls of the member list. etcd uses a watch instead.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a failed request doubles at most this often, as in etcd.
+/// Maximum number of times that the retry delay doubles, as in etcd.
 const BACKOFF_EXPONENT_MAX: u32 = 8;
 
 /// The reason why a member cannot join, in etcd's words.
@@ -53,10 +54,10 @@ pub struct Discovered {
     pub was_registered: bool,
 }
 
-/// Registers a member and waits for the others. `token` is that of the new cluster.
+/// Registers a member and waits for the others. `token` identifies the new cluster.
 ///
 /// # Errors
-/// [`StartError::Discovery`] in etcd's words.
+/// [`StartError::Discovery`], with etcd's message.
 pub async fn join(
     token: &str,
     member_id: u64,
@@ -113,7 +114,7 @@ impl RegistryKeys {
     }
 }
 
-/// Shortens a path like Go's `path` package. etcd does so with a token.
+/// Normalizes a path like Go's `path.Clean`. etcd applies this to the token.
 fn clean_path(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {
@@ -275,7 +276,7 @@ mod tests {
     use super::service::ServiceError;
     use super::*;
 
-    /// A store that several members share; it fails as often as it is told to.
+    /// A store shared by several members. It fails the next `failures` requests.
     #[derive(Default)]
     struct Shelf {
         pairs: Vec<KeyValue>,
@@ -312,7 +313,7 @@ mod tests {
         async fn get(&mut self, key: &str, prefix: bool) -> Result<Vec<KeyValue>, ServiceError> {
             self.borrow_mut().fail()?;
             let fits = |pair: &&KeyValue| pair.key == key || prefix && pair.key.starts_with(key);
-            // In the order of the keys, not of their coming.
+            // Sort by key, not by insertion order.
             let mut pairs: Vec<KeyValue> =
                 self.borrow().pairs.iter().filter(fits).cloned().collect();
             pairs.sort_by(|one, other| one.key.cmp(&other.key));

@@ -68,7 +68,7 @@ impl Registry {
                     self.token = None;
                     return Err(ServiceError(reason));
                 }
-                // The server has other flags than those that the text of a failed login names.
+                // Use only the reason: the hint for a failed login names client flags that the server does not have.
                 Err(
                     Error::Login(reason) | Error::PermissionDenied(reason) | Error::Refused(reason),
                 ) => {
@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    /// Long enough for a busy machine: half of it is what the test that waits for a share takes.
+    /// Long enough for a busy machine. The test that waits out one endpoint's share takes half of this.
     const WITHIN: Duration = Duration::from_secs(4);
 
     async fn listener() -> (TcpListener, String) {
@@ -155,7 +155,7 @@ mod tests {
         (listener, address)
     }
 
-    /// Accepts and never answers; the count is of connections.
+    /// Starts a server that accepts connections and never responds. Returns its address and a connection counter.
     async fn silent() -> (String, Arc<AtomicUsize>) {
         let (listener, address) = listener().await;
         let count = Arc::new(AtomicUsize::new(0));
@@ -170,7 +170,7 @@ mod tests {
         (address, count)
     }
 
-    /// Answers each request with this status and an empty message; the count is of requests.
+    /// Starts a server that responds with this status and an empty message. Returns its address and a request counter.
     async fn answering(status: &'static str, reason: &'static str) -> (String, Arc<AtomicUsize>) {
         let (listener, address) = listener().await;
         let count = Arc::new(AtomicUsize::new(0));
