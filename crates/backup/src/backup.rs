@@ -22,11 +22,11 @@ const AUTH_DELAY_MAX: Millis = 35_000;
 #[derive(Debug, Clone)]
 pub struct Backup {
     repository: Repository,
-    /// In the order of their names: the last one of a cluster has its newest revisions.
+    /// Sorted by name, so a cluster's last timeline contains its newest revisions.
     pub timelines: Vec<Timeline>,
     /// Timelines whose successor is missing, each with the name of that successor.
     orphans: Vec<(TimelineName, TimelineName)>,
-    /// Timelines that are gone or have no base any more, although `prune` has not removed them; each with its last time.
+    /// Timelines that are missing or have lost all bases without being pruned, each with its end time.
     pub lost: BTreeMap<TimelineName, Millis>,
     /// The argument of [`Self::select_timeline`].
     selected_timeline: Option<String>,
@@ -89,7 +89,7 @@ impl Backup {
     /// Lists the repository again.
     ///
     /// # Errors
-    /// Those of [`Self::open`] and [`Self::select_timeline`].
+    /// See [`Self::open`] and [`Self::select_timeline`].
     pub async fn reopen(&self) -> Result<Self, Error> {
         let backup = Self::open(self.repository.clone()).await?;
         match &self.selected_timeline {
@@ -98,7 +98,7 @@ impl Backup {
         }
     }
 
-    /// Whether an object of an `earlier` listing is gone.
+    /// Whether an object from the `earlier` listing has since been removed.
     pub(crate) fn has_shrunk(&self, earlier: &Self) -> bool {
         earlier.timelines.iter().any(|then| {
             self.timelines
@@ -119,12 +119,12 @@ impl Backup {
         name: TimelineName,
         time: Millis,
     ) -> Result<(), Error> {
-        // No `prune` is removing these now: each is the last one of its cluster.
+        // Each of these is the last timeline of its cluster, so a concurrent `prune` cannot be removing it.
         let last: BTreeMap<_, _> = self.timeline_ends().map(|end| (end.1.cluster, end)).collect();
         for (time, timeline) in last.into_values() {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
         }
-        // Last, so that this note never names a timeline that has had no object.
+        // Store this note last, so that it never refers to a timeline without objects.
         if let Some((until, old)) = self.timeline_ends().max() {
             Note::Next { time: until.max(time), timeline: name }
                 .store(&self.repository, old)
@@ -133,13 +133,13 @@ impl Backup {
         Ok(())
     }
 
-    /// Notes in the timeline `name` which newest timelines are missing. Later writes would hide that.
+    /// Records in timeline `name` that the newest timelines are missing. Later writes would otherwise hide the loss.
     pub(crate) async fn record_missing_timelines(
         &self,
         name: TimelineName,
         time: Millis,
     ) -> Result<(), Error> {
-        // The successor of an earlier one has been noted before, and may have been given up since.
+        // Missing successors of older timelines were recorded earlier, and may have been written off since.
         let newest = self.timeline_ends().max().map(|(_, name)| name);
         for &(_, timeline) in self.orphans.iter().filter(|(older, _)| Some(*older) == newest) {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
@@ -147,7 +147,7 @@ impl Backup {
         Ok(())
     }
 
-    /// The name for a new timeline of a cluster. It is not that of a lost one.
+    /// Returns the name for a cluster's new timeline. The name of a lost timeline is never reused.
     pub(crate) fn next_name(&self, cluster: u64) -> TimelineName {
         let missing = self.orphans.iter().map(|(_, next)| next).chain(self.lost.keys());
         let names = self.timelines.iter().map(|timeline| &timeline.name).chain(missing);
@@ -155,7 +155,7 @@ impl Backup {
         TimelineName { cluster, serial: last.unwrap_or(0).saturating_add(1) }
     }
 
-    /// The paths of the notes which say that a timeline must be there.
+    /// Returns the paths of the notes that require this timeline to exist.
     pub fn notes_about(&self, name: TimelineName) -> Vec<String> {
         let is_about =
             |note: &&Note| matches!(note, Note::Previous { timeline, .. } if *timeline == name);
@@ -167,7 +167,7 @@ impl Backup {
     }
 
     /// # Errors
-    /// [`Error::NewestIsMissing`], if the backup went on in a timeline that is not there.
+    /// [`Error::NewestIsMissing`] if the backup continued in a timeline that is missing.
     pub fn check_successor(&self, timeline: &Timeline) -> Result<(), Error> {
         match self.orphans.iter().find(|(older, _)| *older == timeline.name) {
             Some(&(older, newest)) => Err(Error::NewestIsMissing { newest, older }),
@@ -194,11 +194,11 @@ impl Backup {
         Ok(self)
     }
 
-    /// Of the timelines that `predicate` accepts, the one that was written last. The names do not say that: a restored cluster
-    /// may have a lower id. None if none of them has a base.
+    /// Returns the most recently written timeline that `predicate` accepts, or `None` if none of them has a base. Names
+    /// do not give this order, because a restored cluster may have a lower ID.
     ///
     /// # Errors
-    /// [`Error::TwoTimelines`] if another one of them was written at the same time.
+    /// [`Error::TwoTimelines`] if another accepted timeline was written at the same time.
     pub fn newest(
         &self,
         predicate: impl Fn(&Timeline) -> bool,
@@ -208,7 +208,7 @@ impl Backup {
             fitting.filter_map(|timeline| Some((timeline.time_range()?, timeline))).collect();
         found.sort_by_key(|((_, until), _)| *until);
         let Some(((since, _), newest)) = found.pop() else { return Ok(None) };
-        // A higher number of the same cluster began later, whatever the clock has said.
+        // Within one cluster, a higher serial number started later, regardless of timestamps.
         let is_later = |other: &Timeline| {
             other.name.cluster == newest.name.cluster && other.name > newest.name
         };
@@ -218,11 +218,11 @@ impl Backup {
         }
     }
 
-    /// Of the timelines that `predicate` accepts, the one that has the present data of the cluster.
+    /// Returns the timeline that holds the cluster's current data, among those that `predicate` accepts.
     ///
     /// # Errors
-    /// [`Error::NoBase`], [`Error::TwoTimelines`], [`Error::NewestIsMissing`] and [`Error::NewestHasNoBase`]: older
-    /// data is never taken unasked.
+    /// [`Error::NoBase`], [`Error::TwoTimelines`], [`Error::NewestIsMissing`] and [`Error::NewestHasNoBase`]. It never
+    /// falls back to older data silently.
     pub fn current_timeline(
         &self,
         predicate: impl Fn(&Timeline) -> bool,
@@ -245,10 +245,10 @@ impl Backup {
         }
     }
 
-    /// The revision at a time, in the timeline that was written then.
+    /// Returns the revision at `time`, in the timeline that was being written then.
     ///
     /// # Errors
-    /// [`Error::BeforeBegin`], [`Error::AfterEnd`], [`Error::TwoTimelines`], and those of reading a piece.
+    /// [`Error::BeforeBegin`], [`Error::AfterEnd`], [`Error::TwoTimelines`], or an error from reading a piece.
     pub async fn revision_at(&self, time: Millis) -> Result<PointInTime, Error> {
         match self.find(time).await {
             // A running backup may have merged this piece with others after the repository was listed.
@@ -282,8 +282,8 @@ impl Backup {
         let timeline = self.timeline_at(time)?;
         let covering =
             timeline.moments().filter(|piece| piece.since <= time && time <= piece.until);
-        // A piece knows more than a base, which has only one moment. While a watch catches up, all its pieces have the
-        // same time, and only the first one has the state at that time.
+        // Prefer a piece to a base, which covers only one instant. While a watch catches up, all its pieces share a
+        // timestamp, and only the first one reflects the state at that time.
         let order = PieceOrder::new(&timeline.pieces);
         let doubt =
             timeline.clock_overlaps().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
@@ -349,7 +349,7 @@ impl Backup {
         Ok(ChangeReader::new(self.repository.clone(), timeline.name, pieces, revisions, keys))
     }
 
-    /// Fails if the newest base of a timeline is encrypted, and the keys of the repository do not fit.
+    /// Fails if a timeline's newest base is encrypted and the configured keys cannot decrypt it.
     ///
     /// # Errors
     /// [`Error::NoIdentity`], [`Error::WrongIdentity`], [`Error::Storage`].
@@ -367,10 +367,10 @@ impl Backup {
         read.await.or_else(|error: Error| if error.is_damage() { Ok(()) } else { Err(error) })
     }
 
-    /// When the backup saw a change of users or roles that may have been made before `time`, although it was seen later.
+    /// Returns when the backup detected an auth change that was seen after `time` but may have been made before it.
     ///
     /// # Errors
-    /// Those of reading an object, except for damage.
+    /// Returns an error if reading an object fails for a reason other than corruption.
     pub async fn late_auth_change(
         &self,
         timeline: &Timeline,
@@ -392,11 +392,11 @@ impl Backup {
         Ok((users[0] != users[1]).then_some(after.time))
     }
 
-    /// What the cluster had without revisions: members, alarms, users, roles and leases. Returns the last record up to
-    /// this revision, or None if there is none.
+    /// Returns the last record of unversioned state (members, alarms, users, roles and leases) up to `revision`, if
+    /// any.
     ///
     /// # Errors
-    /// Those of reading an object.
+    /// Returns an error if the object cannot be read.
     pub async fn state(&self, timeline: &Timeline, revision: i64) -> Result<Option<State>, Error> {
         let states = timeline.states.iter().filter(|state| state.revision <= revision);
         let Some(last) = states.max() else { return Ok(None) };

@@ -86,13 +86,13 @@ pub struct PieceChanges {
 }
 
 impl PieceChanges {
-    /// The TTLs that are known. A lease that has ended keeps the TTL that an earlier piece or the base has.
+    /// Returns the known TTLs. An expired lease keeps the TTL from an earlier piece or from the base.
     pub(crate) fn ttls(&self) -> impl Iterator<Item = (i64, i64)> {
         self.leases.iter().filter(|lease| lease.ttl > 0).map(|lease| (lease.id, lease.ttl))
     }
 }
 
-/// Reads changes. It has one piece in memory.
+/// Reads changes, holding one piece in memory at a time.
 #[derive(Debug)]
 pub struct ChangeReader {
     repository: Repository,
@@ -118,7 +118,8 @@ impl ChangeReader {
         Self { repository, timeline, pieces: pieces.into(), next, last, keys }
     }
 
-    /// The next changes, which may be none of these keys; None at the end.
+    /// Returns the next batch of changes, or `None` at the end. A batch is empty if none of its changes affect the key
+    /// range.
     ///
     /// # Errors
     /// [`Error::Missing`], [`Error::Damaged`], [`Error::Storage`].
@@ -151,7 +152,7 @@ impl ChangeReader {
     }
 }
 
-/// Reads a piece, and checks that its changes are those that its name says.
+/// Reads a piece and checks that its changes match its name.
 pub(crate) async fn read(
     repository: &Repository,
     timeline: TimelineName,
@@ -186,8 +187,8 @@ pub(crate) fn assign_revisions(piece: Piece, batches: Vec<Batch>) -> Result<Vec<
     Ok(changes)
 }
 
-/// The position of a change in revision `main`, if it can be the next one after the changes before `next`. A revision that
-/// has changes may be complete, or have more of them.
+/// Returns the position of a change in revision `main`, or `None` if it cannot directly follow the changes before
+/// `next`. A revision with changes may be complete or may continue.
 pub(crate) fn next_position(next: Revision, main: i64) -> Option<Revision> {
     if main == next.main {
         return Some(next);

@@ -1,6 +1,7 @@
-//! Checks that the objects which a restore of the last revision needs are there and whole.
+//! Checks that the objects needed to restore the last revision are present and intact.
 //!
-//! It needs no key, no temporary file, and memory for one object. `status`, `prune` and a running backup use it.
+//! The check needs no secret key, no temporary file, and only enough memory for one object. It is used by `status`,
+//! `prune` and a running backup.
 
 use std::collections::HashMap;
 use std::io;
@@ -38,7 +39,7 @@ pub struct Health {
     pub revision: i64,
     /// When that revision was still the newest one, by the clock of the writer.
     pub until: Millis,
-    /// What is wrong with each newer base than the one that a restore will use.
+    /// The corruption found in each base that is newer than the one a restore will use.
     pub damaged_bases: Vec<String>,
     /// Whether users or roles have changed after that base. Then `until` is the time at which the change was seen.
     pub has_stale_auth: bool,
@@ -65,7 +66,8 @@ pub async fn health(backup: &Backup, depth: CheckDepth) -> Result<Health, Error>
     Ok(health)
 }
 
-/// Since when the cluster has other users or roles than a base. None also if the states cannot be read.
+/// Returns the time since which the cluster's users or roles differ from the base. Also returns `None` if the states
+/// are unreadable.
 async fn auth_changed_at(
     repository: &Repository,
     timeline: &Timeline,
@@ -91,7 +93,7 @@ async fn auth_changed_at(
     Ok(since)
 }
 
-/// Reads the state by which a restore chooses the users. Returns whether there is one.
+/// Reads the state that a restore uses to select users, and returns whether it exists.
 pub(crate) async fn check_state(
     repository: &Repository,
     timeline: &Timeline,
@@ -109,7 +111,7 @@ pub(crate) async fn check_state(
     read.map(|_| true)
 }
 
-/// What a running backup has stored.
+/// The extent of the data that a running backup has stored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriterPosition {
     /// The revision of its last base. Older bases do not count.
@@ -144,7 +146,7 @@ pub(crate) async fn check(
 struct Check<'c> {
     repository: &'c Repository,
     timeline: &'c Timeline,
-    /// By their names.
+    /// Keyed by object name.
     pieces: HashMap<String, Object>,
     depth: CheckDepth,
 }
@@ -178,7 +180,7 @@ impl Check<'_> {
                 Err(error) => return Err(error),
             };
             self.check_pieces_after(held).await?;
-            // The time of a base may be from a clock that was ahead, and nothing would contradict it.
+            // The base's timestamp may come from a clock that was ahead, and no other object would contradict it.
             let seen = timeline.last_seen(&PieceOrder::new(&timeline.pieces), end);
             let base_time = Some(base.time).filter(|time| *time <= now());
             let until = seen.max(base_time).unwrap_or(base.time);

@@ -1,7 +1,7 @@
-//! Detects steps of the system clock in a writer, and finds the times that they have made ambiguous for a reader.
+//! Detects system clock steps while writing, and finds the resulting ambiguous times while reading.
 //!
-//! A writer always uses the time of its machine, also after that was set back. So a later revision can have an earlier
-//! time. Nothing says which of the two times is wrong.
+//! A writer always uses its system clock, even after the clock was set back. A later revision can therefore have an
+//! earlier timestamp, and there is no way to tell which of the two is wrong.
 
 use std::time::Instant;
 
@@ -21,7 +21,7 @@ impl ClockStepDetector {
         Self { system: now(), monotonic: Instant::now() }
     }
 
-    /// How far the time of the system was set forward since the last call, if it was set.
+    /// Returns how far the system clock has stepped forward since the last call, if it has stepped.
     pub(crate) fn detect_step(&mut self) -> Option<Millis> {
         let before = Instant::now();
         let next = Self::new();
@@ -39,7 +39,7 @@ impl ClockStepDetector {
 
 /// The times of the pieces of a timeline, in the order in which they must have been written.
 pub(crate) struct PieceOrder {
-    /// In ascending order, each with the earliest end of a piece from it on.
+    /// In ascending order, each paired with the earliest end time of that piece and all later ones.
     pieces: Vec<(Piece, Millis)>,
 }
 
@@ -55,14 +55,14 @@ impl PieceOrder {
         Self { pieces }
     }
 
-    /// The earlier time that a piece after this one has, if the clock was set back between them.
+    /// Returns the earlier timestamp of a later piece, if the clock was set back after `piece`.
     pub(crate) fn set_back_after(&self, piece: Piece) -> Option<Millis> {
         let later = self.pieces.partition_point(|(other, _)| !follows(*other, piece));
         let (_, earliest) = self.pieces.get(later)?;
         (earliest.saturating_add(STEP_MIN) < piece.until).then_some(*earliest)
     }
 
-    /// The number of pieces whose times contradict that of this one.
+    /// Counts the pieces whose timestamps contradict this piece's.
     pub(crate) fn contradictions(&self, piece: Piece) -> usize {
         let is_before = |one: Piece, two: Piece| {
             follows(two, one) && two.until.saturating_add(STEP_MIN) < one.until

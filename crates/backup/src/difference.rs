@@ -13,7 +13,7 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// The newer one of the values that exist.
+    /// Returns the new value, or the old one if there is no new value.
     pub fn kv(&self) -> &KeyValue {
         self.new.as_ref().or(self.old.as_ref()).expect("one of them exists")
     }
@@ -41,7 +41,7 @@ where
     })
 }
 
-/// A restored key has other revisions than before. That is no difference.
+/// Ignores revisions, because restoring a key changes them.
 fn is_same(old: &KeyValue, new: &KeyValue) -> bool {
     old.value == new.value && old.lease == new.lease
 }

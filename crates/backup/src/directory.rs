@@ -24,14 +24,14 @@ use etched_datadir::{snap_file, snapshot};
 use etched_storage::{Options, Storage};
 use etched_wal::disk::{Disk as _, RealDisk};
 
-/// Gets the bytes that were read so far, and the total.
+/// Called with the number of bytes read so far, and the total.
 type Progress<'p> = dyn FnMut(u64, u64) + 'p;
 
 /// The server that will use a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetServer {
     Etched,
-    /// Its log is always in the data directory.
+    /// The WAL is always inside the data directory.
     Etcd(Release),
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn make_directory(
     server: TargetServer,
     progress: &mut Progress<'_>,
 ) -> Result<(), RestoreError> {
-    // Locked until the end. So an unfinished directory belongs to a restore that was killed, or to this one.
+    // The lock is held until the end, so an unfinished directory belongs to this restore or to one that was killed.
     let lock = lock_directory(&plan.data_dir)?;
     let made = match server {
         TargetServer::Etched => disk().restore(plan, contents, progress),
@@ -76,7 +76,7 @@ fn make_for_etcd(
         .restore(&inner, contents, progress)
         .and_then(|()| convert_to_bbolt(&made, release))
         .and_then(|()| publish(&made.member, &plan.data_dir));
-    // After an error, that one is reported. After a success, a leftover does no harm.
+    // Ignore cleanup errors: an earlier error takes precedence, and after a success a leftover is harmless.
     let _ = RealDisk.remove_dir(directory);
     published
 }

@@ -1,9 +1,9 @@
-//! Encrypts objects in the format of `age`.
+//! Encrypts objects in the `age` format.
 //!
-//! A writer has only public keys. It adds a key of its own that exists only in its memory, so that it can read what it
-//! has written itself: it merges its pieces, and looks into its snapshots.
+//! A writer is given only public keys. It adds an ephemeral in-memory key so that it can read its own objects, which it
+//! needs to merge pieces and inspect snapshots.
 //!
-//! A later writer needs the fingerprint in the last piece. So the header has it as a stanza that `age` passes over.
+//! A later writer needs the fingerprint from the last piece, so the header carries it in a stanza that `age` ignores.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -29,7 +29,7 @@ type Identity = Arc<dyn age::Identity + Send + Sync>;
 /// The keys of a command. The default has none.
 #[derive(Clone, Default)]
 pub struct Encryption {
-    /// With the public half of `own`.
+    /// Includes the public key of `own`.
     recipients: Vec<Recipient>,
     is_post_quantum: bool,
     own: Option<Identity>,
@@ -37,10 +37,10 @@ pub struct Encryption {
 }
 
 impl Encryption {
-    /// For a writer. `text` has a public key in each line.
+    /// Creates a writer's keys from `text`, which has one public key per line.
     ///
     /// # Errors
-    /// The reason why a line is no key, or that there is none.
+    /// Fails if a line is not a valid key, or if there are no keys.
     #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
     pub fn for_recipients(text: &str) -> Result<Self, String> {
         let mut classic = Vec::<Recipient>::new();
@@ -82,10 +82,10 @@ impl Encryption {
         Ok(Self { recipients, is_post_quantum, own: Some(own), identities: Vec::new() })
     }
 
-    /// For a reader: adds the secret keys in a file of `age-keygen`.
+    /// Adds a reader's secret keys from an `age-keygen` file.
     ///
     /// # Errors
-    /// The reason why it is no such file. It never shows a line.
+    /// Fails if the file has another format. The error never quotes a line.
     pub fn add_identities(&mut self, text: &str) -> Result<(), &'static str> {
         let wrong = "it is not a file of \"age-keygen\" with lines that begin with AGE-SECRET-KEY-";
         let read = |line: &str| match line.parse::<pq::Identity>() {
@@ -145,7 +145,7 @@ impl fmt::Debug for Encryption {
     }
 }
 
-/// The lines that are no comments.
+/// Returns the lines that are not comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
     // Editors add a byte order mark, and the text can consist of several files.
     text.lines()
@@ -153,7 +153,7 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Writes its bytes into the header, in hexadecimal digits. It does not use the key of the file.
+/// A recipient that writes its bytes to the header in hex. It does not use the file key.
 struct Note<'n> {
     bytes: &'n [u8],
     is_post_quantum: bool,

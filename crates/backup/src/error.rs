@@ -75,10 +75,10 @@ pub enum Error {
     Io(#[from] io::Error),
 }
 
-/// The reason, without the request and the attempts that an object store reports around it.
+/// Extracts the cause, without the request and retry details that the object store adds.
 fn one_line(error: &object_store::Error) -> String {
     let text = error.to_string();
-    // S3, Google Cloud Storage and Azure answer with a document that has a sentence for people.
+    // S3, Google Cloud Storage and Azure respond with a document that contains a human-readable message.
     let message = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
     let reason = match message {
         Some((message, _)) => message.to_owned(),
@@ -87,7 +87,7 @@ fn one_line(error: &object_store::Error) -> String {
     reason.trim().lines().next().unwrap_or_default().to_owned()
 }
 
-/// An error, its source, and the sources of that.
+/// Iterates over an error and its chain of sources.
 pub(crate) fn causes<'e>(
     error: &'e (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'e (dyn StdError + 'static)> {

@@ -15,7 +15,7 @@ use prost::Message as _;
 
 use crate::format::Fingerprint;
 
-/// A fingerprint that is not whole covers at most this many of the lowest keys.
+/// Maximum number of keys that a partial fingerprint covers, starting from the lowest.
 const PARTIAL_KEYS_MAX: usize = 10_000;
 /// The entries are in this many sorted lists. A hash table would need up to three times their memory while it grows.
 const SHARDS: u64 = if cfg!(test) { 4 } else { 4096 };
@@ -32,7 +32,7 @@ pub(crate) struct KeyHashes {
     lowest: Vec<u128>,
     sum: u128,
     keys: u64,
-    /// The revision of the last change, which may have more of them.
+    /// The revision of the last change. More changes may follow in the same revision.
     changed: i64,
     /// The last complete revision, with its sum and its number of keys.
     complete: (i64, u128, u64),

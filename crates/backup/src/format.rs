@@ -20,7 +20,7 @@ use prost::Message as _;
 const MAGIC: [u8; 12] = *b"\x50\x2A\x4D\x18\x0C\x00\x00\x00ebk1";
 /// The frame and the fields in it.
 const HEADER_BYTES: usize = MAGIC.len() + 8;
-/// The most bytes in one object. A piece has a few megabytes, and more only if it has one large event.
+/// Maximum size of an object's contents. A piece is a few megabytes unless it contains a single large event.
 pub(crate) const CONTENT_BYTES_MAX: usize = 1 << 30;
 /// zstd's usual level: an eighth of the time of gzip, and smaller.
 const COMPRESSION_LEVEL: i32 = zstd::DEFAULT_COMPRESSION_LEVEL;
@@ -33,12 +33,12 @@ pub(crate) struct PieceContent {
     /// The leases of the keys in these events, with their TTLs. So each piece can be read without the ones before it.
     #[prost(message, repeated, tag = "2")]
     pub(crate) leases: Vec<Lease>,
-    /// Also in a piece without changes.
+    /// Present even in a piece without changes.
     #[prost(message, optional, tag = "3")]
     pub(crate) last_change: Option<LastChange>,
     #[prost(message, optional, tag = "4")]
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The revisions at which the cluster was compacted in the time of this piece, from the last one before it on.
+    /// The cluster's compact revisions during this piece, starting with the last one before the piece.
     #[prost(int64, repeated, tag = "5")]
     pub(crate) floors: Vec<i64>,
 }
@@ -54,7 +54,7 @@ pub(crate) struct EncodedPiece {
     pub(crate) last_change: Option<LastChange>,
     #[prost(message, optional, tag = "4")]
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The revisions at which the cluster was compacted in the time of this piece, from the last one before it on.
+    /// The cluster's compact revisions during this piece, starting with the last one before the piece.
     #[prost(int64, repeated, tag = "5")]
     pub(crate) floors: Vec<i64>,
 }
@@ -65,7 +65,7 @@ impl EncodedPiece {
         self.batches.push(Batch { time, events: Vec::new() }.encode_to_vec());
     }
 
-    /// Adds an event to the last batch. Protobuf joins the lists of two messages that follow each other.
+    /// Appends an event to the last batch. Protobuf merges the repeated fields of concatenated messages.
     pub(crate) fn push(&mut self, event: Event) {
         let batch = self.batches.last_mut().expect("a batch has begun");
         Batch { time: 0, events: vec![event] }.encode(batch).expect("a vector grows");
@@ -86,8 +86,8 @@ impl EncodedPiece {
     }
 }
 
-/// The last change of the last complete revision. A cluster that does not have it has another history, although its id,
-/// its term and its revision may fit.
+/// The last change of the last complete revision. A cluster that lacks this change has a different history, even if its
+/// ID, term and revision match.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct LastChange {
     #[prost(int64, tag = "1")]
@@ -112,7 +112,7 @@ pub(crate) fn checksum(kv: &KeyValue) -> u32 {
     crc32c::crc32c(&kv.encode_to_vec())
 }
 
-/// The memory of a decoded event. That of a deletion is ten times as much as its bytes.
+/// Returns the in-memory size of a decoded event. For a deletion, this is ten times the encoded size.
 pub(crate) fn memory(event: &Event) -> usize {
     size_of::<Event>() + event.encoded_len()
 }
@@ -126,7 +126,8 @@ pub(crate) struct Batch {
     pub(crate) events: Vec<Event>,
 }
 
-/// The contents of a base. They have no secret, and are never encrypted. The snapshot itself ends with a hash of its bytes.
+/// The contents of a base, which hold no secrets and are never encrypted. The snapshot itself ends with a hash of its
+/// bytes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BaseContent {
     #[prost(uint64, tag = "1")]
@@ -139,7 +140,8 @@ pub(crate) struct BaseContent {
     /// The checksums of the parts, if they are encrypted.
     #[prost(fixed32, repeated, tag = "4")]
     pub(crate) checksums: Vec<u32>,
-    /// Whether the writer has read the revision of the name from the snapshot. Otherwise it may be too high.
+    /// Whether the writer verified the revision in the name against the snapshot. If not, that revision may be too
+    /// high.
     #[prost(bool, tag = "5")]
     pub(crate) is_checked: bool,
     #[prost(message, optional, tag = "6")]
@@ -172,14 +174,14 @@ pub struct Auth {
     pub revision: u64,
 }
 
-/// What a watch does not report, at one time.
+/// A point-in-time record of the cluster state that a watch does not report.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct State {
     #[prost(int64, tag = "1")]
     pub revision: i64,
     #[prost(int64, tag = "2")]
     pub time: i64,
-    /// If it falls, the cluster was restored from a snapshot.
+    /// A decrease means that the cluster was restored from a snapshot.
     #[prost(uint64, tag = "3")]
     pub raft_term: u64,
     #[prost(message, repeated, tag = "4")]

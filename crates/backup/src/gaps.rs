@@ -20,7 +20,7 @@ pub struct Gap {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GapKind {
-    /// They cannot be restored, and no note explains that.
+    /// The revisions cannot be restored, and no note explains why.
     Lost,
     Pruned,
     /// The cluster had compacted them before the backup could read them.
@@ -45,7 +45,7 @@ impl Gap {
 /// [`Error::Storage`].
 pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Error> {
     let repository = backup.repository();
-    // The lowest revision that the timeline has had, and the first base whose writer stores notes.
+    // The lowest revision that the timeline ever contained, and the first base written by a version that stores notes.
     let mut oldest = i64::MAX;
     let mut noted = i64::MAX;
     for base in &timeline.bases {
@@ -58,13 +58,14 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
             _ => {}
         }
     }
-    // `prune` stores its note before it acts, and a writer afterwards. So each kind is taken from the list that is safe.
+    // `prune` stores its note before acting, and a writer stores its note afterwards. Take each kind of note from the
+    // listing that is safe for it.
     let Timeline { mut notes, mut pieces, .. } = Timeline::list(repository, timeline.name).await?;
     notes.retain(|note| !note.is_stored());
     notes.extend(timeline.notes.iter().filter(|note| note.is_stored()));
-    // A base must be in the list only if its note was there both before and after.
+    // A base is required in the listing only if its note existed both before and after.
     notes.retain(|note| note.base().is_none() || timeline.notes.contains(note));
-    // A list that is made during a merge can lack pieces.
+    // A listing taken during a merge can miss pieces.
     pieces.extend(&timeline.pieces);
     pieces.sort_unstable();
 
@@ -146,13 +147,13 @@ fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
     }
 }
 
-/// The ranges of time for which a restore may have other users or roles than the cluster had.
+/// Returns the time ranges for which a restore may have different users or roles than the cluster had.
 ///
-/// A change of them needs a state for its time, and a base for its passwords. One of the two can be lost, but a killed
-/// writer or two quick changes leave the same objects.
+/// An auth change needs a state record for its time and a base for its passwords. Either can be lost, but a killed
+/// writer or two quick changes leave the same objects behind.
 ///
 /// # Errors
-/// Those of reading an object, except for damage.
+/// Returns an error if reading an object fails for a reason other than corruption.
 pub async fn uncertain_auth_ranges(
     backup: &Backup,
     timeline: &Timeline,

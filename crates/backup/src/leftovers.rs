@@ -1,7 +1,7 @@
-//! Finds what a killed writer or an interrupted `prune` has left: parts without a base, and timelines without one.
+//! Finds objects left by a killed writer or an interrupted `prune`: snapshot parts and timelines that have no base.
 //!
-//! A base that no listing shows may still exist. So these objects are removed only if they are no whole snapshot, or if
-//! they would be too old even with their base.
+//! A base may exist even though no listing shows it. These objects are therefore removed only if they do not form a
+//! complete snapshot, or if they would have expired even with their base.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::timeline::Timeline;
 /// For this time after its last part, a writer may still complete a base.
 const UNFINISHED_GRACE_PERIOD: Millis = 24 * 3_600_000;
 
-/// The names of the leftovers among the `objects` of a timeline. No state from before `horizon` has to stay.
+/// Returns the names of the leftovers among a timeline's `objects`. States from before `horizon` need not be retained.
 pub(crate) async fn leftovers(
     backup: &Backup,
     timeline: &Timeline,

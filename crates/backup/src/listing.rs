@@ -20,7 +20,7 @@ pub(crate) struct Object {
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) stored: Millis,
-    /// Changes with its bytes. Not each store has it.
+    /// Changes whenever the contents change. Not every object store provides it.
     pub(crate) e_tag: Option<String>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
     Ok(found)
 }
 
-/// None if `path` does not exist. Each other error names it.
+/// Returns `None` if `path` does not exist, and adds the path to any other error.
 pub(crate) fn if_present<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),

@@ -1,7 +1,8 @@
-//! Reads the text with which a user names the location of a backup.
+//! Parses the backup location that the user specifies.
 //!
-//! Each text is a possible name of a directory. So a text that looks like a mistyped URL, or like something that a shell
-//! should have replaced, is refused: the backup would lie in the working directory. `./` before it makes it a directory.
+//! Any string is a valid directory name. Strings that look like a mistyped URL or an unexpanded shell expression are
+//! therefore rejected, since the backup would end up in the working directory. A `./` prefix marks such a string as a
+//! directory.
 
 use std::path::PathBuf;
 
@@ -24,7 +25,7 @@ const HOSTS: [&str; 3] = [".amazonaws.com", ".googleapis.com", ".core.windows.ne
 
 impl Location {
     /// # Errors
-    /// The reason why the text is no location.
+    /// Describes why `text` is not a valid location.
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         if text.trim() != text || text.contains(char::is_control) {
             return Err("it has a space at one end, or a control character");
@@ -76,7 +77,7 @@ impl Location {
             ObjectStoreScheme::Http => Err(
                 "for a store with the interface of S3, give s3://bucket/prefix and set AWS_ENDPOINT",
             ),
-            // Memory would be lost at the end.
+            // An in-memory store would be lost on exit.
             ObjectStoreScheme::Memory => Err(LOCATION_HINT),
             _ if has_user || url.password().is_some() => {
                 Err("credentials come from the environment")
@@ -93,7 +94,7 @@ impl Location {
     }
 }
 
-/// The text without a password that it may have.
+/// Returns `text` with any password removed.
 pub(crate) fn redact(text: &str) -> String {
     let text = text.split_once('?').map_or(text.to_owned(), |(before, _)| format!("{before}?..."));
     let login =

@@ -1,7 +1,8 @@
-//! Recognises the keys of locks and elections, for all tools that put old keys into a running cluster.
+//! Recognises lock and election keys, for all tools that restore old keys into a running cluster.
 //!
-//! A lock that comes back blocks other clients, and nobody releases it. If the key of a held lock is changed or deleted,
-//! two clients can believe that they hold it. Nothing in the store marks such a key, so its name or its value must tell.
+//! A restored lock blocks other clients and is never released. If a held lock's key is modified or deleted, two clients
+//! may both believe that they hold the lock. The store does not mark these keys, so they are identified by name or
+//! value.
 
 use bytes::Bytes;
 use etched_proto::mvccpb::KeyValue;
@@ -10,7 +11,7 @@ use etched_proto::mvccpb::KeyValue;
 const LOCK_WORDS: [&[u8]; 6] =
     [b"lock", b"locks", b"mutex", b"leader", b"election", b"leaderelection"];
 
-/// The name of the lock, if the key is that of `lease` in one.
+/// Returns the lock's name if `key` is the entry of `lease` in a lock queue.
 pub fn lock_name(key: &Bytes, lease: i64) -> Option<Bytes> {
     let slash = key.iter().rposition(|byte| *byte == b'/')?;
     let id = i64::from_str_radix(std::str::from_utf8(&key[slash + 1..]).ok()?, 16).ok()?;
@@ -20,12 +21,12 @@ pub fn lock_name(key: &Bytes, lease: i64) -> Option<Bytes> {
 /// Whether a key is named like a lock without a queue.
 pub fn has_lock_word(key: &[u8]) -> bool {
     let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
-    // Of joined words the last one counts: a `jobLock` is a lock, but a `leaderBoard` is not.
+    // Only the last word of a compound counts: `jobLock` is a lock, but `leaderBoard` is not.
     let is_same_word = |one: &u8, next: &u8| one.is_ascii_uppercase() || next.is_ascii_lowercase();
     let mut words = key
         .split(|byte| !byte.is_ascii_alphabetic())
         .filter_map(|letters| letters.chunk_by(is_same_word).next_back());
-    // Events of Kubernetes have leases, and the names of any objects.
+    // Kubernetes events have leases and can be named after any object.
     !key.starts_with(b"/registry/") && words.any(is_of_lock)
 }
 
@@ -34,7 +35,7 @@ pub fn is_named_like_lock(kv: &KeyValue) -> bool {
     kv.lease != 0 && (lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
 }
 
-/// Also true for what may be a lock with any name. Such a lock has no value, or the bytes of a UUID.
+/// Also matches possible locks with arbitrary names, whose value is empty or a binary UUID.
 pub fn may_be_lock(kv: &KeyValue) -> bool {
     let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
     is_named_like_lock(kv) || (kv.lease != 0 && is_token)

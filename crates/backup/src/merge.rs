@@ -14,13 +14,13 @@ use crate::format::EncodedPiece;
 use crate::names::{Piece, TimelineName};
 use crate::repository::Repository;
 
-/// Memory of the events of a merged piece. A piece that is already larger stays as it is.
+/// Maximum in-memory size of a merged piece's events. A piece that is already larger is left unchanged.
 const MERGED_BYTES_MAX: usize = 4 << 20;
 
-/// Merges pieces that are in ascending order. Returns the pieces that now have their changes.
+/// Merges pieces, which must be in ascending order. Returns the pieces that now contain their changes.
 ///
 /// # Errors
-/// Those of the storage, and [`Error::Damaged`]. No change is lost then.
+/// Storage errors and [`Error::Damaged`]. No change is lost on failure.
 pub(crate) async fn merge(
     repository: &Repository,
     timeline: TimelineName,
@@ -92,7 +92,7 @@ impl Group {
         let mut merged = Piece { end: last.end, until: last.until, checksum: None, ..first };
         let mut ttls = BTreeMap::new();
         for Lease { id, ttl, .. } in self.content.leases {
-            // A lease that had ended when a later piece was stored had a TTL before.
+            // A lease may have expired by the time of a later piece. Keep its earlier TTL.
             let known: &mut i64 = ttls.entry(id).or_default();
             *known = ttl.max(*known);
         }

@@ -20,10 +20,10 @@ pub(crate) fn now() -> Millis {
 
 /// The end of each object's name. `zstd -d` decompresses an object.
 const SUFFIX: &str = ".zst";
-/// The end of an encrypted object's name. Its checksum stands before it.
+/// The suffix of an encrypted object's name, which follows the checksum.
 const ENCRYPTED_SUFFIX: &str = ".zst.age";
 
-/// The name that an object has with this checksum of its encrypted bytes. None is an object without encryption.
+/// Returns an object's name given the checksum of its encrypted bytes. `None` means that the object is not encrypted.
 pub(crate) fn with_checksum(plain: &str, checksum: Option<u32>) -> String {
     let stem = plain.strip_suffix(SUFFIX).unwrap_or(plain);
     format!("{stem}{}", Suffix(checksum))
@@ -45,7 +45,7 @@ impl fmt::Display for Suffix {
     }
 }
 
-/// A timeline: a cluster, and how often it went back to an older revision.
+/// Identifies a timeline by its cluster and the number of times that the cluster was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimelineName {
     pub cluster: u64,
@@ -69,7 +69,7 @@ pub struct Piece {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Base {
     pub revision: i64,
-    /// Before `floor`, so that the newest base of a revision is the last one.
+    /// Declared before `floor`, so that the newest base of a revision sorts last.
     pub time: Millis,
     /// Earlier revisions had been compacted.
     pub floor: i64,

@@ -1,6 +1,7 @@
-//! Notes tell data that is absent for a known reason from data that was lost.
+//! Notes distinguish data that is absent for a known reason from data that was lost.
 //!
-//! A note is an object in the directory `notes` of a timeline. Its name says everything. No restore needs a note.
+//! A note is an object in a timeline's `notes` directory. All its information is in its name. A restore never depends
+//! on a note.
 
 use std::fmt;
 
@@ -16,11 +17,12 @@ pub(crate) enum Note {
     Skipped { first: i64, last: i64 },
     /// Another timeline began at this time.
     Next { time: Millis, timeline: TimelineName },
-    /// When this timeline began, another one had a base and ended at this time. `prune` removes the note before it.
+    /// When this timeline began, another timeline had a base and ended at `time`. `prune` removes this note before that
+    /// timeline.
     Previous { time: Millis, timeline: TimelineName },
     /// Pieces with all these revisions were stored before the note.
     Stored { first: i64, last: i64 },
-    /// This base was stored before the note. `prune` removes the note before it.
+    /// This base was stored before the note was written. `prune` removes the note before the base.
     Base(Base),
 }
 

@@ -33,20 +33,20 @@ const DAY: Millis = 24 * HOUR;
 /// The retention policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Hours in which each moment can be restored.
+    /// Number of hours for which any point in time can be restored.
     pub hours: u32,
-    /// Days of which one moment can be restored.
+    /// Number of days for which one restore point per day is kept.
     pub days: u32,
 }
 
 impl Retention {
-    /// No state from before this time has to stay, unless it is the last one.
+    /// States from before this time need not be retained, except for the last one.
     fn horizon(self, now: Millis) -> Millis {
         now - (Millis::from(self.hours) * HOUR).max(Millis::from(self.days) * DAY)
     }
 }
 
-/// What was removed.
+/// A summary of the removed objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
     pub bases: usize,
@@ -61,7 +61,7 @@ struct ExpiredObjects {
     bases: Vec<Base>,
     pieces: Vec<Piece>,
     states: Vec<StateName>,
-    /// The base that the last revisions depend on without the old objects. It must be whole.
+    /// The base that the latest revisions depend on once the expired objects are removed. It must be intact.
     replaced_by: Option<Base>,
 }
 
@@ -78,11 +78,11 @@ impl ExpiredObjects {
     }
 }
 
-/// Removes what is too old. The newest state of each cluster always stays. With `is_dry_run`, only finds these objects.
+/// Removes expired objects, always keeping each cluster's newest state. With `is_dry_run`, only reports the objects.
 ///
 /// # Errors
-/// Those of the storage, and damage of the base that would replace older data. The rest of the backup can still be
-/// restored, and another call continues.
+/// Fails on a storage error, or if the base that would replace older data is corrupt. The rest of the backup remains
+/// restorable, and calling again resumes pruning.
 pub async fn prune(backup: &Backup, keep: Retention, is_dry_run: bool) -> Result<Pruned, Error> {
     prune_at(backup, keep, is_dry_run, now()).await
 }
@@ -129,7 +129,7 @@ pub(crate) async fn prune_at(
             pruned.objects.extend(remove_timeline_notes(backup, *name, is_dry_run).await?);
         }
     }
-    // A note can be both in an old timeline and about one.
+    // A note can both belong to an expired timeline and refer to one.
     let mut named = BTreeSet::new();
     pruned.objects.retain(|name| named.insert(name.clone()));
     damage.map_or(Ok(pruned), Err)
@@ -191,7 +191,7 @@ async fn remove(
     }
 }
 
-/// Whether one of the `later` timelines is of the same cluster, and ends with a whole base.
+/// Whether one of the `later` timelines belongs to the same cluster and ends with an intact base.
 async fn is_replaced(
     repository: &Repository,
     timeline: &Timeline,
@@ -222,11 +222,11 @@ fn find_expired(
         return ExpiredObjects::default();
     };
     let since = now - Millis::from(keep.hours) * HOUR;
-    // What lies before the first listed base may belong to one that is not listed.
+    // Objects before the first listed base may belong to a base that the listing missed.
     if first.time > since {
         return ExpiredObjects::default();
     }
-    // An old timeline can be too old as a whole. The last one is what the cluster is now.
+    // An older timeline can expire entirely. The last timeline holds the cluster's current state.
     let all_since = (is_last || ended >= since).then(|| last_base(since).unwrap_or(first));
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
     let days = days.take_while(|end| *end >= first.time);
@@ -299,7 +299,7 @@ fn chain_ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, R
         let after_hole = after_hole.map(|piece| (piece.end, piece.until)).max();
         let (end, until) = after_hole.unwrap_or((end, span.until));
         let is_end = match next {
-            // A base of a day has no pieces any more.
+            // A daily base no longer has any pieces.
             Some(next) => {
                 span.last < next.revision && timeline.pieces.iter().any(|piece| piece.end == end)
             }
@@ -317,7 +317,7 @@ fn by_time(base: &&Base) -> (Millis, i64) {
 /// The old objects, in the order in which they can be removed.
 fn old_objects(timeline: &Timeline, old: &ExpiredObjects, listed: &[Object]) -> Vec<String> {
     let name = timeline.name;
-    // Bases first. Without its base, nobody reads a snapshot.
+    // Remove bases first, because a snapshot without its base is never read.
     let bases = old.bases.iter().map(|base| format!("{name}/bases/{base}"));
     let pieces = old.pieces.iter().map(|piece| format!("{name}/changes/{piece}"));
     let states = old.states.iter().map(|state| format!("{name}/states/{state}"));

@@ -30,16 +30,16 @@ pub(crate) struct StoredObject {
     pub(crate) checksum: Option<u32>,
 }
 
-/// Sizes and ETags by the names of objects.
+/// Sizes and ETags, keyed by object name.
 type Versions = HashMap<String, (u64, Option<String>)>;
 
-/// Objects under names. Objects appear whole or not at all.
+/// A store of named objects. Each object is written atomically.
 #[derive(Debug, Clone)]
 pub struct Repository {
     /// The location as the user wrote it.
     name: String,
     store: Arc<dyn ObjectStore>,
-    /// The directory of a store that is no bucket.
+    /// The root directory, if the repository is not a bucket.
     root: Option<PathBuf>,
     /// A hint that is appended to each error of the store.
     hint: &'static str,
@@ -64,7 +64,7 @@ impl Repository {
             }
             Location::Directory(directory) => {
                 if create {
-                    // A backup has all secrets of the cluster.
+                    // A backup contains all of the cluster's secrets.
                     let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
                     made.map_err(|error| failed(error.to_string()))?;
                 }
@@ -103,8 +103,8 @@ impl Repository {
         &self.encryption
     }
 
-    /// Compresses, encrypts and stores an object. An error does not say whether it is stored; the same call may be
-    /// repeated. A reader without a key can get the fingerprint.
+    /// Compresses, encrypts and stores an object. After an error the object may or may not exist, and the call can be
+    /// retried. The fingerprint remains readable without a key.
     pub(crate) async fn put(
         &self,
         name: &str,
@@ -251,7 +251,8 @@ impl Repository {
         })
     }
 
-    /// Whether an object has changed since this process stored or checked it; None if it has done neither.
+    /// Whether an object has changed since this process stored or verified it, or `None` if the process has done
+    /// neither.
     pub(crate) fn has_changed(&self, object: &Object) -> Option<bool> {
         let whole = self.lock_verified();
         let (bytes, e_tag) = whole.get(&object.name)?;
@@ -277,7 +278,7 @@ impl Repository {
     }
 }
 
-/// A list has an ETag with or without its quotes.
+/// Listings may return an ETag with or without quotes.
 fn unquoted(e_tag: String) -> String {
     e_tag.trim_matches('"').to_owned()
 }

@@ -49,12 +49,13 @@ pub enum RestoreError {
     Directory(#[from] DirectoryError),
 }
 
-/// What was restored.
+/// A summary of a completed restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// What is wrong with each base that was left out.
+    /// The corruption found in each skipped base.
     pub damaged_bases: Vec<String>,
-    /// Users and roles had changed between this time and the revision, and the directory has the older ones.
+    /// Set if users or roles changed between this time and the restored revision. The directory contains the older
+    /// ones.
     pub stale_auth_time: Option<Millis>,
     /// The users and roles that the directory has.
     pub auth: Auth,
@@ -67,7 +68,7 @@ pub struct Restored {
 /// The old values that a restore keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryRetention {
-    /// Those that the cluster had not compacted. So the result is about as large as the cluster was.
+    /// Keep the history that the cluster had not compacted, so the result is about as large as the cluster was.
     Uncompacted,
     /// Those from this revision on. It must not be above the restored one.
     From(i64),
@@ -106,7 +107,7 @@ pub async fn restore(
     };
     let restored = restored.await;
     if restored.is_err() && is_new {
-        // This fails if there is something in it, which is then not ours.
+        // This fails if the directory is not empty, in which case its contents are not ours.
         let _ = std::fs::remove_dir(&dir);
     }
     restored
@@ -278,7 +279,7 @@ impl RestoreSource for Contents {
     }
 }
 
-/// The users and roles at a revision. A base may be newer than the last state: that one may be late, or lost.
+/// Returns the auth state at a revision. A base may be newer than the last state record, which can be delayed or lost.
 async fn auth_at(
     backup: &Backup,
     timeline: &Timeline,
@@ -293,7 +294,7 @@ async fn auth_at(
     let Some(base) = timeline.bases.iter().rfind(is_newer) else { return Ok(state.auth) };
     let base_auth =
         match backup.repository().read::<BaseContent>(&base_name(timeline.name, *base)).await {
-            // The restore names this damage when it passes over the base.
+            // The restore reports this corruption when it skips the base.
             Err(error) if error.is_damage() => None,
             content => content?.auth,
         };
@@ -320,7 +321,7 @@ async fn find_base_with_auth(
     Ok(None)
 }
 
-/// The last compaction while this revision was the newest one. Only a piece without changes may know it.
+/// Returns the last compact revision while `revision` was current. It may be recorded only in a piece without changes.
 async fn last_floor(backup: &Backup, timeline: &Timeline, revision: i64) -> Result<i64, Error> {
     let end = Revision::start_of(revision + 1);
     let idle = timeline.pieces.iter().rfind(|piece| piece.start == end && piece.end == end);
@@ -343,7 +344,7 @@ fn import_pairs(
     Ok(())
 }
 
-/// Two fields of a `KeyValue`. Decoding them passes over the value.
+/// Two fields of a `KeyValue`. Decoding this type skips the value.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Attachment {
     #[prost(bytes = "bytes", tag = "1")]

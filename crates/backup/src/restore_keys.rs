@@ -24,10 +24,10 @@ use crate::restore::UNKNOWN_TTL;
 use crate::run::cluster::{Cluster, ClusterError, Session, TxnOutcome};
 use crate::view::View;
 
-/// Changes in one transaction: etcd's default of `--max-txn-ops`.
+/// Maximum number of changes per transaction, which is etcd's default for `--max-txn-ops`.
 const CHANGES_MAX: usize = 128;
-/// Bytes of keys and values in one transaction. etcd accepts requests of 1.5 MiB by default. A larger value has a
-/// transaction of its own.
+/// Maximum bytes of keys and values per transaction. etcd accepts requests of 1.5 MiB by default. A larger value gets a
+/// separate transaction.
 const BYTES_MAX: usize = 1 << 20;
 
 /// How the keys of a cluster are restored.
@@ -44,7 +44,7 @@ pub struct KeysPlan {
 pub struct KeysRestored {
     /// The revision of the cluster with which the backup was compared.
     pub revision: i64,
-    /// Chosen keys that differ, all of which were changed if the plan says so.
+    /// Number of selected keys that differ. All of them were written if the plan has `apply` set.
     pub keys: usize,
     /// Keys that differ, but were not chosen.
     pub skipped: usize,
@@ -82,7 +82,7 @@ pub async fn restore_keys(
     choose: &mut dyn FnMut(&Difference) -> bool,
 ) -> Result<KeysRestored, KeysError> {
     let mut rows = view.rows().peekable();
-    // The first row needs a look at the whole snapshot. A connection should not wait for that.
+    // Fetching the first row scans the whole snapshot, so do it before connecting.
     let has_keys = rows.peek().is_some();
     let (session, _) = Cluster::new(access)?.connect().await?;
     let mut batch =
@@ -137,7 +137,7 @@ struct Batch<'v> {
 impl Batch<'_> {
     async fn add(&mut self, change: Difference, revision: i64) -> Result<(), KeysError> {
         let value = change.new.as_ref().map_or(0, |kv| kv.value.len());
-        // The request has each key three times.
+        // The request contains each key three times.
         let bytes = 3 * change.kv().key.len() + value;
         if self.changes.len() == CHANGES_MAX || self.bytes + bytes > BYTES_MAX {
             self.apply(revision).await?;

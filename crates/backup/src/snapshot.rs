@@ -19,7 +19,7 @@ use crate::timeline::parse_names;
 /// Bytes of a part before compression.
 const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
 
-/// Stores a snapshot while it arrives, and names the base when everything is stored.
+/// Stores a snapshot as it streams in, and creates the base object once all parts are stored.
 pub struct BaseWriter {
     repository: Repository,
     timeline: TimelineName,
@@ -30,7 +30,7 @@ pub struct BaseWriter {
     /// Bytes of the stored parts.
     stored: u64,
     hash: TrailingHash,
-    /// Set before the base is stored. The store may have it even if that fails.
+    /// Set before the base is stored, because the object may exist even if the request fails.
     base: Option<Base>,
 }
 
@@ -245,7 +245,7 @@ impl Parts {
     }
 }
 
-/// Compares the bytes of a snapshot with the hash at their end, while they pass.
+/// Verifies a streamed snapshot against its trailing hash.
 struct TrailingHash {
     hash: HashingWriter<io::Sink>,
     /// The last bytes so far. They may be the hash.

@@ -62,8 +62,8 @@ impl SnapshotInfo {
     }
 }
 
-/// Some pages of a snapshot that is not on this machine. A read of other bytes fails and is noted, so that the caller can
-/// fetch them and try again. [`SnapshotInfo::read`] needs about ten pages.
+/// Caches pages of a remote snapshot. Reading an uncached range fails and records the range, so that the caller can
+/// fetch it and retry. [`SnapshotInfo::read`] needs about ten pages.
 #[derive(Default)]
 pub(crate) struct PageCache {
     pub(crate) length: u64,

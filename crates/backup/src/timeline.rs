@@ -18,7 +18,7 @@ pub struct Timeline {
     pub states: Vec<StateName>,
     /// In no order.
     pub(crate) notes: Vec<Note>,
-    /// A restore has the users of this time, and prefers the bases from before it. None stands for the newest ones.
+    /// A restore uses the users as of this time, and prefers earlier bases. `None` selects the newest users.
     pub auth_time: Option<Millis>,
 }
 
@@ -43,7 +43,8 @@ impl Timeline {
         repository: &Repository,
         name: TimelineName,
     ) -> Result<(Self, Vec<Object>), Error> {
-        // Pieces last: then their list has everything that a note names, or that follows the last base.
+        // List pieces last, so that the listing includes every piece that a note refers to or that follows the last
+        // base.
         let notes = Note::list(repository, name).await?;
         let bases = parse_names(&repository.objects(&format!("{name}/bases")).await?);
         let states = parse_names(&repository.objects(&format!("{name}/states")).await?);
@@ -52,7 +53,7 @@ impl Timeline {
             Self { name, bases, pieces: parse_names(&objects), states, notes, auth_time: None };
         timeline.add_noted_bases(repository).await?;
         if timeline.missing().is_some() {
-            // A list that is made during a merge may have neither the small pieces nor the large one.
+            // A listing taken during a merge may miss both the small pieces and the merged one.
             objects = repository.objects(&format!("{name}/changes")).await?;
             timeline.pieces = parse_names(&objects);
         }
@@ -107,8 +108,8 @@ impl Timeline {
             || lacks(&self.states, &earlier.states)
     }
 
-    /// Leaves out the states after a time, except the first one. A change of users does not raise the revision, so only
-    /// the time says which users a moment had.
+    /// Drops the states after `time`, except for the first state. Auth changes do not increase the revision, so only
+    /// the time determines which users existed.
     pub fn forget_states_after(&mut self, time: Millis) {
         let first = self.states.iter().map(|state| state.time).min().unwrap_or_default();
         self.states.retain(|state| state.time <= time.max(first));
@@ -224,8 +225,8 @@ impl Timeline {
         Some((if since <= until { since } else { earliest()? }, until))
     }
 
-    /// Times in which nothing was watching, or whose pieces were removed. A change from such a time may be in the backup,
-    /// but not its moment.
+    /// Returns the periods in which no watch was running, or whose pieces were removed. The backup may contain changes
+    /// from such a period, but not their timestamps.
     pub fn pauses(&self) -> Vec<(Millis, Millis)> {
         let mut times: Vec<_> = self.moments().map(|piece| (piece.since, piece.until)).collect();
         times.sort_unstable();
@@ -254,9 +255,10 @@ impl Timeline {
         self.bases_for(revision).next().ok_or(Error::NoRevision(revision))
     }
 
-    /// The bases from which a revision can be restored, those with the fewest pieces after them first.
+    /// Returns the bases from which a revision can be restored, starting with those that need the fewest pieces.
     ///
-    /// Bases from after the wanted time come last: the cluster may have been made anew with equal keys and other passwords.
+    /// Bases taken after the requested time come last, because the cluster may have been recreated with the same keys
+    /// but different passwords.
     pub(crate) fn bases_for(&self, revision: i64) -> impl Iterator<Item = Base> {
         let below = self.bases.iter().rev().filter(move |base| base.revision <= revision);
         let above = self.bases.iter().filter(move |base| base.revision > revision);
@@ -295,7 +297,7 @@ impl Timeline {
     }
 }
 
-/// The names of one kind, in ascending order. Passes over names that no writer gives, such as those of unfinished files.
+/// Parses and sorts the names of one kind of object. Skips unrecognised names, such as those of unfinished files.
 pub(crate) fn parse_names<N: std::str::FromStr + Ord>(objects: &[Object]) -> Vec<N> {
     let name = |object: &Object| object.name.splitn(3, '/').nth(2)?.parse().ok();
     let mut names: Vec<N> = objects.iter().filter_map(name).collect();

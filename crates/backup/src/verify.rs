@@ -1,6 +1,8 @@
-//! Restores a backup into a temporary directory, with the code of a restore, and compares it with the cluster.
+//! Restores a backup into a temporary directory with the regular restore code, and compares the result with the
+//! cluster.
 //!
-//! Meanwhile `prune` may remove objects, and the cluster may compact. So a step that fails is repeated with a new listing.
+//! `prune` may remove objects and the cluster may compact concurrently, so a failed step is retried with a fresh
+//! listing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +38,7 @@ pub struct Verified {
     pub is_compared: bool,
     /// Whether the restore lacks a change of users or roles.
     pub has_stale_auth: bool,
-    /// A revision that the cluster is known to have reached, if the last one of the backup was wanted and is lower.
+    /// A later revision that the cluster is known to have reached. Set only when verifying the backup's last revision.
     pub later_revision: Option<i64>,
     /// When the backup ends, if its last revision was wanted.
     pub until: Option<Millis>,
@@ -231,7 +233,7 @@ async fn restore_base(
     Ok(restored_hash(backup, &alone, revision, None).await?.0.revision)
 }
 
-/// The hash at a revision after a compaction at `floor`; None is the one that the backup knows.
+/// Returns the hash at a revision after compacting at `floor`. `None` uses the compact revision recorded in the backup.
 async fn restored_hash(
     backup: &Backup,
     timeline: &Timeline,

@@ -30,11 +30,11 @@ use crate::snapshot::{base_name, fetch_snapshot};
 use crate::snapshot_info::SnapshotInfo;
 use crate::timeline::Timeline;
 
-/// Bytes of the keys in one index, with [`ENTRY_BYTES`] for each.
+/// Maximum bytes of keys in one index, counting [`ENTRY_BYTES`] of overhead per key.
 const INDEX_BYTES: usize = if cfg!(test) { 1000 } else { 48 << 20 };
-/// Memory of an entry besides its key.
+/// Memory overhead per entry.
 const ENTRY_BYTES: usize = 80;
-/// Bytes before a row of the file of changes: its length.
+/// Size of the length prefix of each row in the changes file.
 const LENGTH_BYTES: usize = 4;
 
 /// Some keys of a cluster at one revision.
@@ -45,7 +45,7 @@ pub struct View {
     pub(crate) changes_end: u64,
     revision: i64,
     keys: KeyRange,
-    /// With the revision and the floor that its snapshot really has.
+    /// The base, with the actual revision and floor of its snapshot.
     base: Base,
     pub(crate) leases: BTreeMap<i64, i64>,
     /// The users and roles in the snapshot.
@@ -66,7 +66,7 @@ struct Row {
     event: Option<Event>,
 }
 
-/// The first field of a [`KeyValue`]. Decoding it passes over the value.
+/// The first field of a [`KeyValue`]. Decoding this type skips the value.
 #[derive(Clone, PartialEq, prost::Message)]
 struct KeyOnly {
     #[prost(bytes = "bytes", tag = "1")]
@@ -85,11 +85,11 @@ enum Location {
 }
 
 impl View {
-    /// The state at a revision, from the newest base. Puts temporary files into the directory `scratch`: they have the size
-    /// of the database and of all changes to these keys since the base.
+    /// Opens the state at a revision from the newest base. Creates temporary files in `scratch`, sized like the
+    /// database plus all changes to these keys since the base.
     ///
     /// # Errors
-    /// [`Error::NoRevision`], and those of reading objects.
+    /// [`Error::NoRevision`], or an error from reading an object.
     pub async fn at(
         backup: &Backup,
         timeline: &Timeline,
@@ -117,7 +117,7 @@ impl View {
         Self::from_first_intact_base(backup, timeline, bases, revision, keys, scratch).await
     }
 
-    /// Uses the first of these bases that is whole. If there is none, the error is that of the first one.
+    /// Uses the first intact base. If there is none, returns the error of the first base.
     pub(crate) async fn from_first_intact_base(
         backup: &Backup,
         timeline: &Timeline,
@@ -225,7 +225,7 @@ impl View {
         self.base
     }
 
-    /// What is wrong with each base that was left out.
+    /// Returns the corruption found in each skipped base.
     pub fn damages(&self) -> &[String] {
         &self.damages
     }
@@ -251,10 +251,10 @@ impl View {
         &self.keys
     }
 
-    /// The granted TTL of a lease in seconds. None if it had ended before the backup could ask for it.
+    /// Returns a lease's granted TTL in seconds, or `None` if it expired before the backup could query it.
     ///
     /// # Errors
-    /// Those of the snapshot.
+    /// Fails if the snapshot cannot be read.
     pub fn ttl(&self, lease: i64) -> Result<Option<i64>, Error> {
         if let Some(ttl) = self.leases.get(&lease) {
             return Ok(Some(*ttl));
@@ -275,11 +275,11 @@ impl View {
         Rows { view: self, revision, found, next: Some(Bytes::new()) }
     }
 
-    /// Calls `visit` with all known changes of the keys, in the order of their revisions. The database has only those
-    /// after its last compaction, and one older value of each key.
+    /// Calls `visit` with all known changes to the keys, in revision order. The database contains only the changes
+    /// after its last compaction, and one older value per key.
     ///
     /// # Errors
-    /// Those of the files, and those of `visit`.
+    /// Returns errors from reading the files and from `visit`.
     pub fn history(&self, visit: &mut dyn FnMut(Change) -> Result<(), Error>) -> Result<(), Error> {
         self.for_each_record(&mut |at, value| {
             // The rows have the later changes with their times.

@@ -1,10 +1,10 @@
 //! Collects the events of a watch, and stores them in pieces.
 //!
-//! The caller decides when a piece is complete, and stops reading its watch while [`Writer::is_full`]. So an object
-//! store that is slow or away slows the watch down, but does not fill the memory.
+//! The caller decides when a piece is complete, and stops reading its watch while [`Writer::is_full`]. A slow or
+//! unavailable object store therefore applies backpressure to the watch instead of filling memory.
 //!
-//! A change gets the time at which it arrives. That time is wrong while the watch is behind the cluster. Then the caller
-//! asks the cluster for its revision, and the pieces cover no later time until this revision has arrived.
+//! A change is timestamped on arrival, which is inaccurate while the watch lags behind the cluster. In that case the
+//! caller fetches the cluster's revision, and pieces cover no later time until that revision has arrived.
 
 use std::collections::BTreeSet;
 
@@ -20,9 +20,9 @@ use crate::names::{Millis, Piece, StateName, TimelineName};
 use crate::notes::Note;
 use crate::repository::Repository;
 
-/// Memory of events after which a piece must be stored. One response of a watch may come on top.
+/// In-memory size of events at which a piece must be stored. It may be exceeded by one watch response.
 const PIECE_BYTES: usize = 4 << 20;
-/// The time of a change is at most this much too late. After a longer delay, there is a pause between two pieces.
+/// Maximum lag of a change's timestamp. A longer delay is recorded as a pause between two pieces.
 const DELAY_MAX: Millis = 2000;
 
 /// The writer of a timeline.
@@ -40,12 +40,12 @@ pub struct Writer {
     arriving: Revision,
     since: Millis,
     until: Millis,
-    /// A revision that has not arrived, and a time at which it was the last one of the cluster.
+    /// A revision that has not arrived yet, and a time at which it was the cluster's latest revision.
     awaited: Option<(i64, Millis)>,
     /// The time of the last stored change. The next piece covers no earlier time.
     pub(crate) stored_time: Millis,
     pub(crate) last_change: Option<LastChange>,
-    /// Of the last complete revision.
+    /// The fingerprint at the last complete revision.
     pub(crate) fingerprint: Option<Fingerprint>,
     /// The revision of the cluster's last compaction, as far as it is known.
     floor: i64,
@@ -104,11 +104,11 @@ impl Writer {
         Ok(self.arriving.main)
     }
 
-    /// Adds the events of one response of the watch. `complete` says that their last revision has no more events: the
-    /// answer is not a fragment that others follow.
+    /// Adds the events of one watch response. `complete` means that their last revision has no more events, so no
+    /// further fragment follows.
     ///
     /// # Errors
-    /// [`Error::Gap`]. The writer then has the changes before the gap.
+    /// [`Error::Gap`]. The writer keeps the changes before the gap.
     pub fn add(&mut self, events: Vec<Event>, complete: bool, now: Millis) -> Result<(), Error> {
         let last_change = events.last().and_then(LastChange::from_event);
         let mut gap = Ok(());
@@ -150,13 +150,13 @@ impl Writer {
         self.awaited.is_none() && now - self.until > DELAY_MAX
     }
 
-    /// Notes that the cluster had this revision at this time.
+    /// Records that the cluster was at `revision` at `time`.
     pub(crate) fn await_revision(&mut self, revision: i64, time: Millis) {
         self.awaited.get_or_insert((revision, time.max(self.until + 1)));
         self.advance_time(time);
     }
 
-    /// Notes that the watch has reported all changes up to this time.
+    /// Records that the watch has delivered all changes up to this time.
     pub fn advance_time(&mut self, now: Millis) {
         let time = match self.awaited {
             Some((revision, _)) if revision >= self.end.main => return,
@@ -171,7 +171,7 @@ impl Writer {
         self.until = self.until.max(time).max(self.since);
     }
 
-    /// Continues with the time of a clock that was set. The collected changes must have been stored.
+    /// Continues at the new time after a clock step. The collected changes must already be stored.
     pub(crate) fn set_clock(&mut self, now: Millis) {
         self.since = now;
         self.until = now;
@@ -183,7 +183,7 @@ impl Writer {
         self.floor
     }
 
-    /// Notes that the cluster has compacted the revisions before this one.
+    /// Records that the cluster has compacted the revisions before `floor`.
     pub(crate) fn record_floor(&mut self, floor: i64) {
         if floor > self.floor {
             // A restore of an earlier revision in this piece needs the earlier floor.

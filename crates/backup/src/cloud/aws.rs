@@ -1,4 +1,5 @@
-//! The settings of S3. As in the tools of AWS, a variable comes first, then the profile, then the role of the machine.
+//! S3 configuration. As in the AWS tools, environment variables take precedence, then the profile, then the instance
+//! role.
 
 use object_store::aws::AmazonS3Builder;
 use object_store::{Certificate, ClientOptions};
@@ -31,7 +32,7 @@ const DIRECT_SETTINGS: [&str; 6] = [
 ];
 const NO_SCHEME_HINT: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the store has no TLS";
 
-/// Adds the settings of the profile to `env`. Also returns a text for the end of errors.
+/// Adds the profile's settings to `env`. Also returns a hint to append to errors.
 pub(super) fn s3(
     env: &mut Variables,
     url: &Url,
@@ -63,7 +64,7 @@ pub(super) fn s3(
         let value = endpoint("AWS_EC2_METADATA_SERVICE_ENDPOINT", value)?;
         env.entry("AWS_METADATA_ENDPOINT".to_owned()).or_insert(value);
     }
-    // A bucket with Object Lock refuses an object without a checksum. The tools of AWS leave it out by this setting.
+    // A bucket with Object Lock rejects objects without a checksum. The AWS tools use this setting to omit checksums.
     let checksums = env.get("AWS_REQUEST_CHECKSUM_CALCULATION");
     if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
         env.entry("AWS_CHECKSUM_ALGORITHM".to_owned()).or_insert("sha256".to_owned());
@@ -77,7 +78,7 @@ pub(super) fn s3(
     }
     let sts = sts_endpoint(region(env));
     set_default(env, "AWS_ENDPOINT_URL_STS", sts.as_ref());
-    // A backup removes one object at a time, and not each store has DeleteObjects.
+    // A backup deletes one object at a time, and not every object store supports DeleteObjects.
     let builder =
         AmazonS3Builder::new().with_client_options(options).with_disable_bulk_delete(true);
     let builder =
@@ -85,7 +86,8 @@ pub(super) fn s3(
     Ok((builder, hint))
 }
 
-/// Whether the variables name the store and the login, and no profile. Then a file that cannot be read changes neither.
+/// Whether the environment specifies the store and the credentials, but no profile. An unreadable file then affects
+/// neither.
 fn needs_no_profile(env: &Variables) -> bool {
     let has_any = |names: &[&str]| names.iter().any(|name| env.contains_key(*name));
     has_any(&["AWS_ACCESS_KEY_ID"])
@@ -104,7 +106,7 @@ fn set_default(env: &mut Variables, variable: &str, value: Option<&String>) {
     }
 }
 
-/// Adds what a profile says about the place of the store.
+/// Adds the profile's settings that locate the object store.
 fn add_settings(env: &mut Variables, profile: &Variables) {
     let s3_setting = |key: &str| profile.get(&format!("s3.{key}")).or(profile.get(key));
     for key in DIRECT_SETTINGS {
@@ -144,7 +146,7 @@ fn add_credentials(env: &mut Variables, name: &str, profile: &Variables) -> Resu
     Ok(())
 }
 
-/// Refuses settings that `object_store` would ignore, to use the role of the machine instead.
+/// Rejects settings that `object_store` would ignore, silently falling back to the instance role.
 fn check_credentials(env: &Variables) -> Result<(), String> {
     let sources = [
         ("AWS_ACCESS_KEY_ID", None),

@@ -8,7 +8,7 @@ use super::variables::{Variables, check_name, endpoint, settings};
 
 const CONNECTION_STRING: &str = "AZURE_STORAGE_CONNECTION_STRING";
 const ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
-/// The variable of `object_store`, that of Azure's tools, and the field of a connection string.
+/// Equivalent names: the `object_store` variable, the Azure CLI variable, and the connection string field.
 const NAMES: [(&str, &str, &str); 5] = [
     (ACCOUNT, "AZURE_STORAGE_ACCOUNT", "accountname"),
     ("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_KEY", "accountkey"),
@@ -54,7 +54,7 @@ pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuild
     Ok(builder)
 }
 
-/// Refuses a login that `object_store` would ignore, to use the identity of the machine instead.
+/// Rejects credentials that `object_store` would ignore, silently falling back to the machine's managed identity.
 fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), String> {
     use AzureConfigKey as Key;
     let has = |key: Key| builder.get_config_value(&key).is_some_and(|value| value != "false");
@@ -89,7 +89,7 @@ fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), S
     }
 }
 
-/// Refuses a login for this account that is only in the file of Azure's tools.
+/// Rejects credentials for this account that exist only in the Azure CLI's config file.
 fn check_file(env: &Variables) -> Result<(), String> {
     let usual = env.get("HOME").map(|home| format!("{home}/.azure"));
     let Some(directory) = env.get("AZURE_CONFIG_DIR").or(usual.as_ref()) else { return Ok(()) };
@@ -116,7 +116,7 @@ fn check_file(env: &Variables) -> Result<(), String> {
     }
 }
 
-/// An emulator has the account in its path, and Azure in its host name. A signature works with any name.
+/// The account name is in the path for an emulator, and in the host name for Azure. A signature works with any name.
 fn account_from_endpoint(endpoint: &str) -> Option<String> {
     let url = Url::parse(endpoint).ok()?;
     let in_path = url.path_segments()?.find(|part| !part.is_empty());

@@ -1,7 +1,8 @@
-//! Opens an object store with the settings that the tools of its provider use.
+//! Opens an object store using the same settings as its provider's tools.
 //!
-//! The crate `object_store` knows most variables. This adds the profiles of AWS and the names of Azure's own tools, and
-//! refuses values on which that crate would panic. A setting that names another place or login is used or refused.
+//! The `object_store` crate handles most environment variables. This module adds AWS profiles and the Azure CLI's
+//! variable names, and rejects values that would make that crate panic. A setting that selects another location or
+//! other credentials is either honoured or rejected.
 
 mod aws;
 mod azure;
@@ -30,7 +31,8 @@ use variables::Variables;
 /// An object store that is down is reported after about this time. A running backup tries again later.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Variables with which Google's tools use another place or login, and the variable of `object_store` for each.
+/// Variables that select another endpoint or other credentials in Google's tools, each with its `object_store`
+/// equivalent.
 const UNSUPPORTED_GOOGLE_VARIABLES: [(&str, &str); 6] = [
     ("STORAGE_EMULATOR_HOST", "GOOGLE_BASE_URL"),
     ("CLOUDSDK_API_ENDPOINT_OVERRIDES_STORAGE", "GOOGLE_BASE_URL"),
@@ -40,10 +42,10 @@ const UNSUPPORTED_GOOGLE_VARIABLES: [(&str, &str); 6] = [
     ("CLOUDSDK_AUTH_IMPERSONATE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS"),
 ];
 
-/// Returns the store, and a text for the end of its errors.
+/// Returns the object store and a hint to append to its errors.
 ///
 /// # Errors
-/// The setting that cannot work.
+/// Describes the invalid setting.
 pub(crate) fn open(
     location: &Url,
     scheme: &ObjectStoreScheme,

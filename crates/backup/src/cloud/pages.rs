@@ -1,8 +1,8 @@
-//! Makes sure that a listing of S3 ends only at its last page.
+//! Ensures that an S3 listing is not cut short before its last page.
 //!
-//! `object_store` takes each document without a continuation token for the last page. But a store that has only the
-//! first version of ListObjects continues at a marker. Its pages get a token here, which becomes the marker of the next
-//! request.
+//! `object_store` treats any response without a continuation token as the last page. However, a store that supports
+//! only ListObjects v1 paginates with a marker. This module adds a token to such pages, and turns it into the marker of
+//! the next request.
 
 use std::error::Error;
 use std::sync::{Arc, OnceLock, Weak};
@@ -23,7 +23,7 @@ fn invalid(cause: impl Into<Box<dyn Error + Send + Sync>>) -> HttpError {
     HttpError::new_boxed(HttpErrorKind::Decode, cause.into())
 }
 
-/// Signs a changed request again. The reference is weak, because a provider of credentials has an HTTP client too.
+/// Re-signs a modified request. The reference is weak because the credential provider also holds an HTTP client.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Signer(Arc<OnceLock<Weak<dyn CredentialProvider<Credential = AwsCredential>>>>);
 
@@ -35,7 +35,7 @@ impl Signer {
     async fn sign(&self, request: &mut HttpRequest) -> Result<(), HttpError> {
         let Some(provider) = self.0.get().and_then(Weak::upgrade) else { return Ok(()) };
         let Some(old) = request.headers_mut().remove(AUTHORIZATION) else { return Ok(()) };
-        // It has `Credential=KEY/DATE/REGION/SERVICE/aws4_request`.
+        // The header contains `Credential=KEY/DATE/REGION/SERVICE/aws4_request`.
         let region = old.to_str().map_err(invalid)?.rsplit('/').nth(2).unwrap_or_default();
         let credential = provider.get_credential().await.map_err(invalid)?;
         AwsAuthorizer::new(&credential, "s3", region).try_authorize(request, None).map_err(invalid)
@@ -88,7 +88,7 @@ impl ListRequest {
             let marker = last_text(&page, "NextMarker").or(last_text(&page, "Key").max(prefix));
             let marker = marker
                 .ok_or_else(|| invalid("the store has cut a listing, and names no next page"))?;
-            // An empty token may be there, and the element must occur only once.
+            // The page may contain an empty token, and the element must occur only once.
             let rows = page[..end]
                 .replace(&format!("<{TOKEN_ELEMENT}"), "<Unused")
                 .replace(&format!("</{TOKEN_ELEMENT}"), "</Unused");

@@ -1,7 +1,7 @@
-//! Reads a profile from the two files of AWS.
+//! Reads a profile from the AWS config and credentials files.
 //!
-//! The syntax is that of Python's `configparser`, with one level of indented settings. A line that cannot be read is an
-//! error, because it may name the place of the backup. The parser of AWS for Rust comes only with large parts of its SDK.
+//! The syntax follows Python's `configparser`, with one level of nested settings. A malformed line is an error, because
+//! it might specify the backup's location. The AWS parser for Rust is only available with large parts of the SDK.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -61,7 +61,7 @@ pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), Strin
 
 /// Reads the sections of a config file. The tools of AWS and Azure use the same syntax.
 pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
-    // A service may not even look into its home directory. For the tools of AWS, there is no file then.
+    // A service may have no access to its home directory. The AWS tools treat the file as absent in that case.
     let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
         return Ok(Sections::new());
     };
@@ -69,12 +69,12 @@ pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
         return Err("it is too large".to_owned());
     }
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    // The line itself may have a secret.
+    // Do not quote the line, which may contain a secret.
     parse_sections(&String::from_utf8_lossy(&bytes))
         .map_err(|line| format!("line {line} is neither a [section] nor a setting in one"))
 }
 
-/// The error is the number of a line.
+/// On failure, returns the number of the malformed line.
 fn parse_sections(text: &str) -> Result<Sections, usize> {
     let mut all = Sections::new();
     let mut title = None;

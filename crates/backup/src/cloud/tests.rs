@@ -1,4 +1,4 @@
-//! What the settings give. No test builds a client, so none can send a request.
+//! Tests how settings are resolved. No test builds a client, so none can send a request.
 
 use super::aws::S3_ENDPOINTS;
 use super::*;

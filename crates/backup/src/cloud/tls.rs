@@ -1,7 +1,8 @@
-//! Chooses the HTTP client that trusts a store.
+//! Selects an HTTP client that trusts the object store's certificate.
 //!
-//! The client of `object_store` refuses a server whose own certificate is marked as a CA, which `openssl req -x509` does.
-//! Its verifier cannot be replaced. So a second client trusts only the user's bundle, by the rules of Go.
+//! The `object_store` client rejects a server certificate that is marked as a CA, as `openssl req -x509` produces, and
+//! its verifier cannot be replaced. A second client therefore trusts only the user's CA bundle, using Go's verification
+//! rules.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,9 +25,9 @@ pub(super) struct Clients {
     has_system_roots: bool,
     options: ClientOptions,
     bundle: Option<PathBuf>,
-    /// Made when the usual client first gets no connection.
+    /// Created when the default client first fails to connect.
     for_bundle: OnceLock<Option<HttpClient>>,
-    /// Set while that client gets connections.
+    /// Set while the bundle client connects successfully.
     prefers_bundle: AtomicBool,
 }
 

@@ -1,7 +1,7 @@
-//! Sends the HTTP requests of `object_store`, and repeats those whose response does not arrive whole.
+//! Sends HTTP requests for `object_store`, and retries those whose response is incomplete.
 //!
-//! That crate has one time limit for all attempts. It is short, so that a store that is down is reported soon, and one
-//! request without a response uses it up. Each request of a backup is idempotent.
+//! That crate has a single timeout for all attempts. The timeout is short so that an outage is reported quickly, which
+//! means that one stalled request exhausts it. All backup requests are idempotent.
 
 use std::path::PathBuf;
 
@@ -87,7 +87,7 @@ impl Transport {
     }
 }
 
-/// `object_store` itself repeats a request that has got no connection.
+/// `object_store` already retries requests that failed to connect.
 fn was_sent(error: &HttpError) -> bool {
     !matches!(error.kind(), HttpErrorKind::Connect | HttpErrorKind::InvalidRequest)
         && !causes(error).filter_map(|cause| cause.downcast_ref()).any(reqwest::Error::is_connect)

@@ -1,8 +1,8 @@
 //! Decides when a new base is due, and stores it.
 //!
-//! A member reads its whole database for a base. So there is a base only if it makes restores faster, if users or roles
-//! have changed, whose passwords are only in a snapshot, or if the last one may not lead to the present data. Bases take
-//! at most a small part of the time.
+//! A base makes a member read its entire database. One is therefore taken only if it speeds up restores, if users or
+//! roles have changed, or if the last base may not lead to the current data. Passwords are available only in snapshots.
+//! Taking bases uses at most a small fraction of the time.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const AGE_MAX: Millis = Duration::from_secs(24 * 3600).as_millis() as Millis;
 /// The pause after a base is this many times as long as the base took, and at least [`PAUSE_MIN`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_secs(10);
-/// The first pause after a failure, and the longest one. Each is twice as long as the one before.
+/// The bounds of the exponential backoff after a failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
@@ -47,7 +47,7 @@ pub(super) struct BaseScheduler {
     pub(super) changed_bytes: u64,
     /// The present state of users and roles.
     pub(super) auth: Option<Auth>,
-    /// When the running task began, and the bytes of changes and the reasons by then.
+    /// The running task's start time, with the changed bytes and the trigger counts at that time.
     running: Option<(Instant, u64, Triggers)>,
     not_before: Option<Instant>,
     failures: u32,
@@ -63,8 +63,8 @@ struct Triggers {
 }
 
 impl BaseScheduler {
-    /// Those of a timeline that is continued. Nothing proves that the cluster has the passwords and old values of its last
-    /// base, so a new one is due.
+    /// Creates the scheduler for a resumed timeline. A new base is due, because nothing proves that the cluster's
+    /// passwords and history match the last base.
     pub(super) fn resume(base: Base, content: &BaseContent) -> Self {
         let last = Some(StoredBase { base, bytes: 0, auth: content.auth });
         Self { last, triggers: Triggers { gaps: 0, requests: 1 }, ..Self::default() }
@@ -139,12 +139,12 @@ impl BaseScheduler {
     }
 }
 
-/// Stores a snapshot of the cluster as a base of this timeline. It has a connection of its own, so that a slow repository does
-/// not delay the watch. The member that names the revision also sends the snapshot. `last_change` and `fingerprint` are
-/// those of the timeline.
+/// Stores a cluster snapshot as a base of this timeline. It uses a separate connection, so that a slow repository does
+/// not delay the watch. The revision and the snapshot come from the same member. `last_change` and `fingerprint`
+/// describe the timeline.
 ///
 /// # Errors
-/// The reason, and the error of removing the parts.
+/// Returns the cause, together with any error from removing the parts.
 pub(super) async fn store_base(
     cluster: &Cluster,
     repository: Repository,

@@ -9,9 +9,9 @@ use tokio::time::{Instant, timeout};
 use super::cluster::Session;
 use crate::writer::Writer;
 
-/// Requests that are sent at the same time.
+/// Maximum number of requests in flight.
 const IN_FLIGHT_MAX: usize = 64;
-/// Changes do not wait longer for the TTLs of their leases.
+/// Maximum time for which changes wait for the TTLs of their leases.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A client may revoke a lease and grant another one with the same id, so TTLs are forgotten after this time.
 const CACHE_TTL: Duration = Duration::from_secs(30);
@@ -21,7 +21,7 @@ const CACHE_TTL: Duration = Duration::from_secs(30);
 pub(super) struct LeaseTtlCache {
     known: HashMap<i64, i64>,
     known_since: Option<Instant>,
-    /// Leases of stored changes whose TTLs a later piece must have, because the cluster did not answer.
+    /// Leases of stored changes whose TTL lookup got no response. A later piece must include their TTLs.
     pub(super) pending: BTreeSet<i64>,
 }
 

@@ -49,19 +49,20 @@ const TICK: Duration = Duration::from_secs(1);
 /// The bounds of the exponential backoff before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// A watch that is silent for this many ticks is left. etcd needs minutes to split a revision with very many changes
-/// into fragments, and would begin anew for the next watch.
+/// A watch is abandoned after this many silent ticks. etcd takes minutes to fragment a very large revision, and would
+/// start over for the next watch.
 const SILENT_TICKS_MAX: u32 = 1800;
 /// The interval for polling members, alarms, users and roles.
 const STATE_INTERVAL: Duration = Duration::from_secs(30);
 /// A cluster that was not seen for this long may have been replaced.
 const DISCONNECTED_MAX: Duration = Duration::from_secs(15);
-/// Failures of TLS at the start after which the command ends. A load balancer without a server looks the same at first.
+/// Number of TLS failures at startup after which the command exits. A load balancer without a backend initially looks
+/// the same.
 const TLS_FAILURES_MAX: u32 = 4;
-/// Time for the last piece after a signal, and then again for its note and for the users.
+/// Timeout for storing the last piece after a signal. It applies again to the note and to the auth state.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is backed up, and where.
+/// The source and destination of a backup.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub access: ClientConfig,
@@ -72,7 +73,7 @@ pub struct Settings {
     pub interval: Duration,
     /// Address for `/metrics`.
     pub metrics: Option<String>,
-    /// What stays when old data is removed; None removes nothing.
+    /// The retention policy. `None` disables pruning.
     pub retention: Option<Retention>,
 }
 
@@ -96,7 +97,7 @@ pub enum RunError {
 /// # Errors
 /// [`RunError`], if another attempt would not help.
 pub fn run(settings: &Settings, log: &mut dyn FnMut(&str)) -> Result<(), RunError> {
-    // A backup has all secrets of the cluster.
+    // A backup contains all of the cluster's secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let ran = block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::Runtime)?;
@@ -107,7 +108,7 @@ pub fn run(settings: &Settings, log: &mut dyn FnMut(&str)) -> Result<(), RunErro
             let listening = metrics::serve(address, Arc::clone(&running.metrics)).await;
             listening.map_err(|error| RunError::Listen(address.to_owned(), error))?;
         }
-        // Each step can be dropped: changes are either in the writer or will come with the next watch.
+        // Every step is cancel safe: changes are either in the writer or will be delivered by the next watch.
         let ended = tokio::select! {
             ended = running.run() => ended,
             _ = interrupt.recv() => Ok(()),
@@ -138,22 +139,22 @@ struct BackupRunner<'t> {
     interval: Duration,
     base_signal: Signal,
     clock: ClockStepDetector,
-    /// None until the cluster has answered once.
+    /// `None` until the cluster has responded once.
     writing: Option<ActiveTimeline>,
     /// The last connection.
     session: Option<Session>,
     tasks: Tasks,
-    /// When the cluster last answered; None after a connection has failed.
+    /// When the cluster last responded, or `None` after a connection failure.
     last_contact: Option<Instant>,
-    /// Whether the last connection was left only because its token had become invalid.
+    /// Whether the last connection was closed only because its token had become invalid.
     was_logged_out: bool,
-    /// Why the cluster does not answer; empty while it does.
+    /// The current error from the cluster, or empty while it responds.
     cluster_error: String,
     /// Why the repository did not store the last piece; empty if it did.
     storage_error: String,
 }
 
-/// One connection with its watch. Its requests end with it.
+/// A connection and its watch. Dropping it cancels its in-flight requests.
 struct WatchSession {
     session: Session,
     watch: Watch,
@@ -190,7 +191,7 @@ impl<'t> BackupRunner<'t> {
             repository,
             metrics: figures,
             log,
-            // Pieces are stored at ticks, and these are not exact.
+            // Leave some slack, because pieces are stored on ticks, which are not exact.
             interval: settings.interval.saturating_sub(TICK * 3 / 4),
             base_signal: signal(SignalKind::user_defined1()).map_err(RunError::Runtime)?,
             clock: ClockStepDetector::new(),
@@ -252,7 +253,7 @@ impl<'t> BackupRunner<'t> {
         }
     }
 
-    /// Notes the stored revisions. A failure is only counted, because no restore needs the note.
+    /// Writes a note of the stored revisions. A failure is only counted, because restores do not need the note.
     async fn store_end_note(&mut self) {
         let Some(writing) = &mut self.writing else { return };
         if !matches!(
@@ -327,7 +328,7 @@ impl<'t> BackupRunner<'t> {
                 Some(done) = self.tasks.next() => Event::Done(done?),
                 _ = self.base_signal.recv() => Event::BaseSignal,
             };
-            // A response may have a time from before the step, so it is asked for again.
+            // A response may carry a timestamp from before the clock step, so request it again.
             if !matches!(event, Event::Done(_) | Event::BaseSignal) && self.check_clock_step() {
                 return Ok(());
             }
@@ -340,7 +341,7 @@ impl<'t> BackupRunner<'t> {
             let writing = self.writing.as_ref().expect("it has begun");
             self.metrics.update(writing);
             if writing.writer.is_full() {
-                // Nobody reads the watch now.
+                // The watch is not being read at the moment.
                 following.idle_ticks = 0;
             } else if following.idle_ticks > SILENT_TICKS_MAX {
                 return Err(ClusterError::Unavailable("the watch is silent".to_owned()).into());
@@ -378,7 +379,7 @@ impl<'t> BackupRunner<'t> {
             Event::Position(position) => {
                 self.last_contact = Some(Instant::now());
                 writing.add_position(position);
-                // Only now may a report without changes count: the member of the watch may lag.
+                // Only now can a progress notification be trusted, because the watched member may lag.
                 following.watch.request_progress();
             }
             Event::State(state) => writing.add_state(state).await?,
@@ -468,7 +469,7 @@ impl<'t> BackupRunner<'t> {
         Ok(())
     }
 
-    /// Says why the cluster does not answer, once for each reason. The next connection begins with another endpoint.
+    /// Logs each distinct connection error once. The next connection attempt starts with another endpoint.
     fn on_connection_lost(&mut self, reason: String) {
         if self.last_contact.is_some() {
             self.cluster.client.fail_over();
@@ -525,7 +526,7 @@ impl<'t> BackupRunner<'t> {
         }
     }
 
-    /// Counts that the repository has not stored a piece, and says so once for each reason.
+    /// Counts a failure to store a piece, and logs each distinct error once.
     fn on_storage_error(&mut self, error: &Error) {
         self.metrics.errors.add(1);
         let reason = error.to_string();

@@ -1,7 +1,7 @@
-//! Decides whether a cluster continues a timeline, or begins a new one.
+//! Decides whether a cluster continues an existing timeline or starts a new one.
 //!
-//! A cluster that was restored from a snapshot or made anew may have its old id, and may have reached its old term and
-//! revision with other changes. It continues a timeline only if nothing that the backup knows contradicts it.
+//! A restored or recreated cluster may have its old ID, and may reach its old term and revision through different
+//! changes. It continues a timeline only if nothing in the backup contradicts its state.
 
 use etched_mvcc::Revision;
 
@@ -45,7 +45,7 @@ impl TimelineEnd<'_> {
         if now.raft_term < self.raft_term || self.revision > Revision::start_of(now.revision + 1) {
             return Ok(Continuity::Differs);
         }
-        // Each revision needs an entry of the log, unless a restore has raised the revision.
+        // Each revision takes a raft log entry, unless a restore has bumped the revision.
         let new_revisions = (now.revision + 1).abs_diff(self.revision.main);
         if self.revision.main > 0 && new_revisions > session.raft_index().await? {
             return Ok(Continuity::Differs);
@@ -76,7 +76,7 @@ impl Reporter<'_> {
         }
     }
 
-    /// Reports damage, and returns None for it. A damaged object must not end all later backups.
+    /// Reports corruption and maps it to `None`. A corrupt object must not block all later backups.
     fn skip_damaged<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
         match read {
             Err(error) if error.is_damage() => {
@@ -89,10 +89,10 @@ impl Reporter<'_> {
     }
 }
 
-/// Continues the last timeline of the cluster, or begins one.
+/// Continues the cluster's last timeline, or starts a new one.
 ///
 /// # Errors
-/// [`Error::Foreign`], [`Error::NoRecipient`], and those of the storage.
+/// [`Error::Foreign`], [`Error::NoRecipient`], or a storage error.
 pub(super) async fn open(
     repository: &Repository,
     session: &Session,
@@ -132,7 +132,7 @@ pub(super) async fn open(
     Ok(ActiveTimeline::new(name, writer, now))
 }
 
-/// A forgotten flag must not put the secrets next to their encrypted copies.
+/// Prevents a forgotten flag from storing plaintext secrets next to their encrypted copies.
 async fn check_encryption(backup: &Backup, report: &mut Reporter<'_>) -> Result<(), Error> {
     let repository = backup.repository();
     let mut checksums = Vec::new();
@@ -194,7 +194,7 @@ async fn try_resume(
             .chain(base_fingerprint)
             .max_by_key(|fingerprint| fingerprint.revision),
     };
-    // Another writer may have stored later revisions than that of `now`.
+    // Another writer may have stored revisions later than `now`.
     let Continuity::Continues(sample) = end.compare(session, &session.observe().await?).await?
     else {
         return Ok(None);
@@ -229,7 +229,8 @@ async fn try_resume(
     Ok(Some(writing))
 }
 
-/// The contents of the last piece; empty if there is none. Of an encrypted one, only the fingerprint.
+/// Returns the contents of the last piece, or empty contents if there is none. An encrypted piece yields only its
+/// fingerprint.
 async fn last_piece(repository: &Repository, timeline: &Timeline) -> Result<PieceContent, Error> {
     let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
     let Some(piece) = last else { return Ok(PieceContent::default()) };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::names::{Millis, Piece};
 use crate::timeline::Timeline;
 
-/// This many pieces become one: those of a minute, and then those of an hour.
+/// Number of pieces merged into one: first a minute's worth, then an hour's worth.
 const MERGE_FAN_IN: usize = 60;
 const LEVELS: usize = 2;
 /// A piece of an earlier run that is shorter than this is merged.
@@ -24,7 +24,7 @@ impl SmallPieces {
         let mut small = Self::default();
         let short =
             timeline.pieces.iter().filter(|piece| piece.until - piece.since < SMALL_PIECE_DURATION);
-        // Only their own writer could decrypt the others.
+        // Encrypted pieces could only be decrypted by the writer that created them.
         let short = short.filter(|piece| piece.checksum.is_none());
         small.levels[0].extend(short);
         small

@@ -82,14 +82,14 @@ impl Tasks {
         Some(self.running.join_next().await?.map_err(|error| RunError::Runtime(error.into())))
     }
 
-    /// Starts what is due.
+    /// Starts the tasks that are due.
     pub(super) fn start(&mut self, writing: &mut ActiveTimeline) {
         let timeline = writing.timeline;
         let instant = Instant::now();
         if self.next_check.is_some_and(|next| next <= instant) {
             self.next_check = Some(instant + CHECK_INTERVAL);
             if let Some(written) = writing.written() {
-                // It is of no use to download a base that the next one replaces.
+                // Do not download a base that is about to be replaced.
                 let depth = if writing.bases.is_pending() {
                     CheckDepth::Names
                 } else {
@@ -130,7 +130,7 @@ impl Tasks {
         }
     }
 
-    /// Replaces what has a time from before a step of the clock, and would otherwise look newer than all that follows.
+    /// Replaces objects with timestamps from before a clock step, which would otherwise look newer than later objects.
     pub(super) fn on_clock_step(&mut self, writing: &mut ActiveTimeline) {
         self.next_prune = Instant::now() + PRUNE_PAUSE;
         writing.state = State::default();
@@ -144,7 +144,7 @@ impl Tasks {
     }
 
     /// # Errors
-    /// The cluster gives this user no snapshot.
+    /// Fails if the cluster does not permit this user to take a snapshot.
     pub(super) fn finish(
         &mut self,
         done: TaskResult,
@@ -262,7 +262,7 @@ async fn check_written(
         return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
     }
     let has_state = check_state(repository, &timeline, i64::MAX).await;
-    // A refused note must not hide that a new state is needed.
+    // A failure to store the note must not hide that a new state is needed.
     if let (Some(note), Ok(true)) = (written.note, &has_state) {
         note.renew(repository, timeline.name, &timeline.notes).await?;
     }

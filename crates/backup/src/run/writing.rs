@@ -18,15 +18,15 @@ use crate::notes::Note;
 use crate::repository::Repository;
 use crate::writer::Writer;
 
-/// Time between two pieces without changes. They say that nothing has changed.
+/// Interval between empty pieces, which record that nothing has changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// A member is left after this many reports in a row that it has sent all changes, although the cluster has later ones.
+/// Fail over after a member reports this many times in a row that it is caught up while the cluster has later changes.
 const LAGGING_MAX: u32 = 5;
 /// After compactions have interrupted this many reads of the key hashes in a row, the next watch starts without them.
 /// Otherwise a cluster that is compacted faster than it can be read would have no backup.
 const OVERTAKEN_MAX: u32 = 2;
 
-/// A timeline that grows.
+/// The timeline that is being written.
 pub(super) struct ActiveTimeline {
     pub(super) timeline: TimelineName,
     pub(super) writer: Writer,
@@ -40,7 +40,7 @@ pub(super) struct ActiveTimeline {
     pub(super) has_gap: bool,
     /// Whether the clock was set after the last collected change.
     pub(super) has_clock_step: bool,
-    /// It falls only if the cluster is restored from a snapshot.
+    /// Decreases only if the cluster is restored from a snapshot.
     pub(super) raft_term: u64,
     /// The number of consecutive reads of the key hashes that a compaction has interrupted.
     overtaken: u32,
@@ -78,7 +78,7 @@ impl ActiveTimeline {
         self.writer.end().max(Revision::start_of(self.bases.revision().unwrap_or_default() + 1))
     }
 
-    /// What the repository must have. None while a base is missing anyway.
+    /// Returns what the repository must contain, or `None` while there is no usable base.
     pub(super) fn written(&self) -> Option<WriterPosition> {
         Some(WriterPosition {
             base: self.bases.revision()?,
@@ -87,7 +87,8 @@ impl ActiveTimeline {
         })
     }
 
-    /// Notes the stored revisions when no more may follow. Otherwise the loss of the last pieces would leave no trace.
+    /// Writes a note of the stored revisions when writing may stop. Without it, the loss of the last pieces would go
+    /// undetected.
     pub(super) async fn store_end_note(&mut self, repository: &Repository) -> Result<(), Error> {
         let note = self.written().and_then(|written| written.note);
         if let Some(note) = note.filter(|_| note != self.noted) {
@@ -193,7 +194,8 @@ impl ActiveTimeline {
         self.lagging.1 >= LAGGING_MAX && self.lagging.0 >= self.writer.end().main
     }
 
-    /// Notes how far the cluster is. Its watch may come from a member that lags, and says nothing of compactions.
+    /// Records the cluster's position. The watch is not enough, because its member may lag and it does not report
+    /// compactions.
     pub(super) fn add_position(&mut self, position: Position) {
         if position.revision >= self.writer.end().main {
             self.writer.await_revision(position.revision, position.time);

@@ -1,4 +1,4 @@
-//! What keeps a backup from reporting health while a restore would give other data.
+//! Tests that a backup is not reported as healthy when a restore would return different data.
 
 use etched_mvcc::Revision;
 

@@ -50,7 +50,7 @@ async fn write_base(
     floor: i64,
 ) -> Result<(), Error> {
     let mut base = BaseWriter::new(repository.clone(), NAME).unwrap();
-    // The snapshot also has some later revisions, as that of a busy cluster.
+    // The snapshot also contains some later revisions, as it would on a busy cluster.
     for part in cluster.snapshot(revision + 3, floor).chunks(7000) {
         base.write(part).await?;
     }

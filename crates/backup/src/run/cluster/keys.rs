@@ -13,7 +13,7 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-/// Keys in one response. etcd limits a response only by its number of keys, and a value can have more than a megabyte.
+/// Maximum number of keys per response. etcd limits a response only by key count, and a value can exceed a megabyte.
 const PAGE_KEYS: i64 = 100;
 /// etcd's response if the lease still exists.
 const LEASE_EXISTS: &str = "etcdserver: lease already exists";
@@ -30,9 +30,9 @@ pub(crate) struct Page {
 /// The result of a transaction.
 pub(crate) enum TxnOutcome {
     Applied,
-    /// Nothing has changed, because this key is not as it was read.
+    /// Nothing was written, because this key has changed since it was read.
     Conflict(Bytes),
-    /// Nothing has changed, and the cluster accepts only fewer keys at a time. Never for one key.
+    /// Nothing was written, because the transaction is too large. Never returned for a single key.
     TooLarge,
 }
 
@@ -116,7 +116,7 @@ impl Session {
         }))
     }
 
-    /// Changes a key that leaves no space for a comparison in the same request. `seen` is the revision that it must have.
+    /// Writes a key that is too large to share a request with a comparison. `seen` is its expected revision.
     async fn apply_without_txn(
         &self,
         difference: &Difference,
@@ -134,7 +134,7 @@ impl Session {
             return Ok(TxnOutcome::Applied);
         };
         match client.put(put.clone()).await {
-            // The key got its lease by a request without the value.
+            // The lease was originally attached by a request that did not include the value.
             Err(status) if is_too_large(&status) && put.lease != 0 => {
                 let attach = pb::PutRequest {
                     key,

@@ -1,7 +1,7 @@
-//! The cluster that is backed up: connections to its members, and the requests of a backup.
+//! Connections to the cluster being backed up, and the requests that a backup sends.
 //!
-//! A backup costs the cluster little more than one watcher. Some requests that only read are entries in etcd's log, such
-//! as those for users and alarms. So they are sent only if there may be news.
+//! A backup costs the cluster little more than one watcher. Some read-only requests, such as those for users and
+//! alarms, go through etcd's raft log. They are sent only if something may have changed.
 
 use bytes::Bytes;
 use etched_client::{Channel, Client, ClientConfig, ClusterStatus};
@@ -38,12 +38,12 @@ pub async fn cluster_id(access: &ClientConfig) -> Result<u64, ClusterError> {
     Cluster::new(access)?.id().await
 }
 
-/// The reason why a cluster gives no response.
+/// The reason why a request to the cluster failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClusterError {
     #[error(transparent)]
     TlsFiles(std::sync::Arc<etched_tls::Error>),
-    /// The settings of TLS do not fit the server.
+    /// The TLS settings do not match the server.
     #[error("{0}")]
     Tls(String),
     /// Another attempt may succeed.
@@ -99,7 +99,7 @@ impl From<ClusterStatus> for Observation {
     }
 }
 
-/// How far the cluster was at a time, by a linearizable read.
+/// The cluster's revision at a point in time, from a linearizable read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
     pub(super) revision: i64,
@@ -142,8 +142,8 @@ impl Cluster {
         }
     }
 
-    /// Another connection to the same endpoint, for a watch. While nobody reads such a stream, it can fill the window of
-    /// its connection, which the responses of other requests need too. It may lead to another member.
+    /// Opens a second connection to the same endpoint for a watch. An unread stream can fill its connection's
+    /// flow-control window and block other responses. The new connection may reach a different member.
     pub(super) async fn dial_for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
         Ok(Session {
             channel: self
@@ -179,7 +179,7 @@ impl Session {
         Ok(self.channel.status().await?.into())
     }
 
-    /// The revision of the cluster, by a read that adds nothing to its log. None if the revision `at` is compacted.
+    /// Reads the cluster's revision without appending to its raft log. Returns `None` if revision `at` is compacted.
     async fn probe(&self, at: i64, serializable: bool) -> Result<Option<i64>, ClusterError> {
         let request = pb::RangeRequest {
             key: ANY_KEY,
@@ -199,8 +199,8 @@ impl Session {
         Ok(self.probe(0, false).await?.unwrap_or_default())
     }
 
-    /// Needs one read, unless the cluster was compacted after the revision `floor`. No response has the new floor, so this
-    /// then looks for it with small reads.
+    /// Takes one read, unless the cluster was compacted beyond `floor`. No response contains the new compact revision,
+    /// so it is then found with a series of small reads.
     pub(super) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
         if let Some(revision) = self.probe(floor, false).await? {
             return Ok(Position { revision, floor, time: now() });
@@ -227,7 +227,7 @@ impl Session {
         Ok(response?.raft_index)
     }
 
-    /// Whether the history of the cluster shows that it has not made this change. A compacted history shows nothing.
+    /// Whether the cluster's history proves that it never made this change. A compacted history proves nothing.
     pub(super) async fn contradicts(&self, change: &LastChange) -> Result<bool, ClusterError> {
         let LastChange { revision, key, checksum: expected } = change;
         let compared = async {
@@ -235,7 +235,7 @@ impl Session {
             if expected.is_some() || after.is_some() {
                 return Ok(after.as_ref().map(checksum) != *expected);
             }
-            // A key that is deleted has existed.
+            // A deleted key must have existed in the previous revision.
             Ok::<_, Status>(self.key_at(key, revision - 1).await?.is_none())
         };
         match compared.await {
@@ -265,7 +265,7 @@ impl Session {
         Ok(response.into_inner().granted_ttl)
     }
 
-    /// What a watch does not report. `last` is the state that is known.
+    /// Fetches the state that a watch does not report. `last` is the previously known state.
     pub(super) async fn state(&self, last: &State) -> Result<State, ClusterError> {
         let now = self.observe().await?;
         let status = self.channel.maintenance().status(pb::StatusRequest {}).await?;
@@ -317,9 +317,9 @@ impl Session {
 
     /// Watches all keys from the revision `first` on.
     pub(super) async fn watch(&self, first: i64) -> Result<Watch, ClusterError> {
-        // A member reports no progress to a watch that begins after its last revision. So this watch begins one revision
-        // earlier. If that one is compacted, the watch fails: then nothing shows that the cluster has the same history,
-        // and older releases of etcd leave out deletions in the revision of a compaction.
+        // A member sends no progress notifications to a watch that starts after its last revision, so start one
+        // revision earlier. If that revision is compacted, the watch fails. In that case nothing proves that the
+        // history is the same, and older etcd releases omit deletions at the compact revision.
         let start_revision = first - 1;
         let everything = Bytes::from_static(&[0]);
         let create = pb::WatchCreateRequest {
@@ -336,7 +336,7 @@ impl Session {
             Some((pb::WatchRequest { request_union }, asked))
         });
         let mut request = tonic::Request::new(asked);
-        // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
+        // Make a member without a leader cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let responses = self.channel.watch().watch(request).await?.into_inner();
         Ok(Watch { responses, requests, first })
@@ -362,7 +362,7 @@ pub(super) struct WatchBatch {
 }
 
 impl Watch {
-    /// Asks whether there are later changes. The member answers when it has sent all of them.
+    /// Requests a progress notification. The member responds once it has sent all changes.
     pub(super) fn request_progress(&self) {
         // If the last request is still waiting, its response is enough.
         let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
@@ -383,7 +383,7 @@ impl Watch {
                     etched_client::Error::from_cancel_reason(&response.cancel_reason).into()
                 );
             }
-            // The first response says nothing of changes.
+            // The creation response carries no information about changes.
             if response.created {
                 continue;
             }

@@ -8,9 +8,10 @@ use tonic::Status;
 use super::{ANY_KEY, COMPACTED, ClusterError, Session};
 use crate::fingerprint::KeyHashes;
 
-/// Keys in one response without values.
+/// Maximum number of keys in a response without values.
 const NAMES_MAX: i64 = 10_000;
-/// Keys in one response with values, and its bytes. etcd cannot limit the bytes, so a larger response is dropped and asked for in halves.
+/// Maximum keys and bytes in a response with values. etcd cannot limit the size, so an oversized response is dropped
+/// and requested again in halves.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
