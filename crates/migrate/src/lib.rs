@@ -41,16 +41,16 @@ mod target;
 use source::{AuthState, ClusterStatus, Session, Source, Watch};
 use target::Target;
 
-/// Pauses before the next attempt after a lost connection. Each is twice as long as the one before.
+/// The bounds of the exponential backoff after a lost connection.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// Time between two requests for the status of a source that is followed.
+/// Interval between status requests while following the source.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
-/// Time until an interrupt is noticed.
+/// Interval at which the interrupt flag is polled.
 const TICK: Duration = Duration::from_millis(100);
-/// Time between two reports of progress.
+/// Interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Requests for leases that are sent at the same time.
+/// Maximum number of lease requests in flight.
 const LEASE_REQUESTS_MAX: usize = 64;
 /// Exit code after a second interrupt, as in a shell.
 const INTERRUPTED: i32 = 130;
@@ -68,7 +68,7 @@ pub fn copy(plan: &CopyPlan, report: &mut (dyn FnMut(&str) + Send)) -> Result<Co
     copy_from(&access, &target, follow, report)
 }
 
-/// The same as [`copy`], with all settings of a client.
+/// Like [`copy`], but takes a full client configuration.
 ///
 /// # Errors
 /// [`CopyError`].
@@ -100,7 +100,7 @@ struct Copier<'t> {
     report: &'t mut (dyn FnMut(&str) + Send),
     /// Set by an interrupt; None until the copy has caught up with the source.
     interrupted: Option<Arc<AtomicBool>>,
-    /// Whether the source has ever answered.
+    /// Whether the source has ever responded.
     has_connected: bool,
     /// Restarts since the copy last caught up with the source.
     restarts: u32,
@@ -123,10 +123,10 @@ struct UnversionedState {
 }
 
 impl UnversionedState {
-    /// The present revision of the source, and whether these parts have changed there.
+    /// Returns the source's current revision, and whether its unversioned state has changed.
     async fn compare(&self, source: &mut Source) -> Result<(i64, bool), AttemptError> {
         let (session, now) = source.open().await?;
-        // If the source has enabled authentication since then, it may refuse the later requests.
+        // Check auth first: if the source has enabled authentication since, it may reject the other requests.
         let changed = now.auth.is_some_and(|auth| auth != self.auth)
             || session.alarms().await? != self.alarms
             || session.leases().await?.iter().any(|lease| !self.leases.contains(lease));
@@ -242,7 +242,7 @@ impl Copier<'_> {
         Ok(session)
     }
 
-    /// A watch does not report changes of users and roles, so the copy begins again after one.
+    /// Restarts the copy if users or roles have changed, since a watch does not report such changes.
     fn check_auth(&self, now: AuthState) -> Result<(), AttemptError> {
         let copied = self.target.auth()?;
         let what = match now.revision == copied.revision {
@@ -253,7 +253,7 @@ impl Copier<'_> {
         Err(AttemptError::Restart(what.to_owned()))
     }
 
-    /// Copies all changes up to the present revision of the source, which it returns.
+    /// Copies all changes up to the source's current revision, and returns that revision.
     async fn catch_up(
         &mut self,
         session: &Session,
@@ -300,11 +300,12 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Gets the leases of the source. This member has applied everything that was committed before the last status.
+    /// Fetches the source's leases. The member has applied everything that was committed before the last status
+    /// request.
     async fn fetch_leases(&mut self, session: &Session) -> Result<(), AttemptError> {
         self.target.retain_leases(&session.leases().await?);
         let mut in_flight = JoinSet::new();
-        // Many requests at the same time, because writers may be waiting for the end of the copy.
+        // Send the requests concurrently, because writers may be waiting for the copy to finish.
         for id in self.target.leases_without_ttl() {
             if in_flight.len() == LEASE_REQUESTS_MAX {
                 self.record_lease(in_flight.join_next().await)?;
@@ -348,10 +349,11 @@ impl Copier<'_> {
         let hash = session.hash().await?;
         let alarms = session.alarms().await?;
         self.target.forget_leases();
-        // Asking for each TTL takes long, so it comes before the last changes.
+        // Fetching every TTL is slow, so do it before copying the last changes.
         self.fetch_leases(session).await?;
         self.catch_up(session, watch).await?;
-        // Only a list that is newer than the last change shows which leases are left. It asks only for new TTLs.
+        // Only a lease list newer than the last change shows which leases remain. This call fetches only the missing
+        // TTLs.
         self.fetch_leases(session).await?;
         Ok(SourceCheck { hash, alarms })
     }

@@ -13,7 +13,7 @@ pub(super) const RESTARTS_MAX: u32 = 3;
 pub struct CopyPlan {
     /// Addresses of members of the source. One is enough.
     pub endpoints: Vec<String>,
-    /// Certificate, key and CA of a client of the source.
+    /// The client certificate, key and CA for connecting to the source.
     pub tls: TlsInfo,
     /// Accept any certificate of the source.
     pub skip_verify: bool,
@@ -21,7 +21,8 @@ pub struct CopyPlan {
     pub user: Option<(String, String)>,
     /// After catching up with the source, continue to copy new writes until an interrupt.
     pub follow: bool,
-    /// The directory and its cluster. The fields `snapshot`, `skip_hash_check` and `bump_revision` are not used.
+    /// The target directory and its cluster configuration. `snapshot`, `skip_hash_check` and `bump_revision` are
+    /// ignored.
     pub target: Restore,
 }
 
@@ -32,7 +33,7 @@ pub struct Copied {
     pub revision: i64,
     /// The hash of the keys, equal in source and copy.
     pub hash: etched_mvcc::KvHash,
-    /// The revision of the source after the copy was complete; None if the source did not answer.
+    /// The source's revision after the copy completed, or `None` if the source did not respond.
     pub source_revision: Option<i64>,
     /// Whether the source had changed by then without a new revision: users or roles, authentication enabled or
     /// disabled, alarms, or new leases.
@@ -42,24 +43,24 @@ pub struct Copied {
 /// The reason why a copy has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The directory, or the store in it.
+    /// An error in the data directory or its store.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// Certificates.
+    /// The TLS files are invalid.
     #[error(transparent)]
     Tls(#[from] etched_tls::Error),
-    /// No endpoint has ever answered.
+    /// No endpoint has ever responded.
     #[error("cannot reach the source: {0}")]
     Unreachable(String),
-    /// The source refuses a request.
+    /// The source rejected a request.
     #[error("the source refuses: {0}")]
     Refused(String),
-    /// The source gives no snapshot to this user.
+    /// The source does not permit this user to take a snapshot.
     #[error(
         "the source refuses: {0}; a copy needs a snapshot, and only users with the role root may take one"
     )]
     NotRoot(String),
-    /// The source has sent something else than a snapshot, or the snapshot cannot be stored.
+    /// The source sent an invalid snapshot, or the snapshot cannot be stored.
     #[error("cannot take the snapshot: {0}")]
     Snapshot(String),
     /// The directory has an unfinished copy of another cluster.
@@ -67,9 +68,9 @@ pub enum CopyError {
     OtherCluster {
         /// The directory of that copy.
         dir: std::path::PathBuf,
-        /// The cluster that it is a copy of.
+        /// The ID of the cluster that was being copied.
         found: u64,
-        /// The cluster of the source.
+        /// The source's cluster ID.
         source_is: u64,
     },
     /// The source changed too often in ways that need a new snapshot.
@@ -82,12 +83,12 @@ pub enum CopyError {
     Differs {
         /// The revision of both hashes.
         revision: i64,
-        /// The source's.
+        /// The source's hash.
         theirs: u32,
-        /// The copy's.
+        /// The copy's hash.
         ours: u32,
     },
-    /// The operating system refused something.
+    /// An operating system error.
     #[error("cannot begin: {0}")]
     Begin(std::io::Error),
 }

@@ -23,12 +23,12 @@ pub(super) struct Source {
     client: Client,
 }
 
-/// The state of the source by a linearizable read: it includes everything that was acknowledged before.
+/// The source's status from a linearizable read, which reflects all previously acknowledged writes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterStatus {
     pub(super) cluster_id: u64,
     pub(super) revision: i64,
-    /// None for etcd 3.4, which cannot be asked for it.
+    /// `None` for etcd 3.4, which has no API for it.
     pub(super) auth: Option<AuthState>,
 }
 
@@ -60,7 +60,7 @@ impl Source {
         Ok(Self { client: Client::new(access)? })
     }
 
-    /// Whether there is a user for a new login.
+    /// Whether credentials for a new login are configured.
     pub(super) fn has_user(&self) -> bool {
         self.client.user_name().is_some()
     }
@@ -89,7 +89,7 @@ impl Source {
 }
 
 impl Session {
-    /// The state of the source. The member of this connection has applied at least that much.
+    /// Returns the source's status. The connected member has applied at least that revision.
     pub(super) async fn status(&self) -> Result<ClusterStatus, AttemptError> {
         let channel = &self.channel;
         if self.has_auth_status {
@@ -124,7 +124,8 @@ impl Session {
 
     /// The hash of this member's keys at its present revision.
     pub(super) async fn hash(&self) -> Result<KvHash, AttemptError> {
-        // Not by number: etcd could then return a hash that it computed at a compaction, over keys that are gone now.
+        // Do not pass an explicit revision: etcd could return a hash cached at a compaction, which covers keys that no
+        // longer exist.
         let request = pb::HashKvRequest { revision: 0 };
         let response = self.channel.maintenance().hash_kv(request).await?.into_inner();
         let revision = response.header.unwrap_or_default().revision;
@@ -161,13 +162,13 @@ impl Session {
             ..Default::default()
         };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // Keeps the stream of requests open: a server may end the watch of a client that has closed it.
+        // Keep the request stream open, because a server may cancel the watch when the client closes it.
         let requests = tokio_stream::StreamExt::chain(
             tokio_stream::once(request),
             tokio_stream::pending::<pb::WatchRequest>(),
         );
         let mut request = tonic::Request::new(requests);
-        // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
+        // Make a member without a leader cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let responses = self.channel.watch().watch(request).await?.into_inner();
         Ok(Watch { responses, buffered: Vec::new() })
@@ -182,7 +183,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// The next events, with all events of each revision; may be empty. Cancel safe.
+    /// Returns the next events, always as complete revisions. The result may be empty. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Vec<Event>, AttemptError> {
         let response = self.responses.message().await?;
         let response =

@@ -1,7 +1,7 @@
-//! The data directory that a copy makes. It grows in a separate directory until it is complete.
+//! The data directory that a copy creates. It is built in a staging directory until it is complete.
 //!
-//! The directory has the name of an unfinished restore, so etched does not start on it. The row `copyOf` marks a store
-//! that a later copy can continue. The copy replaces a store without that row.
+//! The staging directory is named like an unfinished restore, so etched refuses to start on it. The `copyOf` row marks
+//! a store that a later copy can resume. A store without that row is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,7 +28,7 @@ use prost::Message as _;
 use super::plan::{AttemptError, CopyError};
 use super::source::AuthState;
 
-/// Row of the table `meta` with the cluster that the store is a copy of. It is removed when the copy is complete.
+/// The `meta` row that holds the source's cluster ID. It is removed when the copy is complete.
 const COPY_OF: &[u8] = b"copyOf";
 /// TTL in seconds of a lease that has ended at the source, but still has keys in the copy.
 const ENDED_LEASE_TTL: i64 = 1;
@@ -37,7 +37,7 @@ const AUTH_REVISION: &[u8] = b"authRevision";
 const AUTH_ENABLED: &[u8] = b"authEnabled";
 /// Row of the table `cluster`.
 const DOWNGRADE: &[u8] = b"downgrade";
-/// A copy that is killed loses at most the changes of this time.
+/// Interval between checkpoints, which bounds the changes that a killed copy loses.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of users and roles in a snapshot.
@@ -58,7 +58,7 @@ fn auth_state(
     Ok(AuthState { enabled: row(AUTH_ENABLED)?.is_some_and(|value| value == [1][..]), revision })
 }
 
-/// A data directory that is being made.
+/// A data directory under construction.
 pub(super) struct Target {
     plan: Restore,
     unfinished: Paths,
@@ -66,9 +66,9 @@ pub(super) struct Target {
     _lock: File,
     storage: Option<Arc<Storage>>,
     last: Revision,
-    /// The granted TTLs in seconds, by the ids of the leases. Leases whose TTL is not known yet are missing.
+    /// Granted TTLs in seconds, by lease ID. Leases whose TTL is not known yet are absent.
     leases: BTreeMap<i64, i64>,
-    /// The leases that the source had when it was last asked.
+    /// The leases in the source's most recent lease list.
     listed: BTreeSet<i64>,
     /// The leases in all lists and changes since [`Self::forget_leases`], including those that have ended.
     seen: BTreeSet<i64>,
@@ -110,7 +110,7 @@ impl Target {
         Ok(target)
     }
 
-    /// Continues with this store if it is a copy.
+    /// Resumes from this store if it is marked as a copy.
     fn attach(&mut self, storage: Arc<Storage>) -> Result<(), CopyError> {
         let is_copy = storage.rows(Table::Meta).map_err(ImportError::from)?;
         if !is_copy.iter().any(|(key, _)| key == COPY_OF) {
@@ -136,7 +136,7 @@ impl Target {
         self.storage.as_ref().map(|_| self.last.main)
     }
 
-    /// The cluster that this is a copy of.
+    /// Returns the ID of the cluster that this store was copied from.
     pub(super) fn cluster(&self) -> Result<Option<u64>, CopyError> {
         Ok(self.row(Table::Meta, COPY_OF)?.and_then(number))
     }
@@ -163,7 +163,7 @@ impl Target {
         self.storage = None;
     }
 
-    /// The directory of the copy until it is complete.
+    /// Returns the staging directory.
     pub(super) fn directory(&self) -> PathBuf {
         self.unfinished.member.clone()
     }
@@ -177,7 +177,7 @@ impl Target {
         Ok(made.map_err(restore::io("create", &path))?)
     }
 
-    /// Creates a file without a name beside the copy.
+    /// Creates an unnamed temporary file in the staging directory.
     pub(super) fn temp_file(&self) -> Result<File, CopyError> {
         let directory = &self.unfinished.member;
         Ok(tempfile::tempfile_in(directory).map_err(restore::io("create", directory))?)
@@ -206,7 +206,7 @@ impl Target {
             importer.commit(Durability::Buffered)
         })?;
         let storage = Arc::new(storage);
-        // Checks the store now: an error should not appear only after hours of following the source.
+        // Validate the store now, so that an error does not surface only after hours of following the source.
         LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing).map_err(unstartable)?;
         let row = Bytes::copy_from_slice(&cluster_id.to_be_bytes());
         let rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), Some(row))];
@@ -218,8 +218,8 @@ impl Target {
         self.attach(storage)
     }
 
-    /// Appends the changes of complete revisions, in their order. Also makes earlier changes durable when that is due,
-    /// even if `events` is empty.
+    /// Appends the events of complete revisions in order. Also checkpoints earlier changes when due, even if `events`
+    /// is empty.
     pub(super) fn append(&mut self, events: Vec<Event>) -> Result<(), AttemptError> {
         let mut commit = Commit::default();
         for event in events {
@@ -229,7 +229,7 @@ impl Target {
             if kv.lease != 0 {
                 self.seen.insert(kv.lease);
             }
-            // For a deletion, the store has only the key.
+            // The store records only the key of a deletion.
             let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
             let record = Record { tombstone: deleted, bytes: kv.encode_to_vec().into() };
             record.check(self.last).map_err(|error| AttemptError::Restart(error.to_string()))?;
@@ -276,7 +276,7 @@ impl Target {
         self.listed.iter().copied().filter(|id| !self.leases.contains_key(id)).collect()
     }
 
-    /// The leases that the source had when it was last asked.
+    /// Returns the leases in the source's most recent lease list.
     pub(super) fn listed_leases(&self) -> BTreeSet<i64> {
         self.listed.clone()
     }
@@ -311,11 +311,11 @@ impl Target {
         }
         let members = restore::initial_members(&self.plan);
         if self.plan.wal_dir.is_none() {
-            // The log of an attempt that was killed at this point.
+            // Remove the WAL left by an attempt that was killed at this point.
             let _ = RealDisk.remove_dir(&self.unfinished.wal);
         }
         let storage = self.storage.take().expect("a copy goes on from a whole snapshot");
-        // This runs after the log was created. Until then, the same command would continue the copy.
+        // This runs after the WAL is created. Until then, rerunning the command resumes the copy.
         let last = || {
             let (applied, conf_state) = restore::initial_raft_state(&members);
             let mut rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), None)];
@@ -338,8 +338,8 @@ impl Target {
         Commit { rows, ..Commit::default() }
     }
 
-    /// Stores what a watch does not report: leases, alarms, and the compact revision. Removes a downgrade, because it
-    /// concerns the members of the source and would never end here.
+    /// Stores the state that a watch does not report: leases, alarms and the compact revision. Clears any downgrade in
+    /// progress, because it applies to the source's members and would never finish here.
     fn put_unversioned_state(&self, alarms: &BTreeSet<Bytes>, floor: i64) -> Result<(), CopyError> {
         let mut commit = Commit::default();
         let leases = self.leases.iter().map(|(id, ttl)| lease_row(*id, *ttl));
